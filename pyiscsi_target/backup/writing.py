@@ -12,9 +12,9 @@ from ..config.model import Config
 from ..config.values import format_size
 from ..state.state_file import encode
 from ..storage.base import StorageError, StorageFault
-from ..storage.create import ImageFormat
 from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap, runs
 from ..storage.file_names import why_unfit_for_backups
+from ..storage.formats import ImageFormat
 from ..storage.vhdx.format import DISK_BYTES_MAX
 from ..util.files import remove
 from ..util.permissions import make_private_directory

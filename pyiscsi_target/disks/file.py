@@ -29,6 +29,7 @@ from ..storage.open import open_image, open_store, require_creatable
 from ..storage.request import DiskRequest
 from ..storage.schemes import image_path
 from ..storage.unavailable import AbsentStore
+from ..util.permissions import make_directories_for
 from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult
 from .detached import CREATED, DETACHED, detachment_of, is_same_file, take_announcement
@@ -136,6 +137,7 @@ class File(Backend):
             if legacy.parent_folders is None
             else (*folders, *legacy.parent_folders),
             served_bytes=legacy.served_bytes,
+            owner=self.records.store.directory,
             dry_run=dry_run,
             locks=opening.locks,
         )
@@ -206,9 +208,10 @@ class File(Backend):
         path = self._path
         if is_new:
             require_creatable(path, self.base_dir)
-            path.parent.mkdir(parents=True, exist_ok=True)
+            server = self.full_config.server
+            make_directories_for(path.parent, owner := self.records.store.directory)
             create_child(
-                path, parent, parent_folders=self.full_config.server.parent_folders, locks=locks
+                path, parent, owner=owner, parent_folders=server.parent_folders, locks=locks
             )
         elif not descends_from(path, parent, locks):
             message = (

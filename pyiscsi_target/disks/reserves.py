@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from ..storage.directories import nearest_existing
 from ..storage.file.allocation import space_used
 from ..storage.space import Reserves
 from ..util.threads import run_in_thread
@@ -17,6 +18,18 @@ from .served import ServedDisks
 
 RESERVE_BYTES = 1 << 30  # stay free next to the state and the disks, but at most a tenth
 _TIMEOUT_S = 3.0
+
+
+def least_reserves(path: Path) -> Reserves:
+    """Return the reserve of one file system, without considering its disks. Blocking."""
+    with suppress(OSError):
+        directory = nearest_existing(path.parent)
+        return {directory.stat().st_dev: _least_bytes(shutil.disk_usage(directory).total)}
+    return {}
+
+
+def _least_bytes(total_bytes: int) -> int:
+    return min(RESERVE_BYTES, total_bytes // 10)
 
 
 async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk]]:
@@ -55,7 +68,7 @@ async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk
     for task in (await asyncio.wait(tasks, timeout=_TIMEOUT_S))[1] if tasks else ():
         task.cancel()
     reserves = {
-        device: max(min(RESERVE_BYTES, total // 10), min(wanted.get(device, 0), total // 4))
+        device: max(_least_bytes(total), min(wanted.get(device, 0), total // 4))
         for device, total in dict(totals).items()
     }
     return reserves, allocated

@@ -1,10 +1,17 @@
-"""Creating images of every format and kind. This module must not import `open`."""
+"""Creates images of every format and kind. This module must not import `open`.
+
+`new_image` decides a new image's owner, sparseness and durability, and checks that it fits.
+`images.convert` then writes its data.
+"""
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from ..util.files import open_file
+from ..util.permissions import give_to_owner
 from .base import BackingStore, ImageKind, StorageError, StorageFault
 from .blocks.chain import paths_between
 from .blocks.image_file import ImageFile
@@ -12,8 +19,8 @@ from .file.allocation import make_sparse, overwrite_in_place
 from .file.engine import FileIo
 from .file.errors import open_error
 from .file.new_file import new_file
-from .formats import ImageFormat as ImageFormat
-from .formats import format_of as format_of
+from .formats import ImageFormat
+from .space import SpacePlan
 from .vhd.create import ParentOfNew, new_dynamic, new_fixed
 from .vhd.disk import VhdDisk
 from .vhd.fixed import FixedVhd
@@ -51,19 +58,46 @@ def require_possible(path: Path, image: NewImage) -> None:
             raise _invalid(path, problem)
 
 
-def create_image(
-    path: Path, image: NewImage, parent: BackingStore | None = None, *, overwrite: bool = False
-) -> None:
-    """Create the image at `path`, atomically and durably. Blocking.
+@contextmanager
+def new_image(
+    path: Path,
+    image: NewImage,
+    parent: BackingStore | None = None,
+    *,
+    overwrite: bool = False,
+    owner: Path | None = None,
+    space: SpacePlan | None = None,
+) -> Iterator[Path]:
+    """Yield an empty image that appears at `path`, atomically and durably, if the block succeeds.
 
-    `parent` is the open parent of a differencing disk. Raises StorageError (INVALID if the
-    parameters are impossible or `path` exists).
+    `parent` is the open parent of a differencing disk. If root creates the image, it belongs to the
+    owner of the file or directory `owner`. See `new_file` for `overwrite`. Blocking. Raises
+    StorageError (INVALID if the parameters are impossible or `path` exists; OUT_OF_SPACE).
     """
     with new_file(path, overwrite=overwrite) as temporary:
-        fill_new(temporary, path, image, parent)
+        if image.kind is ImageKind.FIXED:
+            require_possible(path, image)
+            (space or SpacePlan(path, "a fixed image")).require(image.size_bytes, is_data=False)
+        _fill(temporary, path, image, parent)
+        yield temporary
+        if owner is not None:
+            give_to_owner(temporary, owner)
 
 
-def fill_new(file_path: Path, path: Path, image: NewImage, parent: BackingStore | None) -> None:
+def create_image(
+    path: Path,
+    image: NewImage,
+    parent: BackingStore | None = None,
+    *,
+    overwrite: bool = False,
+    owner: Path | None = None,
+) -> None:
+    """Create an empty image; see `new_image`."""
+    with new_image(path, image, parent, overwrite=overwrite, owner=owner):
+        pass
+
+
+def _fill(file_path: Path, path: Path, image: NewImage, parent: BackingStore | None) -> None:
     """Turn an empty file into a new image, which will be moved to `path`. Raises StorageError."""
     try:
         fd = open_file(file_path, os.O_RDWR)

@@ -17,9 +17,10 @@ from pathlib import Path
 
 from ..log import log_event
 from ..util import shell
+from ..util.permissions import make_directories_for
 from .base import BackingStore, Capabilities, ImageKind, StorageError, StorageFault
 from .blocks.chain import Chain, ParentFolders
-from .create import ImageFormat, NewImage, create_image, format_of, require_possible
+from .create import NewImage, create_image, require_possible
 from .directories import may_create, nearest_existing, require_writable
 from .file.allocation import (
     can_anchor,
@@ -35,6 +36,7 @@ from .file.errors import open_error
 from .file.file_system import is_copy_on_write
 from .file.locks import Locks, open_locked, require_no_writer
 from .filters import filtered
+from .formats import ImageFormat, format_of
 from .overlay import OverlayStore
 from .raw import RawStore
 from .request import DiskRequest
@@ -299,8 +301,8 @@ def _create(image: Path, request: DiskRequest) -> None:
         _require_length(image, request.size_bytes)
     if request.dry_run:
         return
-    image.parent.mkdir(parents=True, exist_ok=True)
-    create_image(image, new)
+    make_directories_for(image.parent, request.owner or image)
+    create_image(image, new, owner=request.owner)
     log_event(_log, logging.INFO, "image_created", path=image, size_bytes=request.size_bytes)
 
 

@@ -20,6 +20,7 @@ class DiskRequest:
     - `limit_bytes`: the image file does not grow beyond this
     - `format`: the image format, by default from the file name, as it always is for parents
     - `creates`: whether a missing file is created
+    - `owner`: if root creates the image, it belongs to the owner of this path
     - `parent_folders`: directories that may hold parents, in addition to the image's own
     - `replays_parents`: replay the logs of parents in their files
     - `dry_run`: only check that the disk can be opened or created. The store is read-only, or an
@@ -38,6 +39,7 @@ class DiskRequest:
     limit_bytes: int | None = None
     format: ImageFormat | None = None
     creates: bool = True
+    owner: Path | None = None
     parent_folders: ParentFolders = ()
     replays_parents: bool = False
     dry_run: bool = False

@@ -74,7 +74,7 @@ def give_to_owner(path: Path, reference: Path) -> None:
     if sys.platform != "win32" and os.geteuid() == 0:
         reference = reference.absolute()
         status = next(one for one in (reference, *reference.parents) if one.exists()).stat()
-        with suppress(PermissionError):  # a file system without owners, or NFS with root_squash
+        with suppress(OSError):  # a file system without owners, or NFS with root_squash
             os.chown(path, status.st_uid, status.st_gid, follow_symlinks=False)
 
 

@@ -10,7 +10,8 @@ SCRIPT = """
 import asyncio, sys
 from pathlib import Path
 from pyiscsi_target.storage.base import ImageKind
-from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.file.allocation import room_to_grow, space_used
 from pyiscsi_target.windows.files import set_sparse
 from pyiscsi_target.storage.open import open_image

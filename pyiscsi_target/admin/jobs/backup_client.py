@@ -9,11 +9,13 @@ from ...backup.offline_lock import offline_backup
 from ...backup.point_in_time import DiskLost, Piece, PointInTime, PointInTimeDisk, PointInTimeLost
 from ...config.model import Config
 from ...config.pipe import base_dir_of
+from ...disks.reserves import least_reserves
 from ...state.store import StateError, StateStore, require_state_dir
 from ...storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, DirtyBitmap
 from ...storage.schemes import is_volatile
+from ...storage.space import Reserves
 from ...util.permissions import give_to_owner, make_directories_for, make_private_directory
-from ..control import ControlError, Incoming, Json, NotRunning, require_support
+from ..control import ControlError, Incoming, Json, NotRunning, ask, require_support
 from ..handlers.offline import ask_for_data, wait_for_server
 from ..handlers.restore import PIECE
 
@@ -31,6 +33,17 @@ def create_state_dir(config: Config, path: Path) -> None:
             make_private_directory(state_dir, exist_ok=True)
             give_to_owner(state_dir, path)
             StateStore(state_dir).close()
+
+
+def server_reserves(config: Config, destination: Path) -> Reserves:
+    """Return what must stay free for the running server while a file is written. Blocking."""
+    try:
+        request = {"dry_run": True, "yields": False}
+        return dict(ask(config.server.state_dir, "backup", **request)["reserves"])
+    except NotRunning:
+        return {}
+    except (ControlError, KeyError):  # it is busy with a backup, has no disks, or is older
+        return least_reserves(destination)
 
 
 @contextmanager

@@ -1,58 +1,73 @@
 """Copies the content of an image in a backup to a new image file."""
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import aclosing
+from collections.abc import Iterator, Sequence
+from contextlib import aclosing, contextmanager
 from pathlib import Path
 
 from crc32c import crc32c
 
-from ...storage.blocks.buffers import all_zero
+from ...storage.base import ImageKind
 from ...storage.blocks.content import read_into
-from ...storage.create import NewImage, create_image
+from ...storage.create import NewImage, new_image
 from ...storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap, runs
-from ...storage.file.ntfs import fill_ntfs_holes
-from ...storage.formats import ImageFormat
+from ...storage.images.convert import open_writer
 from ...storage.open import open_image
-from ..destination import (
-    Image,
-)
+from ...storage.space import SpacePlan
+from ..checksums import ZERO, read_records
+from ..destination import Image
 from ..output_file import unreliable
 from ..reading import drop_caches
 from ..verification import Inform, Progress, record
 from .recovery import Content
 
 
-def extract(
-    image: Image, path: Path, wanted: NewImage, inform: Inform, progress: Progress
-) -> Content:
-    """Copy an image to a new file, and record any damage. Raises StorageError and OSError."""
-    create_image(path, wanted)
+def require_space(space: SpacePlan, copies: Sequence[tuple[Image, NewImage]]) -> None:
+    """Raise StorageError if these images cannot all be extracted. Blocking."""
+    fixed_bytes = sum(new.size_bytes for _, new in copies if new.kind is ImageKind.FIXED)
+    thin = [image for image, new in copies if new.kind is not ImageKind.FIXED]
+    space.require(fixed_bytes, is_data=False)
+    # Counting takes a while for large disks, and is needless if even whole blocks fit.
+    if fixed_bytes + sum(one.entry.records for one in thin) * BLOCK_BYTES > space.spare_bytes():
+        records = (each for one in thin for each in read_records(one.path, one.entry.size_bytes))
+        data_bytes = sum(BLOCK_BYTES - digests.count(ZERO) * CHUNK_BYTES for _, digests in records)
+        space.require(fixed_bytes + data_bytes)
+
+
+@contextmanager
+def extracted(
+    image: Image,
+    path: Path,
+    wanted: NewImage,
+    space: SpacePlan,
+    inform: Inform,
+    progress: Progress,
+    *,
+    owner: Path | None = None,
+) -> Iterator[Content]:
+    """Copy an image to a `new_image`, and record any damage. Raises StorageError."""
     content = Content(image)
-    asyncio.run(_copy(content, path, wanted.format, progress))
-    fill_ntfs_holes(path)
-    record(image, content.check, inform)
-    return content
+    with new_image(path, wanted, owner=owner, space=space) as temporary:
+        if not asyncio.run(_copy(content, temporary, wanted, space, progress)):
+            raise unreliable(path)
+        record(image, content.check, inform)
+        yield content
 
 
 async def _copy(
-    content: Content, path: Path, image_format: ImageFormat, progress: Progress
-) -> None:
-    """Write the chunks that are not zero, and read them back from the medium."""
+    content: Content, file: Path, wanted: NewImage, space: SpacePlan, progress: Progress
+) -> bool:
+    """Write the chunks that are not zero, and return whether the medium returns the same data."""
     size_bytes = content.image.entry.size_bytes
     copied, written, found = DirtyBitmap(), 0, 0
-    async with (
-        open_image(path, read_only=False, image_format=image_format) as target,
-        aclosing(content.pieces()) as pieces,
-    ):
+    async with open_writer(file, wanted, space) as writer, aclosing(content.pieces()) as pieces:
         async for piece in pieces:
             progress(piece.offset_bytes, size_bytes)
-            for offset, data in _data_runs(piece.offset_bytes, memoryview(piece.data or b"")):
-                copied.mark(offset, len(data))
-                written = crc32c(data, written)
-                if not target.write_now(offset, (data,)):
-                    await target.write(offset, (data,))
-    async with open_image(path, read_only=True, image_format=image_format) as target:
+            data = memoryview(piece.data or b"")
+            for start, end in await writer.write(piece.offset_bytes, data):
+                copied.mark(piece.offset_bytes + start, end - start)
+                written = crc32c(data[start:end], written)
+    async with open_image(file, read_only=True, image_format=wanted.format) as target:
         drop_caches(target)
         for block in copied.blocks():
             offset = block * BLOCK_BYTES
@@ -60,12 +75,4 @@ async def _copy(
                 data = memoryview(bytearray(end - start))
                 await read_into(target, offset + start, data)
                 found = crc32c(data, found)
-    if found != written:
-        raise unreliable(path)
-
-
-def _data_runs(offset_bytes: int, block: memoryview) -> Iterator[tuple[int, memoryview]]:
-    """Yield the runs of chunks that are not zero, with their offsets."""
-    starts = enumerate(range(0, len(block), CHUNK_BYTES))
-    mask = sum(1 << chunk for chunk, at in starts if not all_zero((block[at : at + CHUNK_BYTES],)))
-    return ((offset_bytes + start, block[start:end]) for start, end in runs(mask, len(block)))
+    return found == written

@@ -18,6 +18,7 @@ from ...storage.base import ImageKind, StorageError, StorageFault
 from ...storage.create import NewImage
 from ...storage.file.durability import sync_directory
 from ...storage.formats import ImageFormat
+from ...storage.space import SpacePlan
 from ...storage.vhdx.format import DISK_BYTES_MAX
 from ...util.errors import ExpectedError, UsageError
 from ...util.files import LONG_RETRY_S, remove, remove_tree, rename
@@ -42,7 +43,7 @@ from ..output_file import FileSystem
 from ..pruning import StillNeeded, require_unlocked
 from ..verification import Inform, Progress
 from .config import write_config
-from .extraction import extract
+from .extraction import extracted, require_space
 from .recovery import Content, Inspector
 from .selection import Candidate, candidates_in
 
@@ -113,6 +114,7 @@ class _Restore:
         self._new, self._options, self._file_system = new, options, file_system
         self._inform, self._progress = inform, progress
         self._inspector = Inspector(inform, progress)
+        self._space = SpacePlan(options.into, "the restored disks")
 
     def best_of(self, candidates: Sequence[Candidate]) -> Restored:
         """Restore the first candidate that is intact, or else as much as possible of the best."""
@@ -176,6 +178,8 @@ class _Restore:
 
         formats = {name: self._usual_format(image) for name, image in backup.images.items()}
         wanted = dict(self._new_images(candidate.images, note))
+        copies = [(one, wanted[one.disk]) for one in candidate.images if self._is_wanted(one)]
+        require_space(self._space, copies)
         formats |= {name: one.format for name, one in wanted.items()}
         write_config(backup, new, formats, note, as_copy=options.as_copy, portals=options.portals)
         disks = load_config(new / CONFIG).disks
@@ -206,8 +210,8 @@ class _Restore:
         if self._options.dry_run:
             return self._inspector.read(image, progress)
         path = self._new / DISKS / f"{image.disk}{wanted.format.value}"
-        content = extract(image, path, wanted, self._inform, progress)
-        self._inspector.add(content)
+        with extracted(image, path, wanted, self._space, self._inform, progress) as content:
+            self._inspector.add(content)
         if not self._is_wanted(image):
             remove(path)
         return content

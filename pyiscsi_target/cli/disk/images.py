@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import click
@@ -11,28 +12,28 @@ from ...admin.actions.configs import disk_path
 from ...admin.actions.disk_inventory import list_disks
 from ...admin.actions.disks.resize import in_whole_blocks, sector_bytes_of
 from ...admin.actions.inventory import current_status
+from ...admin.jobs.backup_client import server_reserves
 from ...config.load import load_config
 from ...config.values import format_size
 from ...storage.base import BackingStore, Finding, ImageKind, Remedy, StorageError, StorageFault
 from ...storage.ceph.disk import CephDisk
 from ...storage.ceph.image import Login
 from ...storage.ceph.image_name import ImageName
-from ...storage.create import SECTOR_BYTES, NewImage, create_image, fill_new
+from ...storage.create import SECTOR_BYTES, NewImage, create_image, new_image
 from ...storage.file.locks import Locks
-from ...storage.file.new_file import new_file_async
 from ...storage.formats import FORMATS, VHD_DYNAMIC_MAX_BYTES, ImageFormat, format_of
 from ...storage.images.check import check_image, repair_image
 from ...storage.images.children import create_child
 from ...storage.images.compact import compact_image
-from ...storage.images.convert import copy_disk, verify_copy
+from ...storage.images.convert import ImageWriter, copy_disk, open_writer, verify_copy
 from ...storage.images.in_ceph import describe_in_ceph, name_in_ceph, new_in_ceph
 from ...storage.images.inspect import ImageDescription, describe_chain, mapped_shares
 from ...storage.images.merge import merge_image
 from ...storage.images.orphans import require_no_orphans
 from ...storage.images.snapshots import mapped_errors
 from ...storage.images.truncated import accept_truncation, find_truncation
-from ...storage.open import open_image
 from ...storage.schemes import is_in_ceph
+from ...storage.space import SpacePlan
 from ...storage.truncation import why_incomplete
 from ...storage.vhd.check import FOOTER_MISSING
 from ...storage.vhd.disk import VhdDisk
@@ -128,6 +129,7 @@ def create(
             block_bytes=block_size,
             size_bytes=size,
             overwrite=force,
+            owner=path.parent,
             parent_folders=parent_folders,
         )
     else:
@@ -137,7 +139,7 @@ def create(
             raise click.UsageError("--size is required")
         size = in_whole_blocks(size, sector_size or SECTOR_BYTES)
         image = NewImage(image_format, kind, size, block_size, sector_size)
-        create_image(path, image, overwrite=force)
+        create_image(path, image, overwrite=force, owner=path.parent)
         if image_format is ImageFormat.VHD and size > VHD_DYNAMIC_MAX_BYTES:
             most = VHD_DYNAMIC_MAX_BYTES >> 30
             limit = f"Hyper-V and QEMU cannot open a VHD larger than {most} GiB"
@@ -230,27 +232,32 @@ def convert(
     wanted = NewImage(image_format, KINDS[kind_name], 0, block_size, sector_size)
     if force:
         require_no_orphans(target)
+    reserves = server_reserves(load_config(image.config), target) if image.config else {}
+    space = SpacePlan(target, "the copy", reserves)
     disk = image.open(source_format, _SOURCE_FORMAT, login)
     if isinstance(disk, VhdDisk) and disk.may_be_incomplete:
         echo(f"{source}: warning: {FOOTER_MISSING}", err=True)
-    asyncio.run(_convert(disk, target, wanted, force))
+    with ExitStack() as finish:  # this may wait for the file system, so it follows the event loop
+        asyncio.run(_convert(disk, wanted, space, force, finish))
     add_result(path=target, format=image_format.name.lower(), kind=kind_name)
     echo(f"{target}: {kind_name} {image_format.name.lower()}, verified copy of {source}")
     warn_of_name(target, image_format)
 
 
-async def _convert(disk: BackingStore, target: Path, wanted: NewImage, force: bool) -> None:
-    async with disk, new_file_async(target, overwrite=force) as temporary:
-        image = _sized(wanted, disk)
-        await asyncio.to_thread(fill_new, temporary, target, image, None)
-        async with open_image(temporary, read_only=False, image_format=wanted.format) as copy:
+async def _convert(
+    disk: BackingStore, wanted: NewImage, space: SpacePlan, force: bool, finish: ExitStack
+) -> None:
+    async with disk:
+        image, path = _sized(wanted, disk), space.path
+        creation = new_image(path, image, overwrite=force, owner=path.parent, space=space)
+        async with open_writer(finish.enter_context(creation), image, space) as copy:
             await _copy(disk, copy)
 
 
 async def _convert_to_ceph(disk: BackingStore, target: ImageName, login: Login) -> None:
     size_bytes = -(-disk.size_bytes // SECTOR_BYTES) * SECTOR_BYTES
     async with disk, new_in_ceph(target, login, size_bytes) as copy:
-        await _copy(disk, copy)
+        await _copy(disk, ImageWriter(copy))
 
 
 def _sized(wanted: NewImage, disk: BackingStore) -> NewImage:
@@ -265,10 +272,11 @@ def _sized(wanted: NewImage, disk: BackingStore) -> NewImage:
     return NewImage(wanted.format, wanted.kind, size, wanted.block_bytes, sector)
 
 
-async def _copy(disk: BackingStore, copy: BackingStore) -> None:
-    for name, work in (("copying", copy_disk), ("verifying", verify_copy)):
-        with progress_bar(name) as progress:
-            await work(disk, copy, lambda done: progress(done, disk.size_bytes))
+async def _copy(disk: BackingStore, copy: ImageWriter) -> None:
+    with progress_bar("copying") as progress:
+        await copy_disk(disk, copy, lambda done: progress(done, disk.size_bytes))
+    with progress_bar("verifying") as progress:
+        await verify_copy(disk, copy.store, lambda done: progress(done, disk.size_bytes))
 
 
 # Info

@@ -16,6 +16,7 @@ from ...storage.create import NewImage, create_image
 from ...storage.images.children import create_child
 from ...storage.open import require_creatable
 from ...storage.schemes import image_path
+from ...util.permissions import make_directories_for
 from ...util.similar_names import SimilarNames
 
 _log = logging.getLogger(__name__)
@@ -39,15 +40,15 @@ def create_missing_images(config: Config, base_dir: Path) -> None:
         if any(os.path.realpath(one) not in own for one in similar.of(path)):
             continue
         require_creatable(path, base_dir)
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_directories_for(path.parent, owner := config.server.state_dir)
         if disk.differencing_of is not None:
             folders = disk.parent_folders(config.server.parent_folders)
-            create_child(path, disk.differencing_of, parent_folders=folders)
+            create_child(path, disk.differencing_of, owner=owner, parent_folders=folders)
         else:
             assert disk.size_bytes is not None
             kind, sector = ImageKind(disk.kind), disk.block_size
             new = NewImage(disk.image_format, kind, disk.size_bytes, sector_bytes=sector)
-            create_image(path, new)
+            create_image(path, new, owner=owner)
         log_event(_log, logging.WARNING, "image_created", disk=name, path=path)
         created.append(name)
     forget_sizes(created, config.server.state_dir)

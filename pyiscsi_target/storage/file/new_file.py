@@ -4,13 +4,12 @@ Files are written under a temporary name in the same directory. A new file is th
 name, because a link, unlike a rename, never replaces anything. All functions may block.
 """
 
-import asyncio
 import errno
 import os
 import stat
 import tempfile
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from ...util import files
@@ -63,19 +62,6 @@ def new_file(path: Path, *, overwrite: bool = False) -> Iterator[Path]:
         if replaces:
             locks.lock(path)
         yield from _filled(path, locks if replaces else None)
-
-
-@asynccontextmanager
-async def new_file_async(path: Path, *, overwrite: bool = False) -> AsyncIterator[Path]:
-    """Like `new_file`, for a command's event loop. The last step may wait, so it uses a thread."""
-    creation = new_file(path, overwrite=overwrite)
-    temporary = creation.__enter__()
-    try:
-        yield temporary
-    except BaseException as error:
-        await asyncio.to_thread(creation.__exit__, type(error), error, error.__traceback__)
-        raise
-    await asyncio.to_thread(creation.__exit__, None, None, None)
 
 
 def require_valid_name(path: Path) -> None:

@@ -6,10 +6,9 @@ from pathlib import Path
 from ...log import log_event
 from ..base import ImageKind, StorageError
 from ..blocks.chain import ParentFolders
-from ..create import NewImage, fill_new
+from ..create import NewImage, new_image
 from ..directories import folders_of
 from ..file.locks import Locks
-from ..file.new_file import new_file
 from ..formats import format_of
 from ..open import open_image
 from .inspect import describe_chain
@@ -24,6 +23,7 @@ def create_child(
     block_bytes: int = 0,
     size_bytes: int | None = None,
     overwrite: bool = False,
+    owner: Path | None = None,
     parent_folders: ParentFolders = (),
     locks: Locks | None = None,
     is_new: bool = True,
@@ -32,7 +32,7 @@ def create_child(
 
     The child has the parent's format and, by default, its size and block size. The parent's own
     ancestors may be in its directory or in `parent_folders`. Pass `is_new=False` to suppress the
-    log event when the file will replace another one. Blocking. Raises StorageError.
+    log event when the file will replace another one. See `new_image` for the rest.
     """
     folders = None if parent_folders is None else (*folders_of(parent), *parent_folders)
     with open_image(parent, read_only=True, parent_folders=parent_folders, locks=locks) as disk:
@@ -42,8 +42,7 @@ def create_child(
             disk.size_bytes if size_bytes is None else size_bytes,
             block_bytes or getattr(disk, "block_bytes", 0),
         )
-        with new_file(path, overwrite=overwrite) as temporary:
-            fill_new(temporary, path, image, disk)
+        with new_image(path, image, disk, overwrite=overwrite, owner=owner) as temporary:
             try:  # verify that it finds its parent and that the chain is not too long
                 open_image(
                     temporary,

@@ -1,35 +1,66 @@
-"""Copying one open disk to another while preserving holes, and verifying the copy."""
+"""Writes the data of new images while preserving holes, and copies and verifies disks."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
 
 from ...util.memory import page_aligned
-from ..base import BackingStore, StorageError, StorageFault
+from ..base import BackingStore, ImageKind, StorageError, StorageFault
 from ..blocks.buffers import all_zero, same
 from ..blocks.content import CHUNK_BYTES, data_chunks, read_into
-
-_GRAIN_BYTES = 64 << 10  # the shortest run of zeroes that becomes a hole
+from ..create import NewImage
+from ..dirty_bitmap import CHUNK_BYTES as _GRAIN_BYTES  # the shortest run that becomes a hole
+from ..open import open_image
+from ..space import SpacePlan
 
 Progress = Callable[[int], None]
 """Called with the number of bytes processed so far."""
 
 
-async def copy_disk(source: BackingStore, target: BackingStore, progress: Progress) -> None:
-    """Copy everything that is not zero, and flush. Raises StorageError.
+class ImageWriter:
+    """Writes to a store that holds only zeroes, within a space plan if it has one."""
 
-    `target` must be large enough, and hold only zeroes.
-    """
+    def __init__(self, store: BackingStore, space: SpacePlan | None = None) -> None:
+        self.store, self._space = store, space
+        self._block = -1  # of a VHD or VHDX: the one that was written last
+
+    async def write(self, offset_bytes: int, data: memoryview) -> list[tuple[int, int]]:
+        """Write what is not zero, and return (start, end) of those runs. Raises StorageError."""
+        store, runs = self.store, [*_data_in(data)]
+        for start, end in runs:
+            await self._take_space(offset_bytes + end - 1, end - start)
+            rest = -end % store.capabilities.logical_block_bytes  # a raw file may end in a block
+            pieces = (data[start:end], bytes(rest)) if rest else (data[start:end],)
+            if not store.write_now(offset_bytes + start, pieces):
+                await store.write(offset_bytes + start, pieces)
+        return runs
+
+    async def _take_space(self, position: int, length_bytes: int) -> None:
+        if self._space is None:
+            return
+        await self._space.take_async(length_bytes)
+        block_bytes = getattr(self.store, "block_bytes", 0)
+        if block_bytes and position // block_bytes != self._block:
+            # On a file system without holes, the first write to a block allocates all of it.
+            self._block = position // block_bytes
+            self._space.check()
+
+
+@asynccontextmanager
+async def open_writer(file: Path, image: NewImage, space: SpacePlan) -> AsyncIterator[ImageWriter]:
+    """Open the file that `new_image` has yielded, and flush it afterwards. Raises StorageError."""
+    async with open_image(file, read_only=False, image_format=image.format) as store:
+        yield ImageWriter(store, None if image.kind is ImageKind.FIXED else space)
+
+
+async def copy_disk(source: BackingStore, target: ImageWriter, progress: Progress) -> None:
+    """Copy a disk to one that is at least as large, and flush. Raises StorageError."""
     buffer = page_aligned(CHUNK_BYTES)
-    unit = target.capabilities.logical_block_bytes
     async for offset, length in data_chunks(source, 0, source.size_bytes):
         progress(offset)
-        data = buffer[:length]
-        await read_into(source, offset, data)
-        for start, end in _data_in(data):
-            rest = -end % unit  # a raw file may end within a block
-            pieces = (data[start:end], bytes(rest)) if rest else (data[start:end],)
-            if not target.write_now(offset + start, pieces):
-                await target.write(offset + start, pieces)
-    await target.flush()
+        await read_into(source, offset, buffer[:length])
+        await target.write(offset, buffer[:length])
+    await target.store.flush()
     progress(source.size_bytes)
 
 

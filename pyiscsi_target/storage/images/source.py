@@ -6,8 +6,7 @@ from pathlib import Path
 from ..base import BackingStore
 from ..ceph.image import Login
 from ..file.new_file import require_valid_name
-from ..formats import FORMATS as FORMATS
-from ..formats import format_of
+from ..formats import FORMATS, format_of
 from ..open import open_image
 from ..probe import require_format
 from .in_ceph import name_in_ceph, open_in_ceph

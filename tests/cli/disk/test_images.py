@@ -231,7 +231,7 @@ def test_convert_overwrites_only_with_force(source, tmp_path):
 
 def test_convert_fails_if_the_copy_differs(source, tmp_path, monkeypatch):
     async def copy_badly(disk, copy, progress):
-        await copy.write(3 * MIB, (b"no" * 256,))
+        await copy.write(3 * MIB, memoryview(b"no" * 256))
 
     monkeypatch.setattr(module, "copy_disk", copy_badly)
     assert "the copy differs" in refused("convert", source, tmp_path / "t.vhd")

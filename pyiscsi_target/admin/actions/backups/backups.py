@@ -21,7 +21,7 @@ from ....backup.destination import (
 )
 from ....backup.offline_lock import holding
 from ....backup.output_file import FileSystem
-from ....backup.restore.extraction import extract
+from ....backup.restore.extraction import extracted, require_space
 from ....backup.restore.recovery import Content, Inspector
 from ....backup.restore.selection import copies_of, seed_of
 from ....backup.verification import Progress, changed_files, problems_of, verify_images
@@ -35,16 +35,16 @@ from ....server.reload.change import Detail, Difference, Predicate
 from ....state.store import StateError, StateReader, StateStore, require_state_dir
 from ....storage.base import ImageKind
 from ....storage.create import NewImage, require_possible
-from ....storage.file.new_file import new_file
 from ....storage.formats import ImageFormat
 from ....storage.open import require_creatable
 from ....storage.schemes import image_path
+from ....storage.space import SpacePlan
 from ....util.errors import ExpectedError, UsageError
-from ....util.files import remove
-from ....util.permissions import give_to_owner, make_directories_for
+from ....util.permissions import make_directories_for
 from ...control import ControlError, Incoming, Json, NotRunning, answer_in, ask
 from ...handlers.offline import ask_for_data
 from ...handlers.restore import PIECE
+from ...jobs.backup_client import server_reserves
 from ...jobs.backup_report import known_destinations
 from ...monitoring.last_backups import report, try_report
 from ..action import Action, Button, Disk, FormField, Text
@@ -325,7 +325,7 @@ class RestoreDisk(Action):
         if disk.differencing_of is not None:
             raise UsageError(f"{new_file}: is missing; create it with `disk create`, then restore")
         require_creatable(new_file, base_dir_of(context.file))
-        require_possible(new_file, self._new_image(config, image, entry.size_bytes))
+        require_possible(new_file, wanted := self._new_image(config, image, entry.size_bytes))
         if disk.image_format is ImageFormat.RAW:
             directory = next(one for one in new_file.parents if one.is_dir())
             if not FileSystem.probe(directory).fits_raw(entry.size_bytes, 0):
@@ -333,6 +333,7 @@ class RestoreDisk(Action):
                     f"{new_file}: a raw image of {format_size(entry.size_bytes)} does not fit"
                     ' there; in the config, give the disk a .vhdx path and format = "vhdx"'
                 )
+        require_space(_restore_space(config, new_file), [(image, wanted)])
         response: Json = {"users": [], "harmful": None, "size_bytes": 0, "is_open": False}
         with suppress(NotRunning):
             response = ask(config.server.state_dir, "restore_disk", file_is_missing=True, **request)
@@ -457,13 +458,16 @@ class RestoreDisk(Action):
     ) -> None:
         """Create the missing file of the disk."""
         wanted = self._new_image(config, chosen.image, size_bytes)
-        make_directories_for(file.parent, config.server.state_dir)
-        with ExitStack() as resized, new_file(file) as temporary:
-            remove(temporary)
-            with context.progress("restoring") as progress:
-                content = extract(chosen.image, temporary, wanted, context.inform, progress)
+        space, owner = _restore_space(config, file), config.server.state_dir
+        make_directories_for(file.parent, owner)
+        with (
+            ExitStack() as resized,
+            context.progress("restoring") as progress,
+            extracted(
+                chosen.image, file, wanted, space, context.inform, progress, owner=owner
+            ) as content,
+        ):
             _require_unchanged(chosen, content)
-            give_to_owner(temporary, config.server.state_dir)
             resized.enter_context(sizes_in_config(context.file, config, {self.disk: size_bytes}))
         delete_marker(config.server.state_dir, self.disk)
 
@@ -477,6 +481,10 @@ class RestoreDisk(Action):
         except ExpectedError as error:
             text = f"The disk stays larger than its backup, with zeroes at the end: {error}"
             context.inform(logging.WARNING, text)
+
+
+def _restore_space(config: Config, file: Path) -> SpacePlan:
+    return SpacePlan(file, "the restored image", server_reserves(config, file))
 
 
 def _other_identity(image: Image, seed: str | None) -> str | None:

@@ -3,47 +3,40 @@
 import asyncio
 import logging
 import os
-import shutil
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ....backup.point_in_time import Piece
+from ....backup.verification import Progress
 from ....config.edit import ConfigEdit, add_disk, add_lun
 from ....config.load import config_error
 from ....config.model import Config
-from ....config.values import format_size
 from ....disks.detached import announce_new_image, take_announcement
-from ....storage.base import BackingStore, ImageKind, StorageError, StorageFault
-from ....storage.blocks.buffers import all_zero
-from ....storage.create import NewImage, fill_new
-from ....storage.file.new_file import new_file_async
+from ....disks.reserves import least_reserves
+from ....storage.base import ImageKind
+from ....storage.create import NewImage, new_image
 from ....storage.formats import ImageFormat, format_of
-from ....storage.images.convert import copy_disk
+from ....storage.images.convert import copy_disk, open_writer
 from ....storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
 from ....storage.open import open_image, require_creatable
 from ....storage.schemes import image_path, is_volatile
+from ....storage.space import SpacePlan
 from ....util.files import discard
 from ....util.permissions import give_to_owner, make_directories_for
 from ...control import ControlError, require_support
-from ...jobs.backup_client import point_in_time_of
+from ...jobs.backup_client import point_in_time_of, server_reserves
 from ..action import Action, Button, Disk, FormField, Target, Text
-from ..configs import relative_path, require_disk, require_target
+from ..configs import relative_path, require_disk
 from ..context import ActionContext, Outcome
 from ..disk_inventory import list_disks
 from ..inventory import current_status
 from ..locks import POINT_IN_TIME, Lock, disk_lock
 from .luns import free_lun
-from .mappings import Lun
+from .mappings import Lun, NoTarget, chosen_target
 from .new_disk import new_image_path, take_name
 from .snapshots import images_with_snapshots
-
-MAX_RESERVE_BYTES = 1 << 30
-"""A clone leaves this much space, or 5% of a smaller file system, for the disks that are served."""
 
 # The other keys identify the source, describe its file, or keep that file unchanged.
 _INHERITED_KEYS = (
@@ -75,6 +68,7 @@ class CloneDisk(Action):
         Target, Field(description="Target of the new disk.  [default: the target of DISK]")
     ] = None
     lun: Lun = None
+    no_target: NoTarget = False
 
     def locks(self, config: Config) -> list[Lock]:
         locks = [disk_lock(config, self.disk, shared=True), disk_lock(config, self.name)]
@@ -86,13 +80,16 @@ class CloneDisk(Action):
             source = require_disk(config, context.file, self.disk)
             image = new_image_path(config, context.file, self.name, _clone_format(config, source))
             require_creatable(image, context.file.absolute().parent)
-            snapshot = self._check_source(context, config, source, image)
+            snapshot = self._check_source(context, config, source)
             quiet = replace(context, inform=lambda level, text: None)
             target, lun = self._add_to_config(quiet, edit, source, image)
             take_name(
                 context if context.dry_run else replace(quiet, dry_run=True), config, self.name
             )
             preview = replace(context, dry_run=True).apply(edit, "")
+        reserves = {**least_reserves(image), **server_reserves(config, image)}
+        space = SpacePlan(image, "the clone", reserves)
+        space.require(1)  # the source's allocated blocks may hold zeroes, which take no space
         facts = {"disk": self.name, "source": source, "path": str(image.absolute())}
         context.inform(
             logging.WARNING,
@@ -106,32 +103,26 @@ class CloneDisk(Action):
         # The config is unlocked while the data is copied, which can take hours.
         with context.progress("copying") as progress:
             if snapshot is None:
-                _copy_disk(context, config, source, image, progress)
+                _copy_disk(context, config, source, space, progress)
             else:
-                asyncio.run(_copy_snapshot(context, config, source, snapshot, image, progress))
-        give_to_owner(image, config.server.state_dir)
+                _copy_snapshot(context, config, source, snapshot, space, progress)
         announce_new_image(image, config.server.state_dir)
         try:
             with context.edit() as edit:
                 target, lun = self._add_to_config(context, edit, source, image)
                 take_name(context, edit.config, self.name)
-                message = (
-                    f'Cloned {self._describe(source)} to disk "{self.name}", LUN {lun} of target'
-                    f" {target}."
-                )
+                mapping = f"LUN {lun} of target {target}" if target else "without a target"
+                message = f'Cloned {self._describe(source)} to disk "{self.name}", {mapping}.'
                 return context.apply(edit, message).with_result(**facts, target=target, lun=lun)
         except Exception:
             take_announcement(image, config.server.state_dir)
             discard(image)
             raise
 
-    def _check_source(
-        self, context: ActionContext, config: Config, source: str, image: Path
-    ) -> Path | None:
-        """Check that the source can be copied to `image`, and return the snapshot's file if any."""
+    def _check_source(self, context: ActionContext, config: Config, source: str) -> Path | None:
+        """Check that the source can be copied, and return the snapshot's file if any."""
         if is_volatile(config.disks[source].path):
             raise config_error(context.file, ("disks", source), "a RAM disk cannot be cloned")
-        _require_reserve(image)
         if self.snapshot is not None:
             file = images_with_snapshots(config, context.file, [source])[source]
             snapshot = existing_snapshot(file, self.snapshot)
@@ -153,20 +144,22 @@ class CloneDisk(Action):
 
     def _add_to_config(
         self, context: ActionContext, edit: ConfigEdit, source: str, image: Path
-    ) -> tuple[str, int]:
+    ) -> tuple[str | None, int | None]:
         """Add the clone to the edited config, and return its target and LUN."""
         config, name = edit.config, self.name
         if name in config.disks:
             raise config_error(context.file, ("disks", name), "already exists")
         disk = config.disks[require_disk(config, context.file, source)]
         targets = [one for one, target in config.targets.items() if source in target.disks]
-        wanted = self.target or (targets[0] if len(targets) == 1 else None)
-        target = require_target(config, context.file, wanted)
-        lun = free_lun(config, context.file, target, name, self.lun, context.inform, is_new=True)
+        wanted = self.target or (targets[0] if len(targets) == 1 and not self.no_target else None)
+        target = chosen_target(config, context.file, wanted, self.lun, no_target=self.no_target)
         add_disk(edit.document, name, relative_path(image, context.file), disk.block_size)
         settings = edit.document.unwrap()["disks"][source]
         inherited = {key: value for key, value in settings.items() if key in _INHERITED_KEYS}
         edit.document["disks"][name].update(inherited)
+        if target is None:
+            return None, None
+        lun = free_lun(config, context.file, target, name, self.lun, context.inform, is_new=True)
         add_lun(edit.document, target, lun, name)
         return target, lun
 
@@ -183,73 +176,50 @@ def _clone_format(config: Config, source: str) -> ImageFormat:
 
 
 def _copy_disk(
-    context: ActionContext,
-    config: Config,
-    source: str,
-    image: Path,
-    progress: Callable[[int, int], None],
+    context: ActionContext, config: Config, source: str, space: SpacePlan, progress: Progress
 ) -> None:
-    """Write a point-in-time copy of a disk, which may be in use, to `image`."""
+    """Write a point-in-time copy of a disk, which may be in use, to the path of `space`."""
 
-    async def write(size_bytes: int, block_size: int, pieces: Iterator[Piece]) -> None:
-        async with _new_image(image, size_bytes, block_size) as copy:
+    async def write(file: Path) -> None:
+        async with open_writer(file, image, space) as writer:
             for piece in pieces:
-                if piece.data is not None and not all_zero((piece.data,)):
-                    _require_reserve(image)
-                    await copy.write(piece.offset_bytes, (piece.data,))
-                progress(piece.offset_bytes + piece.length_bytes, size_bytes)
+                await writer.write(piece.offset_bytes, memoryview(piece.data or b""))
+                progress(piece.offset_bytes + piece.length_bytes, disk.size_bytes)
 
     needs_server = context.needs_server
     with point_in_time_of(config, context.file, [source], needs_server=needs_server) as instant:
         if source in instant.not_ready:
             raise ControlError(f'disk "{source}" is unavailable: {instant.not_ready[source]}')
         disk, pieces = next(instant.read())
-        asyncio.run(write(disk.size_bytes, disk.block_size, pieces))
+        image = _dynamic_image(space.path, disk.size_bytes, disk.block_size)
+        with new_image(space.path, image, owner=config.server.state_dir) as temporary:
+            asyncio.run(write(temporary))
 
 
-async def _copy_snapshot(
+def _copy_snapshot(
     context: ActionContext,
     config: Config,
     source: str,
     snapshot: Path,
-    image: Path,
-    progress: Callable[[int, int], None],
+    space: SpacePlan,
+    progress: Progress,
 ) -> None:
-    def advance(done_bytes: int) -> None:
-        _require_reserve(image)
-        progress(done_bytes, size_bytes)
+    async def write(file: Path) -> None:
+        async with store, open_writer(file, image, space) as writer:
+            await copy_disk(store, writer, lambda done_bytes: progress(done_bytes, size_bytes))
 
     disk = config.disks[source]
     size_bytes = snapshot_size(
         images_with_snapshots(config, context.file, [source])[source], snapshot
     )
     directories = disk.parent_folders(config.server.parent_folders)
-    async with (
-        open_image(
-            snapshot, read_only=True, image_format=disk.image_format, parent_folders=directories
-        ) as store,
-        _new_image(image, max(size_bytes, store.size_bytes), disk.block_size) as copy,
-    ):
-        await copy_disk(store, copy, advance)
+    with open_image(
+        snapshot, read_only=True, image_format=disk.image_format, parent_folders=directories
+    ) as store:
+        image = _dynamic_image(space.path, max(size_bytes, store.size_bytes), disk.block_size)
+        with new_image(space.path, image, owner=config.server.state_dir) as temporary:
+            asyncio.run(write(temporary))
 
 
-@asynccontextmanager
-async def _new_image(path: Path, size_bytes: int, block_size: int) -> AsyncIterator[BackingStore]:
-    """Open a new dynamic image, which appears at `path` only if the block succeeds."""
-    image = NewImage(format_of(path), ImageKind.DYNAMIC, size_bytes, sector_bytes=block_size)
-    async with new_file_async(path) as temporary:
-        fill_new(temporary, path, image, None)
-        async with open_image(temporary, read_only=False, image_format=image.format) as store:
-            yield store
-
-
-def _require_reserve(image: Path) -> None:
-    """Raise StorageError before a clone takes the space that served disks need to grow."""
-    usage = shutil.disk_usage(next(parent for parent in image.parents if parent.exists()))
-    reserve_bytes = min(MAX_RESERVE_BYTES, usage.total // 20)
-    if usage.free < reserve_bytes:
-        message = (
-            f"{image}: not enough free space for the clone; {format_size(reserve_bytes)} must"
-            " remain free for the other disks"
-        )
-        raise StorageError(StorageFault.OUT_OF_SPACE, message)
+def _dynamic_image(path: Path, size_bytes: int, block_size: int) -> NewImage:
+    return NewImage(format_of(path), ImageKind.DYNAMIC, size_bytes, sector_bytes=block_size)

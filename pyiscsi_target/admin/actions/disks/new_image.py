@@ -60,7 +60,6 @@ class PlannedImage:
                     give_to_owner(directory, state_dir)
                 self._create(config)
                 undo.callback(self._remove, context)
-                give_to_owner(self.path, state_dir)
             announce_new_image(self.path, state_dir)
             try:
                 yield
@@ -72,13 +71,14 @@ class PlannedImage:
 
     def _create(self, config: Config) -> None:
         if self.parent is None:
-            create_image(self.path, self.image)
+            create_image(self.path, self.image, owner=config.server.state_dir)
             return
         create_child(
             self.path,
             self.parent,
             block_bytes=self.image.block_bytes,
             size_bytes=self.image.size_bytes or None,
+            owner=config.server.state_dir,
             parent_folders=config.server.parent_folders,
         )
 

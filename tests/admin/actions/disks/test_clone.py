@@ -106,8 +106,20 @@ async def test_a_clone_leaves_space_for_the_other_disks(tmp_path):
         config_of(mounted, disks={"disk": {"path": "disk.img"}})
         before = file.read_text(), sorted(mounted.iterdir())
         error = await fails("disk", "clone", "disk", "copy", "--config", file, status=1)
-        assert "must remain free" in error
+        assert "must stay free" in error
         assert (file.read_text(), sorted(mounted.iterdir())) == before
+
+
+async def test_a_clone_can_stay_without_a_target(tmp_path):
+    file = tmp_path / "config.toml"
+    clone = ("disk", "clone", "disk", "copy", "--no-target", "--config", file)
+    async with serving(config_of(tmp_path), tmp_path):
+        assert "cannot be combined" in await fails(*clone, "--lun", "3", status=2)
+        result = json.loads((await succeeds(*clone, "--json")).stdout)
+    assert (result["target"], result["lun"]) == (None, None)
+    config = load_config(file)
+    assert "copy" in config.disks
+    assert "copy" not in config.targets[TARGET].disks
 
 
 async def test_sizes_are_written_as_typed(tmp_path):

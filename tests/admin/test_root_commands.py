@@ -1,0 +1,90 @@
+"""Commands that root runs for a server that runs as an ordinary user."""
+
+import os
+import signal
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.lifecycle.lab import NOBODY
+from tests.lifecycle.processes import launching, until
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root can run commands as another user"),
+]
+
+CONFIG = """
+[server]
+portals = ["127.0.0.1:0"]
+state_dir = "state"
+
+[disks]
+x = { path = "disks/x.vhdx", size = "8 MiB" }
+v = { path = "disks/v.vhd", size = "8 MiB" }
+r = { path = "disks/r.img", size = "8 MiB" }
+
+[targets."iqn.2026-01.example:lab"]
+luns = { 0 = "x", 1 = "v", 2 = "r" }
+"""
+COMMANDS = (
+    "disk snapshot one x v r",
+    "disk snapshot two x v r",
+    "disk restore one x v r",
+    "disk clone x copy",
+    "disk clone v old --snapshot two --no-target",
+    "disk delete-snapshot two x v r",
+    "disk add added 8MiB --directory new/directory",
+    "disk attach other/created.vhdx --create --size 8MiB",
+    "disk convert disks/x@one.vhdx disks/converted.vhd",
+    "disk attach disks/converted.vhd",
+    "disk create disks/empty.vhdx --size 8MiB",
+    "disk create disks/child.vhdx --parent disks/empty.vhdx",
+    "disk attach disks/child.vhdx",
+    "backup config.toml backups",
+    "backups verify backups",
+)
+
+
+@pytest.mark.parametrize("is_running", [False, True], ids=["stopped", "running"])
+async def test_everything_that_root_creates_is_usable_by_the_server(is_running):
+    async def succeeds(command, user=0):
+        process = await launcher.start(command.split(), lab, user=user)
+        assert await process.wait() == 0, f"{command}: {process.stderr}"
+        files = [one for one in lab.rglob("*") if not one.is_relative_to(lab / "output")]
+        assert [one for one in files if one.lstat().st_uid != NOBODY] == [], command
+
+    async def start_server():
+        server = await launcher.start(["serve", "config.toml"], lab, user=NOBODY)
+        await until(lambda: "listening" in server.stderr or server.status is not None, "start")
+        await succeeds("health config.toml", NOBODY)
+        return server
+
+    async def stop(server):
+        server.send(signal.SIGTERM)
+        assert await server.wait() == 0
+        assert "unavailable" not in server.stderr
+
+    # Only root can enter pytest's temporary directories.
+    with tempfile.TemporaryDirectory() as name:
+        lab = Path(name)
+        (lab / "output").mkdir()
+        (lab / "config.toml").write_text(CONFIG)
+        for path in (lab, lab / "config.toml"):
+            os.chown(path, NOBODY, NOBODY)
+        async with launching(Path(__file__).parents[2]) as launcher:
+            try:
+                server = await start_server()
+                if not is_running:
+                    await stop(server)
+                for command in COMMANDS:
+                    await succeeds(command)
+                if is_running:
+                    await stop(server)
+                (lab / "disks/copy.vhdx").unlink()
+                await succeeds("backups restore config.toml backups copy")
+                await stop(await start_server())
+                await succeeds("backup config.toml backups", NOBODY)
+            finally:
+                await launcher.kill_all()
