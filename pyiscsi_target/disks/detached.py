@@ -15,6 +15,7 @@ from ..config.model import DiskConfig
 from ..state.store import StateReader
 from ..storage.file.file_mark import file_mark
 from ..util.files import remove
+from ..util.permissions import give_to_owner
 from .images import DOCUMENT, Image, has_same_path
 
 CREATED = "created"  # true if this server created the image, and has served no other file since
@@ -100,7 +101,8 @@ def _locate(image: Image, state_dir: Path) -> Path | None:
 def announce_new_image(image: Path, state_dir: Path) -> None:
     """Leave a note for the server that it may count this image as its own. Blocking."""
     with suppress(OSError):
-        _note_for(image, state_dir).touch()
+        (note := _note_for(image, state_dir)).touch()
+        give_to_owner(note, state_dir)
 
 
 def take_announcement(image: Path, state_dir: Path) -> bool:

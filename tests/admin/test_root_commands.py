@@ -42,9 +42,12 @@ COMMANDS = (
     "disk create disks/empty.vhdx --size 8MiB",
     "disk create disks/child.vhdx --parent disks/empty.vhdx",
     "disk attach disks/child.vhdx",
-    "backup config.toml backups",
-    "backups verify backups",
 )
+
+
+def files_of_root(lab):
+    files = (one for one in lab.rglob("*") if not one.is_relative_to(lab / "output"))
+    return [one for one in files if one.lstat().st_uid != NOBODY]
 
 
 @pytest.mark.parametrize("is_running", [False, True], ids=["stopped", "running"])
@@ -52,8 +55,7 @@ async def test_everything_that_root_creates_is_usable_by_the_server(is_running):
     async def succeeds(command, user=0):
         process = await launcher.start(command.split(), lab, user=user)
         assert await process.wait() == 0, f"{command}: {process.stderr}"
-        files = [one for one in lab.rglob("*") if not one.is_relative_to(lab / "output")]
-        assert [one for one in files if one.lstat().st_uid != NOBODY] == [], command
+        assert files_of_root(lab) == [], command
 
     async def start_server():
         server = await launcher.start(["serve", "config.toml"], lab, user=NOBODY)
@@ -71,7 +73,8 @@ async def test_everything_that_root_creates_is_usable_by_the_server(is_running):
         lab = Path(name)
         (lab / "output").mkdir()
         (lab / "config.toml").write_text(CONFIG)
-        for path in (lab, lab / "config.toml"):
+        (lab / "backups").mkdir()
+        for path in (lab, lab / "config.toml", lab / "backups"):
             os.chown(path, NOBODY, NOBODY)
         async with launching(Path(__file__).parents[2]) as launcher:
             try:
@@ -80,6 +83,10 @@ async def test_everything_that_root_creates_is_usable_by_the_server(is_running):
                     await stop(server)
                 for command in COMMANDS:
                     await succeeds(command)
+                if not is_running:
+                    await stop(await start_server())  # it creates the image of `disk add`
+                await succeeds("backup config.toml backups")
+                await succeeds("backups verify backups")
                 if is_running:
                     await stop(server)
                 (lab / "disks/copy.vhdx").unlink()

@@ -30,7 +30,7 @@ def create_child(
 ) -> None:
     """Create a differencing image of `parent` at `path`, atomically and durably.
 
-    The child has the parent's format and, by default, its size and block size. The parent's own
+    The child has the parent's format and, by default, its size. The parent's own
     ancestors may be in its directory or in `parent_folders`. Pass `is_new=False` to suppress the
     log event when the file will replace another one. See `new_image` for the rest.
     """
@@ -40,7 +40,7 @@ def create_child(
             format_of(parent),
             ImageKind.DIFFERENCING,
             disk.size_bytes if size_bytes is None else size_bytes,
-            block_bytes or getattr(disk, "block_bytes", 0),
+            block_bytes,
         )
         with new_image(path, image, disk, overwrite=overwrite, owner=owner) as temporary:
             try:  # verify that it finds its parent and that the chain is not too long
