@@ -73,8 +73,7 @@ async def test_everything_that_root_creates_is_usable_by_the_server(is_running):
         lab = Path(name)
         (lab / "output").mkdir()
         (lab / "config.toml").write_text(CONFIG)
-        (lab / "backups").mkdir()
-        for path in (lab, lab / "config.toml", lab / "backups"):
+        for path in (lab, lab / "config.toml"):
             os.chown(path, NOBODY, NOBODY)
         async with launching(Path(__file__).parents[2]) as launcher:
             try:

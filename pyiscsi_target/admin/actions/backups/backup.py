@@ -50,6 +50,7 @@ from ....storage.base import StorageError, StorageFault
 from ....storage.file.errors import open_error
 from ....storage.schemes import is_volatile
 from ....util.errors import ExpectedError, UsageError
+from ....util.permissions import give_to_owner
 from ...control.command_line import command_line
 from ...hosting.grants import show_backups
 from ...jobs.backup_client import ServerStarting, create_state_dir, point_in_time_of
@@ -153,8 +154,12 @@ class BackUp(Action):
         with ExitStack() as stack:
             try:
                 file_system = self._check_destination(context, config, folder)
+                is_new = not os.path.lexists(folder)
                 stack.enter_context(changing(folder))
                 create_state_dir(config, context.file)  # or each run would invent new identities
+                if is_new:  # the server's jobs may use it next
+                    give_to_owner(folder / LOCK, state_dir)
+                    give_to_owner(folder, state_dir)
                 stack.enter_context(running_backup(state_dir, folder))
                 return self._back_up(context, self._plan(context, config, folder, file_system))
             except InUse:

@@ -24,7 +24,7 @@ from ....storage.open import open_image, require_creatable
 from ....storage.schemes import image_path, is_volatile
 from ....storage.space import SpacePlan
 from ....util.files import discard
-from ....util.permissions import give_to_owner, make_directories_for
+from ....util.permissions import make_directories_for
 from ...control import ControlError, require_support
 from ...jobs.backup_client import point_in_time_of, server_reserves
 from ..action import Action, Button, Disk, FormField, Target, Text
