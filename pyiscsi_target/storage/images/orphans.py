@@ -23,7 +23,7 @@ from ..vhd.format import DiskType
 from ..vhd.layout import read_origin
 from ..vhd.open import fits_parent
 from ..vhdx.header import read_headers
-from ..vhdx.metadata import read_metadata, read_regions
+from ..vhdx.metadata import read_header_and_metadata
 
 Images = Mapping[Path, ImageFormat]
 FileId = tuple[int, int] | Path
@@ -138,8 +138,7 @@ def _vhd_origin(file: ImageFile) -> _Origin | None:
 
 
 def _vhdx_origin(file: ImageFile) -> _Origin | None:
-    header = read_headers(file).current
-    metadata = read_metadata(file, read_regions(file, header).metadata)
+    header, metadata = read_header_and_metadata(file)
     if not metadata.has_parent:
         return None
     guids = (*metadata.parent_linkages, header.data_write_guid)
