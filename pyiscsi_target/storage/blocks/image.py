@@ -29,13 +29,12 @@ from ..base import (
 from .buffers import all_zero, fill_zeroes, slice_buffers
 from .image_file import ImageFile, erase
 from .in_use import BlocksInUse
-from .layout import Piece, Source, extents_of
+from .layout import Piece, Source, extents_of, own_sectors_of
 from .owners import OwnerMap
-from .parent import parent_is_zero, parent_zeroes, share_parent
+from .parent import parent_zeroes, share_parent
 from .table import PAGE_MASK, PAGE_SHIFT, BlockTable
 
 BLOCKS_PER_SLICE = 256  # processed before other tasks may run
-_BLOCKS_PER_HOLE_SEARCH = 16
 _PIECES_MAX = 1 << 14  # examined per call of `extents`
 
 T = TypeVar("T")
@@ -80,7 +79,6 @@ class BlockImage(BackingStore):
         self._mask = block_bytes - 1
         self._writes_now = False  # whether the format allows writes in place yet
         self._closed = False
-        self._data_blocks = 0  # see `inherits_zeroes`
         # These are cached because every request needs them.
         self._pages = table.pages
         self._file_read_now = file.read_now
@@ -94,13 +92,8 @@ class BlockImage(BackingStore):
 
     def _own_sectors(self, block: int, start: int, end: int) -> int | None:
         """Like `own_sectors`, for bytes [start, end) of the block."""
-        if (pieces := self._pieces(block, start, end)) is None:
-            return None
-        sectors = 0
-        for piece in reversed(pieces):
-            count = -(-piece.length_bytes // self.capabilities.logical_block_bytes)
-            sectors = sectors << count | (0 if piece.source is Source.PARENT else (1 << count) - 1)
-        return sectors
+        pieces, size = self._pieces(block, start, end), self.capabilities.logical_block_bytes
+        return None if pieces is None else own_sectors_of(pieces, size)
 
     @abstractmethod
     async def _load(self, block: int) -> None:
@@ -184,23 +177,6 @@ class BlockImage(BackingStore):
         for block, start, end, _ in self._split(offset_bytes, length_bytes):
             if self._own_sectors(block, start, end) is None:
                 await self._load(block)
-
-    async def inherits_zeroes(self, offset_bytes: int, length_bytes: int) -> bool:
-        """Return whether the parents are known to have no data in the range. Raises StorageError.
-
-        Allocated blocks may be holes in their file. Finding that out takes a thread, so while the
-        search finds data, most calls skip it.
-        """
-        async for layer, at, length in self.owners.runs(offset_bytes, offset_bytes + length_bytes):
-            if layer is None or (
-                isinstance(layer, BlockImage) and await layer._is_zero(at, length)
-            ):
-                continue
-            is_due = not self._data_blocks % _BLOCKS_PER_HOLE_SEARCH
-            is_zero = is_due and await parent_is_zero(self.parent, offset_bytes, length_bytes)
-            self._data_blocks = 0 if is_zero else self._data_blocks + 1
-            return is_zero
-        return True
 
     # Reading
 
@@ -358,13 +334,6 @@ class BlockImage(BackingStore):
             if durable or not self._file_write_now(file_offset + start, data):
                 await self.file.write(file_offset + start, data, durable=durable)
             return durable
-
-    async def _is_zero(self, offset_bytes: int, length_bytes: int) -> bool:
-        """Like `_reads_zero`, for any range."""
-        for block, start, end, _ in self._split(offset_bytes, length_bytes):
-            if not await self._reads_zero(block, start, end):
-                return False
-        return True
 
     async def _reads_zero(self, block: int, start: int, end: int) -> bool:
         """Return whether the range is unallocated and known to read as zeroes."""

@@ -25,6 +25,15 @@ class Piece(NamedTuple):
     at_bytes: int = 0
 
 
+def own_sectors_of(pieces: Sequence[Piece], sector_bytes: int) -> int:
+    """Return a bit for each sector of the pieces that does not come from the parent."""
+    sectors = 0
+    for piece in reversed(pieces):
+        count = -(-piece.length_bytes // sector_bytes)
+        sectors = sectors << count | (0 if piece.source is Source.PARENT else (1 << count) - 1)
+    return sectors
+
+
 async def extents_of(
     pieces: Sequence[Piece],
     offset_bytes: int,

@@ -8,7 +8,6 @@ The map names layers, not file offsets. It therefore stays valid while a layer i
 parent, which changes only sectors that the layer hides.
 """
 
-from collections.abc import AsyncIterator
 from typing import Protocol, cast
 
 from ..base import BackingStore, OnComplete
@@ -48,13 +47,13 @@ class OwnerMap:
     def _next_run(self, offset_bytes: int, length_bytes: int) -> tuple[Owner, int]:
         """Return the owner of the start of the range, and how many of the bytes it owns.
 
-        If that number is 0, the owner is not known until the returned layer has been loaded.
+        If that number is 0, the owner is not known until the layers have loaded the window.
         """
         if (only := self._only) is not None and offset_bytes + length_bytes <= only.size_bytes:
             return only, length_bytes
         window, start = offset_bytes >> _WINDOW_SHIFT, offset_bytes & (_WINDOW_BYTES - 1)
-        if window not in self._windows and (unloaded := self._add(window)) is not None:
-            return unloaded, 0
+        if window not in self._windows and not self._add(window):
+            return None, 0
         shift = self._shift
         length_bytes = min(length_bytes, _WINDOW_BYTES - start)
         first, wanted = start >> shift, (1 << -(-length_bytes >> shift)) - 1
@@ -66,8 +65,8 @@ class OwnerMap:
                 wanted = (own & -own) - 1  # the run ends where this layer's sectors begin
         return None, length_bytes
 
-    def _add(self, window: int) -> BackingStore | None:
-        """Add a window to the map, or return the layer whose metadata must be loaded first."""
+    def _add(self, window: int) -> bool:
+        """Add a window to the map, or return False if a layer has not loaded its metadata."""
         offset, found = window << _WINDOW_SHIFT, list[tuple[int, Owner]]()
         for layer in self._layers:
             length = max(0, min(_WINDOW_BYTES, layer.size_bytes - offset))
@@ -76,7 +75,7 @@ class OwnerMap:
             is_base = layer is self._layers[-1]
             sectors = -1 if is_base else cast(Child, layer).own_sectors(offset, length)
             if sectors is None:
-                return layer
+                return False
             if sectors:
                 found.append((sectors, layer))
         if self._memory_bytes > _MEMORY_BYTES_MAX:
@@ -85,27 +84,28 @@ class OwnerMap:
         self._windows[window] = found
         self._memory_bytes += _ENTRY_BYTES * (1 + len(found))
         self._memory_bytes += sum(sectors.bit_length() for sectors, _ in found) // 8
-        return None
+        return True
 
-    async def runs(self, offset_bytes: int, end: int) -> AsyncIterator[tuple[Owner, int, int]]:
-        """Yield (owner, offset, length) for each run of the range. Raises StorageError."""
-        while offset_bytes < end:
-            layer, length = self._next_run(offset_bytes, end - offset_bytes)
+    async def next_run(self, offset_bytes: int, length_bytes: int) -> tuple[Owner, int]:
+        """Return the owner of the start of the range, and its length. Raises StorageError."""
+        while True:
+            layer, length = self._next_run(offset_bytes, length_bytes)
             if length:
-                yield layer, offset_bytes, length
-                offset_bytes += length
-            else:
-                await cast(Child, layer).load(offset_bytes & -_WINDOW_BYTES, _WINDOW_BYTES)
+                return layer, length
+            for child in self._layers[:-1]:
+                await cast(Child, child).load(offset_bytes & -_WINDOW_BYTES, _WINDOW_BYTES)
 
     def read_now(self, offset_bytes: int, into: memoryview) -> bool:
         """See `BackingStore.read_now`."""
         while into:
             layer, length = self._next_run(offset_bytes, len(into))
+            if not length:
+                return False
             if layer is None:
                 fill_zeroes(into[:length])
             elif length == len(into):
                 return layer.read_now(offset_bytes, into)
-            elif not (length and layer.read_now(offset_bytes, into[:length])):
+            elif not layer.read_now(offset_bytes, into[:length]):
                 return False
             offset_bytes, into = offset_bytes + length, into[length:]
         return True
@@ -123,9 +123,10 @@ class OwnerMap:
 
     async def read(self, offset_bytes: int, into: memoryview) -> None:
         """Fill all of `into`. Raises StorageError."""
-        async for layer, offset, length in self.runs(offset_bytes, offset_bytes + len(into)):
-            part = into[offset - offset_bytes :][:length]
+        while into:
+            layer, length = await self.next_run(offset_bytes, len(into))
             if layer is None:
-                fill_zeroes(part)
-            elif not layer.read_now(offset, part):
-                await layer.read(offset, part)
+                fill_zeroes(into[:length])
+            elif not layer.read_now(offset_bytes, into[:length]):
+                await layer.read(offset_bytes, into[:length])
+            offset_bytes, into = offset_bytes + length, into[length:]

@@ -15,7 +15,7 @@ from ..blocks.image import BlockImage, uninterrupted
 from ..blocks.layout import Source
 from ..blocks.table import UNKNOWN
 from .bat import offset_and_state
-from .batch import BLOCKS_PER_ENTRY, COPY_UNIT_BYTES, Batch, Request
+from .batch import BLOCKS_PER_ENTRY, COPY_UNIT_BYTES, Batch, InheritedZeroes, Request
 from .format import BlockState
 from .tables import Tables
 
@@ -28,6 +28,7 @@ class Allocator:
     def __init__(self, disk: BlockImage, tables: Tables) -> None:
         self._disk = disk
         self._tables = tables
+        self._zeroes = InheritedZeroes(disk)
         self._waiting: list[Request] = []
         self._logged: list[Request] = []  # durable writes that wait for the next flush
         self._previous_units: set[tuple[int, int]] = set()
@@ -54,6 +55,8 @@ class Allocator:
 
     async def _is_in_file(self, block: int, start: int, end: int) -> bool:
         """Return whether the range can be written in place."""
+        if self._tables.own_sectors(block, start, end) == 0:  # the common case, which is cheaper
+            return False
         while (pieces := self._tables.pieces(block, start, end)) is None:
             await self._tables.load(block)
         return len(pieces) == 1 and pieces[0].source is Source.FILE
@@ -92,7 +95,7 @@ class Allocator:
         units = {(request.block, request.start // COPY_UNIT_BYTES) for request in requests}
         is_scattered = len(units | self._previous_units) > _SEQUENTIAL_UNITS_MAX
         self._previous_units = units
-        batch = Batch(self._disk, self._tables)
+        batch = Batch(self._disk, self._tables, self._zeroes)
         try:
             for request in requests:
                 if not await self._is_in_file(request.block, request.start, request.end):

@@ -21,6 +21,8 @@ from ..base import Buffer
 from ..blocks.buffers import all_zero
 from ..blocks.image import BlockImage
 from ..blocks.image_file import write_all
+from ..blocks.parent import parent_is_zero
+from ..blocks.table import UNKNOWN
 from .bat import offset_and_state
 from .bitmaps import mask, runs
 from .format import BITMAP_BYTES, KIB, MIB, BlockState
@@ -32,6 +34,7 @@ BLOCKS_PER_ENTRY = 64  # per log entry; each may change a different BAT sector
 _PAGE_BYTES = 4 * KIB  # libvhdi misreads a bitmap byte whose bits differ
 _COPY_BYTES = MIB  # per read and write
 _COPY_BUFFER_BYTES = 4 * MIB
+_BLOCKS_PER_HOLE_SEARCH = 16
 _SECTORS_PER_BLOCK_MAX = 17  # the bitmap of a 256 MiB block, and its BAT sector
 
 
@@ -63,6 +66,41 @@ class _PartialBlock:
     is_new: bool = False  # its space has just been allocated
 
 
+class InheritedZeroes:
+    """Finds the ranges in which the parents of a disk have no data."""
+
+    def __init__(self, disk: BlockImage) -> None:
+        self._disk = disk
+        self._ranges_with_data = 0  # since the last one that was a hole
+
+    async def cover(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return whether the range is known to be zeroes. Raises StorageError.
+
+        Allocated blocks may be holes in their file. Finding that out takes a thread, so while the
+        search finds data, most calls skip it.
+        """
+        if await self._is_unallocated(offset_bytes, offset_bytes + length_bytes):
+            return True
+        is_due = not self._ranges_with_data % _BLOCKS_PER_HOLE_SEARCH
+        is_zero = is_due and await parent_is_zero(self._disk.parent, offset_bytes, length_bytes)
+        self._ranges_with_data = 0 if is_zero else self._ranges_with_data + 1
+        return is_zero
+
+    async def _is_unallocated(self, position: int, end: int) -> bool:
+        while position < end:
+            layer, length = await self._disk.owners.next_run(position, end - position)
+            if layer is not None:
+                assert isinstance(layer, BlockImage)
+                block, start = divmod(position, layer.block_bytes)
+                length = min(length, layer.block_bytes - start)
+                if layer.table[block] == UNKNOWN:
+                    await layer.load(position, length)
+                if offset_and_state(layer.table[block])[0]:
+                    return False
+            position += length
+        return True
+
+
 class Batch:
     """Changes that have not been logged yet. The caller holds `disk.changing` throughout.
 
@@ -70,10 +108,11 @@ class Batch:
     finally calls `release`, even after an error. All of them raise StorageError.
     """
 
-    def __init__(self, disk: BlockImage, tables: Tables) -> None:
+    def __init__(self, disk: BlockImage, tables: Tables, zeroes: InheritedZeroes) -> None:
         self.must_flush = False
         self._disk = disk
         self._tables = tables
+        self._zeroes = zeroes
         self._file = tables.file
         self._space = tables.space
         self._block_bytes = disk.block_bytes
@@ -94,9 +133,7 @@ class Batch:
             if state == BlockState.PARTIALLY_PRESENT:
                 own = await self._tables.loaded_bits(number)
                 self._partial[number] = _PartialBlock(number, file_offset, own)
-            elif state != BlockState.NOT_PRESENT or await self._disk.inherits_zeroes(
-                offset, length
-            ):
+            elif state != BlockState.NOT_PRESENT or await self._zeroes.cover(offset, length):
                 await self._add_empty(number, file_offset)
                 return
             else:
@@ -156,6 +193,8 @@ class Batch:
         for request in self._requests:
             block = self._partial[request.block]
             unit = _PAGE_BYTES if is_scattered and request.durable else COPY_UNIT_BYTES
+            if request.data and not (request.start | request.end) % unit:
+                continue
             for start, length in self._claim_missing(block, request, unit):
                 copies.append((block, start, memoryview(bytearray(length))))
                 if (buffered_bytes := buffered_bytes + length) >= _COPY_BUFFER_BYTES:

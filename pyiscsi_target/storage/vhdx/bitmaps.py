@@ -8,10 +8,11 @@ from .bat import Geometry
 from .format import LOG_SECTOR_BYTES
 
 _SECTORS_MAX = 4096  # 16 MiB in memory
+_READ_BYTES = 8 * LOG_SECTOR_BYTES  # takes hardly longer than one sector
 
 
 class SectorBitmaps:
-    """The bitmaps of a file, which are loaded on demand, one log sector at a time.
+    """The bitmaps of a file, which are loaded on demand and cached as log sectors.
 
     Bits are passed as integers in which bit 0 is the first requested sector. `offsets` has the file
     offset of each chunk's bitmap, or 0.
@@ -40,11 +41,15 @@ class SectorBitmaps:
             del self._sectors[next(iter(self._sectors))]
         for offset in self._range(block):
             if offset not in self._sectors:
-                sector, evictions = memoryview(bytearray(LOG_SECTOR_BYTES)), self._evictions
-                if not self._file.read_now(offset, sector):
-                    await self._file.read(offset, sector)
-                if evictions == self._evictions:  # otherwise a newer version may have been dropped
-                    self._sectors.setdefault(offset, bytes(sector))
+                await self._read(offset & -_READ_BYTES)
+
+    async def _read(self, offset: int) -> None:
+        data, evictions = memoryview(bytearray(_READ_BYTES)), self._evictions
+        if not self._file.read_now(offset, data):
+            await self._file.read(offset, data)
+        if evictions == self._evictions:  # otherwise a newer version may have been dropped
+            for at in range(0, _READ_BYTES, LOG_SECTOR_BYTES):
+                self._sectors.setdefault(offset + at, bytes(data[at : at + LOG_SECTOR_BYTES]))
 
     def bits(self, block: int, first: int, last: int) -> int | None:
         """Return the block's bits [first, last), or None if they are not in memory."""

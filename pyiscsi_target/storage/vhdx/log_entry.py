@@ -18,6 +18,7 @@ ENTRY_BYTES_MAX = 16 << 20  # larger entries are rejected; typical ones are a fe
 SECTORS_PER_ENTRY_MAX = 126  # when writing, so that the descriptors fit into one sector
 
 _LEADING_BYTES, _TRAILING_BYTES = 8, 4
+_SIGNATURE_BYTES = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,16 +112,18 @@ def entry_length(sector_count: int) -> int:
 def build_entry(header: LogEntryHeader, sectors: Mapping[int, bytes]) -> bytes:
     """Build an entry that writes each of `sectors` (LOG_SECTOR_BYTES each) at its file offset."""
     number = header.sequence_number
-    descriptors = header.pack() + b"".join(
-        DataDescriptor(data[-_TRAILING_BYTES:], data[:_LEADING_BYTES], offset, number).pack()
-        for offset, data in sectors.items()
-    )
-    return sealed(
-        descriptors.ljust(_descriptor_bytes(len(sectors)), b"\0")
-        + b"".join(
-            DataSector(
-                number >> 32, data[_LEADING_BYTES:-_TRAILING_BYTES], number & 0xFFFF_FFFF
-            ).pack()
-            for data in sectors.values()
-        )
-    )
+    high, low = divmod(number, 1 << 32)
+    # The layouts are used directly, because a batch of first writes has a sector for each write.
+    pack_descriptor, pack_sector = DataDescriptor.LAYOUT.pack_into, DataSector.LAYOUT.pack_into
+    entry = bytearray(entry_length(len(sectors)))
+    descriptor_at, sector_at = LogEntryHeader.LAYOUT.size, _descriptor_bytes(len(sectors))
+    entry[:descriptor_at] = header.pack()
+    for offset, data in sectors.items():
+        leading, trailing = data[:_LEADING_BYTES], data[-_TRAILING_BYTES:]
+        pack_descriptor(entry, descriptor_at, trailing, leading, offset, number)
+        pack_sector(entry, sector_at, high, data[_LEADING_BYTES:-_TRAILING_BYTES], low)
+        entry[descriptor_at : descriptor_at + _SIGNATURE_BYTES] = DataDescriptor.SIGNATURE
+        entry[sector_at : sector_at + _SIGNATURE_BYTES] = DataSector.SIGNATURE
+        descriptor_at += LOG_DESCRIPTOR_BYTES
+        sector_at += LOG_SECTOR_BYTES
+    return sealed(entry)

@@ -65,9 +65,9 @@ async def test_a_repeated_read_does_not_ask_the_layers_in_between(tmp_path):
     disk, content = await chain(tmp_path, ".vhdx")
     async with disk:
         await read(disk, 0, len(content))
-        at = await anext(
-            at async for layer, at, _ in disk.owners.runs(0, MIB) if layer.parent is None
-        )
+        at = 0
+        while (run := await disk.owners.next_run(at, MIB))[0].parent is not None:
+            at += run[1]
         layer = disk.parent
         while layer.parent is not None:
             layer.tables, layer = None, layer.parent

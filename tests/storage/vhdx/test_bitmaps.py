@@ -55,10 +55,10 @@ async def test_bits_have_the_specified_positions_in_the_file(block_bytes):
 
 
 async def test_a_read_only_file_keeps_a_limited_number_of_sectors(monkeypatch):
-    monkeypatch.setattr("pyiscsi_target.storage.vhdx.bitmaps._SECTORS_MAX", 4)
+    monkeypatch.setattr("pyiscsi_target.storage.vhdx.bitmaps._SECTORS_MAX", 8)
     geometry = Geometry(GIB, 16 * MIB, 512, has_parent=True)  # one log sector for each block
     file = RecordingFile(bytes(2 * MIB), read_only=True)
     bitmaps = SectorBitmaps(file, geometry, array("Q", [MIB]))
-    for block in range(20):
+    for block in range(24):
         await bitmaps.load(block)
-    assert [block for block in range(20) if bitmaps.bits(block, 0, 1) == 0] == [15, 16, 17, 18, 19]
+    assert [block for block in range(24) if bitmaps.bits(block, 0, 1) == 0] == [*range(16, 24)]
