@@ -24,6 +24,7 @@ from bench.measurements import (
     null_responder,
     reload_latency,
     sessions,
+    snapshots,
     start_up,
     web_ui,
 )
@@ -45,6 +46,7 @@ MEASUREMENTS = {
     "null-responder": null_responder.compare_with_null_responder,
     "image-formats": image_formats.image_formats,
     "first-writes": image_formats.first_writes,
+    "snapshots": snapshots.snapshots,
     "qemu-nbd": image_formats.compare_with_qemu_nbd,
     "reload-latency": reload_latency.reload_latency,
     "start-up": start_up.start_up,
