@@ -3,7 +3,7 @@
 import secrets
 import time
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from socket import gethostname
 
@@ -36,6 +36,7 @@ from .manifest import (
     write_manifest,
     write_private,
 )
+from .merging import require_room_to_merge
 from .output_file import FileSystem, backup_space
 from .point_in_time import DiskLost, PointInTime, PointInTimeDisk
 from .portable import persistent_disks, portable_config, portable_state
@@ -211,6 +212,8 @@ def write_backup(
             excluded=others if job.selected else [],
             files=embedded(files),
         )
+        for_merge = replace(space, purpose="merging the backups when they expire")
+        require_room_to_merge([Backup(directory, manifest), *job.earlier], for_merge)
         write_manifest(directory, manifest)
     return Backup(final, manifest)
 

@@ -7,7 +7,7 @@ import pytest
 
 from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.backup.manifest import write_manifest
-from tests.support.storage.backups import content
+from tests.support.storage.backups import content, run
 
 pytestmark = pytest.mark.slow
 
@@ -33,6 +33,27 @@ def test_recreated_disks_do_not_displace_the_backups_of_the_lost_ones(lab, kind)
     assert "its WWN differs" not in lab.back_up("--keep", 1)
     assert len(lab.backups()) == 2
     assert lab.restored(source=real) == expected
+
+
+def test_the_last_backups_of_a_removed_disk_are_explained_and_can_be_released(lab):
+    forget = "backups", "forget", lab.config, lab.destination, "--disk"
+    lab.back_up()
+    (old,) = lab.backups()
+    assert "still in the config" in run(*forget, "a", status=2)
+    lose_volume(lab)
+    lab.back_up("--keep", 1)
+    listed = run("backups", "list", lab.config)
+    assert f'{old.name}: Retention keeps the last copies of an earlier disk "a"' in listed
+    assert f"backups forget {lab.config} {lab.destination} --disk a`" in listed
+    assert old.name in run(*forget, "b", "--dry-run")
+    assert old.name in run(*forget, "a")
+    lab.back_up("--keep", 1)
+    assert old.exists()  # for disk "b"
+    run(*forget, "b")
+    assert "Retention" not in run("backups", "list", lab.config)
+    lab.back_up("--keep", 1)
+    assert len(lab.backups()) == 1
+    assert lab.restored() == lab.disks
 
 
 def test_a_backup_that_does_not_record_identities_is_kept(lab):

@@ -1,11 +1,12 @@
-"""Removes backups for `backup --keep` and `backups delete`, and reports what happened."""
+"""Removes and releases backups for the commands that do so, and reports what happened."""
 
 import logging
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from ....backup.destination import backups_in, directories_in, is_backup, require_unused
+from ....backup.manifest import write_private
 from ....backup.pruning import (
     DamageFound,
     Pruner,
@@ -14,13 +15,16 @@ from ....backup.pruning import (
     configured_files,
     interrupted_removals,
 )
+from ....backup.retention import copies_by_identity
 from ....backup.verification import problems_of
+from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....server.reload.change import Predicate
 from ....storage.base import StorageError, StorageFault
 from ....storage.space import Reserves
 from ....util.errors import ExpectedError, UsageError
 from ...jobs.backup_client import point_in_time_of
+from ...jobs.backup_report import current_seeds, is_removed
 from ..context import ActionContext, Outcome, change
 from ..locks import backups_lock
 
@@ -67,6 +71,36 @@ def _remove(context: ActionContext, pruner: Pruner, path: Path) -> bool:
         context.progress("removing") as progress,
     ):
         return bool(pruner.remove(path, progress))
+
+
+def release_disk(context: ActionContext, config: Config, folder: Path, disk: str) -> Outcome:
+    """Stop keeping the copies of the removed disks that had a name. Raises ExpectedError.
+
+    Nothing is deleted here, because only `--keep` knows how many copies the other disks need.
+    """
+    if is_backup(folder) or not directories_in(folder):
+        raise UsageError(f"{folder}: is not a destination with backups; see `backups list`")
+    require_unused(folder)
+    with nullcontext() if context.dry_run else changing(folder):
+        current = current_seeds(config)
+        images = [
+            image
+            for copies in copies_by_identity(backups_in(folder))
+            if copies[0].disk == disk and is_removed(copies[0], current)
+            for image in copies
+        ]
+        if not images:
+            why = "; the disk with this name is still in the config" if disk in current else ""
+            raise UsageError(f'{folder}: keeps no backups for a removed disk "{disk}"{why}')
+        if context.dry_run:
+            details = [Predicate(f'will no longer be kept for the removed disk "{disk}"')]
+            changes = [change("changed", f"backup {one.backup.path}", details) for one in images]
+            return Outcome(changes=tuple(changes)).with_result(folder=str(folder))
+        for image in images:
+            write_private(image.release_marker, b"")
+    lines = [f'Released the copy of disk "{disk}" in {one.backup.path}.' for one in images]
+    lines.append("The next backup with --keep removes the backups that no other disk needs.")
+    return Outcome(tuple(lines)).with_result(folder=str(folder))
 
 
 def delete_backup(context: ActionContext, path: Path) -> Outcome:

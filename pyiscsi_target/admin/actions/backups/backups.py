@@ -35,6 +35,7 @@ from ....server.reload.change import Detail, Difference, Predicate
 from ....state.store import StateError, StateReader, StateStore, require_state_dir
 from ....storage.base import ImageKind
 from ....storage.create import NewImage, require_possible
+from ....storage.dirty_bitmap import BLOCK_BYTES
 from ....storage.formats import ImageFormat
 from ....storage.open import require_creatable
 from ....storage.schemes import image_path
@@ -50,7 +51,7 @@ from ...monitoring.last_backups import report, try_report
 from ..action import Action, Button, Disk, FormField, Text
 from ..context import ActionContext, Outcome, change
 from ..disks.resize import sizes_in_config
-from .backup_removal import delete_backup
+from .backup_removal import delete_backup, release_disk
 from .web_backups import is_permitted, is_permitted_backup, outside_config
 
 Folder = Annotated[Text, FormField("Destination or backup")]
@@ -140,6 +141,9 @@ class ForgetDestination(Action):
     """Forget the destination FOLDER: clear its alerts and stop tracking changes for it.
 
     No backup is deleted. A later backup to FOLDER reads the disks completely.
+
+    With --disk, only a removed disk is forgotten. The next backup with --keep then begins by
+    deleting the backups that were kept for that disk alone.
     """
 
     command = "backups forget"
@@ -148,9 +152,20 @@ class ForgetDestination(Action):
 
     action: Literal["forget-destination"] = "forget-destination"
     folder: Folder
+    disk: Annotated[
+        Text | None,
+        Field(description="Only release the last backups of the removed disk that had this name."),
+    ] = None
+
+    def for_web_ui(self, context: ActionContext) -> Self:
+        if self.disk is not None and not is_permitted(context.load(), Path(self.folder)):
+            raise outside_config(self.folder, self.command)
+        return self
 
     def run(self, context: ActionContext) -> Outcome:
         config = context.load()
+        if self.disk is not None:
+            return release_disk(context, config, local_directory(self.folder), self.disk)
         known, folder = known_destinations(config), Path(os.path.abspath(self.folder))
         if folder not in known:  # older versions accepted paths that are now rejected
             folder = local_directory(self.folder)
@@ -277,6 +292,8 @@ class RestoreDisk(Action):
             context.inform(
                 logging.INFO, f'In {image.backup.path}, the disk is named "{image.disk}".'
             )
+        if file is None:
+            self._require_space(context, config, content, response)
         response = self._check(context, config, image, file)
         if context.dry_run:
             outcome = self._preview(image, response)
@@ -340,6 +357,27 @@ class RestoreDisk(Action):
         records = (StateReader(config.server.state_dir).load(DOCUMENT) or {}).get("disks", {})
         served_bytes = records.get(self.disk, {}).get("size_bytes") or 0
         return {**response, "size_bytes": max(response["size_bytes"], served_bytes)}
+
+    def _require_space(
+        self, context: ActionContext, config: Config, chosen: Content, response: Json
+    ) -> None:
+        """Compare the disk with the image, unless all of that fits. Raises ExpectedError."""
+        entry, request = chosen.image.entry, self._request(chosen.image)
+        blocks = entry.records if entry.whole_digest is None else entry.size_bytes // BLOCK_BYTES
+        if blocks > response.get("spare_blocks", blocks):
+            with (
+                context.progress("comparing") as progress,
+                ask_for_data(
+                    config,
+                    context.file,
+                    "restore_disk",
+                    opens=[self.disk],
+                    needs_server=context.needs_server,
+                    estimate=True,
+                    **request,
+                ) as (_, incoming),
+            ):
+                _send(incoming, chosen, progress)
 
     def _choose(self, context: ActionContext, images: list[Image]) -> Content:
         """Return the first copy that is intact, or with `damaged`, that has any data."""
