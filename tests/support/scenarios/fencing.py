@@ -223,7 +223,13 @@ class Rounds:
         writers = self._start_writers()
         fence = asyncio.create_task(self._fence(owner_key))
         end = asyncio.create_task(self._drop_owner_paths())
-        at_good = await fence
+        try:
+            at_good = await fence
+        except Violation:  # the writers may find one too, which asyncio would log as an error
+            for task in (*writers, end):
+                task.cancel()
+            await asyncio.gather(*writers, end, return_exceptions=True)
+            raise
         await end
         for _ in range(source.randrange(4)):
             await asyncio.sleep(0)
