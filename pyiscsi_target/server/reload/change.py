@@ -21,6 +21,7 @@ _ENTRY_SENTENCES: Mapping[str, tuple[str, str]] = {
         'Disk "{value}" {be} mapped as LUN {key}',
         'Disk "{value}" {be} unmapped from LUN {key}',
     ),
+    "day": ("{value} {be} added to its days", "{value} {be} removed from its days"),
     "initiators": ("{value} {be} allowed", "{value} {be} removed from the allowed initiators"),
     "chap": (
         'A CHAP secret for user "{key}" {be} added',
@@ -28,7 +29,13 @@ _ENTRY_SENTENCES: Mapping[str, tuple[str, str]] = {
     ),
 }
 _OTHER_ENTRY_SENTENCES = ("{text} {be} added to {setting}", "{text} {be} removed from {setting}")
-_SETTING_NAMES: Mapping[str, str] = {"chap": "CHAP secret", "mutual_chap": "mutual CHAP secret"}
+_SETTING_NAMES: Mapping[str, str] = {
+    "chap": "CHAP secret",
+    "mutual_chap": "mutual CHAP secret",
+    "keep": "number of backups to keep",
+    "verify": "verification interval",
+}
+_DEFAULT_NAMES: Mapping[str, str] = {"day": "every day", "keep": "all"}
 
 
 class Subject(NamedTuple):
@@ -81,9 +88,14 @@ class Difference:
                     yield sentence.format(be=be, setting=self.key, **asdict(entry))
         elif self.key == "enabled":
             yield f"It {be} {'enabled' if self.after == _value(True) else 'disabled'}"
+        elif self.key not in _DEFAULT_NAMES and self.before == _value(None):
+            yield f"The {setting} {be} set to {self.after}"
+        elif self.key not in _DEFAULT_NAMES and self.after == _value(None):
+            yield f"The {setting} {be} reset to its default"
         else:
-            before = "" if self.before is None else f" from {self.before}"
-            after = "" if self.after is None else f" to {self.after}"
+            names = {_value(None): _DEFAULT_NAMES.get(self.key)}
+            before = "" if self.before is None else f" from {names.get(self.before, self.before)}"
+            after = "" if self.after is None else f" to {names.get(self.after, self.after)}"
             yield f"The {setting} {be} changed{before}{after}"
 
 
@@ -196,4 +208,6 @@ def _value(value: object) -> str:
         return format_size(value)
     if isinstance(value, bool):
         return str(value).lower()
+    if isinstance(value, tuple):
+        return ", ".join(map(str, value))
     return "not set" if value is None else str(value)

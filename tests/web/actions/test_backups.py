@@ -265,6 +265,9 @@ async def test_job_settings_can_be_changed_but_cannot_name_a_program(page):
     assert await job_after(time="4:30", day="sunday") == ("04:30", "sunday", 7)
     assert (await page.preview("change-backup-job", name="a", keep="2"))["warnings"]
     assert await job_after(keep="2") == ("04:30", "sunday", 2)
+    assert await job_after(day=["friday", "monday"]) == ("04:30", ("monday", "friday"), 2)
+    (change,) = (await page.preview("change-backup-job", name="a", day=[]))["changes"]
+    assert change["description"][1] == "The day will be changed from monday, friday to every day"
     assert await job_after(day="daily", keep="all") == ("04:30", None, None)
     for fields in ({"keep": 0}, {"on_problem": ["x"]}, {"destination": "/"}):
         request = {"action": "change-backup-job", "name": "a", **fields}
