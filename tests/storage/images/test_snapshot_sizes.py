@@ -49,3 +49,22 @@ def test_each_file_is_opened_once(image, monkeypatch):
 def test_snapshot_whose_parent_is_missing_has_no_size(image):
     image.with_stem("data@b").unlink()
     assert snapshot_sizes(list_snapshots(image)).keys() == {"a", "d"}
+
+
+@pytest.mark.parametrize(
+    ("name", "size_bytes", "parent_block_bytes", "block_bytes"),
+    [
+        ("data.vhdx", 1 << 33, 0, 2 * MIB),
+        ("data.vhdx", 1 << 33, MIB, MIB),
+        ("data.vhdx", 1 << 44, 0, 8 * MIB),
+        ("data.vhd", 1 << 33, 4 * MIB, 4 * MIB),
+    ],
+)
+def test_a_snapshot_gives_a_vhdx_small_blocks(
+    tmp_path, name, size_bytes, parent_block_bytes, block_bytes
+):
+    path = tmp_path / name
+    create_image(path, NewImage(format_of(path), ImageKind.DYNAMIC, size_bytes, parent_block_bytes))
+    take_snapshot(path, "a")
+    with opening.open_image(path, read_only=True) as disk:
+        assert disk.block_bytes == block_bytes
