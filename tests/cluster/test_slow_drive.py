@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.scenarios.slow_drive import IMAGE_BYTES, WRITE_S, waits_behind_a_busy_node
+from tests.support.scenarios.slow_drive import DEPTH, IMAGE_BYTES, WRITE_S, waits_behind_a_busy_node
 from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import MIB
 from tests.support.system.slow_flush import slow_flush_file_system
@@ -19,4 +19,5 @@ async def test_a_write_and_a_preempt_wait_for_few_of_128_outstanding_writes(tmp_
         serving(Setup({"disk": {"path": mounted / name, **disk}}), tmp_path) as server,
     ):
         writes, preempt = await waits_behind_a_busy_node(server, writes=2)
-    assert max(wait.behind for wait in (*writes, preempt)) * WRITE_S <= 1
+    # Responses come in groups, so the count includes writes that the drive had already finished.
+    assert max(wait.behind for wait in (*writes, preempt)) < DEPTH // 2
