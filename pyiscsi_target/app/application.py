@@ -35,6 +35,7 @@ from ..admin.monitoring.overview import Overview, overview_of
 from ..admin.monitoring.problems import Problems
 from ..admin.monitoring.recent_events import RecentEvents
 from ..admin.monitoring.server_status import ServerStatus
+from ..admin.monitoring.validations import Validations
 from ..backup.offline_lock import preempting_offline_backup
 from ..config.iscsi_names import normalise
 from ..config.load import ConfigError, load_config
@@ -106,7 +107,8 @@ class Application:
             self._background,
             base_dir,
         )
-        self._events = RecentEvents()
+        self._validations = Validations(self._peers_of)
+        self._events = RecentEvents(self._validations)
         self.alerts = Problems(self.running, self._disks, file)
         self.faults = ActiveFaults(self._units, lambda name: self.connections.freeze(name))
         self._file = file
@@ -141,11 +143,14 @@ class Application:
             "move": self._ownership.answer_move,
             "stop": self._answer_stop,
             "events": self._events.answer,
+            "record_event": self._events.answer_record,
+            "validation": self._validations.answer,
             "metrics": lambda request: answer_metrics(self._metric_sources, request),
             "history": lambda request: self.status.answer_history(request),
             "live": lambda request: self.status.answer_live(request),
             "status": lambda request: self.status.answer(request),
-            "test_message": lambda request: self.alerts.notifier.answer_test(request),
+            "test_message": self.alerts.notifier.answer_test,
+            "test_notification": self.alerts.notifier.answer_test_notification,
             "writes_checked": lambda request: self._lost_writes.answer_checked(request),
         }
         if self._file is not None:
@@ -154,6 +159,13 @@ class Application:
         if self._operations is not None:
             handlers |= self._operations.handlers()
         return handlers
+
+    def _peers_of(self, initiator_port: str) -> list[str]:
+        return [
+            str(session.connection.peer)
+            for session in self.connections.sessions.by_tsih.values()
+            if session.login_result.initiator_port_name == initiator_port
+        ]
 
     async def _running_config(self, request: Request) -> Json:
         """Return the text of the config that is being served, which the file may no longer have."""

@@ -51,6 +51,7 @@ _COMMANDS = {
         "health": "Check that the server responds, for container health checks.",
         "web": "Print the URL of the web UI, with its access token.",
         "events": "Show the server's recent log events.",
+        "notification": "Send alerts by email, to a chat service or to a webhook.",
         "notify": "Send a test notification.",
         "report": "Create a support bundle (secrets excluded).",
     },

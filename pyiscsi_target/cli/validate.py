@@ -12,7 +12,9 @@ import click
 from rich.console import Console
 
 from ..admin.actions.targets.own_target import find_access
+from ..admin.actions.targets.validation_events import announced
 from ..client import ConnectionLost, TargetUrl
+from ..config.load import load_config
 from ..validate import (
     CHECKS,
     NODES_DEFAULT,
@@ -134,7 +136,9 @@ def validate(
     the target is unreachable or denies every login, or on a usage error; 130 after Ctrl-C.
     """
     initiators, credentials = _names(nodes, names), credentials_of(chap_file)
+    state_dir = None
     if isinstance(url, Path):
+        state_dir = load_config(url).server.state_dir
         access = find_access(url, target, initiators, may_rename=not names)
         url, credentials = access.url, credentials or access.credentials
         if not names:
@@ -152,7 +156,9 @@ def validate(
         timeout_s=timeout_s,
     )
     try:
-        report = asyncio.run(_validate(options))
+        with announced(state_dir, url.target) as finish:
+            report = asyncio.run(_validate(options))
+            finish(report.headline)
     except ConnectionLost as error:
         echo(f"Error: cannot reach the target: {error}", err=True)
         sys.exit(EXIT_USAGE)

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 import click
 
 from ..admin.control import ControlError, NotRunning, ask
+from ..admin.control.events import report_event
 from ..admin.hosting.web_process import (
     ADMIN_TOKEN_FILE,
     TOKEN_FILE,
@@ -131,6 +132,7 @@ def _reset_password(config: Path, server: ServerConfig) -> None:
     """Remove the password even if no link can be printed, because it may have been stolen."""
     if PasswordStore(secrets_directory(server.state_dir)).remove_password():
         notice("The administrator password was removed, and all sign-ins were ended.")
+        report_event(server.state_dir, "password_removed")
     else:
         notice("No administrator password was set.")
     try:

@@ -14,6 +14,7 @@ import secrets
 import socket
 import struct
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from typing import Any, cast
 
 from ..iscsi.constants import AsyncEvent
@@ -48,6 +49,11 @@ _ANNOUNCED = {
     AsyncEvent.CONNECTION_DROPPED: "the target dropped the connection after announcing it",
     AsyncEvent.SESSION_DROPPED: "the target dropped the session after announcing it",
 }
+
+on_connected: ContextVar[Callable[[str, int], None] | None] = ContextVar(
+    "on_connected", default=None
+)
+"""Receives the local address and port of each new connection, before it logs in."""
 
 
 class Connection(asyncio.BufferedProtocol):
@@ -154,6 +160,8 @@ class Connection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._may_write = True
+        if (report := on_connected.get()) is not None:
+            report(*transport.get_extra_info("sockname")[:2])
         self.engine.begin()
         self._flush()
 

@@ -38,6 +38,9 @@ def advise(config: Config) -> Iterator[Message]:
         yield (), "has no targets yet; create one in the web UI or with `pyiscsi-target target add`"
     yield from unused_advertised_addresses(config.server)
     yield from _notification_program(config.server.on_problem)
+    for name, notification in config.notifications.items():
+        for why in _check_mode(notification.secret):
+            yield ("notifications", name, "secret_file"), why
     yield from _authentication(("server", "discovery"), config.server.discovery)
     for name, target in config.targets.items():
         path = ("targets", name)
@@ -193,6 +196,10 @@ def _check_secret(secret: Secret) -> Iterator[str]:
             f"contains a secret of {length_bytes} bytes; Windows accepts only "
             f"{MIN_SECRET_BYTES} to {MAX_WINDOWS_SECRET_BYTES}"
         )
+    yield from _check_mode(secret)
+
+
+def _check_mode(secret: Secret) -> Iterator[str]:
     mode = _shared_mode(secret)
     if mode:
         command = shell.join(["chmod", "600", str(secret.path)])

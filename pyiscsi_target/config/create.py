@@ -225,9 +225,11 @@ def name_in(config: Path, file: Path) -> str:
 
 
 @contextmanager
-def new_secret_file(config: Path, secret: str, *, dry_run: bool = False) -> Iterator[Path]:
+def new_secret_file(
+    config: Path, secret: str, *, use: str = "chap", dry_run: bool = False
+) -> Iterator[Path]:
     """Create a secret file for this config. Delete it if the block fails, or after a dry run."""
-    files = (secret_file(config, f"{config.stem}.chap-secret{suffix}") for suffix in numbers())
+    files = (secret_file(config, f"{config.stem}.{use}-secret{suffix}") for suffix in numbers())
     file = next(one for one in files if not os.path.lexists(one))
     with _new_secret(config, file, secret) as temporary:
         if sys.platform != "win32" and os.getuid() == 0:  # the server may run as another user

@@ -56,7 +56,7 @@ class LoadContext:
 
     base_dir: Path
     disk_names: frozenset[str] = frozenset()
-    reads_secrets: bool = True  # otherwise, each secret is a random placeholder
+    reads_secrets: bool = True  # otherwise, each secret is a placeholder
     one_way_secrets: set[bytes] = field(default_factory=set)
     mutual_secrets: set[bytes] = field(default_factory=set)
 
@@ -156,6 +156,13 @@ def _as_path(value: object) -> str:
 def _read_secret_file(value: object, info: ValidationInfo) -> Secret:
     path = _read_path(value, info)
     return Secret(read_secret(path) if context_of(info).reads_secrets else os.urandom(16), path)
+
+
+def _read_url_file(value: object, info: ValidationInfo) -> Secret:
+    path = _read_path(value, info)
+    return Secret(
+        read_secret(path, 0) if context_of(info).reads_secrets else b"json://invalid", path
+    )
 
 
 def _read_web_address(value: object) -> Endpoint | None:
@@ -259,6 +266,7 @@ CephUser = Annotated[
 ]
 DiskPath = Annotated[str, BeforeValidator(_read_disk_path)]
 SecretFile = Annotated[InstanceOf[Secret], BeforeValidator(_read_secret_file)]
+UrlFile = Annotated[InstanceOf[Secret], BeforeValidator(_read_url_file)]
 Portal = Annotated[
     InstanceOf[Endpoint], BeforeValidator(lambda v: parse_endpoint(_as_text(v), ISCSI_PORT))
 ]

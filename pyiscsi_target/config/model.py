@@ -43,6 +43,7 @@ from .fields import (
     TargetName,
     WebAddress,
 )
+from .notifications import NotificationConfig as NotificationConfig
 from .section import Section
 from .target_limits import TargetLimits as TargetLimits
 from .values import Endpoint, format_size, parse_network
@@ -458,6 +459,7 @@ class Config(Section):
     targets: dict[TargetName, TargetConfig] = Field(default={})
     gateways: dict[SectionName, GatewayConfig] = Field(default={})
     backup_jobs: dict[SectionName, BackupJobConfig] = Field(default={})
+    notifications: dict[SectionName, NotificationConfig] = Field(default={})
     _source: Source = PrivateAttr(default_factory=Source)
 
     @property

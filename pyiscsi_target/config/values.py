@@ -283,7 +283,7 @@ MAX_WINDOWS_SECRET_BYTES = 16
 _QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
 
 
-def read_secret(path: Path) -> bytes:
+def read_secret(path: Path, min_bytes: int = MIN_SECRET_BYTES) -> bytes:
     """Read a secret from a one-line file. Error messages never quote the content."""
     try:
         lines = nonblank_lines(read_text(path, MAX_SECRET_FILE_BYTES, errors="surrogateescape"))
@@ -296,7 +296,7 @@ def read_secret(path: Path) -> bytes:
     if len(lines) > 1:
         raise ValueError(f"{path} contains more than one line; write the secret as its only line")
     secret = "".join(lines).encode("utf-8", "surrogateescape")
-    if len(secret) < MIN_SECRET_BYTES:
+    if len(secret) < min_bytes:
         raise ValueError(
             f"{path} contains a secret of {len(secret)} bytes, but RFC 7143 requires at least"
             f" {MIN_SECRET_BYTES}; use {MIN_SECRET_BYTES} to {MAX_WINDOWS_SECRET_BYTES} characters,"
@@ -324,7 +324,7 @@ def likely_typo(text: str, what: str) -> str | None:
 
 
 class Secret:
-    """A CHAP secret and its file. Only `reveal` returns the value, which keeps it out of logs."""
+    """A secret and its file. Only `reveal` returns the value, which keeps it out of logs."""
 
     __slots__ = ("_value", "path")
 

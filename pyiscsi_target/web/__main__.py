@@ -18,6 +18,7 @@ from typing import Any
 
 from .. import log
 from ..admin.actions.context import ActionContext
+from ..admin.control.events import EventForwarder
 from ..admin.hosting.web_secrets.certificate import Certificate
 from ..admin.hosting.web_secrets.files import secrets_directory
 from ..admin.hosting.web_secrets.password import PasswordStore
@@ -37,6 +38,7 @@ def main() -> None:
     settings = json.loads(sys.stdin.buffer.readline())
     log.configure(settings["log_format"], logging.ERROR)
     logging.getLogger(__package__).setLevel(logging.INFO)  # sign-ins and certificates
+    logging.getLogger(__package__).addHandler(EventForwarder(Path(settings["state_dir"])))
     for name, given in settings["sockets"].items():
         Thread(target=partial(_listen, name, given, settings), daemon=True).start()
     while os.read(sys.stdin.fileno(), 4096):  # reading `sys.stdin` would block its close at exit

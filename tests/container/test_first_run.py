@@ -1,12 +1,17 @@
 """From `docker run` to a cluster's storage, with nothing but a browser on another computer."""
 
 import os
+from functools import partial
 
 import pytest
 
 from tests.container.base_image import TIMEOUT_S
-from tests.support.frontends.first_run import set_up_back_up_and_restore
+from tests.support.frontends.first_run import (
+    be_notified_of_failed_backup,
+    set_up_back_up_and_restore,
+)
 from tests.support.frontends.https import PASSWORD
+from tests.support.servers.recipients import receiving
 from tests.support.system.network import enter, ip, network_namespace
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(2 * TIMEOUT_S)]  # it may build the image
@@ -15,8 +20,11 @@ SERVER, WORKSTATION = "192.0.2.10", "192.0.2.50"
 
 
 @pytest.fixture
-def setup_link(engine, host_network):
-    """Start a container on an empty volume, and move the test to another network namespace."""
+def started(engine, host_network):
+    """Start a container on an empty volume, and move the test to another network namespace.
+
+    Yields the container, and a webhook on its loopback address.
+    """
     if host_network is None:
         pytest.skip("Docker's containers do not run in the test's network namespace")
     with engine.named_volume() as volume, network_namespace() as workstation:
@@ -26,14 +34,20 @@ def setup_link(engine, host_network):
         enter(host_network)
         ip(f"address add {SERVER}/24 dev eth1")
         ip("link set eth1 up")
-        with engine.run(volume) as container:
+        with receiving() as webhook, engine.run(volume) as container:
             enter(workstation)
-            yield container.process.wait_for_line(r"^https://\S+#setup=\S+", timeout_s=120)[0]
+            yield container, webhook
             assert container.stop() == 0
             assert PASSWORD not in container.process.output
             assert not container.process.matches("level=error"), container.process.output
 
 
-async def test_an_empty_volume_becomes_a_backed_up_cluster_in_a_remote_browser(setup_link):
+async def test_an_empty_volume_becomes_a_backed_up_cluster_in_a_remote_browser(started):
+    container, webhook = started
+    setup_link = container.process.wait_for_line(r"^https://\S+#setup=\S+", timeout_s=120)[0]
     assert setup_link.startswith(f"https://{SERVER}:9860/")
-    await set_up_back_up_and_restore(setup_link)
+    make_read_only = partial(container.execute, "chmod", "-R", "a-w", "/config/backups")
+    notify = partial(
+        be_notified_of_failed_backup, webhook=webhook, break_destination=make_read_only
+    )
+    await set_up_back_up_and_restore(setup_link, then=notify)

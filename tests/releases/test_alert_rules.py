@@ -61,7 +61,7 @@ async def healthy_and_failing(directory, monkeypatch):
         (directory / "disk.img").unlink()
         live.app._units["disk"].statistics.read_errors += 1
         failed = Problem("notification_failed", "", "")
-        monkeypatch.setattr(live.app.status.problems.notifier, "problems", lambda _: [failed])
+        live.app.alerts.add(lambda _: [failed])
         for _ in range(100):
             live.app._metric_sources.loop_lag.add(0.5)
         live.exhaust_memory()

@@ -20,6 +20,7 @@ from .disks.rename import Rename
 from .disks.reservations import PurgeRegistrations
 from .disks.resize import Resize
 from .disks.snapshots import DeleteSnapshot, RevertToSnapshot, TakeSnapshot
+from .notifications import AddNotification, RemoveNotification, SendTestNotification
 from .reload import Reload
 from .targets.access import Allow, AllowExactName, Deny, DismissDeniedLogin
 from .targets.chap import SetChapSecret
@@ -55,6 +56,9 @@ AnyAction = Annotated[
     | EnableTarget
     | RemoveTarget
     | Reload
+    | AddNotification
+    | SendTestNotification
+    | RemoveNotification
     | BackUp
     | VerifyBackups
     | RestoreDisk

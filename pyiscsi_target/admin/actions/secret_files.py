@@ -1,4 +1,4 @@
-"""Handles CHAP secret files that a config no longer refers to.
+"""Handles secret files that a config no longer refers to.
 
 Another config, anywhere on the server, may share such a file. It is therefore deleted only on
 explicit request, and otherwise reported as unused.
@@ -41,11 +41,11 @@ def _secret_files(config: Config) -> set[Path]:
     chaps: list[ChapConfig | None] = []
     for table in authentication_tables(config):
         chaps += [*table.chap, table.mutual_chap]
-    return {chap.secret.path for chap in chaps if chap is not None}
+    return {one.secret.path for one in (*chaps, *config.notifications.values()) if one is not None}
 
 
 def _is_generated(secret: Path, file: Path) -> bool:
-    pattern = rf"{re.escape(file.stem)}\.(chap|mutual)-secret(-\d+)?"
+    pattern = rf"{re.escape(file.stem)}\.(chap|mutual|notification)-secret(-\d+)?"
     directories = (file.absolute().parent.name, f"{file.stem}.secrets")
     return bool(re.fullmatch(pattern, secret.name)) and secret.parent.name in directories
 

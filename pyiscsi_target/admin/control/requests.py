@@ -7,6 +7,7 @@ new argument needs a default.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Flag, auto
+from logging import INFO
 from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -47,6 +48,23 @@ class EventsRequest(Request):
     """The number of the last event that the client has."""
 
 
+class RecordEventRequest(Request):
+    event: str
+    level: int = INFO
+    fields: dict[str, str | int | float | bool | None] = Field(default_factory=dict)
+    is_logged: bool = False
+    """The client has written the event to the server's log itself."""
+
+
+class ValidationRequest(Request):
+    target: str
+    run: str
+    """Identifies the validation."""
+    peer: str | None = None
+    """The local address and port of a connection that is about to log in."""
+    result: str | None = None
+
+
 class LiveRequest(Request):
     after: float = 0.0
     """The time of the last sample that the client has."""
@@ -70,6 +88,12 @@ class ConnectRequest(Request):
 class NotifyRequest(Request):
     program: list[str]
     """`on_problem` in the config file, which must match the server's."""
+
+
+class NotificationRequest(Request):
+    name: str
+    digest: str
+    """Of its URL in the config file, which must match the server's."""
 
 
 # Initiators
@@ -284,10 +308,13 @@ REQUESTS: Mapping[str, RequestRow] = {
     "live": RequestRow(LiveRequest),
     "history": RequestRow(HistoryRequest),
     "events": RequestRow(EventsRequest),
+    "record_event": RequestRow(RecordEventRequest),
+    "validation": RequestRow(ValidationRequest),
     "metrics": RequestRow(MetricsRequest),
     "connect": RequestRow(ConnectRequest),
     "running_config": RequestRow(),
     "test_message": RequestRow(NotifyRequest, _CHANGES),
+    "test_notification": RequestRow(NotificationRequest, _CHANGES),
     "refused_logins": RequestRow(Request, _ACTIVE),
     "dismiss_denied_login": RequestRow(InitiatorChangeRequest, _CHANGES),
     "writes_checked": RequestRow(InitiatorRequest, _CHANGES),

@@ -316,6 +316,16 @@ class BackupJobReport(TypedDict):
     """the warnings and results of the last run"""
 
 
+@_described
+class NotificationReport(TypedDict):
+    """A recipient of alerts. Its URL is a secret."""
+
+    name: str
+    service: str
+    error: str | None
+    """why messages are waiting to be delivered; null if none are"""
+
+
 class StatusReport(TypedDict):
     """The state of the server."""
 
@@ -342,6 +352,7 @@ class StatusReport(TypedDict):
     failovers: list[FailoverReport]
     """the last 20 of all disks, newest last"""
     backup_jobs: list[BackupJobReport]
+    notifications: list[NotificationReport]
     faults: list[FaultReport]
     allows_faults: bool
     """whether the web UI may inject faults"""

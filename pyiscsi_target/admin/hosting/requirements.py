@@ -40,12 +40,13 @@ def writable_directories(config: Config, base_dir: Path) -> set[Path]:
 
 
 def secret_files(config: Config) -> set[Path]:
-    """Return the files that hold CHAP secrets, and the web UI's certificate and key."""
+    """Return the files that hold secrets, and the web UI's certificate and key."""
     sections: list[Authentication] = [config.server.discovery]
     for target in config.targets.values():
         sections += [target, *target.initiators]
     chaps = (chap for section in sections for chap in (*section.chap, section.mutual_chap))
     files = [chap.secret.path for chap in chaps if chap is not None]
+    files += (one.secret.path for one in config.notifications.values())
     files += filter(None, (config.server.web_certificate, config.server.web_private_key))
     return {file.resolve() for file in files}
 

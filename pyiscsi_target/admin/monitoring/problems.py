@@ -6,7 +6,6 @@ from pathlib import Path
 from ...disks.disk import ServedDisk
 from ...disks.served import ServedDisks
 from ...server.running_config import RunningConfig
-from ..control.command_line import command_line
 from .disk_problems import DiskProblems
 from .notifier import Notifier
 from .problem import KINDS, Problem
@@ -29,10 +28,8 @@ class Problems:
         self._disks = disks
         self.config_file = str(config_file.absolute()) if config_file else "CONFIG"
         self._of_disks = DiskProblems(running, self.config_file)
-        self.notifier = Notifier(lambda: running.config.server.on_problem)
-        self._sources: list[Source] = [
-            lambda file: self.notifier.problems(command_line("notify", file))
-        ]
+        self.notifier = Notifier(lambda: running.config)
+        self._sources: list[Source] = [self.notifier.problems]
 
     def add(self, *sources: Source) -> None:
         """Add sources of alerts. Each kind that they yield needs a row in `KINDS`."""

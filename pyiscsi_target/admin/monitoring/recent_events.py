@@ -11,9 +11,9 @@ from enum import Enum, auto
 from itertools import takewhile
 
 from ...iscsi.target.login import NO_TARGET
-from ...log import RateLimitFilter, fields_of
+from ...log import RateLimitFilter, fields_of, log_event
 from ..control import Json
-from ..control.requests import EventsRequest
+from ..control.requests import EventsRequest, RecordEventRequest
 from ..control.schema import Event
 
 EVENTS_MAX = 500  # in each group
@@ -33,6 +33,7 @@ _GROUPS = {
     "sign_in_error": _Group.ANONYMOUS,
     "reservation_changed": _Group.SESSIONS,
     "registration_left": _Group.SESSIONS,
+    "chap_secret_shown": _Group.SERVER,
     "password_set": _Group.SERVER,
     "signed_in": _Group.SERVER,
 }
@@ -42,9 +43,9 @@ _VARYING = {"time", "peer", "isid", "tsih", "left_out"}  # between repeats of an
 class RecentEvents(logging.Handler):
     """Numbers and retains the events that this package logs."""
 
-    def __init__(self) -> None:
+    def __init__(self, *filters: logging.Filter) -> None:
         super().__init__()
-        self.addFilter(RateLimitFilter())
+        self.filters = [*filters, RateLimitFilter()]
         self._groups: dict[_Group, dict[Hashable, Event]] = {group: {} for group in _Group}
         self._count = 0
 
@@ -61,6 +62,8 @@ class RecentEvents(logging.Handler):
         retained = self._groups[group]
         is_failure = group is _Group.SERVER and record.levelno >= logging.WARNING
         key = _identity(event) if group is _Group.ANONYMOUS or is_failure else self._count
+        if event["event"] == "validation":  # its result replaces its start
+            retained.pop(key := ("validation", event.get("run")), None)
         if (earlier := retained.pop(key, None)) is not None:
             event["count"] = int(earlier.get("count") or 1) + 1
             event["first_time"] = earlier.get("first_time", earlier["time"])
@@ -91,6 +94,16 @@ class RecentEvents(logging.Handler):
     async def answer(self, request: EventsRequest) -> Json:
         """Return the events after number `after`. Clients poll this to follow the log."""
         return {"events": self.later_than(request.after)}
+
+    async def answer_record(self, request: RecordEventRequest) -> Json:
+        """Retain an event of another process, and log it unless that process has."""
+        if request.is_logged:
+            fields = {"event_fields": request.fields}
+            level = {"levelno": request.level, "levelname": logging.getLevelName(request.level)}
+            self.handle(logging.makeLogRecord({"msg": request.event, **level, **fields}))
+        else:
+            log_event(_logger, request.level, request.event, exc=None, **request.fields)
+        return {}
 
 
 def _group_of(event: Event) -> _Group:

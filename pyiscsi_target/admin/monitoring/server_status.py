@@ -203,6 +203,7 @@ class ServerStatus:
             "missing": self._missing(connected),
             "failovers": self._failovers(),
             "backup_jobs": self._backup_jobs(),
+            "notifications": self.problems.notifier.report(),
             "faults": self._faults.report(),
             "allows_faults": self.allows_faults,
             "events": self._events.last(EVENTS),

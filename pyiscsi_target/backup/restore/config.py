@@ -103,6 +103,7 @@ def _adapt_config(
     if as_copy:
         set_web(document, "off")  # the old server has its port
         remove_keys(document["server"], ("metrics", "on_problem"))
+        remove_keys(document, ("notifications",))
         for table in tables.values():
             remove_keys(table, _IDENTITY_KEYS)
     if portals := portals or _default_portals(config, inform, as_copy=as_copy):

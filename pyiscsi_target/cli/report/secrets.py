@@ -94,7 +94,7 @@ class Cleaner:
             return value
         if key in SECRET_KEYS:
             return REDACTED
-        if key in _CHAP or table in _CHAP:
+        if key in _CHAP or table in _CHAP or path[0] == "notifications":
             self._secrets.update({str(value), *_lines(base_dir_of(self._config) / str(value))})
             return REDACTED
         return value if key in _KNOWN or table in _NAMED else REDACTED

@@ -61,6 +61,7 @@ def make_plan(
             *_disks(before, after, disks),
             *_targets(before, after, effects),
             *_backup_jobs(before, after),
+            *_notifications(before, after),
         ),
         impossible=(*_fixed(before, after), *_smaller(before, after, disks)),
         harmful=(*_in_use(before, after, disks), *_remapped(effects)),
@@ -166,6 +167,17 @@ def _backup_jobs(before: Config, after: Config) -> Iterator[Change]:
             yield Change("added", Subject("backup job", name), facts)
         elif details := compare(old, new):
             yield Change("changed", Subject("backup job", name), details)
+
+
+def _notifications(before: Config, after: Config) -> Iterator[Change]:
+    for name in {**before.notifications, **after.notifications}:
+        old, new = before.notifications.get(name), after.notifications.get(name)
+        subject = Subject("notification", name)
+        if new is None:
+            yield Change("removed", subject)
+        elif old != new:
+            service = f"Service: {new.recipient.service.name}"
+            yield Change("added" if old is None else "changed", subject, (service,))
 
 
 # Obstacles

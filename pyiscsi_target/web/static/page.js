@@ -20,6 +20,7 @@ import { disksView } from "./views/disks.js";
 import { eventsView } from "./views/events.js";
 import { initiatorsView } from "./views/initiators.js";
 import { overviewView } from "./views/overview.js";
+import { settingsView } from "./views/settings.js";
 import { targetsView } from "./views/targets.js";
 import { icon } from "./widgets.js";
 
@@ -31,6 +32,7 @@ const VIEWS = new Map([
   ["initiators", ["Initiators", initiatorsView]],
   ["backups", ["Backups", backupsView]],
   ["events", ["Events", eventsView]],
+  ["settings", ["Settings", settingsView]],
 ]);
 const ALL_VIEWS = new Map([...VIEWS, ["account", ["Account", accountView]]]); // including those in the header
 const WINDOW_S = 300;

@@ -13,6 +13,7 @@ const ICONS = {
   initiators: "M4 4h16v7H4zM4 13h16v7H4zM7.5 7.5h.01M7.5 16.5h.01",
   backups: "M3 4h18v5H3zM5 9v11h14V9M10 13h4",
   events: "M9 6h11M9 12h11M9 18h11M4.5 6h.01M4.5 12h.01M4.5 18h.01",
+  settings: "M4 7h9M19 7h1M4 17h1M11 17h9M16 4a3 3 0 1 0 0 6 3 3 0 0 0 0-6zM8 14a3 3 0 1 0 0 6 3 3 0 0 0 0-6z",
   alert: "M12 4 2.5 20h19zM12 10v4M12 17h.01",
   check: "m5 12.5 4.5 4.5L19 7.5",
   moon: "M20 14.5A8.5 8.5 0 0 1 9.5 4 8.5 8.5 0 1 0 20 14.5z",

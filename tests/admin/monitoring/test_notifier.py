@@ -13,11 +13,12 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.admin.control.requests import NotifyRequest
-from pyiscsi_target.admin.monitoring import notifier
+from pyiscsi_target.admin.monitoring import delivery, notifier
 from pyiscsi_target.admin.monitoring.notifier import Notifier
 from pyiscsi_target.admin.monitoring.problem import Problem
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report.secrets import Cleaner
+from pyiscsi_target.config.model import Config
 from pyiscsi_target.server.reload.change import Difference, compare
 from pyiscsi_target.util.printable import one_line
 from tests.support.servers.live import config_of, serving
@@ -38,6 +39,11 @@ def quick(monkeypatch):
     monkeypatch.setattr(notifier, "COLLECT_S", 0)
 
 
+async def send_test(program):
+    config = Config.model_validate({"server": {"on_problem": tuple(program)}})
+    return await Notifier(lambda: config).answer_test(NotifyRequest(program=program))
+
+
 def gone(disk):
     return Problem("holder_gone", f"{HOST} holds {disk}.\nIt is gone ü.", "Start it.", disk=disk)
 
@@ -50,7 +56,7 @@ async def test_alerts_with_the_same_cause_are_merged_into_one_entry(tmp_path):
     async with serving(config_of(tmp_path, server={"on_problem": program}), tmp_path) as live:
         sender = live.app.status.problems.notifier
         sender.add([gone("one"), gone("two")], [full], [failover])
-        await live.until(lambda: (tmp_path / "mail").exists() and not sender._processes)
+        await live.until(lambda: (tmp_path / "mail").exists() and not sender._delivery._processes)
     mail: Any = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=default)
     text = mail.get_content().strip().replace("\r", "")
     assert mail["Subject"].endswith('b has taken over disk "data" from a.')
@@ -79,7 +85,7 @@ async def test_notify_sends_a_test_notification(tmp_path):
 async def test_the_program_runs_whatever_the_host_name_is(tmp_path, monkeypatch, host):
     monkeypatch.setattr(socket, "gethostname", lambda: host)
     program = [sys.executable, "-Sc", PROGRAM, str(tmp_path)]
-    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
+    answer = await send_test(program)
     assert answer == {"status": 0, "output": "sent"}
     mail: Any = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=default)
     assert mail["Subject"].startswith(f"{one_line(host)}:")
@@ -89,7 +95,7 @@ async def test_the_program_runs_whatever_the_host_name_is(tmp_path, monkeypatch,
 
 
 async def test_an_unexpected_exception_is_a_failed_delivery(tmp_path, monkeypatch):
-    monkeypatch.setattr(notifier, "_mail", lambda entries: 1 / 0)
+    monkeypatch.setattr(delivery, "_mail", lambda subject, text: 1 / 0)
     async with serving(config_of(tmp_path, server={"on_problem": ["true"]}), tmp_path) as live:
         problems = live.app.status.problems
         problems.notifier.add([Problem("disk_full", "No space.", "Free some.")], [], [])
@@ -101,28 +107,28 @@ async def test_an_unexpected_exception_is_a_failed_delivery(tmp_path, monkeypatc
 
 async def test_a_program_that_hangs_is_killed(monkeypatch):
     """Its children are killed too."""
-    monkeypatch.setattr(notifier, "TIMEOUT_S", 0.2)
+    monkeypatch.setattr(delivery, "TIMEOUT_S", 0.2)
     program = ["sh", "-c", "sleep 1000 & sleep 1000"]
-    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
+    answer = await send_test(program)
     assert answer["status"]
     assert "took longer" in answer["output"]
 
 
 async def test_a_missing_program_is_reported():
     program = ["/missing/program"]
-    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
+    answer = await send_test(program)
     assert answer["status"]
     assert "No such file" in answer["output"]
 
 
 async def test_a_background_child_is_not_a_timeout(tmp_path, monkeypatch):
     """The child outlives the program, and may still write to the inherited pipe."""
-    monkeypatch.setattr(notifier, "TIMEOUT_S", 20)
+    monkeypatch.setattr(delivery, "TIMEOUT_S", 20)
     gate, done = tmp_path / "gate", tmp_path / "done"
     os.mkfifo(gate)
     os.mkfifo(done)
     program = ["sh", "-c", f"(cat {gate}; echo late; echo alive > {done}) & echo queued"]
-    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
+    answer = await send_test(program)
     assert answer == {"status": 0, "output": "queued"}
     await asyncio.to_thread(gate.write_text, "")
     assert await asyncio.to_thread(done.read_text) == "alive\n"

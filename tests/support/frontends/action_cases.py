@@ -20,6 +20,7 @@ from pyiscsi_target.admin.jobs import process
 from pyiscsi_target.client import Initiator, LoginRefused, Portal, Reservations, Session
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, Live
+from tests.support.servers.recipients import shared_webhook
 from tests.support.servers.server import TARGET
 from tests.support.system.fake_devices import FakeDevices
 
@@ -55,6 +56,10 @@ class Lab(ABC):
     @abstractmethod
     async def plug_device(self) -> None:
         """Put a block device at disks/device.img, or replace it with a different one."""
+
+    def webhook(self) -> str:
+        """Return the URL of a local server that accepts notifications."""
+        return f"http://127.0.0.1:{shared_webhook().port}/hook"
 
     async def use_disks(self) -> None:
         """Write to each disk, and register on the first."""
@@ -245,6 +250,11 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         lambda lab: lab.start_endless_job(),
         do("cancel-backup-job", name="nightly"),
         do("remove-backup-job", name="nightly"),
+    ],
+    "notifications": [
+        do("add-notification", name="admins", url=lambda lab: lab.webhook()),
+        do("test-notification", Effect.OTHER, name="admins"),
+        do("remove-notification", name="admins"),
     ],
     "devices": [
         lambda lab: lab.plug_device(),

@@ -1,5 +1,6 @@
 """What an administrator does in the web UI of a new container or Windows installation."""
 
+import asyncio
 import re
 
 import pytest
@@ -84,8 +85,31 @@ async def take_snapshot(page):
     await press(page, "Close")
 
 
-async def set_up_back_up_and_restore(setup_link, *, validates=True):
-    """Set up a cluster's disks in Chromium, back them up, and restore one of them."""
+async def be_notified_of_failed_backup(page, webhook, break_destination):
+    """Add a notification, and run the only backup job after its destination has become unusable."""
+    await go_to(page, "Settings")
+    await press(page, "Add notification")
+    await confirm(page, {"Name": "admins", "URL": f"http://127.0.0.1:{webhook.port}/hook"})
+    await press(page, "Close")
+    await press(page, "Send test")
+    await confirm(page)
+    await press(page, "Close")
+    assert "This is a test" in webhook.messages[0]
+    await asyncio.to_thread(break_destination)
+    await go_to(page, "Backups")
+    await press(page, "Run now")
+    await confirm(page)
+    await press(page, "Close")
+    async with asyncio.timeout(100):
+        while not re.search("Backup job .* failed", str(webhook.messages)):  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+
+
+async def set_up_back_up_and_restore(setup_link, *, validates=True, then=None):
+    """Set up a cluster's disks in Chromium, back them up, and restore one of them.
+
+    `then` continues on the same page.
+    """
     options = {"ignore_https_errors": True, "permissions": ["clipboard-read"]}
     async with chromium() as browser, open_page(browser, setup_link, **options) as page:
         await set_password(page)
@@ -114,3 +138,5 @@ async def set_up_back_up_and_restore(setup_link, *, validates=True):
         assert await second.read(DATA_LUN, 0, 8) == BACKED_UP
         assert await second.read(0, 0, 8) == OVERWRITTEN
         await second.logout()
+        if then is not None:
+            await then(page)

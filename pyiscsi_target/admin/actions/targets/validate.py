@@ -24,6 +24,7 @@ from ...control import ControlError, ask
 from ..action import Action, Button, FormField, Target
 from ..context import ActionContext, Outcome, change
 from .own_target import TargetAccess, find_access
+from .validation_events import announced
 
 _LOCK = "validate.lock"
 
@@ -71,7 +72,9 @@ class Validate(Action):
         try:
             with holding(state_dir / _LOCK), _allowed(access, state_dir) as credentials:
                 options = Options(url, access.names_for(NODES_DEFAULT), credentials)
-                report = asyncio.run(_validate(options, context))
+                with announced(state_dir, url.target) as finish:
+                    report = asyncio.run(_validate(options, context))
+                    finish(report.headline)
         except ConnectionLost as error:
             raise ControlError(f"cannot reach the target: {error}") from error
         return _outcome(report)

@@ -9,6 +9,11 @@ const IS_LOCAL = /^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname);
 const IS_PRIVATE = IS_LOCAL || location.protocol === "https:";
 const REMOTE_SECRET = " Over HTTP, a generated secret is not shown to remote browsers, so you would have to read it on the server."
   + " A secret that you enter is sent unencrypted.";
+const URL_EXAMPLES = [
+  ["Email", "mailtos://USER:PASSWORD@smtp.example.com?from=ADDRESS&to=ADDRESS"],
+  ["ntfy", "https://ntfy.sh/TOPIC"],
+  ["Telegram", "tgram://BOT_TOKEN/CHAT_ID"],
+];
 
 // One row for each value of `FormField.choices` in `admin/actions`. A row takes the object that the
 // action is about and the response of GET /api/actions. It returns more properties for the field, or
@@ -67,6 +72,15 @@ const CHOICES = {
     autocomplete: "new-password",
     placeholder: null,
     hint: `Windows requires 12 to 16 characters.${IS_PRIVATE ? "" : REMOTE_SECRET}`,
+  }),
+
+  "notification url": () => ({
+    placeholder: null,
+    hint: [
+      "Paste the webhook URL from Slack, Teams or another service, or use one of these forms. It is stored as a secret and never shown again.",
+      IS_PRIVATE ? "" : " Over HTTP, it is sent unencrypted.",
+      URL_EXAMPLES.map(([service, url]) => [h("br"), h("b", `${service}: `), h("code", url)]),
+    ],
   }),
 
   "passwords": ({ target }, { targets }) => {

@@ -8,6 +8,8 @@
 //   detached image            the image of a disk that is no longer in the config
 //   pending edits             the banner for edits of the config file
 //   job                       a backup job
+//   notifications             their section of the settings
+//   notification              one of them
 //   destination               a backup directory
 //   lun                       a disk on one of its targets
 //   rule                      an entry in a target's access list
@@ -40,6 +42,8 @@ export const PLACEMENTS = {
   "backup job": ({ kind, name }) => kind === "job" && { name },
   "idle backup job": ({ kind, name, running }) => kind === "job" && !running && { name },
   "running backup job": ({ kind, name, running }) => kind === "job" && running && { name },
+  "notifications": ({ kind }) => kind === "notifications" && {},
+  "notification": ({ kind, name }) => kind === "notification" && { name },
   "destination": ({ kind, folder }) => kind === "destination" && { folder },
   "refused initiator": (it) => isDenied(it) && it.command && { initiator: it.initiator, ...(it.target && { target: it.target }) },
   "denied login": (it) => isDenied(it) && { initiator: it.initiator },

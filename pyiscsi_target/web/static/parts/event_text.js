@@ -20,6 +20,7 @@ const SENTENCES = {
   ceph_not_checked: () => "The server could not check for other clients of its Ceph images",
   certificate: ({ fingerprint }) => `The web UI uses the certificate with the fingerprint ${fingerprint}`,
   certificate_unusable: () => "The certificate of the web UI cannot be used",
+  chap_secret_shown: ({ target, peer }) => `The CHAP secret of target "${nameOf(target)}" was shown to the administrator at ${peer}`,
   config_changed: ({ what, summary = what }) => shorten(summary),
   config_differs: ({ key, other }) => `The configuration of gateway "${other}" differs in ${key}`,
   config_warning: ({ key, message }) => `Configuration warning for ${key}: ${message}`,
@@ -84,6 +85,7 @@ const SENTENCES = {
   problem_ended: ({ kind, disk, initiator }) =>
     `Alert cleared: ${kind.replaceAll("_", " ")}${disk ? `, disk "${disk}"` : ""}${initiator ? `, ${nameOf(initiator)}` : ""}`,
   protocol_error: ({ who }) => `Protocol error from ${who}`,
+  proxy_header_missing: ({ host }) => `A local request for ${host} had no X-Forwarded-For header. If it came through a reverse proxy, add that header there`,
   ready: ({ disks }) => `The server started with ${count(disks, "disk")}`,
   registration_left: ({ disk, port }) =>
     `${nameOf(initiatorOf(port))} reconnected, but its stale registration prevents it from writing to disk "${disk}"`,

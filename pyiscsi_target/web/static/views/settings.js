@@ -1,0 +1,39 @@
+// The Settings view: what applies to the whole server.
+
+import { actionsFor } from "../actions/buttons.js";
+import { h } from "../dom.js";
+import { sentence } from "../format.js";
+import { drawAlerts } from "../parts/alerts.js";
+import { actionsColumn } from "../parts/lists.js";
+import { table } from "../table.js";
+import { badge, panel, viewTitle } from "../widgets.js";
+
+// One row for each section: a function from the view's context to a panel, and the kinds of alerts
+// that its settings can resolve.
+const SECTIONS = [
+  { draw: notifications, alerts: ["notification_failed"] },
+];
+
+export function settingsView(context) {
+  const { status } = context;
+  const kinds = SECTIONS.flatMap(({ alerts }) => alerts);
+  return [
+    viewTitle("Settings"),
+    drawAlerts(status, status.summary.filter(({ kind }) => kinds.includes(kind))),
+    SECTIONS.map(({ draw }) => draw(context)),
+  ];
+}
+
+const NOTIFICATION_COLUMNS = [
+  { title: "Name", cell: ({ name, service }) => [name, h("div.narrow.soft", service)] },
+  { title: "Service", style: "wide", cell: ({ service }) => service },
+  { title: "Status", cell: ({ error }) => (error ? [badge("bad", "Failing"), h("div.wide.soft", sentence(error))] : badge("good", "Enabled")) },
+  actionsColumn((one) => actionsFor({ ...one, kind: "notification" })),
+];
+
+function notifications({ status }) {
+  const rows = status.notifications ?? []; // a server that has not been restarted since an upgrade has none
+  return panel("Notifications", actionsFor({ kind: "notifications" }, { main: !rows.length && "add-notification" }),
+    h("p.soft", "The server sends a message when an alert is raised or cleared, such as for a failed backup or a full drive, and after a failover."),
+    table("notifications", NOTIFICATION_COLUMNS, rows, { empty: "No notifications are configured." }));
+}
