@@ -96,6 +96,7 @@ class Model:
         self._hosts = hosts
         self.images: dict[Path, Image] = {}
         self._backups: dict[Path, dict[str, Copy]] = {}
+        self._released: set[Image] = set()
         self._wwns: set[str] = set()
         self._verified: dict[Path, object] = {}
 
@@ -262,6 +263,14 @@ class Model:
         self, before: View, runs: Sequence[Run], after: View, old: dict[str, Image | None]
     ) -> None:
         known = dict(self._backups)
+        for run in runs:
+            if run.action == "forget-destination":
+                self._released |= {
+                    copies[name].image
+                    for copies in known.values()
+                    for name in run.command.disks
+                    if name in copies
+                }
         self._backups = {path: known.get(path, {}) for path in after.backups}
         for destination in {path.parent for path in after.backups}:
             files = [file for file in after.files if file.is_relative_to(destination)]
@@ -294,6 +303,7 @@ class Model:
                 (path.parent, copy.image)
                 for path, copies in backups.items()
                 for copy in copies.values()
+                if copy.image not in self._released
             )
 
         remaining = counts(self._backups)

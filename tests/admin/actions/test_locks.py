@@ -119,6 +119,13 @@ async def test_a_backup_waits_for_a_clone(lab, tmp_path):
     assert (await backup).result["disks"] == ["data", "logs", "copy"]
 
 
+async def test_a_backup_is_not_deleted_while_it_is_restored(lab, tmp_path):
+    folder = (await lab.start("backup", folder=str(tmp_path / "backups"))).result["backup"]
+    async with lab.paused("restore-disk", folder=folder, disk="data"):
+        deletion = await lab.start_waiting("delete-backup", folder=folder)
+    await deletion
+
+
 async def test_the_web_ui_is_told_that_a_disk_is_busy(lab, monkeypatch):
     monkeypatch.setattr(context_module, "MAX_WAIT_S", 0.0)
     async with lab.paused("clone", disk="data", name="copy"):

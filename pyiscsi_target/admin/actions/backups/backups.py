@@ -51,6 +51,7 @@ from ...monitoring.last_backups import report, try_report
 from ..action import Action, Button, Disk, FormField, Text
 from ..context import ActionContext, Outcome, change
 from ..disks.resize import sizes_in_config
+from ..locks import Lock, backups_lock, disk_lock
 from .backup_removal import delete_backup, release_disk
 from .web_backups import is_permitted, is_permitted_backup, outside_config
 
@@ -267,12 +268,18 @@ class RestoreDisk(Action):
             raise UsageError(f'{folder}: contains no copy of disk "{self.disk}"')
         return images
 
+    def locks(self, config: Config) -> list[Lock]:
+        folder = local_directory(self.folder)
+        destination = folder.parent if is_backup(folder) else folder
+        return [disk_lock(config, self.disk), backups_lock(destination, shared=True)]
+
     def run(self, context: ActionContext) -> Outcome:
         config, folder = context.load(), local_directory(self.folder)
         seeds = seeds_of(StateReader(config.server.state_dir))
         if self.disk not in config.disks:
             name = self._new_name(context, config, seeds, _existing_backups(folder))
-            return self.model_copy(update={"disk": name}).run(context)
+            is_locked = name.casefold() == self.disk.casefold()
+            return self.model_copy(update={"disk": name}).run(replace(context, has_locks=is_locked))
         seed = seeds.get(self.disk)
         images = self._copies(folder, seed)
         file = image_path(config.disks[self.disk].path, base_dir_of(context.file))
