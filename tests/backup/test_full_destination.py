@@ -1,10 +1,16 @@
 """Backups and restores on drives that have little room."""
 
+import asyncio
 import os
 import random
+import shutil
 
 import pytest
 
+from pyiscsi_target.admin.actions.backups.backups import RestoreDisk
+from pyiscsi_target.backup.restore import in_place
+from pyiscsi_target.storage.base import StorageError, StorageFault
+from pyiscsi_target.storage.open import open_image
 from tests.support.storage.backups import Lab, read_image, run
 from tests.support.storage.images import MIB
 from tests.support.system.small_file_system import fill_up, small_file_system
@@ -58,19 +64,105 @@ def test_the_oldest_vhdx_backup_can_be_deleted_from_a_full_destination(tmp_path)
         assert lab.restored() == lab.disks
 
 
+def test_a_backup_leaves_room_for_its_merge(tmp_path):
+    lab = lab_with_data(tmp_path, MIB)
+    change(lab, MIB, bytes(30 * MIB))
+    with small_file_system(tmp_path) as mounted:
+        lab.destination = mounted / "backups"
+        lab.back_up("--format", "vhdx")
+        change(lab, MIB, random.Random(2).randbytes(24 * MIB))  # fits once, but not twice
+        assert "merging the backups" in lab.back_up(status=1)
+        assert len(lab.backups()) == 1
+
+
+def test_the_alert_of_a_full_destination_explains_how_to_release_a_removed_disk(lab, tmp_path):
+    with small_file_system(tmp_path) as mounted:
+        lab.destination = mounted / "backups"
+        lab.back_up()
+        del lab.setup.disks["b"]
+        with lab.serving():
+            lab.back_up("--keep", 1)
+            fill_up(mounted)
+            lab.back_up("--keep", 1, status=1)
+            assert f"{lab.destination} --disk b`" in lab.alerts()[0]
+            run("backups", "forget", lab.config, lab.destination, "--disk", "b")
+            lab.back_up("--keep", 1)
+        assert len(lab.backups()) == 1
+
+
+def lab_with_vhdx(directory, tmp_path, data):
+    """Return a lab in `directory` whose VHDX disk "a" has been backed up to `tmp_path`."""
+    lab = Lab(directory, {"a": {"path": "a.vhdx"}})
+    lab.destination = tmp_path / "backups"
+    (tmp_path / "a.img").write_bytes(data)
+    run("disk", "convert", tmp_path / "a.img", lab.directory / "a.vhdx")
+    return lab
+
+
+def restore(lab, *options, status=0):
+    return run("backups", "restore", lab.config, lab.destination, "a", *options, status=status)
+
+
 def test_a_restore_over_a_snapshot_writes_only_the_differences(tmp_path):
     data = random.Random(1).randbytes(24 * MIB)
     with small_file_system(tmp_path) as mounted:
-        lab = Lab(mounted, {"a": {"path": "a.vhdx"}})
-        lab.destination, image = tmp_path / "backups", lab.directory / "a.vhdx"
-        (tmp_path / "a.img").write_bytes(data)
-        run("disk", "convert", tmp_path / "a.img", image)
+        lab = lab_with_vhdx(mounted, tmp_path, data)
         lab.back_up()
         with lab.serving():
             run("disk", "snapshot", "before", "a", "--config", lab.config)
             lab.write("a", MIB, b"new." * 1024)
-            run("backups", "restore", lab.config, lab.destination, "a", "--force")
-        assert read_image(image) == data
+            restore(lab, "--force")
+        assert read_image(lab.directory / "a.vhdx") == data
+
+
+def test_a_restore_changes_only_blocks_that_differ_or_cannot_be_read(tmp_path, monkeypatch):
+    data = random.Random(1).randbytes(2 * MIB) + bytes(6 * MIB)
+    lab = lab_with_vhdx(tmp_path, tmp_path, data)
+    lab.back_up()
+    with lab.serving():
+        lab.write("a", 4 * MIB, b"x" * MIB)
+        lab.write("a", 4 * MIB, bytes(MIB))  # is allocated, but does not differ
+        lab.write("a", 7 * MIB, b"x" * MIB)
+        run("disk", "snapshot", "before", "a", "--config", lab.config)
+    read_into = in_place.read_into
+
+    async def read_or_fail(store, offset, into):
+        if offset == MIB:
+            raise StorageError(StorageFault.MEDIUM, "unreadable")
+        await read_into(store, offset, into)
+
+    async def changed_blocks():
+        with open_image(lab.directory / "a.vhdx", read_only=True, parent_folders=None) as image:
+            runs = [(at, at + length) async for at, length, _ in image.own_runs(0, len(data))]
+        return {at // MIB for start, end in runs for at in range(start, end, MIB)}
+
+    monkeypatch.setattr(in_place, "read_into", read_or_fail)
+    restore(lab)
+    assert asyncio.run(changed_blocks()) == {1, 7}
+    assert read_image(lab.directory / "a.vhdx") == data
+
+
+def test_a_restore_that_does_not_fit_leaves_the_reserve_and_a_way_out(tmp_path, monkeypatch):
+    old, new = (random.Random(seed).randbytes(22 * MIB) for seed in (1, 2))
+    with small_file_system(tmp_path) as mounted:
+        lab = lab_with_vhdx(mounted, tmp_path, old)
+        lab.back_up()
+        with lab.serving():
+            for at in range(0, len(new), 2 * MIB):
+                lab.write("a", at, new[at : at + 2 * MIB])
+            run("disk", "snapshot", "before", "a", "--config", lab.config)
+            for options in (["--dry-run"], []):
+                assert "it needs 22 MiB" in restore(lab, *options, status=1)
+            lab.write("a", 0, new[:4096])  # the disk is still online
+
+            # The drive may also fill up after the estimate.
+            monkeypatch.setattr(RestoreDisk, "_require_space", lambda *_: None)
+            assert "`disk restore`" in restore(lab, "--force", status=1)
+            usage = shutil.disk_usage(mounted)
+            assert usage.free > usage.total // 12
+            run("disk", "restore", "before", "a", "--config", lab.config)
+            lab.write("a", 0, new[:4096])
+        assert read_image(lab.directory / "a.vhdx") == new
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can create files for another user")

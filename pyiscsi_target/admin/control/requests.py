@@ -177,6 +177,8 @@ class RestoreDiskRequest(DiskRequest):
     """Proceed although initiators are connected, but not during a backup."""
     file_is_missing: bool = False
     """The client will create a new file, so the disk need not be writable."""
+    estimate: bool = False
+    """Only check that the content would fit. Needs `spare_blocks` in a dry run."""
 
 
 class ForgetChangesRequest(Request):

@@ -14,14 +14,16 @@ from functools import partial
 from struct import Struct
 
 from ...backup.output_file import drop_cache
+from ...backup.restore.in_place import Estimate, Overwriter, Room
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
+from ...disks.reserves import RESERVE_BYTES, measure_reserves
 from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...storage.base import BackingStore, Buffer, StorageError, StorageFault
-from ...storage.blocks.content import read_into
 from ...storage.dirty_bitmap import BLOCK_BYTES
+from ...storage.space import SpacePlan
 from ...storage.unavailable import AbsentStore
 from ...util.threads import run_in_thread
 from ..control import OR_FORCE, ControlError, Json
@@ -35,7 +37,6 @@ PIECE = Struct(">QQQQI")
 """Precedes each `Piece` on the control socket: its offset, length, mask and unreadable chunks, and
 the number of data bytes that follow. A length of 0 ends a disk."""
 
-_COMPARED_BYTES = 4096  # a multiple of every block size
 _ZEROED_BYTES = 1 << 30  # in one call
 
 _log = logging.getLogger(__name__)
@@ -53,22 +54,39 @@ class RestoreRequests:
         if (disk := self._disks.by_name.get(request.disk)) is None:
             raise unknown_disk(request.disk, self._disks.by_name)
         try:
-            return await _begin(disk, request)
+            return await _begin(disk, request, await self._room_for(disk))
         except StorageError as error:
             raise ControlError(f'disk "{disk.name}": {error}') from error
 
+    async def _room_for(self, disk: ServedDisk) -> Room | None:
+        """Return the space for a disk, unless it is not a file.
 
-async def _begin(disk: ServedDisk, request: RestoreDiskRequest) -> Json:
+        The reserve is limited, because a disk may need most of its drive for its own data.
+        """
+        if disk.path is None or not await run_in_thread(disk.path.is_file):
+            return None
+        reserves, allocated = await measure_reserves(self._disks)
+        limited = {device: min(reserve, RESERVE_BYTES) for device, reserve in reserves.items()}
+        is_allocated = disk in allocated and disk.unit.store.size_bytes > 0  # 0 if it is unknown
+        return Room(SpacePlan(disk.path, "the restore", limited), is_allocated)
+
+
+async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | None) -> Json:
     if not request.file_is_missing:
         await _require_restorable(disk, request.size_bytes)
-    response = {
+    response: Json = {
         "users": initiators_of(disk.unit),
         "harmful": _why_not_restorable(disk, request),
         "size_bytes": disk.unit.store.size_bytes,
         "is_open": disk.unit.store.is_ready,
     }
     if request.dry_run:
+        if room is not None and disk.unit.store.is_ready:
+            spare_bytes = max(0, await run_in_thread(room.plan.spare_bytes))
+            response["spare_blocks"] = spare_bytes // Estimate(disk.unit.store, room).unit_bytes
         return response
+    if request.estimate:
+        return _Transfer(response, disk, disk.unit.store, request.size_bytes, room)
     try:
         async with disk.unit.tasks.quiesce():
             if reason := _why_not_restorable(disk, request):
@@ -76,7 +94,9 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest) -> Json:
             store = await _take_offline(disk, request.size_bytes)
     except TimeoutError:
         raise ControlError(f'disk "{disk.name}" is not responding, and was not changed') from None
-    return _Restore({**response, "size_bytes": store.size_bytes}, disk, store)
+    return _Restore(
+        {**response, "size_bytes": store.size_bytes}, disk, store, store.size_bytes, room
+    )
 
 
 async def _require_restorable(disk: ServedDisk, size_bytes: int) -> None:
@@ -136,63 +156,85 @@ async def _keep_offline(disk: ServedDisk, reason: str) -> None:
     disk.start_opening()
 
 
-class _Restore(StreamingResponse):
-    """Receives the pieces that have data, zeroes the rest, and responds with a line of JSON."""
+class _Transfer(StreamingResponse):
+    """Receives the pieces that have data, and responds with a line of JSON.
 
-    def __init__(self, response: Json, disk: ServedDisk, store: BackingStore) -> None:
+    This class only checks that they would fit, and the disk stays online.
+    """
+
+    def __init__(
+        self,
+        response: Json,
+        disk: ServedDisk,
+        store: BackingStore,
+        size_bytes: int,
+        room: Room | None,
+    ) -> None:
         super().__init__(response, _nothing(), self._end)
-        self._disk, self._store = disk, store
+        self._disk, self._store, self._size_bytes, self._room = disk, store, size_bytes, room
         self._stopped: str | None = None
 
     def _end(self, reason: str) -> None:
         self._stopped = reason
 
     async def send_data(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        disk = self._disk
         result: Json = {}
         try:
-            await self._receive(reader)
-            await self._store.flush()
-            await run_in_thread(RestoreMarker(disk.backend).clear)
-        except Exception as error:  # whatever it is, the disk must be closed and retried
-            reason = _describe(error)
-            result = {"error": reason}
-            disk.tracker.is_restoring = False
-            await _keep_offline(disk, reason)
-        else:
-            disk.tracker.is_restoring = False
-            disk.unit.take_store(self._store, disk.unit.settings)
-            disk.unit.content_replaced()
-            log_event(_log, logging.INFO, "backup_restored", disk=disk.name)
+            await self._run(reader)
+        except Exception as error:
+            result = {"error": _describe(error)}
         with suppress(OSError):
             writer.write(json.dumps(result).encode() + b"\n")
 
-    async def _receive(self, reader: asyncio.StreamReader) -> None:
-        store, position = self._store, 0
-        await run_in_thread(partial(_drop_caches, store))
+    async def _run(self, reader: asyncio.StreamReader) -> None:
+        await self._receive(reader, estimate := Estimate(self._store, self._room))
+        if self._room is not None:
+            await run_in_thread(partial(self._room.plan.require, estimate.need_bytes))
+
+    async def _receive(self, reader: asyncio.StreamReader, target: Estimate) -> None:
+        position = 0
         while True:
             offset, length, *_ = PIECE.unpack(await reader.readexactly(PIECE.size))
             if not length:
-                return await self._zero(position, store.size_bytes)
-            if length > BLOCK_BYTES or not position <= offset <= store.size_bytes - length:
+                return await self._zero(target, position, self._size_bytes)
+            if length > BLOCK_BYTES or not position <= offset <= self._size_bytes - length:
                 raise StorageError(StorageFault.INVALID, "the command sent an invalid range")
             data = await reader.readexactly(length)
-            await self._zero(position, offset)
+            await self._zero(target, position, offset)
             self._require_running()
-            for start, end in await _differences(store, offset, data):
-                await store.write(offset + start, (data[start:end],))
+            await target.write(offset, data)
             position = offset + length
 
-    async def _zero(self, start: int, end: int) -> None:
-        is_thin = self._disk.unit.thin and self._disk.config.kind != "fixed"
-        zero = self._store.deallocate if is_thin else self._store.write_zeroes
+    async def _zero(self, target: Estimate, start: int, end: int) -> None:
         for offset in range(start, end, _ZEROED_BYTES):
             self._require_running()
-            await zero(offset, min(_ZEROED_BYTES, end - offset))
+            await target.zero(offset, min(offset + _ZEROED_BYTES, end))
 
     def _require_running(self) -> None:
         if self._stopped is not None:
             raise StorageError(StorageFault.GONE, self._stopped)
+
+
+class _Restore(_Transfer):
+    """Writes the pieces to a disk that is offline, and zeroes the rest."""
+
+    async def _run(self, reader: asyncio.StreamReader) -> None:
+        disk, store = self._disk, self._store
+        if self._room is not None:
+            self._room.plan.advice += ", or if the disk has a snapshot, use `disk restore`"
+        try:
+            await run_in_thread(partial(_drop_caches, store))
+            await self._receive(reader, Overwriter(disk, store, self._room))
+            await store.flush()
+            await run_in_thread(RestoreMarker(disk.backend).clear)
+        except Exception as error:  # whatever it is, the disk must be closed and retried
+            disk.tracker.is_restoring = False
+            await _keep_offline(disk, _describe(error))
+            raise
+        disk.tracker.is_restoring = False
+        disk.unit.take_store(store, disk.unit.settings)
+        disk.unit.content_replaced()
+        log_event(_log, logging.INFO, "backup_restored", disk=disk.name)
 
 
 def _drop_caches(store: BackingStore) -> None:
@@ -201,24 +243,6 @@ def _drop_caches(store: BackingStore) -> None:
         if (fd := layer.locked_fd) is not None:
             with suppress(OSError):
                 drop_cache(fd)
-
-
-async def _differences(store: BackingStore, offset: int, data: bytes) -> list[tuple[int, int]]:
-    """Return the ranges of `data` that the disk lacks at `offset`, or all if it is unreadable.
-
-    After a snapshot, every range that is written takes new space.
-    """
-    current = bytearray(len(data))
-    try:
-        await read_into(store, offset, memoryview(current))
-    except StorageError:
-        return [(0, len(data))]
-    ranges: list[tuple[int, int]] = []
-    for start in range(0, len(data), _COMPARED_BYTES) if current != data else ():
-        end = min(start + _COMPARED_BYTES, len(data))
-        if current[start:end] != data[start:end]:
-            ranges.append((ranges.pop()[0] if ranges and ranges[-1][1] == start else start, end))
-    return ranges
 
 
 def _describe(error: Exception) -> str:
