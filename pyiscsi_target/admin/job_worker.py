@@ -3,7 +3,7 @@
 Such a server keeps running after the package has been upgraded.
 """
 
-from .actions.backups.job_worker import main
+from .actions.job_worker import main
 
 if __name__ == "__main__":
     main()

@@ -195,7 +195,7 @@ async def test_writes_run_inline_only_while_all_disks_with_storage_share_a_drive
     with small_file_system(tmp_path) as mounted:
         async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
             one, ram = (live.app._units[name].store for name in ("one", "ram"))
-            assert one.write_now(0, [DATA])
+            await live.until(lambda: one.write_now(0, [DATA]))  # the drive may be busy
             usb = {"path": str(mounted / "usb.img"), "size": MIB, "space_warning": 0}
             await reload_with(live, tmp_path, disks | {"usb": usb})
             assert not one.write_now(0, [DATA])

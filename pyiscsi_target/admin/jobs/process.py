@@ -1,4 +1,4 @@
-"""Runs a backup job or a long action in a child process, `admin.actions.backups.job_worker`.
+"""Runs a backup job or a long action in a child process, `admin.actions.job_worker`.
 
 The child reads a `Run` or an `ActionRun` from its standard input, and writes `RunProgress` lines
 and then a `RunResult` to its standard output. Any further input asks it to cancel. It exits when
@@ -27,7 +27,7 @@ from ..control.schema import ProgressReport
 
 NICENESS = 10  # Linux also derives the I/O priority from it
 
-_WORKER = f"{__package__.rpartition('.')[0]}.actions.backups.job_worker"
+_WORKER = f"{__package__.rpartition('.')[0]}.actions.job_worker"
 
 
 class Run(BaseModel):

@@ -124,7 +124,8 @@ def may_compress(directory: Path) -> bool:
     """Return whether data in the directory may take less space than its length."""
     if sys.platform == "win32":
         with suppress(OSError):
-            return bool(directory.stat().st_file_attributes & stat.FILE_ATTRIBUTE_COMPRESSED)
+            attributes = getattr(directory.stat(), "st_file_attributes", 0)
+            return bool(attributes & stat.FILE_ATTRIBUTE_COMPRESSED)
         return False
     try:
         fd = os.open(directory, os.O_RDONLY)

@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 
 from starlette.types import Message
 
-from pyiscsi_target.admin.actions.backups.job_worker import Execution
 from pyiscsi_target.admin.actions.context import ActionContext
+from pyiscsi_target.admin.actions.job_worker import Execution
 from pyiscsi_target.admin.hosting.web_secrets.files import secrets_directory
 from pyiscsi_target.admin.hosting.web_secrets.password import PasswordStore
 from pyiscsi_target.admin.jobs import operations

@@ -7,7 +7,7 @@ from threading import Event
 
 import pytest
 
-from pyiscsi_target.admin.actions.backups.job_worker import Execution
+from pyiscsi_target.admin.actions.job_worker import Execution
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.backup.destination import directories_in
 from pyiscsi_target.client.cdbs import read_16, write_16

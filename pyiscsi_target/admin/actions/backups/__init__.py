@@ -1,1 +1,1 @@
-"""Actions on backups and jobs, and the process that runs a job. Never run in the server."""
+"""Actions on backups and jobs. Never run in the server."""

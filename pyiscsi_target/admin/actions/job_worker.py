@@ -13,23 +13,23 @@ from dataclasses import replace
 from pathlib import Path
 from threading import Event, Thread
 
-from ....backup.destination import LOCK
-from ....backup.offline_lock import is_locked
-from ....config.model import Config
-from ....storage.file_names import why_unusable
-from ....util.errors import ExpectedError
-from ....util.permissions import make_private_directory
-from ...control import ControlError
-from ...control.origin import current_origin
-from ...control.schema import ProgressReport
-from ...jobs.backup_report import known_destinations
-from ...jobs.destination import check_destination, missing_backup_folder
-from ...jobs.process import ActionRun, Run, RunProgress, RunResult, encode
-from ...monitoring.last_backups import running_lock
-from ..all import action_of
-from ..context import ActionContext
-from .backup import BackUp
-from .backups import VerifyBackups
+from ...backup.destination import LOCK
+from ...backup.offline_lock import is_locked
+from ...config.model import Config
+from ...storage.file_names import why_unusable
+from ...util.errors import ExpectedError
+from ...util.permissions import make_private_directory
+from ..control import ControlError
+from ..control.origin import current_origin
+from ..control.schema import ProgressReport
+from ..jobs.backup_report import known_destinations
+from ..jobs.destination import check_destination, missing_backup_folder
+from ..jobs.process import ActionRun, Run, RunProgress, RunResult, encode
+from ..monitoring.last_backups import running_lock
+from .all import action_of
+from .backups.backup import BackUp
+from .backups.backups import VerifyBackups
+from .context import ActionContext
 
 _POLL_S = 1.0
 _PROGRESS_S = 0.5
