@@ -32,6 +32,7 @@ from pyiscsi_target.config.model import (
     InitiatorRule,
     NotificationConfig,
     ServerConfig,
+    SnapshotJobConfig,
     TargetConfig,
     TargetLimits,
 )
@@ -48,6 +49,7 @@ __all__ = [
     "InitiatorRule",
     "NotificationConfig",
     "ServerConfig",
+    "SnapshotJobConfig",
     "TargetConfig",
     "TargetLimits",
     "actions",

@@ -252,6 +252,7 @@ class Application:
             initiators=initiators,
             gateway=gateway,
             backup_jobs=self._schedule.report,
+            snapshot_jobs=self._schedule.snapshot_report,
             config_file=self._file,
         )
         self._metric_sources = Sources(

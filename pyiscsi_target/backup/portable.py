@@ -71,6 +71,7 @@ def portable_config(
         server["state_dir"] = STATE
     remove_keys(server, _SERVER_KEYS)
     remove_keys(document, ("backup_jobs",))  # they would prune the old server's backups
+    remove_keys(document, ("snapshot_jobs",))  # the disks may be restored in another format
     if "gateways" in document:  # they share disks in Ceph
         remove_keys(document, ("gateways",))
         set_portals(document, [*map(str, config.server.portals)])

@@ -1,4 +1,4 @@
-"""`pyiscsi-target schedule`: manage backup jobs."""
+"""`pyiscsi-target schedule`: manage backup and snapshot jobs."""
 
 from pathlib import Path
 
@@ -6,9 +6,9 @@ import click
 
 from ..admin.actions.inventory import current_status
 from ..admin.control.command_line import command_line
-from ..admin.control.schema import BackupJobReport
-from ..admin.jobs.history import stored_reports
-from ..config.backup_jobs import describe_schedule
+from ..admin.control.schema import BackupJobReport, SnapshotJobReport
+from ..admin.jobs.history import stored_reports, stored_snapshot_reports
+from ..config.backup_jobs import SnapshotJobConfig, describe_schedule, job_kind
 from ..config.load import load_config
 from .actions import add_commands
 from .config_file import config_argument
@@ -20,43 +20,59 @@ _TIME_FORMAT = "%Y-%m-%d %H:%M"
 
 @click.group(cls=Group)
 def schedule() -> None:
-    """Manage backup jobs. A running server applies changes immediately."""
+    """Manage backup and snapshot jobs. A running server applies changes immediately."""
 
 
-@schedule.command("list", short_help="List backup jobs with their last and next runs.")
+@schedule.command("list", short_help="List jobs with their last and next runs.")
 @config_argument
 @json_option
 def list_jobs(config: Path, as_json: bool) -> None:
-    """List the backup jobs that the server is running, or those in CONFIG if it is stopped."""
+    """List the jobs that the server is running, or those in CONFIG if it is stopped."""
     loaded = load_config(config)
     status = current_status(loaded)
     jobs = stored_reports(loaded) if status is None else status.get("backup_jobs", [])
-    pending = sorted(loaded.backup_jobs.keys() - {job["name"] for job in jobs})
+    snapshot_jobs = (
+        stored_snapshot_reports(loaded) if status is None else status.get("snapshot_jobs", [])
+    )
+    pending = sorted(loaded.jobs.keys() - {job["name"] for job in (*jobs, *snapshot_jobs)})
     if as_json:
-        echo_json({"running": status is not None, "jobs": jobs, "not_loaded": pending})
+        found = {"jobs": jobs, "snapshot_jobs": snapshot_jobs}
+        echo_json({"running": status is not None, **found, "not_loaded": pending})
         return
-    if jobs:
-        print_table(("Job", "Settings", "Last run", "Next run"), [*map(_row, jobs)])
+    if rows := [*map(_backup_row, jobs), *map(_snapshot_row, snapshot_jobs)]:
+        print_table(("Job", "Settings", "Last run", "Next run"), rows)
     elif not pending:
         add = command_line("schedule", "add", str(config), "NAME", "FOLDER")
         echo(f"No backup jobs. To create one, run: {add}")
-    for job in jobs:
+    for job in (*jobs, *snapshot_jobs):
         if job["error"] is not None:
             echo(f"{job['name']}: {job['error']}")
     for name in pending:
         reload = command_line("reload", str(config))
-        echo(f'Backup job "{name}" will not run until the server loads it: {reload}')
+        kind = job_kind(loaded.jobs[name]).capitalize()
+        echo(f'{kind} "{name}" will not run until the server loads it: {reload}')
     if status is None:
         echo("The server is not running, so no job will run.")
 
 
-def _row(job: BackupJobReport) -> list[str | list[str]]:
+def _backup_row(job: BackupJobReport) -> list[str | list[str]]:
     days = job.get("days", [job["day"]] if job["day"] else [])  # an older server has only `day`
     settings = [
         job["destination"],
         describe_schedule(days, job["time"]),
         f"{job['format'] or 'automatic'}, keep {job['keep'] or 'all'}, verify {job['verify']}",
     ]
+    return _row(job, settings)
+
+
+def _snapshot_row(job: SnapshotJobReport) -> list[str | list[str]]:
+    times = SnapshotJobConfig.model_construct(time=job["time"], every_hours=job["every_hours"])
+    return _row(
+        job, [f"snapshots of {', '.join(job['disks'])}", times.schedule, f"keep {job['keep']}"]
+    )
+
+
+def _row(job: BackupJobReport | SnapshotJobReport, settings: list[str]) -> list[str | list[str]]:
     last = [local_time(job["last_run"], _TIME_FORMAT)] if job["last_run"] else ["never"]
     if job["last_run"] or job["error"]:
         last.append("ok" if job["error"] is None else "FAILED")

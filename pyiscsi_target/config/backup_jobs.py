@@ -1,4 +1,4 @@
-"""The [backup_jobs] tables: which backups the server makes, and when."""
+"""The [backup_jobs] and [snapshot_jobs] tables: what the server saves, and when."""
 
 import datetime
 import os
@@ -12,6 +12,7 @@ from .fields import Destination
 from .section import Section
 
 DEFAULT_TIME = "03:00"
+DEFAULT_SNAPSHOTS, MAX_SNAPSHOTS = 7, 48  # that a job keeps; a chain has at most 64 files
 
 Weekday = Literal["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"]
 VerifyInterval = Literal["always", "weekly", "monthly", "never"]
@@ -80,6 +81,49 @@ class BackupJobConfig(Section):
     @property
     def schedule(self) -> str:
         return describe_schedule(self.days, self.time)
+
+
+def parse_interval(value: object) -> int:
+    """Return a number of hours that gives the same times every day. Raises ValueError."""
+    if not (str(value).isdecimal() and int(str(value)) in (1, 2, 3, 4, 6, 8, 12, 24)):
+        raise ValueError("must be 1, 2, 3, 4, 6, 8, 12 or 24 hours")
+    return int(str(value))
+
+
+class SnapshotJobConfig(Section):
+    """[snapshot_jobs.NAME]: a snapshot that the server takes every day, or every few hours."""
+
+    disks: tuple[str, ...] = Field(
+        min_length=1, description="The disks, which are captured at the same point in time."
+    )
+    time: Annotated[str, BeforeValidator(parse_time_of_day)] = Field(
+        default=DEFAULT_TIME,
+        description="The time of one of the day's runs, in the server's time zone.",
+    )
+    every_hours: Annotated[int, BeforeValidator(parse_interval)] = Field(
+        default=24, description="The hours between runs: 1, 2, 3, 4, 6, 8, 12 or 24."
+    )
+    keep: int = Field(
+        default=DEFAULT_SNAPSHOTS,
+        ge=1,
+        le=MAX_SNAPSHOTS,
+        description="The number of its snapshots that the job keeps of each disk.",
+    )
+
+    @property
+    def schedule(self) -> str:
+        if self.every_hours == 24:
+            return describe_schedule((), self.time)
+        every = "hour" if self.every_hours == 1 else f"{self.every_hours} hours"
+        return f"every {every} from {self.time}"
+
+
+JobConfig = BackupJobConfig | SnapshotJobConfig
+
+
+def job_kind(job: JobConfig | None) -> str:
+    """Return what messages call the job."""
+    return "snapshot job" if isinstance(job, SnapshotJobConfig) else "backup job"
 
 
 def describe_schedule(days: Sequence[str], time: str) -> str:

@@ -255,9 +255,12 @@ def remove_disk(document: TOMLDocument, name: str) -> None:
 
 
 def rename_disk(document: TOMLDocument, name: str, new: str) -> None:
-    """Rename a disk, including in LUN maps."""
+    """Rename a disk, including in LUN maps and snapshot jobs."""
     for luns, lun in _luns_of(document, name):
         luns[lun] = new
+    for job in document.get("snapshot_jobs", {}).values():
+        if name in job["disks"]:
+            job["disks"] = [new if one == name else one for one in job["disks"]]
     rename_table(document, "disks", name, new)
 
 

@@ -24,7 +24,7 @@ from .authentication import Authentication as Authentication
 from .authentication import ChapConfig as ChapConfig
 from .authentication import ChapList
 from .backup_jobs import BackupJobConfig as BackupJobConfig
-from .backup_jobs import require_distinct_destinations
+from .backup_jobs import JobConfig, SnapshotJobConfig, require_distinct_destinations
 from .disk import DiskConfig as DiskConfig
 from .fields import (
     WEB_PORT,
@@ -460,7 +460,13 @@ class Config(Section):
     gateways: dict[SectionName, GatewayConfig] = Field(default={})
     backup_jobs: dict[SectionName, BackupJobConfig] = Field(default={})
     notifications: dict[SectionName, NotificationConfig] = Field(default={})
+    snapshot_jobs: dict[SectionName, SnapshotJobConfig] = Field(default={})
     _source: Source = PrivateAttr(default_factory=Source)
+
+    @property
+    def jobs(self) -> dict[str, JobConfig]:
+        """The backup jobs and the snapshot jobs, by name."""
+        return {**self.snapshot_jobs, **self.backup_jobs}
 
     @property
     def source(self) -> Source:
@@ -473,6 +479,15 @@ class Config(Section):
         targets = self.targets.values()
         disabled = {disk for target in targets if not target.enabled for disk in target.disks}
         return disabled.difference(*(one.disks for one in targets if disabled and one.enabled))
+
+    @field_validator("snapshot_jobs")
+    @classmethod
+    def _named_distinctly(
+        cls, jobs: dict[str, SnapshotJobConfig], info: ValidationInfo
+    ) -> dict[str, SnapshotJobConfig]:
+        for name in jobs.keys() & info.data.get("backup_jobs", {}).keys():
+            raise ValueError(f'has a job "{name}", but that is the name of a backup job')
+        return jobs
 
     @field_validator("backup_jobs")
     @classmethod

@@ -1,5 +1,6 @@
 """Data stored by a release opens intact, and hosts see the same disks."""
 
+import asyncio
 import json
 import sys
 from pathlib import Path
@@ -7,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.releases.served import look
 from tests.support.servers.live import serving
@@ -33,10 +35,13 @@ async def _assert_same_disks(release, folder):
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
 async def test_hosts_see_the_same_disks(release, tmp_path):
+    """They still do after the release's snapshot has been merged."""
     unpack(release / "served.tar.xz", tmp_path)
     for _ in "first start", "second start":
         await _assert_same_disks(release, tmp_path)
     assert [it.name for it in list_snapshots(tmp_path / "disks/dynamic.vhdx")] == ["before"]
+    await asyncio.to_thread(delete_snapshot, tmp_path / "disks/dynamic.vhdx", "before")
+    await _assert_same_disks(release, tmp_path)
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from ..control.validation import describe_error
 from .action import Action
 from .backups.backup import BackUp
 from .backups.backups import DeleteBackup, ForgetDestination, RestoreDisk, VerifyBackups
-from .backups.schedule import AddJob, CancelJob, ChangeJob, RemoveJob, RunJob
+from .backups.schedule import AddJob, AddSnapshotJob, CancelJob, ChangeJob, RemoveJob, RunJob
 from .disks.attach import Attach
 from .disks.clone import CloneDisk
 from .disks.detached_images import DeleteImage
@@ -65,6 +65,7 @@ AnyAction = Annotated[
     | DeleteBackup
     | ForgetDestination
     | AddJob
+    | AddSnapshotJob
     | ChangeJob
     | RunJob
     | CancelJob

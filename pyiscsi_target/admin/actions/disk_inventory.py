@@ -63,6 +63,9 @@ class SnapshotInfo(TypedDict):
     file_bytes: int
     complete: bool
     """False if its deletion was interrupted."""
+    description: str
+    job: str | None
+    """The scheduled job that took it."""
 
 
 class DiskInfo(TypedDict):
@@ -206,6 +209,8 @@ def _add_image(
                 "taken": iso_time(one.taken_s),
                 "file_bytes": one.file_bytes,
                 "complete": one.is_intact,
+                "description": one.label.description,
+                "job": one.label.job or None,
             }
             for one in snapshots
         ]

@@ -47,6 +47,8 @@ class Features:
     def require_request(self, request: str, arguments: Json) -> None:
         """Raise OutdatedServer unless the server would do what the request means."""
         self.require(request)
+        if request == "snapshot" and arguments.get("description"):
+            self.require("snapshot descriptions")
         is_plain_reload = request == "reload" and "candidate" not in arguments
         if arguments.get("dry_run") and not is_plain_reload:  # that has always had a dry run
             self.require("--dry-run")

@@ -14,9 +14,10 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from ...disks.operation_locks import CONFIG, EVERYTHING, NOTHING, Scope
 
-FEATURES = ("origin", "--dry-run", "disabled targets", "progress")
+FEATURES = ("origin", "--dry-run", "disabled targets", "progress", "snapshot descriptions")
 """What `hello` reports besides the requests."""
 
+MAX_DESCRIPTION_LENGTH = 1024  # of a snapshot
 _NAMED_DISKS_MAXIMUM = 3  # in a message
 
 
@@ -140,6 +141,9 @@ class SnapshotRequest(Request):
     snapshot: str
     force: bool = False
     dry_run: bool = False
+    description: Annotated[str, Field(max_length=MAX_DESCRIPTION_LENGTH)] = ""
+    job: str = ""
+    """The scheduled job that takes the snapshot, or that deletes it only if it has taken it."""
 
     def scope(self) -> Scope:
         return Scope.of(self.disks)

@@ -326,6 +326,22 @@ class NotificationReport(TypedDict):
     """why messages are waiting to be delivered; null if none are"""
 
 
+class SnapshotJobReport(TypedDict):
+    """A [snapshot job](snapshots.md#scheduling-snapshots)."""
+
+    name: str
+    disks: list[str]
+    time: str
+    every_hours: int
+    keep: int
+    running: bool
+    next_run: str | None
+    last_run: str | None
+    error: str | None
+    """why the last run failed or skipped its snapshot"""
+    output: list[str]
+
+
 class StatusReport(TypedDict):
     """The state of the server."""
 
@@ -352,6 +368,7 @@ class StatusReport(TypedDict):
     failovers: list[FailoverReport]
     """the last 20 of all disks, newest last"""
     backup_jobs: list[BackupJobReport]
+    snapshot_jobs: list[SnapshotJobReport]
     notifications: list[NotificationReport]
     faults: list[FaultReport]
     allows_faults: bool

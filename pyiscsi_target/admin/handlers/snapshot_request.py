@@ -18,8 +18,8 @@ from ...storage.images.merge import Progress
 from ...storage.images.orphans import Images
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotChange
 from ...storage.images.snapshot_deletion import Deletion, plan_deletion
-from ...storage.images.snapshot_marks import deletion_mark
-from ...storage.images.snapshots import snapshot_path, snapshot_size
+from ...storage.images.snapshot_marks import Label, deletion_mark, read_label
+from ...storage.images.snapshots import require_schedulable, snapshot_path, snapshot_size
 from ...storage.space import Reserves
 from ...util.errors import ErrorKind, ExpectedError
 from ..control import ControlError, Json
@@ -90,6 +90,8 @@ async def change_snapshots(
     reserves = {} if change is RESTORE else await disks.reserves()
     options = {"is_served": disks.is_served, "reserves": reserves} if change is TAKE else {}
     for disk, image in images.items():
+        if change is TAKE and request.job:
+            await disks.read(disk, partial(require_schedulable, image, reserves))
         await disks.read(disk, partial(change.check, image, name, configured, **options))
     if change is DELETE:
         await _delete(disks, images, request, reserves)
@@ -108,7 +110,7 @@ async def change_snapshots(
     async with disks.paused([*images], change):
         if reasons := harmful():  # an initiator has logged in meanwhile
             raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
-        await _apply(disks, change, images, name)
+        await _apply(disks, change, images, name, Label(request.description, request.job))
     return response
 
 
@@ -128,6 +130,9 @@ async def _delete(
 
     for disk, image in images.items():
         deletions[disk] = await disks.read(disk, partial(plan_deletion, image, name, reserves))
+        label = await disks.read(disk, partial(read_label, deletions[disk].snapshot))
+        if request.job not in ("", label.job):
+            raise ControlError(f'disk "{disk}": snapshot "{name}" was not taken by this job')
     try:
         for disk, deletion in deletions.items():
             await disks.measure(disk, deletion, progress)
@@ -162,13 +167,17 @@ async def _preview(
 
 
 async def _apply(
-    disks: SnapshotDisks, change: SnapshotChange, images: Mapping[str, Path], name: str
+    disks: SnapshotDisks,
+    change: SnapshotChange,
+    images: Mapping[str, Path],
+    name: str,
+    label: Label,
 ) -> None:
     """Change the files of each disk in turn. Raises ControlError."""
     done: list[str] = []
     for disk, image in images.items():
         # The file alone may not determine the size: see `storage.vhd.sizes`.
-        options = {"size_bytes": disks.size_bytes(disk)} if change is TAKE else {}
+        options = {"size_bytes": disks.size_bytes(disk), "label": label} if change is TAKE else {}
         step = partial(change.apply, image, name, **options)
         try:
             await disks.exchange(disk, step, keeps_content=change is not RESTORE)

@@ -1,4 +1,4 @@
-"""When each backup job ran, and when it is due. `monitoring.last_backups` has the results."""
+"""When each job ran, and when it is due. `monitoring.last_backups` has the results of backups."""
 
 import datetime
 import time
@@ -7,11 +7,17 @@ from contextlib import suppress
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 
-from ...config.backup_jobs import WEEKDAYS, BackupJobConfig, VerifyInterval
+from ...config.backup_jobs import (
+    WEEKDAYS,
+    BackupJobConfig,
+    JobConfig,
+    SnapshotJobConfig,
+    VerifyInterval,
+)
 from ...config.model import Config
 from ...log import iso_time
 from ...state.store import Document, StateError, StateReader
-from ..control.schema import BackupJobReport, ProgressReport
+from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport
 from ..monitoring.last_backups import load_job_errors
 
 DOCUMENT = "backup-jobs"
@@ -27,7 +33,9 @@ class JobHistory(BaseModel):
     model_config = ConfigDict(frozen=True, allow_inf_nan=False)
 
     destination: str
+    """Empty for a snapshot job."""
     day: str | None
+    """The days of a backup job, or the interval of a snapshot job."""
     time: str
     since_s: float
     """The job is due at the first scheduled time after this."""
@@ -36,6 +44,8 @@ class JobHistory(BaseModel):
     last_run_s: float | None = None
     verified_s: float | None = None
     output: list[str] = []
+    snapshot_error: str | None = None
+    """Why the last run of a snapshot job failed."""
 
 
 _HISTORIES = TypeAdapter(dict[str, JobHistory])
@@ -53,13 +63,16 @@ def document_of(histories: Mapping[str, JobHistory]) -> Document:
     return {"jobs": {name: one.model_dump() for name, one in histories.items()}}
 
 
-def history_for(job: BackupJobConfig, stored: JobHistory | None, now_s: float) -> JobHistory:
+def history_for(job: JobConfig, stored: JobHistory | None, now_s: float) -> JobHistory:
     """Adapt a history to the job's current settings.
 
     A job that is new or has a new schedule has missed nothing, so it waits for its next time. The
     same applies if the clock was set back by so much that the job would skip a day.
     """
-    destination, day = str(job.destination), ",".join(job.days) or None
+    if isinstance(job, BackupJobConfig):
+        destination, day = str(job.destination), ",".join(job.days) or None
+    else:
+        destination, day = "", f"{job.every_hours} hours"
     if stored is None or stored.destination != destination:
         return JobHistory(destination=destination, day=day, time=job.time, since_s=now_s)
     if (stored.day, stored.time) != (day, job.time) or stored.since_s > now_s + DAY_S:
@@ -67,7 +80,7 @@ def history_for(job: BackupJobConfig, stored: JobHistory | None, now_s: float) -
     return stored
 
 
-def next_time_s(job: BackupJobConfig, after_s: float) -> float:
+def next_time_s(job: JobConfig, after_s: float) -> float:
     """Return the job's first scheduled time after `after_s`, in the local time zone.
 
     A time that daylight saving repeats counts only once, and one that it skips moves forward by the
@@ -75,10 +88,12 @@ def next_time_s(job: BackupJobConfig, after_s: float) -> float:
     """
     clock, today = datetime.time.fromisoformat(job.time), datetime.date.fromtimestamp(after_s)
     days = (today + datetime.timedelta(days) for days in range(-1, 8))
+    weekdays, step = (job.days, 24) if isinstance(job, BackupJobConfig) else ((), job.every_hours)
     times_s = (
-        datetime.datetime.combine(day, clock).timestamp()
+        datetime.datetime.combine(day, clock.replace(hour=hour)).timestamp()
         for day in days
-        if WEEKDAYS[day.weekday()] in (job.days or WEEKDAYS)
+        if WEEKDAYS[day.weekday()] in (weekdays or WEEKDAYS)
+        for hour in range(clock.hour % step, 24, step)
     )
     return next(time_s for time_s in times_s if time_s > after_s)
 
@@ -128,6 +143,38 @@ def stored_reports(config: Config) -> list[BackupJobReport]:
     return [
         job_report(name, job, history_for(job, stored.get(name), now_s), errors)
         for name, job in config.backup_jobs.items()
+    ]
+
+
+def snapshot_job_report(
+    name: str,
+    job: SnapshotJobConfig,
+    history: JobHistory,
+    *,
+    running: bool = False,
+    next_run_s: float | None = None,
+) -> SnapshotJobReport:
+    """Describe a snapshot job for `status` and `schedule list`."""
+    return {
+        "name": name,
+        "disks": [*job.disks],
+        "time": job.time,
+        "every_hours": job.every_hours,
+        "keep": job.keep,
+        "running": running,
+        "next_run": None if running else _iso_time(next_run_s),
+        "last_run": _iso_time(history.last_run_s),
+        "error": history.snapshot_error,
+        "output": history.output,
+    }
+
+
+def stored_snapshot_reports(config: Config) -> list[SnapshotJobReport]:
+    """Describe the snapshot jobs of a server that is not running. Blocking."""
+    stored, now_s = load_histories(StateReader(config.server.state_dir)), time.time()
+    return [
+        snapshot_job_report(name, job, history_for(job, stored.get(name), now_s))
+        for name, job in config.snapshot_jobs.items()
     ]
 
 

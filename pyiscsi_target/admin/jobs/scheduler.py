@@ -1,4 +1,4 @@
-"""Starts the server's backup jobs when they are due, and reports their results."""
+"""Starts the server's backup and snapshot jobs when they are due, and reports their results."""
 
 import asyncio
 import logging
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from ...config.backup_jobs import BackupJobConfig
+from ...config.backup_jobs import BackupJobConfig, JobConfig, SnapshotJobConfig, job_kind
 from ...config.model import Config
 from ...config.pipe import is_pipe
 from ...log import log_event
@@ -19,7 +19,8 @@ from ...util.printable import one_line
 from ...util.tasks import BackgroundTasks, periodically
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json
-from ..control.schema import BackupJobReport, ProgressReport
+from ..control.command_line import command_line
+from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport
 from ..monitoring.last_backups import Job, LastBackups
 from ..monitoring.problem import Problem
 from .destination import check_in_thread
@@ -32,8 +33,10 @@ from .history import (
     job_report,
     load_histories,
     next_time_s,
+    snapshot_job_report,
 )
 from .process import Run, RunResult, run_in_process
+from .snapshot_job import run_snapshot_job
 
 SETTLE_S = 300.0  # after a start or a failover, so that hosts can boot and drives can be mounted
 CLOCK_CHECK_S = 60.0  # timers do not follow a clock that is set, or a machine that was suspended
@@ -46,7 +49,7 @@ _log = logging.getLogger(__name__)
 @dataclass(frozen=True, slots=True)
 class _Running:
     name: str
-    job: BackupJobConfig
+    job: JobConfig
     began_s: float
     task: asyncio.Task[None]
     result: asyncio.Future[RunResult]
@@ -104,7 +107,7 @@ class Scheduler:
     # Scheduling
 
     def _refresh(self) -> None:
-        now_s, jobs = time.time(), self._config().backup_jobs
+        now_s, jobs = time.time(), self._config().jobs
         before = self._destinations()
         self._histories = {
             name: history_for(job, self._histories.get(name), now_s) for name, job in jobs.items()
@@ -119,11 +122,8 @@ class Scheduler:
             return
         job = jobs.get(running.name)
         # The run must not continue and delete backups that the new settings would keep.
-        if (
-            job is None
-            or job.destination != running.job.destination
-            or job.keep != running.job.keep
-        ):
+        kept = {"destination", "disks", "keep"}
+        if job is None or job.model_dump(include=kept) != running.job.model_dump(include=kept):
             running.task.cancel()
             self._finish(RunResult(errors=["it was stopped, because the job was changed"]))
 
@@ -141,9 +141,9 @@ class Scheduler:
                 due_s[name] = active_s + SETTLE_S
         return due_s
 
-    def _jobs(self) -> Iterator[tuple[str, BackupJobConfig, JobHistory]]:
+    def _jobs(self) -> Iterator[tuple[str, JobConfig, JobHistory]]:
         now_s = time.time()
-        for name, job in self._config().backup_jobs.items():
+        for name, job in self._config().jobs.items():
             yield name, job, history_for(job, self._histories.get(name), now_s)
 
     def _pause_s(self) -> float | None:
@@ -177,27 +177,38 @@ class Scheduler:
     # One run
 
     def _begin(self, name: str) -> _Running:
-        job, history, now_s = self._config().backup_jobs[name], self._histories[name], time.time()
+        job, history, now_s = self._config().jobs[name], self._histories[name], time.time()
         # An interrupted run is repeated only once, in case it is what makes the server crash.
         self._change(
             name, is_started=True, since_s=now_s if history.is_started else history.since_s
         )
-        log_event(_log, logging.INFO, "backup_job_started", job=name, destination=job.destination)
+        if isinstance(job, BackupJobConfig):
+            log_event(
+                _log, logging.INFO, "backup_job_started", job=name, destination=job.destination
+            )
         progress: deque[ProgressReport] = deque(maxlen=1)
-        verify = is_verification_due(job, history, now_s)
-        task = self._tasks.start(self._run(job, progress.append, verify=verify))
+        verify = isinstance(job, BackupJobConfig) and is_verification_due(job, history, now_s)
+        task = self._tasks.start(self._run(name, job, progress.append, verify=verify))
         result = asyncio.get_running_loop().create_future()
         self._running = _Running(name, job, now_s, task, result, progress)
         return self._running
 
     async def _run(
-        self, job: BackupJobConfig, on_progress: Callable[[ProgressReport], None], *, verify: bool
+        self,
+        name: str,
+        job: JobConfig,
+        on_progress: Callable[[ProgressReport], None],
+        *,
+        verify: bool,
     ) -> None:
         if self._file is None:
             self._finish(RunResult(errors=["the server was not started from a config file"]))
             return
         try:
             await self._save()
+            if isinstance(job, SnapshotJobConfig):
+                self._finish(await run_snapshot_job(name, self._config(), Path(self._file)))
+                return
             result = await run_in_process(
                 Run(
                     config_file=self._file,
@@ -228,7 +239,9 @@ class Scheduler:
             self._set_error(name, error)
             if result.verified:
                 self._change(name, verified_s=running.began_s)
-        if error is None:
+        if isinstance(running.job, SnapshotJobConfig):
+            pass  # its snapshots and its alert have their own events
+        elif error is None:
             summary = _shorten("; ".join(line.removesuffix(".") for line in result.output))
             log_event(_log, logging.INFO, "backup_job_finished", job=name, result=summary)
         else:
@@ -240,6 +253,9 @@ class Scheduler:
         self._histories = {**self._histories, name: self._histories[name].model_copy(update=values)}
 
     def _set_error(self, name: str, error: str | None) -> None:
+        if not self._histories[name].destination:
+            self._change(name, snapshot_error=error)
+            return
         errors = {**self._results.job_errors, self._histories[name].destination: error}
         self._results.job_errors = {
             folder: one for folder, one in errors.items() if one is not None
@@ -256,10 +272,11 @@ class Scheduler:
         if self._store is None:
             raise ControlError("the server is starting or stopping; try again")
         if name not in self._histories:
-            raise ControlError(f'the server has no backup job "{name}"; reload its config first')
+            raise ControlError(f'the server has no job "{name}"; reload its config first')
         if self._running is not None:
             raise ControlError(
-                f'backup job "{self._running.name}" is running; try again when it has finished'
+                f'{job_kind(self._running.job)} "{self._running.name}" is running; try again when'
+                " it has finished"
             )
         if dry_run:
             return {}
@@ -269,7 +286,7 @@ class Scheduler:
     async def cancel(self, name: str, *, dry_run: bool) -> Json:
         """Stop a running job, which then waits for its next time. Raises ControlError."""
         if self._running is None or self._running.name != name:
-            raise ControlError(f'backup job "{name}" is not running')
+            raise ControlError(f'{job_kind(self._config().jobs.get(name))} "{name}" is not running')
         began_s = self._running.began_s
         if not dry_run:
             self._running.task.cancel()
@@ -283,7 +300,7 @@ class Scheduler:
     # Status
 
     def report(self) -> list[BackupJobReport]:
-        """Describe all jobs."""
+        """Describe the backup jobs."""
         running, due_s = self._running and self._running.name, self._due_s()
         progress = self._running.progress[-1] if self._running and self._running.progress else None
         errors = self._results.job_errors
@@ -292,10 +309,22 @@ class Scheduler:
             if name == running
             else job_report(name, job, history, errors, next_run_s=due_s.get(name))
             for name, job, history in self._jobs()
+            if isinstance(job, BackupJobConfig)
+        ]
+
+    def snapshot_report(self) -> list[SnapshotJobReport]:
+        """Describe the snapshot jobs."""
+        running, due_s = self._running and self._running.name, self._due_s()
+        return [
+            snapshot_job_report(
+                name, job, past, running=name == running, next_run_s=due_s.get(name)
+            )
+            for name, job, past in self._jobs()
+            if isinstance(job, SnapshotJobConfig)
         ]
 
     def problems(self, config_file: str) -> Iterable[Problem]:
-        """Return the alerts about backups. A standby gateway makes no backups, so it has none."""
+        """Return the alerts about backups and jobs. A standby gateway runs none, so it has none."""
         if not self._is_active():
             return ()
         began_s = {self._running.name: self._running.began_s} if self._running else {}
@@ -303,7 +332,18 @@ class Scheduler:
             str(job.destination): Job(name, began_s.get(name))
             for name, job in self._config().backup_jobs.items()
         }
-        return self._results.problems(config_file, time.time(), jobs)
+        failed = (
+            Problem(
+                "snapshot_job_failed",
+                f'Snapshot job "{name}" failed: {history.snapshot_error}.',
+                "Correct the cause, then run the job again.",
+                command_line("schedule", "run", config_file, name),
+                cause=name,
+            )
+            for name, history in self._histories.items()
+            if history.snapshot_error is not None
+        )
+        return [*self._results.problems(config_file, time.time(), jobs), *failed]
 
 
 def _shorten(text: str) -> str:

@@ -47,6 +47,7 @@ KINDS: dict[str, Kind] = {
     "control_unavailable": Kind(begins=True),  # no_control_socket
     "backup_failed":     Kind(),
     "backup_late":       Kind(),
+    "snapshot_job_failed": Kind(),
     "notification_failed": Kind(begins=True),  # not_told
     "web_unavailable":   Kind(begins=True),  # no_web or web_ended
     "certificate_invalid": Kind(),

@@ -37,6 +37,7 @@ from ..control.schema import (
     GatewayReport,
     LunReport,
     SessionReport,
+    SnapshotJobReport,
     StatusReport,
 )
 from ..handlers.disks import report_of
@@ -74,6 +75,7 @@ class ServerStatus:
         initiators: HostProblems,
         gateway: Gateway | None,
         backup_jobs: Callable[[], list[BackupJobReport]],
+        snapshot_jobs: Callable[[], list[SnapshotJobReport]],
         config_file: Path | None,
     ) -> None:
         self._running = running
@@ -85,6 +87,7 @@ class ServerStatus:
         self._initiators = initiators
         self._gateway = gateway
         self._backup_jobs = backup_jobs
+        self._snapshot_jobs = snapshot_jobs
         self._logged = LoggedProblems()
         problems.add(lambda _: self._logged.find())
         self._problem_log = ProblemLog()
@@ -203,6 +206,7 @@ class ServerStatus:
             "missing": self._missing(connected),
             "failovers": self._failovers(),
             "backup_jobs": self._backup_jobs(),
+            "snapshot_jobs": self._snapshot_jobs(),
             "notifications": self.problems.notifier.report(),
             "faults": self._faults.report(),
             "allows_faults": self.allows_faults,

@@ -12,6 +12,7 @@ from ...config.values import format_size
 from ...log import iso_time
 from ...storage.images.neighbors import Neighbors
 from ...storage.images.snapshots import Snapshot, list_snapshots, mapped_errors, snapshot_sizes
+from ...util.printable import one_line
 from .. import completion
 from ..config_file import config_for_disks, image_config_argument
 from ..output import echo, echo_json, json_option, local_time, print_table
@@ -40,13 +41,13 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
             local_time(one["taken"]),
             "-" if one["size_bytes"] is None else format_size(one["size_bytes"]),
             format_size(one["file_bytes"]),
-            "" if one["whole"] else "partly deleted; delete it again",
+            one_line(one["description"]) if one["whole"] else "partly deleted; delete it again",
         )
         for disk, ones in found.items()
         for one in ones
     ]
     if rows:
-        print_table(("Disk", "Snapshot", "Created", "Size", "Used", ""), rows)
+        print_table(("Disk", "Snapshot", "Created", "Size", "Used", "Description"), rows)
     for disk, ones in found.items():
         if not ones:
             echo(f"{disk}: no snapshots")
@@ -68,4 +69,6 @@ def _describe(snapshot: Snapshot, size_bytes: int | None) -> Json:
         "size_bytes": size_bytes,
         "file_bytes": snapshot.file_bytes,
         "whole": snapshot.is_intact,
+        "description": snapshot.label.description,
+        "job": snapshot.label.job or None,
     }

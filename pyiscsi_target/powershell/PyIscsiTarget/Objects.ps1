@@ -94,7 +94,7 @@ function ConvertTo-Snapshot($Disk, $Info) {
         PSTypeName       = 'PyIscsiTarget.Snapshot'
         ClusterGroupName = ''
         ComputerName     = $HostName
-        Description      = ''
+        Description      = Get-Text $Info.description
         Name             = Get-Text $Info.name
         OriginalPath     = Format-DiskPath $Disk.path
         SnapshotId       = Format-SnapshotId $Info

@@ -14,7 +14,7 @@ function Checkpoint-IscsiVirtualDisk {
     param(
         # The disk's file.
         [Parameter(Mandatory, Position = 0, ValueFromPipelineByPropertyName)] [Alias('Path')] [string] $OriginalPath,
-        # Accepted, but not stored.
+        # A note to store with the snapshot.
         [Parameter(ValueFromPipelineByPropertyName)] [string] $Description,
         # Must be this computer.
         [Parameter(ValueFromPipelineByPropertyName)] [string] $ComputerName,
@@ -25,7 +25,8 @@ function Checkpoint-IscsiVirtualDisk {
         $disk = Find-Disk $PSCmdlet @{ disk = Get-DiskArgument $OriginalPath }
         if (-not $disk) { return }
         $name = [datetime]::Now.ToString('yyyyMMdd-HHmmss-fff', [cultureinfo]::InvariantCulture)
-        $result = Invoke-Cli $PSCmdlet 'disk snapshot' @($name, $disk.Name) @{ config = $disk.Config }
+        $options = @{ config = $disk.Config; description = if ($Description) { $Description } else { $null } }
+        $result = Invoke-Cli $PSCmdlet 'disk snapshot' @($name, $disk.Name) $options
         if (-not $result) { return }
         $info = $result.disk_infos[0]
         ConvertTo-Snapshot $info ($info.snapshots | Where-Object { $_.name -eq $name })

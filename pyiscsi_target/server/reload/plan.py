@@ -60,7 +60,7 @@ def make_plan(
             *_server(before, after),
             *_disks(before, after, disks),
             *_targets(before, after, effects),
-            *_backup_jobs(before, after),
+            *_jobs(before, after),
             *_notifications(before, after),
         ),
         impossible=(*_fixed(before, after), *_smaller(before, after, disks)),
@@ -152,7 +152,7 @@ def _targets(before: Config, after: Config, effects: _Effects) -> Iterator[Chang
             yield Change("changed", Subject("target", name), details, sessions)
 
 
-def _backup_jobs(before: Config, after: Config) -> Iterator[Change]:
+def _jobs(before: Config, after: Config) -> Iterator[Change]:
     for name in {**before.backup_jobs, **after.backup_jobs}:
         old, new = before.backup_jobs.get(name), after.backup_jobs.get(name)
         if new is None:
@@ -167,6 +167,15 @@ def _backup_jobs(before: Config, after: Config) -> Iterator[Change]:
             yield Change("added", Subject("backup job", name), facts)
         elif details := compare(old, new):
             yield Change("changed", Subject("backup job", name), details)
+    for name in {**before.snapshot_jobs, **after.snapshot_jobs}:
+        was, job = before.snapshot_jobs.get(name), after.snapshot_jobs.get(name)
+        subject = Subject("snapshot job", name)
+        if job is None:
+            yield Change("removed", subject)
+        elif was is None:
+            yield Change("added", subject, (Fact(job.schedule, f"It runs {job.schedule}"),))
+        elif details := compare(was, job):
+            yield Change("changed", subject, details)
 
 
 def _notifications(before: Config, after: Config) -> Iterator[Change]:

@@ -32,6 +32,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from ...util import files
+from ...util.permissions import give_to_owner
 from ...util.threads import run_in_thread
 from ..base import StorageError, StorageFault
 from ..blocks.image import BlockImage, uninterrupted
@@ -41,7 +42,7 @@ from ..open import open_image
 from ..space import Reserves, SpacePlan
 from .merge import Merge, Progress, open_pair
 from .orphans import parent_of
-from .snapshot_marks import deletion_mark, protect
+from .snapshot_marks import deletion_mark, label_file, protect
 from .snapshots import (
     drop_unfinished,
     existing_snapshot,
@@ -54,8 +55,8 @@ from .snapshots import (
 T = TypeVar("T")
 
 _SPACE_ADVICE = (
-    "the space is returned afterwards, so free some and try again, or discard the newer data with"
-    " `disk restore` first"
+    "the space is returned afterwards, so free some and try again; to remove the whole disk, detach"
+    " it and use `disk delete-image --snapshots`"
 )
 
 
@@ -81,7 +82,9 @@ class Deletion:
                 locks.require_closed(path)
             mark, self._status = deletion_mark(self.snapshot), self.snapshot.stat()
             self.was_intact = not mark.exists()
-            mark.touch()
+            if self.was_intact:
+                mark.touch()
+                give_to_owner(mark, self.snapshot)
             sync_directory(mark.parent)
             self.snapshot.chmod(stat.S_IMODE(self._status.st_mode) | stat.S_IWUSR)
 
@@ -105,7 +108,8 @@ class Deletion:
 
     def _remove_mark(self) -> None:
         sync_directory(self.snapshot.parent)  # the snapshot must be deleted first
-        files.remove(deletion_mark(self.snapshot), missing_ok=True)
+        for path in (label_file(self.snapshot), deletion_mark(self.snapshot)):
+            files.remove(path, missing_ok=True)
         sync_directory(self.snapshot.parent)
 
     def _remove(self, locks: Locks) -> None:

@@ -14,13 +14,17 @@ All functions block, and work while the image is in use.
 """
 
 import errno
+import json
 import os
 import stat
 from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
+from ...util.files import open_file, read_file, remove
+from ...util.permissions import give_to_owner
 from ..file.modes import WRITABLE, keeps_modes
 from ..formats import ImageFormat, format_of
 from .orphans import parents_of
@@ -68,6 +72,37 @@ def mark(snapshot: Path) -> None:
 def deletion_mark(snapshot: Path) -> Path:
     """Return the path of the marker that exists while a snapshot is partly merged."""
     return snapshot.with_name(snapshot.name + ".deleting")
+
+
+class Label(NamedTuple):
+    """What is recorded about a snapshot in a hidden file next to it."""
+
+    description: str = ""
+    job: str = ""  # the scheduled job that took it, and so may delete it
+
+
+def label_file(snapshot: Path) -> Path:
+    return snapshot.with_name(f".{snapshot.name}.json")
+
+
+def read_label(snapshot: Path) -> Label:
+    """Return the snapshot's label, which is empty if its file is missing or damaged."""
+    with suppress(OSError, ValueError, AttributeError):
+        found = json.loads(read_file(label_file(snapshot)))
+        return Label(*(str(found.get(key, "")) for key in Label._fields))
+    return Label()
+
+
+def write_label(snapshot: Path, label: Label, image: Path) -> None:
+    """Label a snapshot that is about to be taken, replacing any leftover. Raises OSError."""
+    path = label_file(snapshot)
+    remove(path, missing_ok=True)
+    if any(label):
+        with open(path, "xb", opener=open_file) as file:
+            file.write(json.dumps(label._asdict()).encode())
+            file.flush()
+            os.fsync(file.fileno())
+        give_to_owner(path, image)
 
 
 def is_same_file(image: Path, snapshot: Path) -> bool:

@@ -45,10 +45,20 @@ from ..vhd.format import DiskType
 from ..vhd.layout import read_origin
 from .children import create_child
 from .orphans import FileId, identity, parent_of, parents_of, unlocked
-from .snapshot_marks import deletion_mark, is_same_file, protect, snapshots_among
+from .snapshot_marks import (
+    Label,
+    deletion_mark,
+    is_same_file,
+    label_file,
+    protect,
+    read_label,
+    snapshots_among,
+    write_label,
+)
 
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 COPY_LIMIT_BYTES = 4 << 30  # for a raw file, because I/O is paused while it is copied
+_MANUAL_SNAPSHOTS = 8  # for which jobs leave room in a chain
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +71,7 @@ class Snapshot:
     file_bytes: int  # the space that the file occupies
     is_intact: bool  # False after an interrupted deletion: it is unusable and must be deleted again
     image: Path
+    label: Label
 
 
 def snapshot_path(image: Path, name: str) -> Path:
@@ -108,16 +119,40 @@ def require_takeable(
             " snapshot first (`disk delete-snapshot`)"
         )
         raise StorageError(StorageFault.INVALID, message)
-    try:  # test the file system with empty files
-        with TemporaryDirectory(prefix=".pyiscsi-target-", dir=image.parent) as directory:
-            source, target = Path(directory, "source"), Path(directory, "target")
-            source.touch()
+    try:
+        with _trial_files(image) as (source, target):
             if supports_differencing(image):
                 _link(source, target, image)
             elif not _can_reflink(source, target):
                 _require_copyable(image, snapshot, is_served, reserves or {})
     except OSError as error:
         raise open_error(error, str(snapshot)) from error
+
+
+def require_schedulable(image: Path, reserves: Reserves) -> None:
+    """Raise StorageError if a job must not take a snapshot, although an operator could."""
+    if not supports_differencing(image):
+        with mapped_errors(image), _trial_files(image) as (source, target):
+            if not _can_reflink(source, target):
+                message = (
+                    f"{image}: each snapshot would be a full copy, during which I/O is paused;"
+                    " convert the image to VHDX with `disk convert`"
+                )
+                raise StorageError(StorageFault.INVALID, message)
+    elif (depth := len(parents_of(image)) + 1) >= MAX_DEPTH - _MANUAL_SNAPSHOTS:
+        message = (
+            f"{image}: its chain has {depth} of at most {MAX_DEPTH} files; delete some snapshots"
+        )
+        raise StorageError(StorageFault.INVALID, message)
+    SpacePlan(image, "a scheduled snapshot", reserves).check()
+
+
+@contextlib.contextmanager
+def _trial_files(image: Path) -> Iterator[tuple[Path, Path]]:
+    """Yield an empty file and an unused path, to test the image's file system."""
+    with TemporaryDirectory(prefix=".pyiscsi-target-", dir=image.parent) as directory:
+        Path(directory, "source").touch()
+        yield Path(directory, "source"), Path(directory, "target")
 
 
 def _require_copyable(image: Path, snapshot: Path, is_served: bool, reserves: Reserves) -> None:
@@ -138,23 +173,31 @@ def _can_reflink(source: Path, target: Path) -> bool:
 
 
 def take_snapshot(
-    image: Path, name: str, locks: Locks | None = None, *, size_bytes: int | None = None
+    image: Path,
+    name: str,
+    locks: Locks | None = None,
+    *,
+    size_bytes: int | None = None,
+    label: Label | None = None,
 ) -> Snapshot:
     """Save the current content of the image as the snapshot `name`.
 
     `size_bytes` is the size at which the disk is served, which the file alone may not determine.
     Raises StorageError (INVALID if the snapshot exists).
     """
-    with mapped_errors(image), locks or Locks() as locks:
+    with mapped_errors(image), locks or Locks() as locks, contextlib.ExitStack() as cleanup:
         _lock_for_snapshot(image, locks)
         snapshot = _require_unused(image, name)
         drop_unfinished(image)
+        cleanup.callback(discard, label_file(snapshot))
+        write_label(snapshot, label or Label(), image)  # first, so that no crash can lose it
         if supports_differencing(image):
             _become_parent(image, snapshot, locks, size_bytes)
         else:
             mode = stat.S_IMODE(image.stat().st_mode) & ~WRITABLE
             copy_file(image, snapshot, mode=mode)
             protect(snapshot)
+        cleanup.pop_all()
         return _describe(image, name)
 
 
@@ -370,7 +413,7 @@ def _describe(image: Path, name: str) -> Snapshot:
     status = path.stat()
     file_bytes = space_used(path, status)
     is_intact = not deletion_mark(path).exists()
-    return Snapshot(name, path, status.st_mtime, file_bytes, is_intact, image)
+    return Snapshot(name, path, status.st_mtime, file_bytes, is_intact, image, read_label(path))
 
 
 @contextlib.contextmanager

@@ -74,7 +74,7 @@ class Lab:
     def check_files(self, image, writes, deleted):
         """The image has the first `writes` records or the next; other snapshots are unchanged."""
         content, expected = content_of(image), content_with(self.acknowledged[:writes])
-        for offset in range(0, SIZE, 512):
+        for offset in range(0, SIZE, 512) if content != expected else ():
             sector = content[offset : offset + 512]
             if sector != expected[offset : offset + 512]:
                 assert sector == sector[:8] * 64
@@ -216,6 +216,7 @@ async def test_deletion_that_would_fill_the_drive_changes_nothing(tmp_path, suff
 
 
 @pytest.mark.exhaustive
+@pytest.mark.timeout(1200)
 @SUFFIXES
 @pytest.mark.parametrize("name", ["two", "one"])
 async def test_kill_at_any_step_of_a_deletion_under_load_loses_nothing(
@@ -241,6 +242,7 @@ async def test_kill_at_any_step_of_a_deletion_under_load_loses_nothing(
 
 
 @pytest.mark.exhaustive
+@pytest.mark.timeout(1200)
 @SUFFIXES
 @pytest.mark.parametrize("name", ["two", "one"])
 async def test_power_cut_at_any_flush_of_a_deletion_under_load_loses_nothing(

@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import json
 import os
 import shutil
 from pathlib import Path
@@ -17,7 +18,9 @@ from pyiscsi_target.disks.disk import ServedDisk
 from pyiscsi_target.disks.operation_locks import EVERYTHING
 from pyiscsi_target.storage.file import new_file
 from pyiscsi_target.storage.images import snapshots
+from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.snapshots import list_snapshots
+from tests.support.frontends.commands import fails, succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
 from tests.support.servers.live import MIB, config_of, serving
@@ -403,3 +406,34 @@ async def test_a_dry_run_rejects_what_the_real_run_rejects(tmp_path, monkeypatch
         monkeypatch.setattr(snapshots, "COPY_LIMIT_BYTES", -1)
         monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
         await rejected("snapshot", "raw", "one", "too much to copy.*`disk convert`")
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("suffix", [".vhdx", ".img"])
+async def test_description_stays_with_its_snapshot_and_is_deleted_with_it(tmp_path, suffix):
+    disks, text = {"data": {"path": f"data{suffix}", "size": 4 * MIB}}, 'Größe "1" <b>'
+    config = "--config", tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
+        await succeeds("disk", "snapshot", "one", "data", "--description", "first", *config)
+        await succeeds("disk", "snapshot", "two", "data", "--description", text, *config)
+        await succeeds("disk", "delete-snapshot", "one", "data", *config)
+        await succeeds("disk", "snapshot", "one", "data", *config)
+        listed = await succeeds("disk", "snapshots", "data", "--json", *config)
+        assert [one["description"] for one in json.loads(listed.stdout)["data"]] == [text, ""]
+        await succeeds("disk", "delete-snapshot", "two", "data", *config)
+    assert not [*tmp_path.glob(".data*")]
+
+
+async def test_detached_image_is_deleted_with_its_snapshots_unless_they_have_children(tmp_path):
+    config = "--config", tmp_path / "config.toml"
+    disks = {"data": {"path": "data.vhdx", "size": 4 * MIB}, "other": BOTH["quorum"]}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
+        await succeeds("disk", "snapshot", "one", "data", "--description", "first", *config)
+        await succeeds("disk", "detach", "data", *config)
+        delete = "disk", "delete-image", "data", "--confirm", "data", *config
+        assert "--snapshots" in await fails(*delete, status=1)
+        create_child(tmp_path / "child.vhdx", tmp_path / "data@one.vhdx")
+        assert "child.vhdx" in await fails(*delete, "--snapshots", status=1)
+        (tmp_path / "child.vhdx").unlink()
+        await succeeds(*delete, "--snapshots")
+    assert not [*tmp_path.glob("*vhdx*")]

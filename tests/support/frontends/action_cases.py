@@ -250,6 +250,7 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         lambda lab: lab.start_endless_job(),
         do("cancel-backup-job", name="nightly"),
         do("remove-backup-job", name="nightly"),
+        do("add-snapshot-job", name="regular", disk=["vhdx", "vhd"], every=6, keep=2),
     ],
     "notifications": [
         do("add-notification", name="admins", url=lambda lab: lab.webhook()),

@@ -1,4 +1,4 @@
-"""The actions of the `schedule` group: add, change, run, cancel and remove backup jobs."""
+"""The actions of the `schedule` group: add, change, run, cancel and remove jobs."""
 
 import logging
 import os
@@ -14,17 +14,25 @@ from pydantic import Field
 
 from ....backup.destination import local_directory
 from ....config.backup_jobs import (
+    DEFAULT_SNAPSHOTS,
     DEFAULT_TIME,
+    MAX_SNAPSHOTS,
     BackupJobConfig,
+    JobConfig,
+    SnapshotJobConfig,
     VerifyInterval,
     Weekday,
+    job_kind,
     parse_days,
+    parse_interval,
     parse_time_of_day,
 )
+from ....config.edit import ConfigEdit
 from ....config.load import config_error
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....config.toml_layout import remove_table
+from ....storage.images.snapshots import require_schedulable
 from ....util.errors import UsageError
 from ...control import ControlError, Json, NotRunning, ask
 from ...control.command_line import command_line
@@ -32,19 +40,34 @@ from ...jobs.backup_report import known_destinations
 from ...jobs.destination import check_destination
 from ..action import Action, Button, FormField, Text, Value
 from ..context import ActionContext, Outcome, change
+from ..disks.snapshots import Disks, images_with_snapshots
 from .web_backups import is_permitted, outside_config
 
-_TABLE = "backup_jobs"
+_TABLE, _SNAPSHOT_TABLE = "backup_jobs", "snapshot_jobs"
 
 
-def _require_job(config: Config, file: Path, name: str) -> BackupJobConfig:
-    if name not in config.backup_jobs:
-        known = ", ".join(config.backup_jobs) or "none"
-        raise UsageError(f'{file}: has no backup job "{name}"; its jobs are: {known}')
-    return config.backup_jobs[name]
+def _require_job(config: Config, file: Path, name: str) -> JobConfig:
+    if name not in config.jobs:
+        known = ", ".join(config.jobs) or "none"
+        raise UsageError(f'{file}: has no job "{name}"; its jobs are: {known}')
+    return config.jobs[name]
 
 
-def _kept(job: BackupJobConfig) -> str:
+def _table_of(job: JobConfig) -> str:
+    return _TABLE if isinstance(job, BackupJobConfig) else _SNAPSHOT_TABLE
+
+
+def _add_job(edit: ConfigEdit, key: str, name: str, settings: Json) -> None:
+    if (old := edit.config.jobs.get(name)) is not None:
+        raise config_error(edit.path, (_table_of(old), name), "already exists")
+    table = tomlkit.item({setting: one for setting, one in settings.items() if one is not None})
+    table.add(tomlkit.nl())
+    edit.document.setdefault(key, tomlkit.table(is_super_table=True))[name] = table
+
+
+def _kept(job: JobConfig) -> str:
+    if isinstance(job, SnapshotJobConfig):
+        return f"its last {'snapshot' if job.keep == 1 else f'{job.keep} snapshots'} of each disk"
     if job.keep is None:
         return "all backups"
     return f"the last {'copy' if job.keep == 1 else f'{job.keep} copies'} of each disk"
@@ -140,11 +163,7 @@ class AddJob(Action):
             "verify": self.verify,
         }
         with context.edit() as edit:
-            if self.name in edit.config.backup_jobs:
-                raise config_error(context.file, (_TABLE, self.name), "already exists")
-            table = tomlkit.item({key: one for key, one in settings.items() if one is not None})
-            table.add(tomlkit.nl())
-            edit.document.setdefault(_TABLE, tomlkit.table(is_super_table=True))[self.name] = table
+            _add_job(edit, _TABLE, self.name, settings)
             job = edit.draft()[1].backup_jobs[self.name]
             details = f"It backs up to {folder} {job.schedule}, and keeps {_kept(job)}."
             context.explain(f"It will back up to {folder} {job.schedule}, and keep {_kept(job)}.")
@@ -196,14 +215,66 @@ def _as_in_config(folder: Path, file: Path) -> str:
     return str(folder)
 
 
+class AddSnapshotJob(Action):
+    """Create the job NAME, which takes a snapshot of each DISK at the same point in time.
+
+    The job deletes only snapshots that it has taken, and none that something depends on. If space
+    is low or a chain is nearly full, it skips the snapshot and raises an alert. Disks whose
+    snapshots are full copies are rejected.
+    """
+
+    command = "schedule add-snapshots"
+    summary = "Create a snapshot job."
+    button = Button("snapshots", "Schedule snapshots", "Schedule snapshots", "Create job")
+
+    action: Literal["add-snapshot-job"] = "add-snapshot-job"
+    name: Annotated[Text, FormField("Name", choices="new snapshot job")]
+    disks: Annotated[Disks, FormField("Disks", choices="job disks")]
+    every: Annotated[
+        int,
+        Field(description="Hours between runs.  [default: 24]"),
+        Value("HOURS", parse_interval),
+        FormField("Interval", choices="job interval"),
+    ] = 24
+    time: Annotated[
+        Text,
+        Field(description=f"Time of one of the day's runs.  [default: {DEFAULT_TIME}]"),
+        Value("HH:MM", parse_time_of_day),
+        FormField("Time", choices="job time"),
+    ] = DEFAULT_TIME
+    keep: Annotated[
+        int,
+        Field(
+            ge=1,
+            le=MAX_SNAPSHOTS,
+            description=f"Snapshots to keep.  [default: {DEFAULT_SNAPSHOTS}]",
+        ),
+        FormField("Snapshots to keep", choices="snapshots to keep"),
+    ] = DEFAULT_SNAPSHOTS
+
+    def run(self, context: ActionContext) -> Outcome:
+        images = images_with_snapshots(context.load(), context.file, self.disks)
+        for image in images.values():
+            require_schedulable(image, {})
+        time = _time_of_day(self.time)
+        settings = {"disks": [*images], "time": time, "every_hours": self.every, "keep": self.keep}
+        with context.edit() as edit:
+            _add_job(edit, _SNAPSHOT_TABLE, self.name, settings)
+            job = edit.draft()[1].snapshot_jobs[self.name]
+            context.explain(f"It will keep {_kept(job)}.")
+            details = f"It runs {job.schedule}, and keeps {_kept(job)}."
+            outcome = context.apply(edit, f'Created snapshot job "{self.name}". {details}')
+        return outcome.with_result(job=self.name, **job.model_dump(mode="json"))
+
+
 class ChangeJob(Action):
-    """Change the schedule or the retention of the backup job NAME. Other settings are kept.
+    """Change the schedule or the retention of the job NAME. Other settings are kept.
 
     Changing --keep stops a run that is in progress. Backups are deleted only by the next run.
     """
 
     command = "schedule change"
-    summary = "Change the schedule or the retention of a backup job."
+    summary = "Change the schedule or the retention of a job."
     button = Button("backup job", "Edit", 'Edit backup job "{name}"', "Save")
 
     action: Literal["change-backup-job"] = "change-backup-job"
@@ -230,34 +301,52 @@ class ChangeJob(Action):
         Field(description="How often to verify all backups in the destination."),
         FormField("Verify", choices="job verify"),
     ] = None
+    every: Annotated[
+        int | None,
+        Field(description="Hours between the runs of a snapshot job."),
+        Value("HOURS", parse_interval),
+        FormField("Interval", choices="job interval"),
+    ] = None
 
     def run(self, context: ActionContext) -> Outcome:
         given = self.model_dump(exclude={"action", "name"}, exclude_none=True)
         if not given:
-            raise UsageError("specify at least one of --time, --day, --keep and --verify")
+            raise UsageError("specify at least one of --time, --day, --keep, --verify and --every")
         if self.time is not None:
             given["time"] = _time_of_day(self.time)
         if self.day is not None:
             given["day"] = _days(self.day) or "daily"
         with context.edit() as edit:
             old = _require_job(edit.config, context.file, self.name)
-            table = edit.document[_TABLE][self.name]
+            table = edit.document[_table_of(old)][self.name]
+            is_backup = isinstance(old, BackupJobConfig)
+            for option in given.keys() & ({"every"} if is_backup else {"day", "verify"}):
+                raise UsageError(f'{job_kind(old)} "{self.name}" has no setting --{option}')
+            if self.keep == "all" and not is_backup:
+                raise UsageError(f"a snapshot job can keep at most {MAX_SNAPSHOTS} snapshots")
+            if self.every is not None:
+                given["every_hours"] = given.pop("every")
             for key, value in given.items():
                 if value in ("daily", "all"):  # the defaults, which TOML cannot express
                     table.pop(key, None)
                 elif value != getattr(old, key):
                     table[key] = value
-            job = edit.draft()[1].backup_jobs[self.name]
+            job = edit.draft()[1].jobs[self.name]
             if job.keep is not None and (old.keep is None or job.keep < old.keep):
-                text = f"The next run will keep {_kept(job)}, and delete the older backups in"
-                context.inform(logging.WARNING, f"{text} {job.destination}.")
-            details = f"It backs up {job.schedule}, and keeps {_kept(job)}."
-            outcome = context.apply(edit, f'Changed backup job "{self.name}". {details}')
+                text = f"The next run will keep {_kept(job)}, and delete the older"
+                what = (
+                    f"backups in {job.destination}" if isinstance(job, BackupJobConfig) else "ones"
+                )
+                context.inform(logging.WARNING, f"{text} {what}.")
+            details = (
+                f"It {'backs up' if is_backup else 'runs'} {job.schedule}, and keeps {_kept(job)}."
+            )
+            outcome = context.apply(edit, f'Changed {job_kind(job)} "{self.name}". {details}')
         return outcome.with_result(job=self.name, **job.model_dump(mode="json"))
 
 
 class RunJob(Action):
-    """Make the server run the backup job NAME now, and wait for the result.
+    """Make the server run the job NAME now, and wait for the result.
 
     The job runs exactly as it would at its scheduled time, so this tests it. If the command is
     interrupted, the job continues; `schedule list` shows its result.
@@ -266,7 +355,7 @@ class RunJob(Action):
     """
 
     command = "schedule run"
-    summary = "Run a backup job now."
+    summary = "Run a job now."
     button = Button("idle backup job", "Run now", 'Run backup job "{name}"', "Run")
 
     action: Literal["run-backup-job"] = "run-backup-job"
@@ -275,20 +364,24 @@ class RunJob(Action):
     def run(self, context: ActionContext) -> Outcome:
         config = context.load()
         job = _require_job(config, context.file, self.name)
-        return self._request(context, config, job).with_result(
-            job=self.name, destination=str(job.destination)
-        )
+        facts = job.model_dump(mode="json", include={"destination", "disks"})
+        return self._request(context, config, job).with_result(job=self.name, **facts)
 
-    def _request(self, context: ActionContext, config: Config, job: BackupJobConfig) -> Outcome:
+    def _request(self, context: ActionContext, config: Config, job: JobConfig) -> Outcome:
         request = partial(ask, config.server.state_dir, "run_backup_job", name=self.name)
         if context.dry_run:
             request(dry_run=True)
             details = [f"will keep {_kept(job)}"]
-            return Outcome(changes=(change("added", f"a backup in {job.destination}", details),))
+            what = (
+                f"a backup in {job.destination}"
+                if isinstance(job, BackupJobConfig)
+                else "a snapshot"
+            )
+            return Outcome(changes=(change("added", what, details),))
         if context.from_web_ui:  # the status shows its progress
             request()
             return Outcome(
-                (f'Started backup job "{self.name}". An alert will appear if it fails.',)
+                (f'Started {job_kind(job)} "{self.name}". An alert will appear if it fails.',)
             )
         try:
             result = request(wait=True)
@@ -296,19 +389,19 @@ class RunJob(Action):
             text = "If the job has started, it continues; `schedule list` shows its result."
             context.inform(logging.WARNING, text)
             raise
-        errors = (f'backup job "{self.name}" failed: {error}' for error in result["errors"])
+        errors = (f'{job_kind(job)} "{self.name}" failed: {error}' for error in result["errors"])
         return Outcome(tuple(result["output"]), tuple(errors))
 
 
 class CancelJob(Action):
-    """Stop the backup job NAME if it is running. It runs again at its next scheduled time.
+    """Stop the job NAME if it is running. It runs again at its next scheduled time.
 
     An unfinished backup is discarded, and earlier backups are not affected. The run counts as
     failed, so it raises an alert.
     """
 
     command = "schedule cancel"
-    summary = "Stop a running backup job."
+    summary = "Stop a running job."
     button = Button(
         "running backup job",
         "Cancel run",
@@ -321,21 +414,24 @@ class CancelJob(Action):
     name: Text
 
     def run(self, context: ActionContext) -> Outcome:
-        state_dir = context.load().server.state_dir
+        config = context.load()
+        state_dir, kind = config.server.state_dir, job_kind(config.jobs.get(self.name))
         response = ask(state_dir, "cancel_backup_job", name=self.name, dry_run=context.dry_run)
         if not context.dry_run:
-            return Outcome((f'Cancelled backup job "{self.name}".',)).with_result(job=self.name)
+            return Outcome((f'Cancelled {kind} "{self.name}".',)).with_result(job=self.name)
         details = ["an unfinished backup will be discarded, and earlier backups will be kept"]
-        changes = (change("stopped", f'the current run of backup job "{self.name}"', details),)
+        if self.name in config.snapshot_jobs:
+            details = ["the next run will finish any deletion that is in progress"]
+        changes = (change("stopped", f'the current run of {kind} "{self.name}"', details),)
         outcome = Outcome(changes=changes, based_on=str(response["began_s"]))
         return outcome.with_result(job=self.name)
 
 
 class RemoveJob(Action):
-    """Remove the backup job NAME, and stop it if it is running. Its backups are not deleted."""
+    """Remove the job NAME, and stop it if it is running. Its backups or snapshots are kept."""
 
     command = "schedule remove"
-    summary = "Remove a backup job."
+    summary = "Remove a job."
     button = Button(
         "backup job", "Remove", 'Remove backup job "{name}"', "Remove", destructive=True
     )
@@ -345,10 +441,16 @@ class RemoveJob(Action):
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
-            folder = _require_job(edit.config, context.file, self.name).destination
-            remove_table(edit.document[_TABLE], self.name)
-            if len(edit.config.backup_jobs) == 1 and not edit.document[_TABLE]:
-                del edit.document[_TABLE]  # older versions reject even an empty table
+            job = _require_job(edit.config, context.file, self.name)
+            remove_table(edit.document[_table_of(job)], self.name)
+            is_last = sum(type(one) is type(job) for one in edit.config.jobs.values()) == 1
+            if is_last and not edit.document[_table_of(job)]:
+                del edit.document[_table_of(job)]  # older versions reject even an empty table
+            if isinstance(job, SnapshotJobConfig):
+                context.explain("Its snapshots will not be deleted.")
+                result = f'Removed snapshot job "{self.name}". Its snapshots were not deleted.'
+                return context.apply(edit, result).with_result(job=self.name, disks=[*job.disks])
+            folder = job.destination
             context.explain(f"Its backups in {folder} will not be deleted.")
             result = f'Removed backup job "{self.name}". Its backups in {folder} were not deleted.'
             outcome = context.apply(edit, result).with_result(

@@ -1,7 +1,7 @@
 """Lists the images of detached disks, and deletes those that nothing else can depend on."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Literal
@@ -23,6 +23,8 @@ from ....storage.file.locks import Locks
 from ....storage.formats import format_of
 from ....storage.images import orphans
 from ....storage.images.neighbors import Neighbors
+from ....storage.images.snapshot_marks import deletion_mark, label_file
+from ....storage.images.snapshots import list_snapshots
 from ....storage.schemes import image_path
 from ....util.errors import UsageError
 from ....util.files import remove
@@ -65,7 +67,7 @@ class DetachedImages:
         self._disks = [disk for one in configs for disk in one.disks.values()]
         used = {path for disk in self._disks if (path := image_path(disk.path, file.parent))}
         names = {name for one in configs for name in one.disks}
-        used_ids = set(map(orphans.identity, used))
+        self._used_ids = used_ids = set(map(orphans.identity, used))
         self.by_name = {
             image.name: image
             for image in recorded_images(config.server.state_dir)
@@ -90,22 +92,29 @@ class DetachedImages:
                 )
         return found
 
-    def why_kept(self, image: DetachedImage) -> str | None:
-        """Return why the image must not be deleted even if it is not locked, or None."""
+    def why_kept(self, image: DetachedImage, snapshots: Sequence[Path] = ()) -> str | None:
+        """Return why the image must not be deleted even if it is not locked, or None.
+
+        `snapshots` will be deleted with it.
+        """
         path = image.path
         if not image.is_created or path.is_symlink():
             return "this server has no record of having created it"
         if image.detached_s is None:
             return "this server has no record of having detached it"
-        if self._neighbors.named_like_snapshots(path):
-            return "it has snapshots; attach it and delete them first"
-        if children := self._children(path):
+        if not snapshots and self._neighbors.named_like_snapshots(path):
+            return "it has snapshots; use `disk delete-image --snapshots` to delete them too"
+        files = {orphans.identity(one): one for one in (path, *snapshots)}
+        if not self._used_ids.isdisjoint(files):
+            return "one of its snapshots is configured as a disk"
+        found = (child for one in files.values() for child in self._children(one))
+        if children := [child for child in found if orphans.identity(child) not in files]:
             return f"it is the parent of {orphans.listed(children)}"
         if image.is_modified:
             return "it was modified after it was detached"
         for other in server_configs(self._file.parent):
             try:
-                if os.path.realpath(path) in disk_files(other):
+                if not {*map(os.path.realpath, files.values())}.isdisjoint(disk_files(other)):
                     return f"{other} uses it"
             except ConfigError:
                 return f"{other} may use it, but cannot be read"
@@ -142,7 +151,7 @@ class DeleteImage(Action):
     """Permanently delete the image file of the detached disk NAME. `disk list` shows these disks.
 
     Only an image that this server has created and detached is deleted, and only if it is not in
-    use, has no snapshots, and is not the parent of another image. Backups of the disk are kept.
+    use and is not the parent of another image. Backups of the disk are kept.
     """
 
     command = "disk delete-image"
@@ -158,6 +167,9 @@ class DeleteImage(Action):
         Field(description="Repeat NAME to confirm that its data will be lost.  [required]"),
         FormField("Type the name of the disk to confirm", choices="confirmation"),
     ] = None
+    snapshots: Annotated[
+        bool, Field(description="Delete the disk's snapshots too. This needs no free space.")
+    ] = False
 
     def locks(self, config: Config) -> list[Lock]:
         return [disk_lock(config, self.name)]
@@ -167,23 +179,26 @@ class DeleteImage(Action):
             how = context.wording(cli=" with --confirm", web="")
             raise UsageError(f'nothing was deleted; to confirm, repeat the name "{self.name}"{how}')
         with context.edit() as edit:  # so that no other action attaches the image meanwhile
-            path = self._deletable(edit.config, context.file)
+            path, *snapshots = files = self._deletable(edit.config, context.file)
             try:
                 with _locked(path):
-                    if self._deletable(edit.config, context.file) != path:  # under the lock
+                    if self._deletable(edit.config, context.file) != files:  # under the lock
                         raise ControlError(f"{path}: not deleted, because it has just been moved")
-                    used_bytes = space_used(path, path.stat())
+                    used_bytes = sum(space_used(one, one.stat()) for one in files)
                     facts = {"disk": self.name, "path": str(path), "freed_bytes": used_bytes}
                     if context.dry_run:
                         return self._preview(path, used_bytes).with_result(**facts)
+                    for snapshot in reversed(snapshots):  # first, so that this can be repeated
+                        for one in (snapshot, deletion_mark(snapshot), label_file(snapshot)):
+                            remove(one, missing_ok=True)
                     remove(path)
                 sync_directory(path.parent)
             except OSError as error:
                 raise ControlError(f"{path}: {reason(error)}") from error
         return Outcome((f'Deleted {path}, the image of disk "{self.name}".',), result=facts)
 
-    def _deletable(self, config: Config, file: Path) -> Path:
-        """Return the image's path if every rule except the lock permits deleting it."""
+    def _deletable(self, config: Config, file: Path) -> list[Path]:
+        """Return the image and its snapshots if every rule except the lock permits this."""
         if self.name in config.disks:
             raise UsageError(f'disk "{self.name}" is in the config; detach it first')
         images = DetachedImages(config, file)
@@ -192,14 +207,15 @@ class DeleteImage(Action):
                 f'no detached image belongs to a disk "{self.name}"; the detached disks are:'
                 f" {listed(sorted(images.by_name))}"
             )
-        if (why := images.why_kept(image)) is not None:
+        snapshots = [one.path for one in list_snapshots(image.path)] if self.snapshots else []
+        if (why := images.why_kept(image, snapshots)) is not None:
             raise ControlError(f"{image.path}: not deleted, because {why}")
-        return image.path
+        return [image.path, *snapshots]
 
     def _preview(self, path: Path, used_bytes: int) -> Outcome:
         details = [
             Predicate("will be deleted permanently"),
-            f"{path} uses {format_size(used_bytes)}",
+            f"{path}{' with its snapshots' * self.snapshots} uses {format_size(used_bytes)}",
         ]
         row = change("deleted", Subject("image of disk", self.name), details)
         return Outcome(changes=(row,), based_on=f"{file_mark(path)} {path.stat().st_mtime_ns}")

@@ -14,13 +14,14 @@ from ....config.pipe import base_dir_of
 from ....config.values import format_size
 from ....server.reload.change import Predicate, Subject
 from ....storage.base import StorageError, StorageFault
-from ....storage.create import ImageFormat
+from ....storage.formats import ImageFormat
 from ....storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
 from ....storage.schemes import image_path, is_in_ceph
 from ....util.errors import UsageError
 from ....util.times import local_datetime
 from ...control import Json, OutdatedServer
 from ...control.messages import on_progress
+from ...control.requests import MAX_DESCRIPTION_LENGTH
 from ..action import Action, Button, Force, FormField, Text
 from ..configs import require_disk
 from ..context import ActionContext, Outcome, change
@@ -91,7 +92,7 @@ class _SnapshotAction(Action):
         return next(found, None)
 
     def _ask(
-        self, context: ActionContext, config: Config, disks: list[str], **options: bool
+        self, context: ActionContext, config: Config, disks: list[str], **options: object
     ) -> Json:
         options |= self.model_dump(include={"force"})
         return context.ask(
@@ -116,6 +117,18 @@ class TakeSnapshot(_SnapshotAction):
 
     action: Literal["snapshot"] = "snapshot"
     snapshot: Annotated[Text, FormField("Snapshot name", choices="new snapshot")]
+    description: Annotated[
+        Annotated[Text, Field(max_length=MAX_DESCRIPTION_LENGTH)] | None,
+        Field(description="A note to store with the snapshot."),
+        FormField("Description"),
+    ] = None
+
+    def _ask(
+        self, context: ActionContext, config: Config, disks: list[str], **options: object
+    ) -> Json:
+        if self.description:
+            options["description"] = self.description
+        return super()._ask(context, config, disks, **options)
 
     def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
         is_raw = config.disks[disk].image_format is ImageFormat.RAW

@@ -10,6 +10,12 @@ function newJobName({ jobs = [] }) {
   return ["nightly", ...jobs.map((_, index) => `job${index + 2}`)].find(isFree);
 }
 
+export const interval = (hours) => ({ 1: "Every hour", 24: "Daily" })[hours] ?? `Every ${hours} hours`;
+
+function snapshotsToKeep({ keep = 7 }) {
+  return { label: "Snapshots to keep", options: null, value: String(keep), required: true, pattern: "[1-9][0-9]*", hint: "The job deletes only snapshots that it has taken." };
+}
+
 export const BACKUP_CHOICES = {
   "backup folder": ({ jobs = [] }, { backup_folder: folder }) => ({
     options: [...new Set([folder, ...jobs.map((job) => job.destination)])].filter(Boolean).map((one) => [one, one]),
@@ -28,11 +34,20 @@ export const BACKUP_CHOICES = {
   },
 
   "job time": ({ time = "03:00" }) => ({ value: time, required: true, hint: "24-hour clock, in the server's time zone." }),
-  "job day": ({ day, days = day ? [day] : [] }) => ({ value: days, checkBoxes: true, hint: "Select none to run every day." }),
-  "job verify": ({ verify }) => ({ value: verify }),
+  "job day": ({ every_hours: hours, day, days = day ? [day] : [] }) => !hours && ({ value: days, checkBoxes: true, hint: "Select none to run every day." }),
+  "job verify": ({ verify }) => Boolean(verify) && { value: verify },
+
+  // Only a snapshot job has `every_hours`. The subject for a new one has the `images` to choose from.
+  "job interval": ({ every_hours: hours }) => Boolean(hours) && {
+    value: String(hours),
+    options: [24, 12, 8, 6, 4, 3, 2, 1].map((one) => [String(one), interval(one)]),
+  },
+  "new snapshot job": ({ jobs }) => ({ value: jobs.length ? `snapshots${jobs.length + 1}` : "snapshots" }),
+  "job disks": ({ images }) => ({ value: images, options: images.map((name) => [name, name]), checkBoxes: true, hint: "They are captured at the same point in time." }),
+  "snapshots to keep": snapshotsToKeep,
 
   // The subject has a `keep` only if the job exists.
-  "job keep": ({ keep }) => ({
+  "job keep": ({ keep, every_hours: hours }) => hours ? snapshotsToKeep({ keep }) : ({
     options: null,
     ...(keep === undefined
       ? { value: "7", placeholder: "All", pattern: "[1-9][0-9]*", hint: "Older backups are deleted after each run. Leave it empty to keep all." }

@@ -25,6 +25,7 @@ export const PLACEMENTS = {
   "targets": ({ kind }) => kind === "targets" && {},
   "disks": ({ kind }) => kind === "disks" && {},
   "backups": ({ kind }) => kind === "backups" && {},
+  "snapshots": ({ kind }) => kind === "snapshots" && {},
   "target": (it) => isTarget(it) && { target: it.name },
   "target name": (it) => isTarget(it) && { name: it.name },
   "target with disks": (it) => isTarget(it) && it.enabled && it.luns.length > 0 && { target: it.name },

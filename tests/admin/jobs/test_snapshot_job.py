@@ -1,0 +1,84 @@
+"""Scheduled snapshots, through the command line and a real server."""
+
+import json
+from datetime import datetime
+
+import pytest
+
+from pyiscsi_target.admin.jobs.history import next_time_s
+from pyiscsi_target.config.backup_jobs import SnapshotJobConfig
+from pyiscsi_target.storage.file import new_file
+from pyiscsi_target.storage.images import snapshots
+from pyiscsi_target.storage.images.children import create_child
+from pyiscsi_target.storage.images.snapshots import list_snapshots
+from tests.support.frontends.commands import fails, succeeds
+from tests.support.servers.live import MIB, config_of, serving
+
+DISKS = {name: {"path": f"{name}.vhdx", "size": 4 * MIB} for name in ("data", "log")}
+
+
+def test_job_runs_every_few_hours_around_its_time():
+    job = SnapshotJobConfig(disks=("data",), time="15:30", every_hours=6)
+    time_s, hours = datetime(2027, 1, 5).timestamp(), []
+    for _ in range(5):
+        time_s = next_time_s(job, time_s)
+        hours.append(f"{datetime.fromtimestamp(time_s):%H:%M}")
+    assert hours == ["03:30", "09:30", "15:30", "21:30", "03:30"]
+
+
+async def test_job_deletes_only_its_own_snapshots_that_nothing_depends_on(tmp_path):
+    config = "--config", tmp_path / "config.toml"
+
+    def names(disk):
+        return [one.name for one in list_snapshots(tmp_path / f"{disk}.vhdx")]
+
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path):
+        await succeeds("disk", "snapshot", "auto-20200101-0300", "data", *config)
+        await succeeds("schedule", "add-snapshots", "auto", "data", "log", "--keep", 1, *config)
+        await succeeds("schedule", "run", "auto", *config)
+        manual, first = names("data")
+        create_child(tmp_path / "child.vhdx", tmp_path / f"data@{first}.vhdx")
+        await succeeds("schedule", "run", "auto", *config)
+        (second,) = names("log")
+        assert names("data") == [manual, first, second]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["chain", "space"])
+async def test_skipped_snapshot_raises_an_alert_until_a_run_succeeds(tmp_path, monkeypatch, cause):
+    config = "--config", tmp_path / "config.toml"
+
+    async def alerts():
+        status = json.loads((await succeeds("status", "--json", *config)).stdout)
+        return [one["kind"] for one in status["problems"] if "snapshot" in one["kind"]]
+
+    async def everything(disks):
+        return {tmp_path.stat().st_dev: 1 << 60}, set()
+
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        live.allowed_error = "problem"
+        await succeeds("schedule", "add-snapshots", "auto", "data", *config)
+        with monkeypatch.context() as low:
+            if cause == "chain":
+                low.setattr(snapshots, "MAX_DEPTH", 9)
+            else:
+                low.setattr("pyiscsi_target.admin.handlers.snapshots.measure_reserves", everything)
+            assert "skipped" in await fails("schedule", "run", "auto", *config, status=1)
+        assert not list_snapshots(tmp_path / "data.vhdx")
+        assert await alerts() == ["snapshot_job_failed"]
+        await succeeds("schedule", "run", "auto", *config)
+        assert not await alerts()
+
+
+async def test_job_is_changed_listed_and_removed_like_a_backup_job(tmp_path, monkeypatch):
+    monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
+    config_of(tmp_path, disks={**DISKS, "raw": {"path": "raw.img", "size": MIB}})
+    config, add = ("--config", tmp_path / "config.toml"), ("schedule", "add-snapshots", "auto")
+    assert "full copy" in await fails(*add, "raw", *config, status=1)
+    await fails(*add, "data", "--every", 5, *config, status=2)
+    await succeeds(*add, "data", "--every", 6, *config)
+    await succeeds("schedule", "change", "auto", "--every", 2, "--keep", 3, *config)
+    await fails("schedule", "change", "auto", "--day", "monday", *config, status=2)
+    assert "every 2 hours" in (await succeeds("schedule", "list", *config)).stdout
+    await succeeds("schedule", "remove", "auto", *config)
+    assert "snapshot_jobs" not in config[1].read_text()
