@@ -190,10 +190,15 @@ class Simulation:
     def fill_destination(self):
         before = self.good_copies()
         fill_up(self.lab.destination.parent)
-        self.lab.back_up("--keep", KEEP, "--format", self.kind, status=1)
-        assert self.lab.alerts()
-        for name, after in self.good_copies().items():  # expired backups may have been removed
-            assert after[:KEEP] == before[name][:KEEP]
+        earlier = self.lab.backups()
+        self.lab.back_up("--keep", KEEP, "--format", self.kind, status=None)
+        if self.lab.backups()[-1] == earlier[-1]:
+            assert self.lab.alerts()
+            for name, after in self.good_copies().items():  # only expired backups may be missing
+                assert after[:KEEP] == before[name][:KEEP]
+        else:  # the removal of expired backups has made room
+            assert len(earlier) > KEEP
+            self.note_backups()
         (self.lab.destination.parent / "filler").unlink()
 
     def rot(self):

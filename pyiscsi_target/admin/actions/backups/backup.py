@@ -288,7 +288,12 @@ class BackUp(Action):
             context.inform(logging.WARNING, text)
         if not self.full:
             job.choose_bases(plan.seeds)
-        new = self._write(context, plan)
+        try:
+            new = self._write(context, plan)
+        except BaseException:
+            for line in lines:  # these backups are gone although the new one has failed
+                context.inform(logging.INFO, line)
+            raise
         assert new.manifest is not None
         show_backups(context.file, job.destination)
         plan.pruner.add(new)
