@@ -19,7 +19,7 @@ from .file.allocation import make_sparse, overwrite_in_place
 from .file.engine import FileIo
 from .file.errors import open_error
 from .file.new_file import new_file
-from .formats import ImageFormat as ImageFormat
+from .formats import ImageFormat
 from .space import SpacePlan
 from .vhd.create import ParentOfNew, new_dynamic, new_fixed
 from .vhd.disk import VhdDisk
