@@ -192,6 +192,7 @@ class Operations:
             operation.begun.set()
             context = replace(self._context, inform=operation.inform)
             return await run_in_thread(partial(action.run, context))
+        await self.resume()  # later, it could mistake this operation for an earlier process's
         if operation.cancelling.is_set():
             raise Cancelled("it was cancelled before it began")
         request, summary = action.model_dump(), operation.summary
@@ -251,7 +252,8 @@ class Operations:
 
     def report(self) -> list[OperationReport]:
         """Describe all operations."""
-        return [operation.report() for operation in self._by_id.values()]
+        oldest_first = sorted(self._by_id.values(), key=lambda one: one.summary.started_s)
+        return [operation.report() for operation in oldest_first]
 
     def find(self, operation_id: str) -> Operation | None:
         """Return an operation if it is listed."""

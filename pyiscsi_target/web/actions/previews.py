@@ -100,13 +100,14 @@ class Previews:
 
         return await read_in_thread(run)
 
-    def start(self, preview_id: str) -> Operation:
+    async def start(self, preview_id: str) -> Operation:
         """Start to apply a preview, unless that has already happened. Raises Outdated."""
         # A new web process finds the operation by this ID. Clients that may only read see it too,
         # so it must not reveal the preview's.
         operation_id = sha256(preview_id.encode(errors="replace")).hexdigest()[:16]
         entry = self._entries.get(preview_id)
         if entry is None:
+            await self.operations.resume()
             if (resumed := self.operations.find(operation_id)) is not None:
                 return resumed
             raise Outdated(

@@ -97,8 +97,7 @@ def action_routes(previews: Previews) -> APIRouter:
         its `operation`. Repeat the request to get the result. By default, there is no limit, except
         that `backup` and `verify-backups` respond as soon as they have started.
         """
-        await previews.operations.resume()
-        operation = previews.start(number)
+        operation = await previews.start(number)
         if wait_s is None and operation.summary.action in _NOT_AWAITED:
             await operation.begun.wait()
         else:
