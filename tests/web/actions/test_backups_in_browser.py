@@ -90,3 +90,22 @@ async def test_restore_survives_a_closed_tab_and_can_be_cancelled_in_another(lab
         await press(page, "Close")
         await expect(operations).to_have_count(0)
         assert image.stat().st_size == 8 * MIB
+
+
+@pytest.mark.exhaustive
+async def test_backups_of_a_removed_disk_are_explained_and_released(lab, browser):
+    config = "--config", lab.config
+    for words in (
+        ("disk", "add", "old", "8MiB", *config),
+        ("backup", lab.config, lab.destination),
+        ("disk", "detach", "old", *config),
+        ("backup", lab.config, lab.destination, "--keep", 1),
+    ):
+        await asyncio.to_thread(run, *words)
+    async with open_page(browser, lab.url) as page:
+        await go_to(page, "Backups")
+        await expect(page.get_by_text('Kept for disk "old"')).to_be_visible()
+        await act(page, "Release")
+        await expect(page.get_by_text('Kept for disk "old"')).to_have_count(0)
+    await asyncio.to_thread(lab.back_up, "--keep", 1)
+    assert len(lab.backups()) == 1
