@@ -3,6 +3,7 @@
 import pytest
 from playwright.async_api import expect
 
+from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.hosting.web_secrets.files import secrets_directory
 from pyiscsi_target.admin.hosting.web_secrets.password import PasswordStore
 from tests.support.frontends import first_run
@@ -32,7 +33,7 @@ async def test_failed_backup_reaches_a_notification_and_events_show_who_added_it
 
     with receiving() as webhook, lab.serving() as server:
         url = f"http://{server.web()}/"
-        server.process.wait_for_line("(?i)^portals")  # it revokes older setup links before that
+        ask(lab.state_dir, "hello")  # by now, the server has revoked older setup links
         link = PasswordStore(secrets_directory(lab.state_dir)).new_setup_link(url)
         async with open_page(browser, link) as page:
             await first_run.set_password(page)

@@ -15,6 +15,7 @@ from ...log import RateLimitFilter, fields_of, log_event
 from ..control import Json
 from ..control.requests import EventsRequest, RecordEventRequest
 from ..control.schema import Event
+from .validations import Validations
 
 EVENTS_MAX = 500  # in each group
 
@@ -43,9 +44,10 @@ _VARYING = {"time", "peer", "isid", "tsih", "left_out"}  # between repeats of an
 class RecentEvents(logging.Handler):
     """Numbers and retains the events that this package logs."""
 
-    def __init__(self, *filters: logging.Filter) -> None:
+    def __init__(self, validations: Validations | None = None) -> None:
         super().__init__()
-        self.filters = [*filters, RateLimitFilter()]
+        self.validations = validations or Validations(lambda port: ())
+        self.filters = [self.validations, RateLimitFilter()]
         self._groups: dict[_Group, dict[Hashable, Event]] = {group: {} for group in _Group}
         self._count = 0
 

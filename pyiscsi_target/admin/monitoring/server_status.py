@@ -120,7 +120,9 @@ class ServerStatus:
         if events:
             self._last_event = int(str(events[-1]["number"]))
         self._logged.update(events)
-        begun, ended = self._problem_log.update(self.problems.find(), now_s)
+        # A validation creates stale registrations on purpose, and removes them again.
+        found = [one for one in self.problems.find() if not self._events.validations.owns(one.port)]
+        begun, ended = self._problem_log.update(found, now_s)
         self.problems.notifier.add(begun, ended, events)
 
     def _learn_aliases(self, sessions: Iterable[Session]) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
@@ -25,3 +26,12 @@ async def test_changes_record_their_origin_and_other_events_do_not(tmp_path, mon
         await api.live.log_in()
         assert origins(api.live, "config_changed") == [("cli", "ada"), ("token", "192.0.2.7")]
         assert origins(api.live, "login") == [(None, None)]
+
+
+@pytest.mark.slow
+async def test_deleting_a_backup_is_an_event_although_the_server_takes_no_part(tmp_path):
+    async with serving_web_api(tmp_path, server={"backup_folder": "backups"}) as api:
+        await api.do(await api.preview("backup", folder=str(tmp_path / "backups")), wait_s=60)
+        (backup,) = (tmp_path / "backups").glob("2*")
+        await api.do(await api.preview("delete-backup", folder=str(backup)), wait_s=60)
+        assert origins(api.live, "backup_deleted") == [("token", "127.0.0.1")]

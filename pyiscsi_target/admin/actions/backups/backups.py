@@ -43,6 +43,7 @@ from ....storage.space import SpacePlan
 from ....util.errors import ExpectedError, UsageError
 from ....util.permissions import make_directories_for
 from ...control import ControlError, Incoming, Json, NotRunning, answer_in, ask
+from ...control.events import report_event
 from ...handlers.offline import ask_for_data
 from ...handlers.restore import PIECE
 from ...jobs.backup_client import server_reserves
@@ -206,6 +207,8 @@ class DeleteBackup(Action):
             for disk, images in images_by_disk(backups_in(path.parent)).items():
                 if [image.backup.path for image in images if image.is_good] == [path]:
                     context.explain(f'It has the only good copy of disk "{disk}" in {path.parent}.')
+        elif not outcome.errors:
+            report_event(context.load().server.state_dir, "backup_deleted", path=str(path))
         return outcome.with_result(backup=str(path))
 
     def for_web_ui(self, context: ActionContext) -> Self:

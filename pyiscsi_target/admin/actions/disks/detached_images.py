@@ -32,6 +32,7 @@ from ....util.os_errors import reason
 from ...control import ControlError
 from ...control.applied_config import running_config
 from ...control.config_detection import server_configs
+from ...control.events import report_event
 from ..action import Action, Button, FormField, Text
 from ..configs import listed
 from ..context import ActionContext, Outcome, change
@@ -195,6 +196,7 @@ class DeleteImage(Action):
                 sync_directory(path.parent)
             except OSError as error:
                 raise ControlError(f"{path}: {reason(error)}") from error
+        report_event(edit.config.server.state_dir, "image_deleted", name=self.name, path=str(path))
         return Outcome((f'Deleted {path}, the image of disk "{self.name}".',), result=facts)
 
     def _deletable(self, config: Config, file: Path) -> list[Path]:
