@@ -27,8 +27,8 @@ _REMOVALS = {"delete-snapshot", "delete-backup"}
 _RESTORES = {"restore", "restore-disk"}
 _BULK = {"snapshot", "clone", "backup", "run-backup-job", *_REMOVALS, *_RESTORES}
 _MAINTENANCE = {"grow", "describe", "reload", "verify-backups", "create-disk", *_BULK}
-# Their dry runs only announce the work, whose result is unknown until it is done.
-_UNPREDICTABLE = {"validate", "run-backup-job", "run-snapshot-job"}
+# Their dry runs only announce the work or, for `reload`, also fail for a problem of the machine.
+_UNPREDICTABLE = {"validate", "reload", "run-backup-job", "run-snapshot-job"}
 
 
 class Simulation:
