@@ -58,6 +58,7 @@ from .snapshot_marks import (
 
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 COPY_LIMIT_BYTES = 4 << 30  # for a raw file, because I/O is paused while it is copied
+_CHILD_BYTES = 7 << 20  # the log and the tables of a new VHDX child
 _MANUAL_SNAPSHOTS = 8  # for which jobs leave room in a chain
 
 
@@ -123,6 +124,8 @@ def require_takeable(
         with _trial_files(image) as (source, target):
             if supports_differencing(image):
                 _link(source, target, image)
+                plan = SpacePlan(snapshot, "the snapshot", reserves or {})
+                plan.require(_CHILD_BYTES, is_data=False)
             elif not _can_reflink(source, target):
                 _require_copyable(image, snapshot, is_served, reserves or {})
     except OSError as error:
