@@ -34,7 +34,7 @@ async def read_forever(session, lun):
         await session.read(lun, 0, 1)
 
 
-VIEWS = ("Overview", "Targets", "Disks", "Initiators", "Backups", "Events")
+VIEWS = ("Overview", "Targets", "Disks", "Initiators", "Backups", "Events", "Settings")
 
 
 @pytest.mark.exhaustive(after=1)

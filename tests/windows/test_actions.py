@@ -86,7 +86,8 @@ async def check_steps(lab, run, scenario):
         action, before = request["action"], await lab.state()
         preview = lab.web.json(ACTIONS, request)
         arguments = [*arguments_of(preview["command"]), "--json"]
-        if action != "validate":  # its command has no --dry-run
+        # `validate` has no --dry-run, and a secret would have to come from standard input.
+        if action != "validate" and "--stdin" not in arguments:
             assert json_in(run(*arguments, "--dry-run"))
         assert await lab.state() == before, request
         if action in applied:

@@ -38,11 +38,11 @@ def config(**more):
     return {"disks": DISKS, "targets": {TARGET: {"initiators": [INITIATOR]}}, **more}
 
 
-async def run(line, *more):
+async def run(line, *more, stdin=None):
     """Run a command line that the web UI shows."""
     program, *words = shlex.split(line)
     assert program == "pyiscsi-target"
-    return await asyncio.to_thread(CliRunner().invoke, main, [*words, *more])
+    return await asyncio.to_thread(CliRunner().invoke, main, [*words, *more], stdin)
 
 
 def state_of(page):
@@ -88,13 +88,14 @@ async def test_web_ui_and_cli_have_the_same_effect(tmp_path, monkeypatch, scenar
             preview = await page.preview(**request)
             line = (await other.preview(**twin_request))["command"]
             if request["action"] != "validate":  # its command has no --dry-run
-                planned = await run(line, "--dry-run")
+                planned = await run(line, "--dry-run", stdin=request.get("url"))
                 assert not planned.exit_code, planned.output
                 for change in preview["changes"]:
                     expected = lab.portable(f"{change['what']} will be {change['action']} ")
                     assert expected in twin.portable(" ".join(planned.stdout.split())) + " "
             assert await lab.state() == await twin.state() == before, request
-            done, result = await page.do(preview, wait_s=60), await run(line)
+            done = await page.do(preview, wait_s=60)
+            result = await run(line, stdin=request.get("url"))
             assert done["command"] == preview["command"]
             assert result.exit_code == bool(done["errors"]), result.output
             assert not done["errors"] or done["result"]["conclusion"] == "unproven"  # disk in use
