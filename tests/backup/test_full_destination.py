@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from pyiscsi_target.admin.actions.backups.backups import RestoreDisk
+from pyiscsi_target.admin.actions.backups.restore import RestoreDisk
 from pyiscsi_target.backup.restore import in_place
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.open import open_image

@@ -9,7 +9,8 @@ from ...util.errors import UsageError
 from ..control.validation import describe_error
 from .action import Action
 from .backups.backup import BackUp
-from .backups.backups import DeleteBackup, ForgetDestination, RestoreDisk, VerifyBackups
+from .backups.backups import DeleteBackup, ForgetDestination, VerifyBackups
+from .backups.restore import RestoreDisk
 from .backups.schedule import AddJob, AddSnapshotJob, CancelJob, ChangeJob, RemoveJob, RunJob
 from .disks.attach import Attach
 from .disks.clone import CloneDisk

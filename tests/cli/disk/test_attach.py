@@ -81,7 +81,8 @@ def test_temporary_files_are_private(config, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "open", opened)
     monkeypatch.setattr(Path, "chmod", changed)
     assert disk("attach", path, "--config", config).exit_code == 0
-    assert steps == ["600", "640 with 0 bytes"] * 2  # the second is the copy of the old config
+    # The lock file, the new config, and the copy of the old one
+    assert steps == ["600", *["600", "640 with 0 bytes"] * 2]
 
 
 async def test_attached_image_is_served(config, tmp_path):

@@ -1,0 +1,406 @@
+"""The action that restores a single disk from a backup."""
+
+import asyncio
+import logging
+import os
+from contextlib import ExitStack, aclosing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Literal, Self
+
+from pydantic import Field
+
+from ....backup.destination import (
+    Backup,
+    Image,
+    is_backup,
+    local_directory,
+)
+from ....backup.output_file import FileSystem
+from ....backup.restore.extraction import extracted, require_space
+from ....backup.restore.recovery import Content, Inspector
+from ....backup.restore.selection import copies_of, seed_of
+from ....backup.verification import Progress, problems_of
+from ....config.model import Config
+from ....config.pipe import base_dir_of
+from ....config.values import format_size
+from ....disks.identities import seeds_of
+from ....disks.images import DOCUMENT
+from ....disks.restore_marker import delete_marker
+from ....server.reload.change import Detail, Difference, Predicate
+from ....state.store import StateError, StateReader, StateStore, require_state_dir
+from ....storage.base import ImageKind
+from ....storage.create import NewImage, require_possible
+from ....storage.dirty_bitmap import BLOCK_BYTES
+from ....storage.formats import ImageFormat
+from ....storage.open import require_creatable
+from ....storage.schemes import image_path
+from ....storage.space import SpacePlan
+from ....util.errors import ExpectedError, UsageError
+from ....util.permissions import make_directories_for
+from ...control import ControlError, Incoming, Json, NotRunning, answer_in, ask
+from ...handlers.offline import ask_for_data
+from ...handlers.restore import PIECE
+from ...jobs.backup_client import server_reserves
+from ..action import Action, Button, Disk, FormField
+from ..context import ActionContext, Outcome, change
+from ..disks.resize import sizes_in_config
+from ..locks import Lock, backups_lock, disk_lock
+from .backups import Folder, existing_backups
+from .web_backups import is_permitted, is_permitted_backup, outside_config
+
+
+class RestoreDisk(Action):
+    """Replace the content of DISK with its newest intact copy in FOLDER.
+
+    FOLDER is a destination or a single backup. Copies are found by the disk's WWN, so it may have
+    been renamed. The server may be running: DISK is not ready while it is restored, and its hosts
+    then receive a unit attention. The disk keeps its serial number, WWN, reservations, image format
+    and snapshots. If its image file is missing, it is recreated.
+    """
+
+    command = "backups restore"
+    summary = "Overwrite one disk with its backup."
+    button = Button(
+        "backup", "Restore", 'Restore disk "{disk}" from a backup', "Restore", destructive=True
+    )
+    cancellable = True
+
+    action: Literal["restore-disk"] = "restore-disk"
+    folder: Folder
+    disk: Annotated[Disk, FormField("Disk", choices="disks of backup")]
+    connected: Annotated[
+        bool,
+        Field(
+            description="Proceed although initiators are connected. Take the disk offline there."
+        ),
+    ] = False
+    force: Annotated[
+        bool,
+        Field(
+            description="Like --connected, but also accept a copy with another WWN, and let a"
+            " running backup of the disk fail."
+        ),
+    ] = False
+    damaged: Annotated[
+        bool,
+        Field(description="If there is no intact copy, restore the newest damaged one."),
+        FormField("If the copy is damaged", choices="if damaged"),
+    ] = False
+
+    def for_web_ui(self, context: ActionContext) -> Self:
+        """Also select one backup, so that no older copy than the previewed one is restored."""
+        config, folder = context.load(), Path(self.folder)
+        if is_permitted(config, folder):
+            seed = seeds_of(StateReader(config.server.state_dir)).get(self.disk)
+            images = self._copies(local_directory(self.folder), seed)
+            folder = next((one for one in images if one.is_good), images[0]).backup.path
+        if not is_permitted_backup(config, folder):
+            raise outside_config(folder, self.command)
+        return self.model_copy(update={"folder": str(folder)})
+
+    def _copies(self, folder: Path, seed: str | None) -> list[Image]:
+        if not (images := copies_of(self.disk, seed, existing_backups(folder))):
+            raise UsageError(f'{folder}: contains no copy of disk "{self.disk}"')
+        return images
+
+    def locks(self, config: Config) -> list[Lock]:
+        folder = local_directory(self.folder)
+        destination = folder.parent if is_backup(folder) else folder
+        return [disk_lock(config, self.disk), backups_lock(destination, shared=True)]
+
+    def run(self, context: ActionContext) -> Outcome:
+        config, folder = context.load(), local_directory(self.folder)
+        seeds = seeds_of(StateReader(config.server.state_dir))
+        if self.disk not in config.disks:
+            name = self._new_name(context, config, seeds, existing_backups(folder))
+            is_locked = name.casefold() == self.disk.casefold()
+            return self.model_copy(update={"disk": name}).run(replace(context, has_locks=is_locked))
+        seed = seeds.get(self.disk)
+        images = self._copies(folder, seed)
+        file = image_path(config.disks[self.disk].path, base_dir_of(context.file))
+        if file is None or os.path.lexists(file) or file.is_relative_to("/dev"):
+            file = None  # the disk is overwritten in place
+        if context.dry_run and context.from_web_ui:
+            return self._preview_unread(context, config, images[0], seed, file)
+        self._check_identity(images[0], seed)  # fail before reading for hours
+        response = self._check(context, config, images[0], file)
+        if response["harmful"] and not context.dry_run:
+            raise ControlError(response["harmful"])
+        content = self._choose(context, images)
+        image = content.image
+        if foreign := self._check_identity(image, seed):
+            context.inform(logging.WARNING, f"{foreign}; it is used because of --force")
+        elif image.disk != self.disk:
+            context.inform(
+                logging.INFO, f'In {image.backup.path}, the disk is named "{image.disk}".'
+            )
+        if file is None:
+            self._require_space(context, config, content, response)
+        response = self._check(context, config, image, file)
+        if context.dry_run:
+            outcome = self._preview(image, response)
+        elif response["harmful"]:  # an initiator has connected meanwhile
+            raise ControlError(response["harmful"])
+        else:
+            outcome = self._restore(context, config, content, file, response)
+        errors = tuple(f"{image.backup.path}: {problem}" for problem in content.problems)
+        return replace(outcome, errors=errors).with_result(
+            disk=self.disk, backup=str(image.backup.path), size_bytes=image.entry.size_bytes
+        )
+
+    def _new_name(
+        self, context: ActionContext, config: Config, seeds: dict[str, str], backups: list[Backup]
+    ) -> str:
+        """Return the current name of a disk that has been renamed. Raises UsageError."""
+        names = {seeds[name]: name for name in config.disks if name in seeds}
+        for image in copies_of(self.disk, None, backups)[:1]:
+            if name := names.get(seed_of(image) or ""):
+                context.inform(logging.INFO, f'Disk "{self.disk}" is now named "{name}".')
+                return name
+        known = ", ".join(config.disks)
+        raise UsageError(f'{context.file}: has no disk "{self.disk}", only: {known}')
+
+    def _check_identity(self, image: Image, seed: str | None) -> str | None:
+        """Describe a copy with another identity. Raises ExpectedError unless it is forced."""
+        if (text := _other_identity(image, seed)) and not self.force:
+            raise ExpectedError(f"{text}; use --force to restore it anyway")
+        return text
+
+    def _request(self, image: Image) -> Json:
+        request = {"disk": self.disk, "size_bytes": image.entry.size_bytes, "force": self.force}
+        return {**request, "connected": True} if self.connected else request
+
+    def _check(
+        self, context: ActionContext, config: Config, image: Image, new_file: Path | None
+    ) -> Json:
+        """Raise ExpectedError if the image cannot be restored. Returns the server's response."""
+        disk, entry = config.disks[self.disk], image.entry
+        if entry.block_size not in (None, disk.block_size) or entry.size_bytes % disk.block_size:
+            message = f'disk "{self.disk}" had another block_size in {image.backup.path}'
+            raise UsageError(f"{message}; change the config first")
+        request = {**self._request(image), "dry_run": True}
+        if new_file is None:
+            return context.ask(config, "restore_disk", opens=[self.disk], **request)
+        if disk.differencing_of is not None:
+            raise UsageError(f"{new_file}: is missing; create it with `disk create`, then restore")
+        require_creatable(new_file, base_dir_of(context.file))
+        require_possible(new_file, wanted := self._new_image(config, image, entry.size_bytes))
+        if disk.image_format is ImageFormat.RAW:
+            directory = next(one for one in new_file.parents if one.is_dir())
+            if not FileSystem.probe(directory).fits_raw(entry.size_bytes, 0):
+                raise ExpectedError(
+                    f"{new_file}: a raw image of {format_size(entry.size_bytes)} does not fit"
+                    ' there; in the config, give the disk a .vhdx path and format = "vhdx"'
+                )
+        require_space(_restore_space(config, new_file), [(image, wanted)])
+        response: Json = {"users": [], "harmful": None, "size_bytes": 0, "is_open": False}
+        with suppress(NotRunning):
+            response = ask(config.server.state_dir, "restore_disk", file_is_missing=True, **request)
+        records = (StateReader(config.server.state_dir).load(DOCUMENT) or {}).get("disks", {})
+        served_bytes = records.get(self.disk, {}).get("size_bytes") or 0
+        return {**response, "size_bytes": max(response["size_bytes"], served_bytes)}
+
+    def _require_space(
+        self, context: ActionContext, config: Config, chosen: Content, response: Json
+    ) -> None:
+        """Compare the disk with the image, unless all of that fits. Raises ExpectedError."""
+        entry, request = chosen.image.entry, self._request(chosen.image)
+        blocks = entry.records if entry.whole_digest is None else entry.size_bytes // BLOCK_BYTES
+        if blocks > response.get("spare_blocks", blocks):
+            with (
+                context.progress("comparing") as progress,
+                ask_for_data(
+                    config,
+                    context.file,
+                    "restore_disk",
+                    opens=[self.disk],
+                    needs_server=context.needs_server,
+                    estimate=True,
+                    **request,
+                ) as (_, incoming),
+            ):
+                _send(incoming, chosen, progress)
+
+    def _choose(self, context: ActionContext, images: list[Image]) -> Content:
+        """Return the first copy that is intact, or with `damaged`, that has any data."""
+        with context.progress("verifying") as progress:
+            inspector = Inspector(context.inform, progress)
+            for image in images:
+                problems = inspector.known_problems(image) or inspector.read(image).problems
+                for problem in problems:
+                    context.inform(logging.WARNING, f"{image.backup.path}: {problem}")
+                if not problems:
+                    content = inspector.read(image)
+                    if content.recovery_warning:
+                        context.inform(logging.WARNING, content.recovery_warning)
+                    return content
+            if not self.damaged:
+                raise ExpectedError(
+                    f'no copy of disk "{self.disk}" is intact; use --damaged to restore one anyway'
+                )
+            for image in images:
+                if not (content := inspector.read(image)).is_lost:
+                    return content
+        raise ExpectedError(f'no copy of disk "{self.disk}" has any intact data')
+
+    def _preview(self, image: Image, response: Json) -> Outcome:
+        old_bytes, new_bytes = response["size_bytes"], image.entry.size_bytes
+        details: list[Detail] = [Predicate(f"will be restored from {image.backup.path}")]
+        if old_bytes not in (0, new_bytes):
+            details.append(Difference("size", format_size(old_bytes), format_size(new_bytes)))
+        sessions = [f"{one} must rescan the disk afterwards" for one in response["users"]]
+        return Outcome(
+            changes=(change("changed", f'disk "{self.disk}"', details, sessions),),
+            harmful=(response["harmful"],) if response["harmful"] else (),
+        )
+
+    def _preview_unread(
+        self,
+        context: ActionContext,
+        config: Config,
+        image: Image,
+        seed: str | None,
+        file: Path | None,
+    ) -> Outcome:
+        """Preview for the web UI, which cannot wait for the copy to be verified."""
+        outcome = self._preview(image, self._check(context, config, image, file))
+        context.explain(
+            f'The copy will be verified first. Then all data on disk "{self.disk}" will be'
+            " overwritten. If you cancel during that step, the disk stays offline until you restore"
+            " it again."
+        )
+        for problem in problems_of(image):
+            context.explain(f"In this backup, {problem}")
+        if foreign := _other_identity(image, seed):
+            if not self.force:
+                return replace(outcome, harmful=(*outcome.harmful, foreign))
+            context.explain(foreign)
+        return outcome
+
+    def _restore(
+        self,
+        context: ActionContext,
+        config: Config,
+        content: Content,
+        file: Path | None,
+        response: Json,
+    ) -> Outcome:
+        size_bytes = content.image.entry.size_bytes
+        largest = max(size_bytes, response["size_bytes"], config.disks[self.disk].size_bytes or 0)
+        if file is None:
+            self._overwrite(context, config, content, largest)
+        else:
+            self._recreate(context, config, content, file, largest)
+            if response["is_open"]:  # the server still has the deleted file open
+                context.reload(config, force=True)
+            else:  # this opens the disk without waiting for the server's next attempt
+                with suppress(ControlError):
+                    ask(config.server.state_dir, "resize", disk=self.disk, size_bytes=largest)
+        if largest > size_bytes:
+            self._shrink(context, size_bytes)
+        return Outcome((f'Restored disk "{self.disk}" from {content.image.backup.path}.',))
+
+    def _overwrite(
+        self, context: ActionContext, config: Config, chosen: Content, size_bytes: int
+    ) -> None:
+        request, state_dir = self._request(chosen.image), config.server.state_dir
+        if not state_dir.is_dir():  # the next server must find the marker of an interrupted restore
+            with suppress(StateError):  # no server would start with this directory either
+                require_state_dir(state_dir, base_dir_of(context.file))
+                StateStore(state_dir).close()
+        with context.progress("restoring") as progress, ExitStack() as stack:
+            # This block locks the config, so it ends before the transfer.
+            with sizes_in_config(context.file, config, {self.disk: size_bytes}):
+                progress(0, size_bytes)  # the last chance to cancel while the disk is unchanged
+                _, incoming = stack.enter_context(
+                    ask_for_data(
+                        config,
+                        context.file,
+                        "restore_disk",
+                        opens=[self.disk],
+                        needs_server=context.needs_server,
+                        **request,
+                    )
+                )
+            try:
+                _send(incoming, chosen, progress)
+            except ExpectedError as error:
+                message = f'disk "{self.disk}" stays offline until it is restored again: {error}'
+                raise ControlError(message) from error
+
+    def _new_image(self, config: Config, image: Image, size_bytes: int) -> NewImage:
+        disk = config.disks[self.disk]
+        kind = ImageKind.FIXED if image.entry.fixed else ImageKind.DYNAMIC
+        return NewImage(disk.image_format, kind, size_bytes, sector_bytes=disk.block_size)
+
+    def _recreate(
+        self, context: ActionContext, config: Config, chosen: Content, file: Path, size_bytes: int
+    ) -> None:
+        """Create the missing file of the disk."""
+        wanted = self._new_image(config, chosen.image, size_bytes)
+        space, owner = _restore_space(config, file), config.server.state_dir
+        make_directories_for(file.parent, owner)
+        with (
+            ExitStack() as resized,
+            context.progress("restoring") as progress,
+            extracted(
+                chosen.image, file, wanted, space, context.inform, progress, owner=owner
+            ) as content,
+        ):
+            _require_unchanged(chosen, content)
+            resized.enter_context(sizes_in_config(context.file, config, {self.disk: size_bytes}))
+        delete_marker(config.server.state_dir, self.disk)
+
+    def _shrink(self, context: ActionContext, size_bytes: int) -> None:
+        config = context.load()
+        try:
+            with sizes_in_config(context.file, config, {self.disk: size_bytes}):
+                context.ask(
+                    config, "resize", opens=[self.disk], disk=self.disk, size_bytes=size_bytes
+                )
+        except ExpectedError as error:
+            text = f"The disk stays larger than its backup, with zeroes at the end: {error}"
+            context.inform(logging.WARNING, text)
+
+
+def _restore_space(config: Config, file: Path) -> SpacePlan:
+    return SpacePlan(file, "the restored image", server_reserves(config, file))
+
+
+def _other_identity(image: Image, seed: str | None) -> str | None:
+    """Describe a copy whose identity is not `seed`."""
+    if seed is None or seed_of(image) in (None, seed):
+        return None
+    return (
+        f'{image.backup.path}: its disk "{image.disk}" has another WWN, so it may be another disk'
+        f" or from another server (config {image.manifest.config} on {image.manifest.host})"
+    )
+
+
+def _require_unchanged(chosen: Content, again: Content) -> None:
+    """Raise ExpectedError if an image has lost more data since it was chosen."""
+    if again.problems and again.problems != chosen.problems:
+        raise ExpectedError(f"{chosen.image.path}: was damaged while it was being read")
+
+
+def _send(incoming: Incoming, chosen: Content, progress: Progress) -> None:
+    """Send an image after a `restore_disk` request. Raises ExpectedError."""
+    content = Content(chosen.image)
+
+    async def send_pieces() -> None:
+        async with aclosing(content.pieces()) as pieces:
+            async for piece in pieces:
+                assert piece.data is not None
+                header = PIECE.pack(piece.offset_bytes, piece.length_bytes, 0, 0, len(piece.data))
+                incoming.send(header + piece.data)
+                progress(piece.offset_bytes, chosen.image.entry.size_bytes)
+
+    with suppress(OSError):  # the server has failed, and its response says why
+        asyncio.run(send_pieces())
+        _require_unchanged(chosen, content)
+        incoming.send(PIECE.pack(0, 0, 0, 0, 0))
+    try:
+        answer_in(incoming.line())
+    except OSError as error:
+        raise ControlError("the server closed the connection; see its log") from error
