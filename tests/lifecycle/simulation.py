@@ -224,6 +224,9 @@ class Simulation:
         # The product leaves at least a twentieth free. Below that, only a way out may take space.
         floor_bytes = drive.total_bytes // 50
         is_way_out = actions & (_REMOVALS | {"restore"}) and free_bytes < 2 * floor_bytes
+        if "restore" in actions:  # it creates the new image before it frees the old one
+            drive.settle()
+            lowest_bytes = drive.free_bytes
         if actions <= _BULK and free_bytes <= 48 * MIB and not is_way_out:
             is_left = lowest_bytes >= min(floor_bytes, free_bytes - SLACK_BYTES)
             details = f"{free_bytes >> 10} KiB were free, then {lowest_bytes >> 10} KiB"
@@ -390,7 +393,7 @@ class Simulation:
             before = self.view.summary()
             run = await self.run(replace(commands[0], as_root=True))  # root may own a destination
             if run.succeeded and self.view.summary() != before:
-                tried = [one for one in tried if one.action in ("restore", "attach")]
+                tried = [one for one in tried if one.action == "attach"]
         left = sorted(map(str, self.view.files - {self.lab.config}))
         left = [file for file in left if "secret" not in file]
         require(not left and not [*self._removals()], "there is always a way out", left[:6])
@@ -406,14 +409,14 @@ class Simulation:
         for path in sorted(view.backups, reverse=self._seed % 2 == 0):
             yield Command("delete-backup", {"folder": str(path)})
         for one in view.listing["detached"]:
-            yield Command("delete-image", {"name": one["name"], "confirm": one["name"]})
+            fields = {"name": one["name"], "confirm": one["name"]}
+            if "snapshots" in self.lab.launcher.actions["delete-image"]:
+                fields["snapshots"] = True
+            yield Command("delete-image", fields)
         for name, disk in view.disks.items():
             snapshots = [{"snapshot": one["name"], "disks": [name]} for one in disk["snapshots"]]
             yield from (Command("delete-snapshot", fields) for fields in snapshots)
-            # Without room for a merge, discarding the newer data is a way out.
-            yield from (Command("restore", fields | force) for fields in snapshots[:1])
-            if not snapshots:
-                yield Command("detach", {"disk": name, **force})
+            yield Command("detach", {"disk": name, **force})
         used = {disk["path"] for disk in view.disks.values()}
         names = {one["path"]: one["name"] for one in view.listing["detached"]}
         for path in (str(path) for path in view.images if str(path) not in used):
