@@ -170,7 +170,7 @@ class Lab:
                 if Path(directory).is_relative_to(self.state_dir):
                     continue
                 for file in (Path(directory, name) for name in names if name != FILLER):
-                    is_helper = file.name.startswith((".", "pyiscsi-target-"))
+                    is_helper = file.name.startswith(".") or "pyiscsi-target-" in str(file)
                     if not is_helper or (file.is_file() and file.stat().st_size):
                         yield file
 
