@@ -102,7 +102,7 @@ CHANGES: dict[str, tuple[Callable[[Path], None], Callable[[Contents], Contents]]
 """Each operation, and a function that gives the content after it."""
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
 @pytest.mark.parametrize("name", CHANGES)
 def test_power_cut_leaves_an_image_before_or_after_its_change(tmp_path, name, suffix):

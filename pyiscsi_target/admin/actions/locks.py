@@ -15,7 +15,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from ...config.model import Config
@@ -83,8 +82,7 @@ def _try_all(state_dir: Path, locks: dict[int, Lock], held: ExitStack) -> Lock |
     if not locks:
         return None
     try:
-        opener = partial(os.open, mode=0o600)
-        file = held.enter_context(open(state_dir / _FILE, "a+b", opener=opener))  # noqa: SIM115
+        file = held.enter_context(open(state_dir / _FILE, "a+b", opener=_open))  # noqa: SIM115
         give_to_owner_of(state_dir, file.fileno())
         for offset, lock in sorted(locks.items()):
             if not try_lock_byte(file.fileno(), offset, shared=lock.shared):
@@ -92,3 +90,8 @@ def _try_all(state_dir: Path, locks: dict[int, Lock], held: ExitStack) -> Lock |
     except OSError:
         pass
     return None
+
+
+def _open(path: str, flags: int) -> int:
+    """Reject a link, or root would give its target to whoever owns the state directory."""
+    return os.open(path, flags | getattr(os, "O_NOFOLLOW", 0), 0o600)

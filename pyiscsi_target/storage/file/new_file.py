@@ -118,14 +118,12 @@ def copy_file(
     source: Path,
     target: Path,
     *,
-    copy_limit_bytes: int | None = None,
     mode: int | None = None,
     locks: Locks | None = None,
 ) -> None:
     """Copy `source` to `target`, sharing its blocks (reflink) if the file system can.
 
-    A file at `target` is replaced. The copy has the permissions `mode`, or those of `source`. If
-    blocks cannot be shared and there are more than `copy_limit_bytes` of data, nothing is copied.
+    A file at `target` is replaced. The copy has the permissions `mode`, or those of `source`.
     See `replace_file` for `locks`. Raises StorageError.
     """
     temporary = replacement_for(target)
@@ -139,7 +137,6 @@ def copy_file(
             # btrfs shares blocks only between files with the same No_COW flag.
             overwrite_in_place(copy.fileno(), overwrites_in_place(file.fileno()))
             if not share_blocks(file.fileno(), copy.fileno()):
-                _check_limit(source, file.fileno(), copy_limit_bytes)
                 _copy(file.fileno(), copy.fileno())
             give_to_owner(temporary, target if target.exists() else source)
             os.fsync(copy.fileno())
@@ -194,15 +191,6 @@ def _allocated_bytes(source: int) -> int:
     if not reports_holes_reliably(source) and (blocks := getattr(status, "st_blocks", 0)):
         return min(status.st_size, 512 * int(blocks))
     return sum(end - start for start, end in data_runs(source, 0, status.st_size))
-
-
-def _check_limit(name: Path, source: int, limit_bytes: int | None) -> None:
-    if limit_bytes is not None and (data_bytes := _allocated_bytes(source)) > limit_bytes:
-        message = (
-            f"{name}: {data_bytes} bytes are too many to copy (at most {limit_bytes}), and this"
-            " file system cannot share blocks between files"
-        )
-        raise StorageError(StorageFault.INVALID, message)
 
 
 def _copy(source: int, target: int) -> None:

@@ -128,7 +128,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({**SNAPSHOT, "action": "restore"}, "no such snapshot"),
     ({**PASSWORD, "old": "dropped"}, "there is nothing to drop"),
     ({"action": "attach", "image": "data"}, 'disk "data" is already mapped as LUN 0'),
-    ({"action": "attach", "image": "data", "size": "1 GiB"}, "are for new disks"),
+    ({"action": "attach", "image": "data", "size": "1 GiB"}, "only for a new disk"),
     ({"action": "attach", "image": "disks/Data.img", "size": "1 MiB"}, "did you mean"),
     ({"action": "attach", "image": "disks/odd.img"}, "not a disk image: its size of 5 bytes"),
     ({"action": "attach", "image": "disks/damaged.vhdx"}, "damaged.vhdx"),

@@ -2,11 +2,13 @@
 
 import asyncio
 import subprocess
+from unittest.mock import patch
 
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError
 from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.file import new_file
 from pyiscsi_target.storage.file.new_file import copy_file
 from pyiscsi_target.storage.formats import ImageFormat, format_of
 from pyiscsi_target.storage.open import open_image
@@ -48,5 +50,6 @@ def test_copies_on_btrfs_share_their_blocks(tmp_path, in_place, directory_is_noc
             file.write(b"data" * MIB)
         if directory_is_nocow:
             subprocess.run(["chattr", "+C", folder], check=True)
-        copy_file(image, copy, copy_limit_bytes=0)
+        with patch.object(new_file, "_copy", side_effect=AssertionError("not shared")):
+            copy_file(image, copy)
         assert copy.read_bytes() == image.read_bytes()

@@ -50,22 +50,13 @@ def test_copy_is_not_written_to_an_existing_temporary_file(source, tmp_path):
     assert not target.is_symlink()
 
 
-def test_copy_over_the_limit_is_rejected(source, tmp_path, monkeypatch):
-    monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
-    with pytest.raises(StorageError, match=f"{24 * MIB} bytes are too many to copy") as refused:
-        copy_file(source, tmp_path / "target.img", copy_limit_bytes=24 * MIB - 1)
-    assert refused.value.fault is StorageFault.INVALID
-    assert list(tmp_path.iterdir()) == [source]
-    copy_file(source, tmp_path / "target.img", copy_limit_bytes=24 * MIB)
-
-
-def test_reflink_copy_ignores_the_limit(source, tmp_path, monkeypatch):
+def test_copy_shares_blocks_if_it_can(source, tmp_path, monkeypatch):
     def share(source, target):
         os.write(target, b"shared")
         return True
 
     monkeypatch.setattr(new_file, "share_blocks", share)
-    copy_file(source, tmp_path / "target.img", copy_limit_bytes=0)
+    copy_file(source, tmp_path / "target.img")
     assert (tmp_path / "target.img").read_bytes() == b"shared"
 
 
