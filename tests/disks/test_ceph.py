@@ -24,6 +24,7 @@ from pyiscsi_target.disks import watch as disk_watch
 from pyiscsi_target.disks.backend import OpenOptions
 from pyiscsi_target.disks.ceph import Ceph
 from pyiscsi_target.disks.records import DiskRecords
+from pyiscsi_target.scsi.scheduling.queue_slots import SLOTS_MAX
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.ceph import library
@@ -425,6 +426,8 @@ async def test_unresponsive_osd_stalls_only_its_own_disks(tmp_path):
             await session.write(0, 0, b"here" * 128)
             cluster.osd.send_signal(signal.SIGSTOP)
             try:
+                for opcode in (0x28, 0x88):  # READ(10) and (16), as on a disk that has been fast
+                    live.app._units["frozen"].tasks.slots.of(bytes([opcode, 0])).limit = SLOTS_MAX
                 blocks = MIB // 512
                 reads = [
                     asyncio.create_task(session.read(1, number * blocks, blocks))

@@ -174,7 +174,7 @@ class Live:
         errors = {r.getMessage() for r in self.records if r.levelno >= logging.ERROR}
         if self.allowed_error is not None:
             errors = {error for error in errors if not error.startswith(self.allowed_error)}
-        assert not errors
+        assert not errors, errors
 
     def assert_no_leaks(self) -> None:
         """Check that connections and sessions have released all their resources."""

@@ -56,7 +56,8 @@ async def test_action_is_previewed_and_then_applied(tmp_path, browser):
             await expect(dialog.get_by_label("New size (currently 8 MiB)")).to_be_focused()
             await page.keyboard.type("16 MiB\n")
             await expect(dialog.get_by_label("Token")).to_be_focused()
-            _, *words = shlex.split(await dialog.locator("code").inner_text())
+            words = shlex.split(await dialog.locator("code").inner_text())
+            del words[: words.index("pyiscsi-target") + 1]  # and `docker exec`, in a container
             said = run_tool([sys.executable, "-m", "pyiscsi_target", *words]).stdout
             assert said.strip() == url
             await page.keyboard.type(f"{url}\n")
@@ -240,7 +241,7 @@ async def test_names_stay_text(tmp_path, browser):
             await page.get_by_label("Image file").fill("data")
             await page.get_by_label("Size (only").fill("1 GiB")
             await press(page, "Continue")
-            await expect(page.get_by_role("alert")).to_contain_text("name, size and format")
+            await expect(page.get_by_role("alert")).to_contain_text("name, size or format")
             await page.get_by_label("Size (only").fill("")
             await page.get_by_label("Image file").fill(name)
             await press(page, "Continue")
