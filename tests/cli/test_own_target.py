@@ -16,7 +16,7 @@ CHAP = {
 OWN_CHAP = {"name": NODES[0], "chap": {"user": "own", "secret_file": "one"}}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize(
     ("target", "name"),
     [

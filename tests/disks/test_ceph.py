@@ -210,7 +210,7 @@ async def test_commands_wait_for_an_osd(images, start, monkeypatch):
         assert await session.read(0, 0, 1) == b"late" * 128
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_server_can_stop_while_the_cluster_is_unresponsive(images, tmp_path):
     setup = Setup({"disk": IMAGE}, server=server_of(images, tmp_path))
     with process_serving(setup, tmp_path) as server:
@@ -221,6 +221,7 @@ def test_server_can_stop_while_the_cluster_is_unresponsive(images, tmp_path):
             images.osd.send_signal(signal.SIGCONT)
 
 
+@pytest.mark.exhaustive
 async def test_unresponsive_monitor_blocks_only_opening_new_disks(
     images, start, monkeypatch, tmp_path
 ):
@@ -237,7 +238,7 @@ async def test_unresponsive_monitor_blocks_only_opening_new_disks(
             images.monitor.send_signal(signal.SIGCONT)
 
 
-@pytest.mark.slow  # the monitor takes seconds
+@pytest.mark.exhaustive
 async def test_full_cluster_rejects_writes_until_space_is_freed(images, start):
     data, new = b"full" * 128, itertools.count(64 * MIB // 512)
     async with start(size=GIB) as (live, session):
@@ -462,7 +463,7 @@ async def test_writes_wait_until_an_osd_has_restarted(tmp_path):
             assert await session.read(0, 0, 2) == b"kept" * 128 + b"late" * 128
 
 
-@pytest.mark.slow  # needs a dedicated cluster
+@pytest.mark.exhaustive
 @pytest.mark.external
 async def test_writes_resume_after_the_cluster_fails_over_from_an_osd(tmp_path):
     (tmp_path / "ceph").mkdir()

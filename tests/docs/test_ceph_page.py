@@ -11,7 +11,7 @@ from tests.support.system.process import run_tool
 _TIMEOUT_S = 600  # about 25 commands, on a busy machine
 
 
-@pytest.mark.slow  # needs a dedicated cluster
+@pytest.mark.exhaustive
 @pytest.mark.timeout(_TIMEOUT_S)
 @pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="needs root")
 @pytest.mark.usefixtures("ceph")  # skips the test if Ceph is not installed

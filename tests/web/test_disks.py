@@ -106,7 +106,7 @@ async def test_link_to_a_missing_object_shows_a_message(tmp_path, browser):
                 await expect(page.locator("h1")).to_have_text(title)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_events_can_be_filtered(tmp_path, browser):
     with served(tmp_path, 1) as (server, url):
         with pytest.raises(LoginRefused):
