@@ -37,6 +37,11 @@ def build_zip(runtime: Runtime, wheel: Path, directory: Path, *, level: int = 9)
             for file in top.rglob("*")
             if file.is_file()
         }
+        # The sender of notifications compiles the few modules of Apprise's dependencies whose
+        # bytecode would have too long a path.
+        for member in [*files]:
+            if len(member) > MAX_PATH_LENGTH and "/oauthlib/" in member and member.endswith(".pyc"):
+                del files[member]
         if len(longest := max(files, key=len)) > MAX_PATH_LENGTH:
             raise BuildError(f"Explorer could not unpack {longest}: the path is too long.")
         with zipfile.ZipFile(partial, "w", zipfile.ZIP_DEFLATED, compresslevel=level) as archive:

@@ -75,7 +75,7 @@ def test_every_dependency_for_windows_is_included_with_its_license(windows_packa
 def test_bytecode_does_not_depend_on_timestamps(windows_package):
     with zipfile.ZipFile(windows_package / "python" / f"{PYTHON}.zip") as library:
         magic = library.read("os.pyc")[:4]
-    sources = [*windows_package.rglob("*.py")]
+    sources = [one for one in windows_package.rglob("*.py") if "oauthlib" not in one.parts]
     assert len(sources) > 1000
     for source in sources:
         (bytecode,) = source.parent.glob(f"__pycache__/{source.stem}.*.pyc")
