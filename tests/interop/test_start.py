@@ -35,12 +35,13 @@ def test_images_are_served_without_a_config(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)  # it downloads and installs every dependency
 def test_installed_wheel_serves_a_disk(tmp_path):
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
     run_tool([*pip, "wheel", "--no-deps", "--wheel-dir", tmp_path, ROOT], timeout_s=100)
     (wheel,) = tmp_path.glob("*.whl")
     venv.create(tmp_path / "venv", with_pip=True)
-    run_tool([tmp_path / "venv/bin/pip", "install", wheel], timeout_s=100)
+    run_tool([tmp_path / "venv/bin/pip", "install", "--no-compile", wheel], timeout_s=400)
     program = [str(tmp_path / "venv/bin/pyiscsi-target")]
     use(program, tmp_path, ("data.vhdx", "--size", "8MiB", *LOOPBACK), WRITE)
     options = ("--disk", "other.vhdx=8MiB", "--chap", *LOOPBACK)
