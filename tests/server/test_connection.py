@@ -10,6 +10,7 @@ import pytest
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import FINAL, IMMEDIATE, RESERVED_TAG, Opcode, TaskManagement
 from pyiscsi_target.iscsi.pdu import DataOut, ScsiCommand, TaskManagementRequest
+from pyiscsi_target.scsi.scheduling.queue_slots import SLOTS_MIN
 from pyiscsi_target.scsi.task import TaskAttribute
 from pyiscsi_target.server import connection as server_connection
 from pyiscsi_target.server.limits import connection_memory, memory_budget
@@ -173,7 +174,7 @@ async def test_fast_commands_do_not_wait_for_slow_ones(tmp_path):
         peer.send_now(*[pdu for pair in zip(slow, quick, strict=True) for _, pdu in pair])
         for n, (tag, _) in enumerate(quick):
             assert (await peer.finish(tag)).data == content[n * 4096 : (n + 1) * 4096]
-        assert store.begun.qsize() == 20
+        assert store.begun.qsize() == SLOTS_MIN  # the other slow ones wait for a slot
         store.gate.set()
         for n, (tag, _) in enumerate(slow):
             offset = HELD_FROM + n * 4096
