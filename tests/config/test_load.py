@@ -142,7 +142,7 @@ def test_invalid_web_address_is_reported(tmp_path, line, expected):
 def test_all_errors_are_reported_together(tmp_path):
     assert errors_of(tmp_path, INVALID) == [
         "1: bogus: is not a known key; valid keys here: server, disks, targets, gateways, "
-        "backup_jobs",
+        "backup_jobs, notifications, snapshot_jobs",
         '3: server.portals[1]: has an IPv6 address without brackets ("::1:3260"); '
         "write it like '[::1]:3260'",
         "4: server.state_dirr: is not a known key; did you mean 'state_dir'?",

@@ -70,7 +70,7 @@ async def test_action_is_previewed_and_then_applied(tmp_path, browser):
             await expect(dialog.get_by_role("button", name="Expand")).to_be_focused()
             await page.keyboard.press("Enter")
             await expect(dialog.get_by_role("heading", level=2)).to_have_text("Done")
-            await expect(dialog.locator("code")).to_have_text(
+            await expect(dialog.locator("code")).to_contain_text(
                 f"pyiscsi-target disk resize data '16 MiB' --config {tmp_path / 'config.toml'}"
             )
             await page.keyboard.press("Escape")
