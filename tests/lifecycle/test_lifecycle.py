@@ -11,9 +11,9 @@ from tests.support.servers.server import ROOT
 from tests.support.system.process import tool
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=4)
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("seed", [5, 6, 11, 13, 14, 32, 240])
+@pytest.mark.parametrize("seed", [5, 6, 32, 240, 11, 13, 14])
 def test_a_lab_survives_its_whole_life(seed):
     if sys.platform != "linux" or os.geteuid() or not os.path.exists("/dev/loop-control"):
         pytest.skip("needs root and loop devices")
