@@ -12,7 +12,7 @@ from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from ..admin.hosting.web_secrets.certificate import Certificate, CertificateError
+from ..admin.hosting.web_secrets.certificate import Certificate, CertificateError, Loaded
 from ..log import log_event
 from ..util.threads import run_in_thread
 from .client import is_loopback
@@ -30,7 +30,7 @@ class Tls:
         """Load the certificate. See `Certificate.load`."""
         self._certificate = certificate
         self._host = host
-        self._loaded = certificate.load(host)
+        self._loaded = self._load()
         self._checked_at_s = monotonic()
         self._check: asyncio.Task[None] | None = None
 
@@ -42,9 +42,15 @@ class Tls:
             await asyncio.wait([self._check], timeout=CHECK_TIMEOUT_S)
         return self._loaded.context
 
+    def _load(self) -> Loaded:
+        loaded = self._certificate.load(self._host)
+        if (why := loaded.why_not_renewed) is not None:
+            log_event(_log, logging.WARNING, "certificate_not_renewed", reason=why)
+        return loaded
+
     async def _reload(self) -> None:
         try:
-            loaded = await run_in_thread(lambda: self._certificate.load(self._host))
+            loaded = await run_in_thread(self._load)
         except CertificateError as error:  # its files may be half replaced, so keep the old one
             log_event(_log, logging.WARNING, "certificate_unusable", reason=error)
         else:

@@ -19,6 +19,8 @@ class _Row:
     """How long the alert lasts after the last event. By default, until the server restarts."""
     repeats: int = 1
     """How many events, each within `lasts_s` of the one before, raise the alert."""
+    ends_with: str | None = None
+    """The event that clears the alert."""
 
 
 _NOT_SAVED = _Row(
@@ -46,6 +48,26 @@ _ROWS = {
         "Commands and the web UI cannot reach the server",
         "Check the permissions of state_dir, then restart the server.",
     ),
+    "sign_in_error": _Row(
+        "web_unavailable",
+        "Signing in to the web UI fails",
+        "Check the free space and the permissions of state_dir, then sign in again.",
+        lasts_s=3600.0,
+        ends_with="signed_in",
+    ),
+    "certificate_not_renewed": _Row(
+        "certificate_expiring",
+        "The web UI's certificate could not be renewed",
+        "Check the free space and the permissions of state_dir, then open the web UI.",
+        ends_with="certificate",
+    ),
+    "identities_copied": _Row(
+        "identities_copied",
+        "Other disks may have the same serial numbers and WWNs as this server's",
+        "If the server was moved, make sure that the old one never runs again, delete its"
+        " state_dir, and restart this server. If this is a copy, disconnect the initiators, stop"
+        " the server, and run `pyiscsi-target disk new-identity --all`.",
+    ),
     "backup_jobs_not_saved": _NOT_SAVED,
     "hosts_not_stored": _NOT_SAVED,
     "place_not_stored": _NOT_SAVED,
@@ -64,6 +86,8 @@ class LoggedProblems:
         """Take the events that have been logged since the last call."""
         now_s = time.monotonic()
         for event in events:
+            for ended in [row for row in self._seen if row.ends_with == event["event"]]:
+                del self._seen[ended]
             if (row := _ROWS.get(str(event["event"]))) is not None:
                 last_s, count, _ = self._seen.get(row, (now_s, 0, ""))
                 count = count + 1 if now_s - last_s < row.lasts_s else 1

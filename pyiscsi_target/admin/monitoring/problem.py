@@ -35,6 +35,7 @@ KINDS: dict[str, Kind] = {
     "image_harmed":      Kind(begins=True),
     "local_writer":      Kind(former_names=("used_here",)),
     "two_writers":       Kind(begins=True),
+    "identities_copied": Kind(begins=True),
     "writes_lost":       Kind(),
     "ceph_silent":       Kind(begins=True, ends=True),  # waiting_for_ceph, ceph_answers
     "portal_missing":    Kind(begins=True, ends=True),  # and listening
@@ -49,7 +50,7 @@ KINDS: dict[str, Kind] = {
     "backup_late":       Kind(),
     "snapshot_job_failed": Kind(),
     "notification_failed": Kind(begins=True),  # not_told
-    "web_unavailable":   Kind(begins=True),  # no_web or web_ended
+    "web_unavailable":   Kind(begins=True),  # no_web, web_ended or sign_in_error
     "certificate_invalid": Kind(),
     "certificate_expiring": Kind(),
     "name_shared":       Kind(),

@@ -1,9 +1,12 @@
 """Alerts for the web UI, its certificate, and failures that are otherwise only logged."""
 
 import asyncio
+import errno
+import shutil
 import time
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -11,9 +14,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from pyiscsi_target.admin.hosting.web_secrets import certificate as certificates
 from pyiscsi_target.admin.monitoring import certificate_problems, logged_problems
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.serve import web_ui
+from pyiscsi_target.web import https
 from tests.support.servers.live import config_of, serving
 
 HTTPS = {"web": "127.0.0.1:0", "web_https": True, "web_certificate": "own.pem"}
@@ -32,6 +37,7 @@ def write_certificate(directory, first_day, last_day):
 
 
 def kinds(live):
+    live.app.status.measure(0)
     return [one.kind for one in live.app.alerts.find()]
 
 
@@ -64,8 +70,32 @@ async def test_web_ui_that_cannot_start_raises_an_alert(tmp_path, monkeypatch):
         config = config_of(tmp_path, server={"web": f"127.0.0.1:{port}"})
         async with serving(config, tmp_path) as live:
             assert await web_ui.start_web(config, tmp_path / "config.toml", "kv", False) is None
-            live.app.status.measure(0)
             assert kinds(live) == ["web_unavailable"]
+
+
+async def test_failed_renewal_raises_an_alert_until_it_succeeds(tmp_path, monkeypatch):
+    certificate = certificates.Certificate.choose(tmp_path, None, None)
+    certificate.load()
+    monkeypatch.setattr(certificates, "RENEWAL", timedelta(days=1000))
+    monkeypatch.setattr(https, "CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr(https, "CHECK_TIMEOUT_S", None)
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        with monkeypatch.context() as patch:
+            patch.setattr(certificates, "write_secret", Mock(side_effect=OSError(errno.ENOSPC, "")))
+            tls = https.Tls(certificate)
+        assert kinds(live) == ["certificate_expiring"]
+        await tls.context()
+        assert not kinds(live)
+
+
+async def test_copied_state_directory_raises_an_alert(tmp_path):
+    original, copy = tmp_path / "original", tmp_path / "copy"
+    original.mkdir()
+    async with serving(config_of(original), original) as live:
+        await live.until(lambda: any(original.rglob("place*")))
+    shutil.copytree(original, copy, ignore=shutil.ignore_patterns("control"))
+    async with serving(config_of(copy), copy) as live:
+        await live.until(lambda: kinds(live) == ["identities_copied"])
 
 
 def test_web_process_raises_an_alert_only_while_it_keeps_exiting(monkeypatch):

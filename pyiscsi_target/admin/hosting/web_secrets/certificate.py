@@ -9,7 +9,7 @@ import re
 import socket
 import ssl
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
@@ -45,6 +45,7 @@ class Loaded:
     context: ssl.SSLContext
     fingerprint: str
     expires_at: datetime
+    why_not_renewed: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,8 +82,10 @@ class Certificate:
         try:
             self._generate(host)
         except OSError as error:
-            if existing is None:  # otherwise a full disk only postpones the renewal
-                raise CertificateError(f"{self.file}: {reason(error)}") from error
+            why = f"{self.file}: {reason(error)}"
+            if existing is None:
+                raise CertificateError(why) from error
+            return replace(existing, why_not_renewed=why)  # a full disk only postpones it
         return self._load()
 
     def _is_current(self, host: str | None) -> bool:

@@ -19,6 +19,7 @@ const SENTENCES = {
   ceph_does_not_answer: () => "The Ceph cluster is not responding",
   ceph_not_checked: () => "The server could not check for other clients of its Ceph images",
   certificate: ({ fingerprint }) => `The web UI uses the certificate with the fingerprint ${fingerprint}`,
+  certificate_not_renewed: () => "The web UI's certificate could not be renewed",
   certificate_unusable: () => "The certificate of the web UI cannot be used",
   chap_secret_shown: ({ target, peer }) => `The CHAP secret of target "${nameOf(target)}" was shown to the administrator at ${peer}`,
   config_changed: ({ what, summary = what }) => shorten(summary),
