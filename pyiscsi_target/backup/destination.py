@@ -15,7 +15,7 @@ from functools import cached_property
 from pathlib import Path
 
 from ..disks.images import DOCUMENT
-from ..state.state_file import StateError, decode, give_to_owner_of
+from ..state.state_file import StateError, decode
 from ..storage.file.durability import sync_directory
 from ..storage.file.errors import open_error
 from ..storage.file.os_lock import try_lock
@@ -24,7 +24,7 @@ from ..storage.formats import ImageFormat
 from ..util.errors import ExpectedError, UsageError
 from ..util.files import LONG_RETRY_S, remove_tree, rename
 from ..util.os_errors import reason
-from ..util.permissions import make_private_directory
+from ..util.permissions import give_to_owner, make_private_directory
 from ..util.regular_file import open_regular
 from ..util.times import utc_datetime
 from .checksums import checksum_file
@@ -323,7 +323,7 @@ def locked(directory: Path) -> Iterator[None]:
         with suppress(FileExistsError):  # a file, for which the next line has the better error
             make_private_directory(directory, exist_ok=True)
         with open(directory / LOCK, "ab", opener=private) as file:
-            give_to_owner_of(directory, file.fileno())
+            give_to_owner(file.fileno(), directory)
             with suppress(OSError):  # some file systems have no locks
                 if not try_lock(file.fileno(), shared=False):
                     time.sleep(0.1)  # `is_locked` may have held it for a moment
@@ -361,11 +361,6 @@ def new_backup(destination: Path, time_s: float) -> Iterator[tuple[Path, Path]]:
 def hand_over(tree: Path, parent: Path) -> None:
     """Give a new file or tree to the owner of `parent`, and sync its directories."""
     for path in (tree, *tree.rglob("*")) if tree.is_dir() else (tree,):
-        if os.name == "posix":
-            descriptor = os.open(path, os.O_RDONLY)
-            try:
-                give_to_owner_of(parent, descriptor)
-            finally:
-                os.close(descriptor)
+        give_to_owner(path, parent)
         if path.is_dir():
             sync_directory(path)

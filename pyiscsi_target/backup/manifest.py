@@ -16,11 +16,11 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, Field, ValidationError
 
-from ..state.state_file import give_to_owner_of
 from ..storage.formats import format_of
 from ..util.errors import ExpectedError
 from ..util.files import discard, replace
 from ..util.os_errors import reason
+from ..util.permissions import give_to_owner
 from ..util.regular_file import open_regular
 
 MANIFESTS = ("backup.json", "backup.json.1")
@@ -211,7 +211,7 @@ def private(path: str, flags: int) -> int:
 def write_private(path: Path, content: bytes) -> None:
     """Write a file durably, for the owner of its directory only. Raises OSError."""
     with open(path, "wb", opener=private) as file:
-        give_to_owner_of(path.parent, file.fileno())
+        give_to_owner(file.fileno(), path.parent)
         file.write(content)
         file.flush()
         os.fsync(file.fileno())

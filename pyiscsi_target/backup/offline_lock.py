@@ -13,9 +13,9 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from ..state.state_file import give_to_owner_of
 from ..state.store import is_in_use
 from ..storage.file.os_lock import try_lock
+from ..util.permissions import give_to_owner
 
 HANDOVER_TIMEOUT_S = 30.0
 _POLL_S = 0.05
@@ -67,7 +67,7 @@ def holding(path: Path) -> Iterator[None]:
     with ExitStack() as stack:
         with suppress(OSError):
             file = stack.enter_context(open(path, "ab", opener=partial(os.open, mode=0o600)))
-            give_to_owner_of(path.parent, file.fileno())
+            give_to_owner(file.fileno(), path.parent)
             for _ in range(5):  # `is_locked` may hold it for a moment
                 if try_lock(file.fileno(), shared=False):
                     break

@@ -14,13 +14,14 @@ from pathlib import Path
 from socket import gethostname
 from typing import Any
 
-from ..state.state_file import DamagedState, give_to_owner_of
+from ..state.state_file import DamagedState
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.content import first_data
 from ..storage.file.durability import sync_directory
 from ..storage.file.errors import open_error
 from ..storage.file.file_mark import file_mark
 from ..util.files import open_private, remove
+from ..util.permissions import give_to_owner
 from ..util.threads import run_in_thread
 from .backend import Backend
 from .records import state_errors
@@ -165,7 +166,7 @@ def _read(file: Path) -> dict[str, Any]:
 
 def _write(file: Path, content: dict[str, Any]) -> None:
     with open(file, "wb", opener=open_private) as stream:
-        give_to_owner_of(file.parent, stream.fileno())
+        give_to_owner(stream.fileno(), file.parent)
         stream.write(json.dumps(content).encode())
         stream.flush()
         os.fsync(stream.fileno())

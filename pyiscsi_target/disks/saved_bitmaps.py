@@ -14,10 +14,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ..state.state_file import give_to_owner_of
 from ..storage.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from ..storage.file.durability import sync_directory
 from ..util.files import open_private, remove
+from ..util.permissions import give_to_owner
 from ..util.regular_file import open_regular
 
 _FORMAT = f"2 {sys.byteorder}"
@@ -66,7 +66,7 @@ def save_bitmaps(path: Path, saved: SavedBitmaps) -> None:
     listed = [*_flattened(saved.bitmaps)]
     counts = [(destination, backup, len(bitmap.pages)) for destination, backup, bitmap in listed]
     with open(path, "wb", opener=open_private) as file:
-        give_to_owner_of(path.parent, file.fileno())
+        give_to_owner(file.fileno(), path.parent)
         with gzip.GzipFile("", "wb", 1, file) as stream:
             stream.write(json.dumps([_FORMAT, saved.files, saved.guids, counts]).encode() + b"\n")
             for *_, bitmap in listed:

@@ -20,6 +20,7 @@ from ..storage.file.durability import sync_directory, sync_file
 from ..util.errors import ExpectedError
 from ..util.files import discard, open_file, open_private, read_file, remove, replace
 from ..util.os_errors import reason
+from ..util.permissions import give_to_owner
 
 Document = dict[str, Any]
 
@@ -133,7 +134,7 @@ def _replace(path: Path, content: bytes) -> None:
         remove(temporary, missing_ok=True)  # a leftover file may have other permissions
         with open(temporary, "xb", 0, opener=open_private) as file:
             overwrite_in_place(file.fileno())
-            give_to_owner_of(path.parent, file.fileno())
+            give_to_owner(file.fileno(), path.parent)
             _write(file, content.ljust(size_bytes))
             sync_file(file.fileno(), whole=True)
         replace(temporary, path)
@@ -141,14 +142,6 @@ def _replace(path: Path, content: bytes) -> None:
     except OSError:
         discard(temporary)
         raise
-
-
-def give_to_owner_of(folder: Path, descriptor: int) -> None:
-    """Give a file created by root to the directory's owner, so the server is not locked out."""
-    if hasattr(os, "geteuid") and os.geteuid() == 0:
-        owner = folder.stat()
-        with contextlib.suppress(OSError):  # some file systems do not store owners
-            os.fchown(descriptor, owner.st_uid, owner.st_gid)
 
 
 def _write(file: FileIO, content: bytes) -> None:

@@ -25,10 +25,10 @@ from ..storage.file.durability import sync_directory
 from ..storage.file.os_lock import try_lock
 from ..util.files import discard, remove
 from ..util.os_errors import reason
-from ..util.permissions import make_private_directory
+from ..util.permissions import give_to_owner, make_private_directory
 from ..util.similar_names import SimilarNames
 from . import state_file
-from .state_file import DamagedState, Document, StateError, encode, give_to_owner_of
+from .state_file import DamagedState, Document, StateError, encode
 
 __all__ = [
     "DamagedState",
@@ -263,7 +263,7 @@ class StateStore(StateReader):
     def _lock(self) -> None:
         self._lock_descriptor = os.open(self.directory / _LOCK, os.O_RDWR | os.O_CREAT, _FILE_MODE)
         try:
-            give_to_owner_of(self.directory, self._lock_descriptor)
+            give_to_owner(self._lock_descriptor, self.directory)
             for _ in range(_LOCK_ATTEMPTS):
                 if try_lock(self._lock_descriptor, shared=False):
                     return

@@ -66,16 +66,17 @@ def is_on_share(path: PurePath) -> bool:
     return drive.startswith("\\\\?\\UNC\\") or (drive[:2] == "\\\\" and drive[2:3] not in "?.")
 
 
-def give_to_owner(path: Path, reference: Path) -> None:
+def give_to_owner(file: Path | int, reference: Path) -> None:
     """Give what root has created to the owner of `reference`, or of its nearest existing ancestor.
 
-    Otherwise a server that runs as that user could not open it. Raises OSError.
+    Otherwise a server that runs as that user could not open it. `file` is a path or a descriptor.
+    Raises OSError.
     """
     if sys.platform != "win32" and os.geteuid() == 0:
         reference = reference.absolute()
         status = next(one for one in (reference, *reference.parents) if one.exists()).stat()
         with suppress(OSError):  # a file system without owners, or NFS with root_squash
-            os.chown(path, status.st_uid, status.st_gid, follow_symlinks=False)
+            os.chown(file, status.st_uid, status.st_gid, follow_symlinks=isinstance(file, int))
 
 
 def make_directories_for(directory: Path, reference: Path) -> None:

@@ -162,6 +162,8 @@ class Action(BaseModel, ABC):
     button: ClassVar[Button | None] = None
     cancellable: ClassVar[bool] = False
     """Whether `run` reports its progress, and stops safely if a report raises ExpectedError."""
+    locks_disks: ClassVar[bool] = True
+    """False if it only edits the config, so that it need not wait for a long operation."""
 
     def __init_subclass__(cls) -> None:
         """Make every `run` hold the action's locks, whichever front end calls it."""
@@ -173,7 +175,7 @@ class Action(BaseModel, ABC):
         """Return what must not change while `run` runs: by default, the disks in its arguments."""
         disks: list[str] = []
         for name, field in fields_of(type(self)):
-            if name in ("disk", "disks") and field.is_required():
+            if name in ("disk", "disks") and field.is_required() and self.locks_disks:
                 value = getattr(self, name)
                 disks += value if isinstance(value, tuple) else [value]
         return [disk_lock(config, disk) for disk in disks]

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...config.model import Config
-from ...state.state_file import give_to_owner_of
 from ...storage.file.os_lock import try_lock_byte
+from ...util.permissions import give_to_owner
 from .configs import find_disk
 
 _FILE = "commands.lock"
@@ -83,7 +83,7 @@ def _try_all(state_dir: Path, locks: dict[int, Lock], held: ExitStack) -> Lock |
         return None
     try:
         file = held.enter_context(open(state_dir / _FILE, "a+b", opener=_open))  # noqa: SIM115
-        give_to_owner_of(state_dir, file.fileno())
+        give_to_owner(file.fileno(), state_dir)
         for offset, lock in sorted(locks.items()):
             if not try_lock_byte(file.fileno(), offset, shared=lock.shared):
                 return lock

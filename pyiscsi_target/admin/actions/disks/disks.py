@@ -110,13 +110,11 @@ class DescribeDisk(Action):
     command = "disk describe"
     summary = "Set the description of a disk."
     button = Button("disk", "Edit description", 'Edit the description of "{disk}"', "Apply")
+    locks_disks = False
 
     action: Literal["describe"] = "describe"
     disk: Disk
     description: Annotated[Description, FormField("Description", choices="description")]
-
-    def locks(self, config: Config) -> list[Lock]:
-        return []  # it only edits the config, so it need not wait for a long operation
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:

@@ -19,7 +19,6 @@ from ..action import Action, Button, Disk, Force, FormField, Target
 from ..configs import listed, require_disk, require_target
 from ..context import ActionContext, Outcome
 from ..inventory import current_status, disk_users
-from ..locks import Lock
 from .luns import free_lun
 
 Lun = Annotated[
@@ -94,14 +93,12 @@ class MapDisk(Action):
     command = "disk map"
     summary = "Map a disk to a target."
     button = Button("mappable disk", "Map to target", 'Map disk "{disk}" to a target', "Map")
+    locks_disks = False
 
     action: Literal["map"] = "map"
     disk: Annotated[Disk, FormField("Disk", choices="unmapped disks")]
     target: Annotated[Target, FormField("Target", choices="other targets")] = None
     lun: Annotated[Lun, FormField("LUN", "The next free LUN")] = None
-
-    def locks(self, config: Config) -> list[Lock]:
-        return []  # it only edits the config, so it need not wait for a long operation
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
@@ -124,6 +121,7 @@ class UnmapDisk(Action):
     command = "disk unmap"
     summary = "Remove a disk from a target and keep it in the config."
     button = Button("lun", "Unmap", 'Unmap disk "{disk}" from {target}', "Unmap", destructive=True)
+    locks_disks = False
 
     action: Literal["unmap"] = "unmap"
     disk: Disk
@@ -131,9 +129,6 @@ class UnmapDisk(Action):
         Target, Field(description="The target. Optional if the disk is mapped to only one.")
     ] = None
     force: Force = False
-
-    def locks(self, config: Config) -> list[Lock]:
-        return []  # it only edits the config, so it need not wait for a long operation
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
