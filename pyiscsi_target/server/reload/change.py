@@ -29,6 +29,8 @@ _ENTRY_SENTENCES: Mapping[str, tuple[str, str]] = {
     ),
 }
 _OTHER_ENTRY_SENTENCES = ("{text} {be} added to {setting}", "{text} {be} removed from {setting}")
+# Keys that read as nouns. Others, such as `read_only`, are called "the setting KEY".
+_NOUNS = {"alias", "day", "description", "destination", "device", "format", "name", "size", "time"}
 _SETTING_NAMES: Mapping[str, str] = {
     "chap": "CHAP secret",
     "mutual_chap": "mutual CHAP secret",
@@ -80,7 +82,8 @@ class Difference:
 
     def sentences(self, be: str) -> Iterator[str]:
         """Describe the difference. `be` is "will be" or "was"."""
-        setting = _SETTING_NAMES.get(self.key, self.key.replace("_", " "))
+        setting = self.key if self.key in _NOUNS else f"setting {self.key}"
+        setting = _SETTING_NAMES.get(self.key, setting)
         if self.removed or self.added:
             added, removed = _ENTRY_SENTENCES.get(self.key, _OTHER_ENTRY_SENTENCES)
             for sentence, entries in ((removed, self.removed), (added, self.added)):
@@ -89,7 +92,7 @@ class Difference:
         elif self.key == "enabled":
             yield f"It {be} {'enabled' if self.after == _value(True) else 'disabled'}"
         elif self.key not in _DEFAULT_NAMES and self.before == _value(None):
-            yield f"The {setting} {be} set to {self.after}"
+            yield f'The {setting} {be} set to "{self.after}"'
         elif self.key not in _DEFAULT_NAMES and self.after == _value(None):
             yield f"The {setting} {be} reset to its default"
         else:

@@ -185,8 +185,9 @@ def _notifications(before: Config, after: Config) -> Iterator[Change]:
         if new is None:
             yield Change("removed", subject)
         elif old != new:
-            service = f"Service: {new.recipient.service.name}"
-            yield Change("added" if old is None else "changed", subject, (service,))
+            service = new.recipient.service.name
+            fact = Fact(f"Service: {service}", f"Its service is {service}")
+            yield Change("added" if old is None else "changed", subject, (fact,))
 
 
 # Obstacles

@@ -12,7 +12,7 @@ from ....config.load import config_error
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
-from ....server.reload.change import Predicate, Subject
+from ....server.reload.change import Fact, Predicate, Subject
 from ....storage.base import StorageError, StorageFault
 from ....storage.formats import ImageFormat
 from ....storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
@@ -210,8 +210,9 @@ class DeleteSnapshot(_SnapshotAction):
                 on_progress.reset(token)
 
     def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
-        details = [f"created {taken}", "the disk and its other snapshots will not be affected"]
-        return change("removed", self._subject(disk), details)
+        age = Fact(f"created {taken}", f"It was created on {taken}")
+        effect = "the disk and its other snapshots will not be affected"
+        return change("removed", self._subject(disk), [age, effect])
 
 
 def _format_time(time_s: float | None) -> str:
