@@ -25,7 +25,7 @@ from .validation import describe_error
 LOCKING_MAXIMUM = 24  # requests that hold locks or wait for them
 NOTICE_DELAY_S = 0.5  # a client is not told about a shorter wait
 PROGRESS_INTERVAL_S = 0.2
-# Changes that log no event of their own, which could record their origin
+# Changes that log no dedicated event that could record their origin
 _SILENT = {"backup", "corrupt", "dismiss_denied_login", "drop", "move", "stop", "writes_checked"}
 
 Handler = Callable[[Any], Awaitable[Json]]
@@ -146,7 +146,7 @@ class Dispatcher:
                 return response
 
     def _progress(self, request: Request, client: Client) -> Callable[[int, int], None]:
-        """Return the `on_progress` of a handler, which stops it if nobody is waiting any more."""
+        """Return the `on_progress` of a handler, which stops it if its client has disconnected."""
         due_s = 0.0
 
         def report(done_bytes: int, total_bytes: int) -> None:

@@ -1,7 +1,7 @@
 """Lets the validator log in to a target that allows only the addresses of other machines.
 
 The rules exist only in memory, until the validator or a reload removes them. They require a secret
-that only the validator receives, so they give nobody else access, even if it is killed.
+that only the validator receives, so no other initiator gains access, even if it is killed.
 """
 
 import secrets

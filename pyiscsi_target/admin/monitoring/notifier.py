@@ -182,7 +182,7 @@ class Notifier:
         return status, output
 
     def _entries(self, name: str) -> list[str]:
-        """Return the queued entries for a recipient, which is not told of its own failures."""
+        """Return the queued entries for a recipient, except those about its own failures."""
         entries = [
             f"{new} has taken over {', '.join(what[:ENTRIES_MAX])} from {old}."
             for (old, new), what in self._takeovers.items()
