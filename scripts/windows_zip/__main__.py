@@ -7,6 +7,7 @@ from pathlib import Path
 from zipfile import BadZipFile
 
 from .package import build_wheel, build_zip
+from .pins import update_pins
 from .runtime import ROOT, BuildError, runtime
 
 
@@ -15,7 +16,7 @@ def main() -> None:
     parser.add_argument("--wheel", type=Path, help="package this wheel instead of the checkout")
     parser.add_argument("--output", type=Path, default=ROOT / "dist", help="default: dist")
     parser.add_argument(
-        "--fresh", action="store_true", help="download the newest Python and dependencies again"
+        "--fresh", action="store_true", help="first pin the newest Python and dependencies"
     )
     options = parser.parse_args()
     if options.wheel and not (
@@ -24,8 +25,10 @@ def main() -> None:
         parser.error(f"{options.wheel} is not a wheel of pyiscsi-target")
     try:
         with tempfile.TemporaryDirectory() as temporary:
+            if options.fresh:
+                update_pins(Path(temporary))
             wheel = options.wheel or build_wheel(Path(temporary))
-            print(build_zip(runtime(fresh=options.fresh), wheel, options.output))
+            print(build_zip(runtime(), wheel, options.output))
     except (BuildError, OSError, BadZipFile) as error:
         sys.exit(f"Error: {error}")
 

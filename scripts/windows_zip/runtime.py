@@ -1,6 +1,6 @@
 """Assembles the part of the package that rarely changes: Python and the dependencies.
 
-The result is cached until this file or the list of dependencies changes.
+Everything in it is pinned by its hash. It is cached until this file or a lock file changes.
 """
 
 import hashlib
@@ -10,7 +10,6 @@ import os
 import shutil
 import subprocess
 import tempfile
-import tomllib
 import zipfile
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -21,6 +20,10 @@ ROOT = Path(__file__).resolve().parents[2]
 PYTHON_VERSION = "3.13"
 PYTHON = "python313"  # the name of its DLL, its standard library and its path file
 SITE_PACKAGES = "python/Lib/site-packages"
+CONDA_PINS = Path(__file__).with_name("conda.lock")
+WHEEL_PINS = Path(__file__).with_name("wheels.lock")
+LAUNCHER_PINS = Path(__file__).with_name("launcher.lock")
+FOR_WINDOWS = ("--python-platform", "x86_64-pc-windows-msvc", "--only-binary", ":all:")
 
 _UNNEEDED_MODULES = (
     *("site-packages", "__pycache__", "__phello__", "test", "ensurepip", "venv", "pydoc_data"),
@@ -61,12 +64,12 @@ class Runtime:
         """The same Python version for Linux, which writes the same bytecode."""
         return self.directory / "host/bin/python"
 
-    def install(self, requirements: Iterable[str], target: Path) -> None:
+    def install(self, requirements: Iterable[str | Path], target: Path) -> None:
         """Install wheels for Windows. pip would evaluate their environment markers for Linux."""
         run(
             *(self.directory / "host/bin/uv", "pip", "install", "--quiet", "--no-config"),
             *("--no-cache", "--native-tls", "--python", self.host_python, "--target", target),
-            *("--python-platform", "x86_64-pc-windows-msvc", "--only-binary", ":all:"),
+            *FOR_WINDOWS,
             *requirements,
         )
         shutil.rmtree(target / "bin", ignore_errors=True)  # scripts for Linux
@@ -83,8 +86,8 @@ class Runtime:
         )
 
 
-def run(*command: str | Path, **environment: str) -> None:
-    """Run a program, and raise BuildError with its output if it fails."""
+def run(*command: str | Path, **environment: str) -> str:
+    """Run a program and return its output. Raises BuildError with the output if it fails."""
     try:
         done = subprocess.run(
             command,
@@ -98,9 +101,19 @@ def run(*command: str | Path, **environment: str) -> None:
         raise BuildError(f"{command[0]} is not installed.") from None
     if done.returncode != 0:
         raise BuildError(f"{' '.join(map(str, command))} failed:\n{done.stdout}{done.stderr}")
+    return done.stdout
 
 
-def cached(name: str, inputs: str, build: Callable[[Path], None], *, fresh: bool = False) -> Path:
+def create_environment(scratch: Path, *arguments: str | Path) -> str:
+    """Run `micromamba create` with conda-forge as the only channel, and return its output."""
+    return run(
+        *("micromamba", "create", "--yes", "--quiet", "--root-prefix", scratch / "mamba"),
+        *("--override-channels", "--channel", "conda-forge", *arguments),
+        CONDA_OVERRIDE_WIN="10",
+    )
+
+
+def cached(name: str, inputs: str, build: Callable[[Path], None]) -> Path:
     """Return the directory that `build` fills, which is kept until `inputs` changes."""
     import fcntl  # the tests import this module on Windows too
 
@@ -109,7 +122,7 @@ def cached(name: str, inputs: str, build: Callable[[Path], None], *, fresh: bool
     cache.mkdir(parents=True, exist_ok=True)
     with (cache / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if fresh or not directory.exists():
+        if not directory.exists():
             for old in cache.glob(f"{name}-*"):
                 shutil.rmtree(old)
             with tempfile.TemporaryDirectory(dir=cache, prefix=f"{name}-") as temporary:
@@ -120,10 +133,11 @@ def cached(name: str, inputs: str, build: Callable[[Path], None], *, fresh: bool
     return directory
 
 
-def runtime(*, fresh: bool = False) -> Runtime:
-    """Return the runtime. It is downloaded and built if it is not cached, or with `fresh`."""
-    inputs = "\n".join([Path(__file__).read_text(encoding="utf-8"), *_dependencies()])
-    return Runtime(cached("runtime", inputs, lambda path: _build(Runtime(path)), fresh=fresh))
+def runtime() -> Runtime:
+    """Return the runtime. It is downloaded and built if it is not cached."""
+    files = (Path(__file__), CONDA_PINS, WHEEL_PINS, LAUNCHER_PINS)
+    inputs = "\n".join(file.read_text(encoding="utf-8") for file in files)
+    return Runtime(cached("runtime", inputs, lambda path: _build(Runtime(path))))
 
 
 def copy_wheel_licenses(site_packages: Path, licenses: Path) -> None:
@@ -147,19 +161,14 @@ def _copy_licenses(files: list[Path], target: Path) -> None:
         shutil.copyfile(file, target / "-".join(file.relative_to(base).parts))
 
 
-def _dependencies() -> list[str]:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    return list(project["dependencies"])
-
-
 def _build(built: Runtime) -> None:
     scratch, python = built.directory / "scratch", built.package / "python"
-    create = ("micromamba", "create", "--yes", "--quiet", "--root-prefix", scratch / "mamba")
-    create += ("--override-channels", "--channel", "conda-forge", f"python={PYTHON_VERSION}")
-    run(*create, "uv", "--prefix", built.directory / "host")
-    run(*create, "--prefix", built.conda, "--platform", "win-64", CONDA_OVERRIDE_WIN="10")
+    host = ("--prefix", built.directory / "host")  # build tools, of which nothing is shipped
+    create_environment(scratch, *host, f"python={PYTHON_VERSION}", "uv")
+    windows = ("--prefix", built.conda, "--platform", "win-64")
+    create_environment(scratch, *windows, "--file", CONDA_PINS)
 
-    built.install(_dependencies(), scratch / "wheels")
+    built.install(["--require-hashes", "-r", WHEEL_PINS], scratch / "wheels")
     copy_wheel_licenses(scratch / "wheels", built.package / "licenses")
     _copy_except(scratch / "wheels", built.package / SITE_PACKAGES, _UNNEEDED_IN_WHEELS)
     built.compile(built.package / SITE_PACKAGES)
@@ -172,7 +181,7 @@ def _build(built: Runtime) -> None:
     search_path = (f"{PYTHON}.zip", "DLLs", "Lib\\site-packages", "")
     (python / f"{PYTHON}._pth").write_bytes("\r\n".join(search_path).encode())
 
-    built.install(["distlib"], scratch / "launcher")
+    built.install(["--require-hashes", "-r", LAUNCHER_PINS], scratch / "launcher")
     copy_wheel_licenses(scratch / "launcher", built.package / "licenses")
     _write_launcher(scratch / "launcher/distlib/t64.exe", built.package / "pyiscsi-target.exe")
     shutil.rmtree(scratch)
