@@ -9,6 +9,7 @@ therefore reads the whole disk. Block devices and Ceph images have no fingerprin
 
 import asyncio
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -25,6 +26,8 @@ from ..storage.overlay import OverlayStore
 from ..storage.raw import RawStore
 from ..storage.scratch_file import ScratchFile
 from ..storage.tracking_store import TrackingStore
+from ..storage.vhd.disk import VhdDisk
+from ..storage.vhd.fixed import FixedVhd
 from ..storage.vhdx.disk import VhdxDisk
 from ..util.threads import run_in_thread
 from .backend import Backend, OpenOptions
@@ -56,6 +59,7 @@ class ChangeTracker:
         self._is_suspended = False
         self._opened: os.stat_result | None = None  # identifies a read-only image file
         self._parents: dict[str, Fingerprint] = {}  # as they were when the disk was opened
+        self._at_open: tuple[int, tuple[int, int] | None] = 0, None  # see `_check_unmodified`
 
     @property
     def is_being_copied(self) -> bool:
@@ -167,6 +171,7 @@ class ChangeTracker:
         store = await backend.open(options)
         parents, self._parents = _parents(store), {}
         try:
+            self._at_open = self._unit.statistics.commands, await _modification_of(store)
             with suppress(OSError):
                 if parents:
                     self._parents = await run_in_thread(
@@ -194,6 +199,7 @@ class ChangeTracker:
 
     async def suspend(self, *, keeps_content: bool) -> None:
         """Prepare for the store to be closed and reopened, as for a snapshot."""
+        await self._check_unmodified(self._unit.store)
         self._collect()
         if not keeps_content or self._filter is None or not self._unit.store.is_ready:
             self.invalidate("its image was replaced")
@@ -205,8 +211,10 @@ class ChangeTracker:
 
     async def close(self, backend: Backend, store: BackingStore) -> None:
         """Close the store, and save the bitmaps if that succeeds. Raises StorageError."""
+        if not self._is_suspended:
+            await self._check_unmodified(store)
         self._collect()
-        bitmaps = {} if self._is_suspended else self._bitmaps
+        bitmaps = {} if self._is_suspended or _hides_writes(store) else self._bitmaps
         self.invalidate("it was closed")
         self._is_suspended = False
         path, descriptor = backend.path, store.locked_fd
@@ -220,6 +228,17 @@ class ChangeTracker:
             with suppress(OSError):  # including a timeout; the next backup then reads everything
                 async with asyncio.timeout(SAVE_TIMEOUT_S):
                     await run_in_thread(partial(self._save, saved, path, opened))
+
+    async def _check_unmodified(self, store: BackingStore) -> None:
+        """Drop the bitmaps if the image has changed although no initiator has used it.
+
+        An offline disk is opened for each backup, perhaps while a program that ignores locks is
+        writing to it. The fingerprint that is saved afterwards would include those writes.
+        """
+        commands, modification = self._at_open
+        is_unused = self._bitmaps and commands == self._unit.statistics.commands
+        if is_unused and modification != await _modification_of(store):
+            self._bitmaps = {}
 
     def _save(self, saved: SavedBitmaps, image: Path, opened: os.stat_result) -> None:
         files = {os.path.abspath(image): fingerprint(image), **saved.files}
@@ -241,6 +260,21 @@ def layers(store: BackingStore | None) -> Iterator[BackingStore]:
             store = store.inner
         else:
             store = store.parent if isinstance(store, BlockImage) else None
+
+
+async def _modification_of(store: BackingStore) -> tuple[int, int] | None:
+    """Return the modification time and size of the store's file, if it has one."""
+    with suppress(OSError):
+        if (descriptor := store.locked_fd) is not None:
+            status = await run_in_thread(partial(os.fstat, descriptor))
+            return status.st_mtime_ns, status.st_size
+    return None
+
+
+def _hides_writes(store: BackingStore) -> bool:
+    """Return whether Windows could mount and change the image without a trace. See `_guids`."""
+    is_vhd = any(isinstance(one, VhdDisk | FixedVhd) for one in layers(store))
+    return is_vhd and sys.platform == "win32"
 
 
 def _parents(store: BackingStore) -> list[str]:
