@@ -1,4 +1,4 @@
-"""The web listener uses no CPU without clients."""
+"""The web listener: no CPU time without clients, and malformed requests."""
 
 import asyncio
 import socket
@@ -29,3 +29,22 @@ async def test_idle_listener_has_no_timers():
             await asyncio.sleep(0)
         serving.cancel()
         await asyncio.wait([serving])
+
+
+async def test_malformed_body_is_rejected_without_logging_an_error(caplog):
+    responded = asyncio.Event()
+
+    async def app(scope, receive, send):
+        asyncio.get_running_loop().call_soon(responded.set)
+        await _app(scope, receive, send)
+
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        serving = asyncio.create_task(listener.serve(app, listening))
+        reader, writer = await asyncio.open_connection(*listening.getsockname())
+        with closing(writer):
+            writer.write(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n")
+            assert (await reader.read()).startswith(b"HTTP/1.1 400")
+            await responded.wait()
+        serving.cancel()
+        await asyncio.wait([serving])
+    assert "ERROR" not in caplog.text
