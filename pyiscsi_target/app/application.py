@@ -27,6 +27,7 @@ from ..admin.jobs.operations import LongOperations
 from ..admin.jobs.scheduler import Scheduler
 from ..admin.monitoring import network_problems
 from ..admin.monitoring.certificate_problems import CertificateProblems
+from ..admin.monitoring.destination_watch import DestinationWatch
 from ..admin.monitoring.host_problems import HostProblems
 from ..admin.monitoring.last_backups import LastBackups
 from ..admin.monitoring.lost_writes import LostWrites
@@ -115,6 +116,7 @@ class Application:
         self._reload_pending = False  # a reload requested by a signal is pending
         self._schedule = Scheduler(lambda: self.running.config, file, self._ownership.is_active)
         self._operations = LongOperations(file, config.server.state_dir) if file else None
+        self._destinations = DestinationWatch(lambda: self.running.config)
         self.handlers = self._handlers()
         dispatcher = Dispatcher(self.handlers, self._disks.locks, self._ownership.require_active)
         self._control = ControlServer(config.server.state_dir, dispatcher)
@@ -158,6 +160,8 @@ class Application:
             handlers["running_config"] = self._running_config
         if self._operations is not None:
             handlers |= self._operations.handlers()
+        for name in handlers.keys() & {"backup_ended", "reload", "restore_identity"}:
+            handlers[name] = self._destinations.after(handlers[name])
         return handlers
 
     def _peers_of(self, initiator_port: str) -> list[str]:
@@ -241,6 +245,7 @@ class Application:
             partial(network_problems.of_gateways, gateway),
             lambda _: initiators.find(),
             self._schedule.problems,
+            self._destinations.problems,
         )
         self.status = ServerStatus(
             self.running,
@@ -251,6 +256,7 @@ class Application:
             problems=self.alerts,
             initiators=initiators,
             gateway=gateway,
+            last_backup=self._backups.last_success,
             backup_jobs=self._schedule.report,
             snapshot_jobs=self._schedule.snapshot_report,
             config_file=self._file,
@@ -266,6 +272,7 @@ class Application:
         self._background.start(sample_loop_lag(self.status.measure))
         self._background.start(self.alerts.notifier.run())
         self._background.start(self._lost_writes.run())
+        self._background.start(self._destinations.run(self._backups))
 
     def _begin_serving(self, state: StateRouter, *, require_disks: bool) -> None:
         """Make the last checks, then listen. Raises StartError, StateError and PortalError."""

@@ -15,7 +15,7 @@ from functools import cached_property
 from pathlib import Path
 
 from ..disks.images import DOCUMENT
-from ..state.state_file import StateError, decode
+from ..state.state_file import Document, StateError, decode
 from ..storage.file.durability import sync_directory
 from ..storage.file.errors import open_error
 from ..storage.file.os_lock import try_lock
@@ -91,12 +91,16 @@ class Backup:
     @cached_property
     def seeds(self) -> dict[str, str]:
         """The values from which each disk's serial number and WWN are derived, if known."""
+        return seeds_in(self.identities())
+
+    def identities(self) -> Document | None:
+        """Return its document of `disks.identities`, or None if that cannot be read."""
         manifest, name = self.manifest, f"{STATE}/{DOCUMENT}.json"
         with suppress(OSError, StateError):
             if manifest is not None and name in manifest.files:
-                return seeds_in(decode(manifest.content_of(name), name).document)
-            return seeds_in(decode(read_small(self.path / name), name).document)
-        return {}
+                return decode(manifest.content_of(name), name).document
+            return decode(read_small(self.path / name), name).document
+        return None
 
     def why_denied(self) -> str | None:
         """Return the error if this process may not read the backup, which is not damage."""
@@ -256,6 +260,12 @@ def is_backup(path: Path) -> bool:
     """
     has_manifest = any(os.path.lexists(path / name) for name in MANIFESTS)
     return has_manifest + bool(_NAME.fullmatch(path.name)) + os.path.isdir(path / DISKS) > 1
+
+
+def is_named_after_its_time(backup: Backup) -> bool:
+    """Return False if a backup got a later name, so that it sorts after one from a wrong clock."""
+    assert backup.manifest is not None
+    return backup.path.name <= utc_datetime(backup.manifest.time_s + 60).strftime(_TIME_FORMAT)
 
 
 def directories_in(destination: Path) -> list[Path]:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
+from math import inf
 from pathlib import Path
 
 from ..config.values import format_size
@@ -33,20 +34,29 @@ Progress = Callable[[int, int], None]
 _RECORD_EVERY_S = 10.0  # a backup has one record for all disks, so writing it for each is quadratic
 
 
-def verify_images(images: Iterable[Image], inform: Inform, progress: Progress) -> None:
-    """Verify images and record the results.
+def verify_images(
+    images: Iterable[Image], inform: Inform, progress: Progress, since_s: float = inf
+) -> None:
+    """Verify images and record the results, except for those already verified since `since_s`.
 
     A VHDX chain is read once, not once for each of its images. Raises StorageError; see
     `read_image`.
     """
     oldest_first = sorted(images, key=lambda image: image.path)
-    asyncio.run(_verify(oldest_first, inform, progress))
+    checks = {one: one.check for one in oldest_first if one.check is not None}
+    done = {one for one, check in checks.items() if since_s <= check.time_s <= time.time()}
+    parents = [one for one in done if checks[one].problem is None]
+    asyncio.run(
+        _verify([one for one in oldest_first if one not in done], parents, inform, progress)
+    )
 
 
-async def _verify(images: Sequence[Image], inform: Inform, progress: Progress) -> None:
+async def _verify(
+    images: Sequence[Image], parents: Iterable[Image], inform: Inform, progress: Progress
+) -> None:
     time_s, done_bytes = time.time(), 0
     total_bytes = sum(image.entry.size_bytes for image in images)
-    verified: dict[Path | None, Image] = {}
+    verified: dict[Path | None, Image] = {image.path: image for image in parents}
     unrecorded: list[Image] = []
     record_s = time.monotonic() + _RECORD_EVERY_S
     try:

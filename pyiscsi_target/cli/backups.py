@@ -21,6 +21,8 @@ from .results import add_result, json_result
 # Without a handler, Python would print log events that repeat the commands' own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
 
+_TIME_FORMAT = "%Y-%m-%d %H:%M %Z"
+
 
 @click.group(cls=Group)
 def backups() -> None:
@@ -52,15 +54,16 @@ def _print_destination(destination: DestinationReport) -> None:
     rows = [
         (
             backup["name"],
+            local_time(backup["time"], _TIME_FORMAT) if backup["disks"] else "-",
             [f"{disk['name']} ({format_size(disk['size_bytes'])})" for disk in backup["disks"]],
             format_size(backup["written_bytes"]),
-            local_time(backup["verified"], "%Y-%m-%d %H:%M") if backup["verified"] else "never",
+            local_time(backup["verified"], _TIME_FORMAT) if backup["verified"] else "never",
             backup["status"],
         )
         for backup in destination["backups"]
     ]
     if rows:
-        print_table(("Backup", "Disks", "Written", "Verified", "Status"), rows)
+        print_table(("Backup", "Created", "Disks", "Written", "Verified", "Status"), rows)
     for backup in destination["backups"]:
         for problem in backup["problems"]:
             echo(f"{backup['name']}: {problem}")

@@ -144,7 +144,7 @@ def on_terminal() -> bool:
     return sys.stdin.isatty()
 
 
-def local_time(time: str, form: str = "%Y-%m-%d %H:%M:%S") -> str:
+def local_time(time: str, form: str = "%Y-%m-%d %H:%M:%S %Z") -> str:
     """Format an ISO 8601 timestamp in the local time zone."""
     return local_datetime(datetime.fromisoformat(time).timestamp()).strftime(form)
 

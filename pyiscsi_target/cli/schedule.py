@@ -7,7 +7,7 @@ import click
 from ..admin.actions.inventory import current_status
 from ..admin.control.command_line import command_line
 from ..admin.control.schema import BackupJobReport, SnapshotJobReport
-from ..admin.jobs.history import stored_reports, stored_snapshot_reports
+from ..admin.jobs.history import server_time_zone, stored_reports, stored_snapshot_reports
 from ..config.backup_jobs import SnapshotJobConfig, describe_schedule, job_kind
 from ..config.load import load_config
 from .actions import add_commands
@@ -15,7 +15,7 @@ from .config_file import config_argument
 from .group import Group
 from .output import echo, echo_json, json_option, local_time, print_table
 
-_TIME_FORMAT = "%Y-%m-%d %H:%M"
+_TIME_FORMAT = "%Y-%m-%d %H:%M %Z"
 
 
 @click.group(cls=Group)
@@ -39,7 +39,10 @@ def list_jobs(config: Path, as_json: bool) -> None:
         found = {"jobs": jobs, "snapshot_jobs": snapshot_jobs}
         echo_json({"running": status is not None, **found, "not_loaded": pending})
         return
-    if rows := [*map(_backup_row, jobs), *map(_snapshot_row, snapshot_jobs)]:
+    zone = server_time_zone(status)
+    rows = [_backup_row(job, zone) for job in jobs]
+    rows += [_snapshot_row(job, zone) for job in snapshot_jobs]
+    if rows:
         print_table(("Job", "Settings", "Last run", "Next run"), rows)
     elif not pending:
         add = command_line("schedule", "add", str(config), "NAME", "FOLDER")
@@ -55,21 +58,20 @@ def list_jobs(config: Path, as_json: bool) -> None:
         echo("The server is not running, so no job will run.")
 
 
-def _backup_row(job: BackupJobReport) -> list[str | list[str]]:
+def _backup_row(job: BackupJobReport, zone: str) -> list[str | list[str]]:
     days = job.get("days", [job["day"]] if job["day"] else [])  # an older server has only `day`
     settings = [
         job["destination"],
-        describe_schedule(days, job["time"]),
+        f"{describe_schedule(days, job['time'])} {zone}",
         f"{job['format'] or 'automatic'}, keep {job['keep'] or 'all'}, verify {job['verify']}",
     ]
     return _row(job, settings)
 
 
-def _snapshot_row(job: SnapshotJobReport) -> list[str | list[str]]:
+def _snapshot_row(job: SnapshotJobReport, zone: str) -> list[str | list[str]]:
     times = SnapshotJobConfig.model_construct(time=job["time"], every_hours=job["every_hours"])
-    return _row(
-        job, [f"snapshots of {', '.join(job['disks'])}", times.schedule, f"keep {job['keep']}"]
-    )
+    disks = f"snapshots of {', '.join(job['disks'])}"
+    return _row(job, [disks, f"{times.schedule} {zone}", f"keep {job['keep']}"])
 
 
 def _row(job: BackupJobReport | SnapshotJobReport, settings: list[str]) -> list[str | list[str]]:

@@ -7,6 +7,7 @@ from typing import Any
 
 from ..storage.formats import VHD_DYNAMIC_MAX_BYTES, ImageFormat
 from ..util import shell
+from ..util.times import time_zone_problem
 from . import iscsi_names
 from .acl_advice import advise_acl
 from .advertising import unused_advertised_addresses
@@ -49,6 +50,8 @@ def advise(config: Config) -> Iterator[Message]:
             yield from _authentication((*path, "initiators", index), rule)
         yield from advise_acl(path, target, config.server.portals)
         yield from _luns(path, target)
+    if config.jobs and (problem := time_zone_problem()):
+        yield (), f"has jobs that would run at the wrong time, because {problem}"
     yield from _unused_disks(config)
     yield from _large_vhds(config)
     yield from _cached_despite_failover(config)

@@ -25,6 +25,9 @@ from ..state.store import StateError, StateReader, StateStore, is_in_use
 from .detached import CREATED, DETACHED, detachment_of, is_same_file
 from .images import DOCUMENT, assign_images, describe_image, mark_image
 
+UNCONFIRMED = "unconfirmed"  # true if the identity was generated only because none was stored
+IDENTITY_KEYS = ("seed", "serial", "vendor", "product")
+
 _NEVER_SERVED: Mapping[str, str | None] = {"format": None}
 
 
@@ -43,10 +46,10 @@ def identities_of(
         new = [name for name in disks if name not in stored]
         for name in new:
             image = describe_image(disks[name].path, store.directory)
-            stored[name] = {**_new_entry(random_bits), "image": image}
+            stored[name] = {**_new_entry(random_bits), "image": image, UNCONFIRMED: True}
         if new:
             store.save(DOCUMENT, {"disks": stored})
-    identities = {name: _identity(name, stored[name], disk) for name, disk in disks.items()}
+    identities = {name: identity_of(name, stored[name], disk) for name, disk in disks.items()}
     _require_unique_wwns(disks, identities)
     return identities
 
@@ -137,11 +140,33 @@ def regenerate_identities(
         changed = {}
         for name in [name for name in disks if name in stored]:
             new = _new_entry(random_bits)
-            before = _identity(name, stored[name], disks[name])
+            before = identity_of(name, stored[name], disks[name])
             stored[name] = {**stored[name], "seed": new["seed"], "serial": new["serial"]}
-            changed[name] = before, _identity(name, stored[name], disks[name])
+            stored[name].pop(UNCONFIRMED, None)
+            changed[name] = before, identity_of(name, stored[name], disks[name])
         store.save(DOCUMENT, {"disks": stored})
     return changed
+
+
+def confirm_identities(
+    disks: Mapping[str, DiskConfig], store: StateStore, former: Mapping[str, Mapping[str, str]]
+) -> dict[str, Identity]:
+    """Give disks their `former` identities, or with an empty one, confirm the current one.
+
+    Returns the identities of all `disks`. Raises StateError, and then changes nothing.
+    """
+    with store.locked(DOCUMENT):
+        stored = (store.load(DOCUMENT) or {}).get("disks", {})
+        for name, entry in former.items():
+            for other in stored.keys() - {name}:
+                if "seed" in entry and stored[other].get("seed") == entry["seed"]:
+                    raise StateError(f'disk "{other}" has the former identity of disk "{name}"')
+            stored[name] |= {key: entry[key] for key in IDENTITY_KEYS if key in entry}
+            stored[name].pop(UNCONFIRMED, None)
+        identities = {name: identity_of(name, stored[name], disk) for name, disk in disks.items()}
+        _require_unique_wwns(disks, identities)
+        store.save(DOCUMENT, {"disks": stored})
+    return identities
 
 
 def _new_entry(random_bits: Callable[[int], int]) -> dict[str, str | None]:
@@ -156,7 +181,8 @@ def _new_entry(random_bits: Callable[[int], int]) -> dict[str, str | None]:
     }
 
 
-def _identity(name: str, stored: Mapping[str, str], disk: DiskConfig) -> Identity:
+def identity_of(name: str, stored: Mapping[str, str], disk: DiskConfig) -> Identity:
+    """Return the identity that a disk has with a stored entry. Raises StateError."""
     try:
         return Identity.from_seed(
             int(stored["seed"], 16),

@@ -17,13 +17,14 @@ from ..config.model import Config
 from ..log import log_event
 from ..scsi.identifiers import Identity
 from ..scsi.logical_unit import LogicalUnit
+from ..scsi.sense import Asc
 from ..storage.base import StorageError, StorageFault
 from ..storage.schemes import is_in_ceph
 from ..storage.unavailable import AbsentStore
 from ..util.threads import run_in_thread
 from .backend import backend_of
 from .disk import ServedDisk, settings_of
-from .identities import identities_of
+from .identities import confirm_identities, identities_of
 from .in_parallel import for_each
 from .offline_disks import OfflineDisks
 from .operation_locks import EVERYTHING, OperationLocks, Scope
@@ -113,6 +114,17 @@ class ServedDisks:
         """Return the identities of all disks. Blocking. Raises StateError."""
         self._state.locate_disks(config)
         return identities_of(config.disks, self._state)
+
+    async def restore_identities(self, former: Mapping[str, Mapping[str, str]]) -> None:
+        """Store and serve the `former` identities of disks. See `confirm_identities`."""
+        disks = {name: disk.config for name, disk in self.by_name.items()}
+        identities = await run_in_thread(partial(confirm_identities, disks, self._state, former))
+        for name in former:
+            if (unit := self.units[name]).identity != identities[name]:
+                unit.identity = identities[name]
+                unit.attentions.establish_for_others(Asc.INQUIRY_DATA_HAS_CHANGED)
+                wwn = unit.identity.logical_unit_name
+                log_event(_log, logging.WARNING, "identity_restored", disk=name, wwn=wwn)
 
     async def release_name(self, name: str) -> None:
         """Free the name of a former disk for a new one. Raises ExpectedError."""

@@ -1,15 +1,19 @@
-"""Converts Unix times to dates, whatever their value.
+"""Converts Unix times to dates, whatever their value, and names the local time zone.
 
 Times come from files and manifests, so they can be anything. `datetime.fromtimestamp` and
 `astimezone` raise an error for some of them: on Windows, before 1970 and after the year 3000.
 """
 
+import os
+import re
 from datetime import UTC, datetime, timedelta
+from functools import cache
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # What `datetime` can represent in every time zone, and what every C library knows the zone of.
 _REPRESENTABLE = datetime(1, 1, 3, tzinfo=UTC), datetime(9999, 12, 29, tzinfo=UTC)
 _WITH_ZONE = datetime(1970, 1, 3, tzinfo=UTC), datetime(3000, 1, 1, tzinfo=UTC)
+_NEEDS_NO_FILE = re.compile(r"(UTC|GMT)?$|([A-Za-z]{3,}|<[^>]+>)[+-]?\d")  # or a POSIX rule
 
 
 def utc_datetime(time_s: float) -> datetime:
@@ -21,4 +25,27 @@ def utc_datetime(time_s: float) -> datetime:
 def local_datetime(time_s: float) -> datetime:
     """Like `utc_datetime`, but in the local time zone."""
     time, (first, last) = utc_datetime(time_s), _WITH_ZONE
+    if time_zone_problem():
+        return time
     return time.astimezone(max(first, min(time, last)).astimezone().tzinfo)
+
+
+def time_zone_name() -> str:
+    """Return the current name of the local time zone, such as "CET"."""
+    return f"{local_datetime(datetime.now(UTC).timestamp()):%Z}"
+
+
+def time_zone_problem() -> str | None:
+    """Return an error if the C library does not know `TZ`, and would use it as a label for UTC."""
+    name = os.environ.get("TZ", "").removeprefix(":")
+    if _NEEDS_NO_FILE.match(name) or _has_zone_file(name):
+        return None
+    return f'TZ is set to "{name}", which is not a time zone that this system knows'
+
+
+@cache
+def _has_zone_file(name: str) -> bool:
+    from zoneinfo import TZPATH
+
+    directories = [os.environ["TZDIR"]] if os.environ.get("TZDIR") else TZPATH
+    return any(os.path.isfile(os.path.join(directory, name)) for directory in directories)

@@ -9,7 +9,8 @@ from ...util.errors import UsageError
 from ..control.validation import describe_error
 from .action import Action
 from .backups.backup import BackUp
-from .backups.backups import DeleteBackup, ForgetDestination, VerifyBackups
+from .backups.backups import AcceptDestination, DeleteBackup, ForgetDestination, VerifyBackups
+from .backups.identity import RestoreIdentity
 from .backups.restore import RestoreDisk
 from .backups.schedule import AddJob, AddSnapshotJob, CancelJob, ChangeJob, RemoveJob, RunJob
 from .disks.attach import Attach
@@ -63,7 +64,9 @@ AnyAction = Annotated[
     | BackUp
     | VerifyBackups
     | RestoreDisk
+    | RestoreIdentity
     | DeleteBackup
+    | AcceptDestination
     | ForgetDestination
     | AddJob
     | AddSnapshotJob

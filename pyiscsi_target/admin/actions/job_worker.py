@@ -52,12 +52,16 @@ def run_job(run: Run, context: ActionContext) -> RunResult:
         make_private_directory(parent, exist_ok=True)
     image_format = run.format or checked["format"]
     backup = BackUp.model_construct(folder=run.destination, keep=run.keep, format=image_format)
+    began_s = time.time()
     outcome = backup.run(context)
     result = RunResult(errors=[*outcome.errors], output=[*outcome.lines])
     if run.verify:
-        damage = VerifyBackups.model_construct(folder=run.destination).run(context).errors
+        verification = VerifyBackups.model_construct(folder=run.destination)
+        damage = verification.verify(context, config, began_s).errors
         result.errors += damage
-        result.output += [] if damage else [f"Verified {destination}: all backups are intact."]
+        result.output += (
+            [] if damage else [f"All backups in {destination} were verified, and are intact."]
+        )
         result.verified = True
     return result
 

@@ -136,6 +136,16 @@ class AcceptDeviceRequest(DiskRequest):
     force: bool = False
 
 
+class RestoreIdentityRequest(Request):
+    identities: dict[str, dict[str, str]]
+    """By disk: its former seed, serial, vendor and product, or nothing to keep the current ones."""
+    force: bool = False
+    dry_run: bool = False
+
+    def scope(self) -> Scope:
+        return Scope.of(self.identities, config=True)
+
+
 class SnapshotRequest(Request):
     disks: Annotated[list[str], Field(min_length=1)]
     snapshot: str
@@ -196,6 +206,7 @@ class BackupReportRequest(Request):
     folder: str
     began: bool = False
     forget: bool = False
+    accept: bool = False
     error: str | None = None
     """None for a successful backup."""
     damage: str | None = None
@@ -331,6 +342,9 @@ REQUESTS: Mapping[str, RequestRow] = {
     "resize": RequestRow(ResizeRequest, _CHANGES_DISKS, "resizing {disks}"),
     "accept_device": RequestRow(
         AcceptDeviceRequest, _CHANGES_DISKS, "replacing the device of {disks}"
+    ),
+    "restore_identity": RequestRow(
+        RestoreIdentityRequest, _CHANGES_DISKS, "restoring the identity of {disks}"
     ),
     "release_name": RequestRow(DiskRequest, _CHANGES_DISKS, "reusing the name of {disks}"),
     "snapshot": RequestRow(SnapshotRequest, _CHANGES_DISKS, "creating a snapshot of {disks}"),

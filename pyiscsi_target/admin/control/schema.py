@@ -35,6 +35,8 @@ class ServerReport(TypedDict):
     """the URL of the web UI"""
     portals: list[str]
     """the addresses on which the server listens"""
+    time_zone: str
+    """the time zone in which jobs are scheduled, such as `CET`"""
 
 
 @_described
@@ -247,6 +249,8 @@ class ProblemReport(TypedDict):
     """the initiator's address"""
     target: str | None
     """the target of a denied login"""
+    destination: str | None
+    """the backup destination that has changed"""
     needs_password: bool
     """whether the login was denied because it offered no CHAP secret"""
     text: str
@@ -367,6 +371,8 @@ class StatusReport(TypedDict):
     """initiators that are named in the config or registered on a disk, but not connected"""
     failovers: list[FailoverReport]
     """the last 20 of all disks, newest last"""
+    last_backup: str | None
+    """when the last successful backup to any destination ended"""
     backup_jobs: list[BackupJobReport]
     snapshot_jobs: list[SnapshotJobReport]
     notifications: list[NotificationReport]

@@ -13,8 +13,10 @@ from ...scsi.logical_unit import LogicalUnit
 from ...scsi.reservations import NexusKey, ReservationsNotSaved, ReservationType, State, purge
 from ...scsi.transport_ids import device_name
 from ...server.access.denied_logins import DeniedLogins
+from ...state.store import StateError
 from ...storage.base import StorageError
 from ...storage.images.orphans import Images
+from ...util.errors import ErrorKind
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import (
@@ -24,6 +26,7 @@ from ..control.requests import (
     InitiatorChangeRequest,
     Request,
     ResizeRequest,
+    RestoreIdentityRequest,
 )
 from ..control.schema import ReservationReport
 from ..control.streams import StreamingResponse
@@ -65,7 +68,7 @@ def disk_requests(disks: ServedDisks, others: Images | None = None) -> dict[str,
 
 
 class DiskRequests:
-    """Requests about reservations, sizes and devices."""
+    """Requests about reservations, sizes, devices and identities."""
 
     def __init__(self, disks: ServedDisks) -> None:
         self._disks = disks
@@ -77,7 +80,27 @@ class DiskRequests:
             "resize": self._resize,
             "accept_device": self._accept_device,
             "release_name": self._release_name,
+            "restore_identity": self._restore_identity,
         }
+
+    async def _restore_identity(self, request: RestoreIdentityRequest) -> Json:
+        """Give disks their former `identities`. This needs `force` if initiators are connected."""
+        users = {name: initiators_of(self._unit(name)) for name in request.identities}
+        harmful = [
+            f'disk "{name}" is in use by {" and ".join(initiators)}, and its WWN would change;'
+            f" disconnect the initiators{OR_FORCE}"
+            for name, initiators in users.items()
+            if initiators and request.identities[name] and not request.force
+        ]
+        if request.dry_run:
+            return {"users": users, "harmful": harmful}
+        if harmful:
+            raise ControlError(harmful[0]).of_kind(ErrorKind.IN_USE)
+        try:
+            await self._disks.restore_identities(request.identities)
+        except StateError as error:
+            raise ControlError(str(error)) from error
+        return {}
 
     async def _release_name(self, request: DiskRequest) -> Json:
         """Move the state of the former disk with this name aside, for a new disk."""

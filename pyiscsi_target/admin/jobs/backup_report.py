@@ -19,7 +19,13 @@ from ...log import iso_time
 from ...state.store import StateError, StateReader
 from ...storage.base import StorageError
 from ..control.command_line import command_line
-from ..monitoring.last_backups import INTERRUPTED, Results, load_results, running_lock
+from ..monitoring.last_backups import (
+    INTERRUPTED,
+    Results,
+    destinations_of,
+    load_results,
+    running_lock,
+)
 
 Status = Literal["ok", "incomplete", "damaged", "unreadable"]
 
@@ -82,13 +88,7 @@ class BackupReport(TypedDict):
 
 def known_destinations(config: Config) -> dict[Path, Results]:
     """Return the destinations that the server has used, or that its config names. Blocking."""
-    results = load_results(StateReader(config.server.state_dir))
-    known = {Path(folder): one for folder, one in results.items()}
-    if config.server.backup_folder is not None:
-        known.setdefault(config.server.backup_folder, Results())
-    for job in config.backup_jobs.values():
-        known.setdefault(job.destination, Results())
-    return dict(sorted(known.items()))
+    return destinations_of(config, load_results(StateReader(config.server.state_dir)))
 
 
 def current_seeds(config: Config) -> dict[str, str | None]:

@@ -17,7 +17,8 @@ from ...config.backup_jobs import (
 from ...config.model import Config
 from ...log import iso_time
 from ...state.store import Document, StateError, StateReader
-from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport
+from ...util.times import time_zone_name
+from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport, StatusReport
 from ..monitoring.last_backups import load_job_errors
 
 DOCUMENT = "backup-jobs"
@@ -176,6 +177,11 @@ def stored_snapshot_reports(config: Config) -> list[SnapshotJobReport]:
         snapshot_job_report(name, job, history_for(job, stored.get(name), now_s))
         for name, job in config.snapshot_jobs.items()
     ]
+
+
+def server_time_zone(status: StatusReport | None) -> str:
+    """Return the time zone of the server's jobs, or the local one if no server reports it."""
+    return (status and status["server"].get("time_zone")) or time_zone_name()
 
 
 def _iso_time(time_s: float | None) -> str | None:

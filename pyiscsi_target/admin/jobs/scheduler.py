@@ -18,6 +18,7 @@ from ...state.store import StateError, StateStore
 from ...util.printable import one_line
 from ...util.tasks import BackgroundTasks, periodically
 from ...util.threads import run_in_thread
+from ...util.times import time_zone_problem
 from ..control import ControlError, Json
 from ..control.command_line import command_line
 from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport
@@ -343,7 +344,13 @@ class Scheduler:
             for name, history in self._histories.items()
             if history.snapshot_error is not None
         )
-        return [*self._results.problems(config_file, time.time(), jobs), *failed]
+        found = [*self._results.problems(config_file, time.time(), jobs), *failed]
+        if self._histories and (problem := time_zone_problem()):
+            remedy = (
+                'Set it to a name such as "Europe/Berlin" or remove it, and restart the server.'
+            )
+            found.append(Problem("time_zone_unknown", f"{problem}, so jobs run in UTC.", remedy))
+        return found
 
 
 def _shorten(text: str) -> str:

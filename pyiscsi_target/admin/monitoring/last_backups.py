@@ -17,6 +17,8 @@ from pathlib import Path
 from threading import Lock, Thread
 
 from ...backup.offline_lock import holding, is_locked, offline_backup
+from ...config.model import Config
+from ...log import iso_time
 from ...state.store import StateError, StateReader, StateStore
 from ...util.threads import run_in_thread
 from ...util.times import local_datetime
@@ -47,6 +49,25 @@ class Results:
     running: bool = False  # a backup has begun and has not reported a result
     mount_point: str | None = None  # of the last backup that was written
     id: str | None = None  # see `Manifest.destination`
+    expected_ids: list[str] = field(default_factory=list)  # the first, and those accepted since
+    is_moved_away: bool = False  # each of the last two backups found another unexpected ID
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether the last backup went to an unexpected drive, or to an emptied directory."""
+        return self.id is not None and not self.expects(self.id)
+
+    def expects(self, id: str) -> bool:
+        """Return whether a backup to the destination with this ID is where it belongs."""
+        return self.id is None or id in (self.expected_ids or [self.id])  # older versions had none
+
+    def with_id(self, id: str | None, *, accept: bool = False) -> "Results":
+        """Return a copy with the ID that the destination has now. With None, any ID may follow."""
+        expected = self.expected_ids or [*filter(None, [self.id])]
+        if id is not None and (accept or self.expects(id)):
+            expected = [*(one for one in expected if one != id), id][-_MAX_DESTINATIONS:]
+        is_moved_away = self.is_changed and id not in (*expected, self.id)
+        return replace(self, id=id, expected_ids=expected, is_moved_away=is_moved_away)
 
 
 def load_results(state: StateReader) -> dict[str, Results]:
@@ -61,6 +82,16 @@ def load_results(state: StateReader) -> dict[str, Results]:
             for folder, known in document.get("destinations", {}).items()
         }
     return {}
+
+
+def destinations_of(config: Config, results: Mapping[str, Results]) -> dict[Path, Results]:
+    """Return the destinations that have `results`, and those that the config specifies."""
+    configured = (
+        config.server.backup_folder,
+        *(job.destination for job in config.backup_jobs.values()),
+    )
+    known = {Path(folder): one for folder, one in results.items()}
+    return dict(sorted({**dict.fromkeys(filter(None, configured), Results()), **known}.items()))
 
 
 def load_job_errors(state: StateReader) -> dict[str, str]:
@@ -124,7 +155,8 @@ class LastBackups:
     def update(self, change: Json, now_s: float, *, watches: bool = True) -> None:
         """Apply what a command reports about a `folder`. Blocking. Raises StateError.
 
-        It has `began`, `forget`, the `error` of a backup (None for success), or only `damage`.
+        It has `began`, `forget`, the `error` of a backup (None for success), only `damage`, or only
+        an `id`, which the user may `accept`.
         """
         folder = str(change.get("folder"))
         with self._lock:
@@ -133,11 +165,13 @@ class LastBackups:
             for spelling in self._results:  # Windows ignores case
                 if os.path.normcase(spelling) == os.path.normcase(folder):
                     known = results.pop(spelling)
-            keys = change.keys() & {"error", "damage", "mismatch", "mount_point", "id"}
+            keys = change.keys() & {"error", "damage", "mismatch", "mount_point"}
             texts: Json = {key: change[key] and str(change[key])[:_MAX_TEXT] for key in keys}
             if texts.get("error") == "":  # only None is a success
                 texts["error"] = "no reason was reported"
             known = replace(known, **texts)
+            if "id" in change:
+                known = known.with_id(change["id"], accept=bool(change.get("accept")))
             if "error" in change:
                 times_s = [*known.times_s, now_s] if known.error is None else known.times_s
                 known = replace(known, running=False, times_s=times_s[-_KEPT_TIMES:])
@@ -151,6 +185,16 @@ class LastBackups:
             self._save()
         if known.running and watches and folder in self._results:
             self._watch(folder)
+
+    @property
+    def results(self) -> Mapping[str, Results]:
+        """The current results by destination."""
+        return self._results
+
+    def last_success(self) -> str | None:
+        """Return when the last successful backup to any destination ended."""
+        times_s = [one.times_s[-1] for one in self._results.values() if one.times_s]
+        return iso_time(max(times_s)) if times_s else None
 
     def save(self) -> None:
         """Store a change of `job_errors`. Blocking. Raises StateError."""
@@ -177,7 +221,7 @@ class LastBackups:
     def problems(
         self, config_file: str, now_s: float, jobs: Mapping[str, Job] | None = None
     ) -> Iterator[Problem]:
-        """Yield the alerts, at most one for each destination. `jobs` is keyed by destination."""
+        """Yield the alerts about each destination. `jobs` is keyed by destination."""
         results, jobs = self._results, jobs or {}
         for folder in {**results, **jobs}:
             known, job = results.get(folder, Results()), jobs.get(folder)
@@ -186,6 +230,18 @@ class LastBackups:
             )
             if problem := of_job or _problem(config_file, folder, known, job, now_s):
                 yield problem
+            # A script may move each backup away. On a wrong drive, the previous one would be there.
+            if known.is_changed and not (known.is_moved_away and job is None):
+                yield Problem(
+                    "backup_destination_changed",
+                    f"The last backup to {folder} did not find the earlier backups there, so it may"
+                    " have been written to the wrong drive.",
+                    "Mount the usual drive and back up again. If you have changed the drive or"
+                    " moved the backups on purpose, accept the destination as it is now:",
+                    command_line("backups", "accept", config_file, folder),
+                    destination=folder,
+                    cause=folder,
+                )
 
 
 def _job_problem(

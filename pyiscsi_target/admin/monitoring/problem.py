@@ -29,6 +29,7 @@ class Kind:
 KINDS: dict[str, Kind] = {
     "disk_not_ready":    Kind(begins=True, ends=True, spreads=True),  # and disk_back
     "reservations_lost": Kind(begins=True, ends=True),  # and lost_reservations_cleared
+    "identity_lost":     Kind(spreads=True),
     "disk_hangs":        Kind(begins=True, ends=True, spreads=True),  # and disk_answers
     "disk_errors":       Kind(begins=True, spreads=True),  # disk_error
     "disk_file_lost":    Kind(begins=True),
@@ -47,8 +48,10 @@ KINDS: dict[str, Kind] = {
     "state_not_saved":   Kind(begins=True),  # see `logged_problems`
     "control_unavailable": Kind(begins=True),  # no_control_socket
     "backup_failed":     Kind(),
+    "backup_destination_changed": Kind(),
     "backup_late":       Kind(),
     "snapshot_job_failed": Kind(),
+    "time_zone_unknown": Kind(),
     "notification_failed": Kind(begins=True),  # not_told
     "web_unavailable":   Kind(begins=True),  # no_web, web_ended or sign_in_error
     "certificate_invalid": Kind(),
@@ -77,6 +80,7 @@ class Problem:
     harm: str | None = None  # a short phrase: why the disk is unusable or its data is at risk
     address: str | None = None  # of the initiator
     target: str | None = None  # of a denied login
+    destination: str | None = None  # of backups
     needs_password: bool = False  # the login was denied because it offered no CHAP secret
     cause: str | None = None  # separates alerts that have the same kind and remedy
 
@@ -88,6 +92,7 @@ class Problem:
             "initiator_port": self.port,
             "address": self.address,
             "target": self.target,
+            "destination": self.destination,
             "needs_password": self.needs_password,
             "text": self.text,
             "remedy": self.remedy,

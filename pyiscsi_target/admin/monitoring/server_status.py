@@ -27,6 +27,7 @@ from ...server.running_config import RunningConfig
 from ...server.sessions import Session
 from ...server.stale_registrations import left_registrations
 from ...util.printable import one_line
+from ...util.times import time_zone_name
 from ..control import ControlError, Json
 from ..control.requests import HistoryRequest, LiveRequest, Request
 from ..control.schema import (
@@ -74,6 +75,7 @@ class ServerStatus:
         problems: Problems,
         initiators: HostProblems,
         gateway: Gateway | None,
+        last_backup: Callable[[], str | None],
         backup_jobs: Callable[[], list[BackupJobReport]],
         snapshot_jobs: Callable[[], list[SnapshotJobReport]],
         config_file: Path | None,
@@ -86,6 +88,7 @@ class ServerStatus:
         self.problems = problems
         self._initiators = initiators
         self._gateway = gateway
+        self._last_backup = last_backup
         self._backup_jobs = backup_jobs
         self._snapshot_jobs = snapshot_jobs
         self._logged = LoggedProblems()
@@ -188,6 +191,7 @@ class ServerStatus:
                 "config": self._config_file,
                 "web": self.web,
                 "portals": [str(portal.endpoint) for portal in self._running.portals],
+                "time_zone": time_zone_name(),
             },
             "problems": [problem.report() for problem in problems],
             "summary": [problem.report() for problem in summary(problems)],
@@ -207,6 +211,7 @@ class ServerStatus:
             "short_names": {},
             "missing": self._missing(connected),
             "failovers": self._failovers(),
+            "last_backup": self._last_backup(),
             "backup_jobs": self._backup_jobs(),
             "snapshot_jobs": self._snapshot_jobs(),
             "notifications": self.problems.notifier.report(),

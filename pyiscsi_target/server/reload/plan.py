@@ -8,10 +8,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
+from ...config.backup_jobs import JobConfig
 from ...config.fields import Effect, keys_with
 from ...config.messages import Message
 from ...config.model import Config, DiskConfig, ServerConfig
 from ...disks.changes import reopens
+from ...util.times import time_zone_name
 from ..access.acl import ConfiguredTargets
 from .change import Change, Detail, Fact, Subject, compare
 
@@ -161,7 +163,7 @@ def _jobs(before: Config, after: Config) -> Iterator[Change]:
             kept = f"keeps {new.keep} copies of each disk" if new.keep else "deletes nothing"
             facts = (
                 Fact(str(new.destination), f"It backs up to {new.destination}"),
-                Fact(new.schedule, f"It runs {new.schedule}"),
+                _schedule(new),
                 Fact(kept, f"It {kept.replace(' 1 copies', ' 1 copy')}"),
             )
             yield Change("added", Subject("backup job", name), facts)
@@ -173,9 +175,13 @@ def _jobs(before: Config, after: Config) -> Iterator[Change]:
         if job is None:
             yield Change("removed", subject)
         elif was is None:
-            yield Change("added", subject, (Fact(job.schedule, f"It runs {job.schedule}"),))
+            yield Change("added", subject, (_schedule(job),))
         elif details := compare(was, job):
             yield Change("changed", subject, details)
+
+
+def _schedule(job: JobConfig) -> Fact:
+    return Fact(job.schedule, f"It runs {job.schedule} {time_zone_name()}")
 
 
 def _notifications(before: Config, after: Config) -> Iterator[Change]:

@@ -56,12 +56,25 @@ export function day(time) {
 }
 
 export function dateTime(time) {
-  return `${day(time)} ${clock(time)}`;
+  return `${day(time)} ${clock(time)} ${zone(time)}`;
 }
 
-// The time zone of `clock` and `day`: "GMT+0100"
+// The time zone of `clock` and `day`: "UTC", "UTC+1" or "UTC-3:30"
 export function zone(time) {
-  return /GMT\S*/.exec(new Date(time))[0];
+  const minutes = -new Date(time).getTimezoneOffset();
+  const [hours, rest] = [Math.floor(Math.abs(minutes) / 60), Math.abs(minutes) % 60];
+  return minutes ? `UTC${minutes > 0 ? "+" : "-"}${hours}${rest ? `:${pad(rest)}` : ""}` : "UTC";
+}
+
+let zoneOfServer = "";
+
+export function setServerZone(name) {
+  zoneOfServer = name ? ` ${name}` : "";
+}
+
+// The suffix for a job's time of day: " CET", or nothing if the server does not report its zone.
+export function serverZone() {
+  return zoneOfServer;
 }
 
 export function list(words) {

@@ -2,6 +2,7 @@
 //
 // A server without a config file, such as the demo, has no inventory. Its views show the status alone.
 
+import { setServerZone } from "./format.js";
 import { initiatorOf } from "./names.js";
 import { resource } from "./resources.js";
 
@@ -20,6 +21,7 @@ export function configVersion({ events, server }) {
 
 // Return `targets`, `disks` and `initiators`, each a Map by name.
 export function buildModel(status) {
+  setServerZone(status.server.time_zone);
   // The inventory also reports which connected initiators match each access rule.
   const version = `${configVersion(status)} ${status.sessions.length}`;
   const { value: inventory = null, error } = status.server.config ? resource("api/inventory", version) : {};

@@ -170,6 +170,10 @@ def oldest_backup(lab: Lab) -> str:
     return lab.path(min(lab.directory.glob("backups/2*")))
 
 
+async def move_backups_away(lab: Lab) -> None:
+    (lab.directory / "backups").rename(lab.directory / "elsewhere")
+
+
 async def deny_login(lab: Lab) -> None:
     with pytest.raises(LoginRefused):
         await Session.connect(lab.portal, TARGET, Initiator(NODE))
@@ -241,6 +245,10 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         do("grow", disk="vhdx", size="4MiB"),
         do("restore-disk", folder=BACKUPS, disk="vhdx", force=True),
         do("restore-disk", Effect.OTHER, folder=BACKUPS, disk="raw", force=True),
+        do("restore-identity", Effect.REJECTED),  # needs a server that has lost its state
+        move_backups_away,
+        do("backup", folder=BACKUPS),
+        do("accept-destination", Effect.OTHER, folder=BACKUPS),
         do("forget-destination", Effect.OTHER, folder=BACKUPS),
     ],
     "jobs": [

@@ -18,6 +18,7 @@ from ....backup.destination import (
     directories_in,
     images_by_disk,
     is_backup,
+    is_named_after_its_time,
     local_directory,
     missing_mount,
     mount_point,
@@ -46,15 +47,19 @@ from ....backup.writing import (
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
+from ....server.reload.change import Fact
 from ....storage.base import StorageError, StorageFault
 from ....storage.file.errors import open_error
 from ....storage.schemes import is_volatile
 from ....util.errors import ExpectedError, UsageError
 from ....util.permissions import give_to_owner
+from ....util.times import local_datetime
 from ...control.command_line import command_line
+from ...control.requests import describe_disks
 from ...hosting.grants import show_backups
 from ...jobs.backup_client import ServerStarting, create_state_dir, point_in_time_of
 from ...jobs.backup_report import kept_backups, known_destinations
+from ...jobs.destination import default_format
 from ...monitoring.last_backups import running_backup, try_report
 from ..action import Action, Button, FormField, Text
 from ..context import ActionContext, Outcome, change
@@ -112,8 +117,12 @@ class BackUp(Action):
         ),
     ] = None
     format: Annotated[
-        Literal["raw", "vhdx"] | None,
-        Field(description="Image format. Default: that of the last backup in FOLDER, or raw."),
+        Literal["automatic", "raw", "vhdx"] | None,
+        Field(
+            description="Image format; automatic is the one that a job would use. Default: that of"
+            " the last backup in FOLDER, or raw."
+        ),
+        FormField("Format"),
     ] = None
     disk: Annotated[
         tuple[Text, ...], Field(description="Back up only this disk. Can be repeated.")
@@ -199,10 +208,9 @@ class BackUp(Action):
                     f"{folder}: the earlier backups are missing, so its drive is probably not"
                     f" mounted; mount it, or to start over in this directory, run `{forget}`",
                 )
-            if not backups:
-                context.inform(
-                    logging.WARNING, f"{folder}: the earlier backups are no longer there"
-                )
+            if not (any(map(known.expects, ids)) if known.id and any(ids) else backups):
+                text = "are no longer there; check that the right drive is mounted"
+                context.inform(logging.WARNING, f"The earlier backups in {folder} {text}.")
         file_system = FileSystem.probe(folder)
         if warning := file_system.secrets_warning:
             context.inform(logging.WARNING, warning)
@@ -213,6 +221,11 @@ class BackUp(Action):
     ) -> _Plan:
         earlier = backups_in(folder) if folder.is_dir() else []
         image_format = self.format or remembered_format(earlier)
+        if image_format == "automatic":
+            formats = (
+                job.format for job in config.backup_jobs.values() if job.destination == folder
+            )
+            image_format = next(formats, None) or default_format(folder)
         job = Job(folder, context.file, config, file_system, earlier, image_format, self.disk)
         job.check_days = self.check_every
         needs_server = context.needs_server
@@ -242,23 +255,25 @@ class BackUp(Action):
                     f'Disk "{name}" is not the disk that had this name in {newest.backup.path}: its'
                     " WWN differs. The backups of that disk are kept too.",
                 )
+        vhdx = context.wording(cli="With --format vhdx", web="In the VHDX format")
+        advice = f"{vhdx}, only the changes are stored."
         if image_format == "raw" and not file_system.has_holes:
-            text = "this file system has no sparse files, so every raw image takes the full size"
-            context.inform(logging.WARNING, f"{folder}: {text} of its disk; use --format vhdx")
+            text = "has no sparse files, so every raw image takes the full size of its disk"
+            context.inform(logging.WARNING, f"The file system of {folder} {text}. {advice}")
         elif earlier and not job.is_incremental:
-            text = "every raw image is a full copy on this file system"
-            context.inform(logging.INFO, f"{folder}: {text}; --format vhdx stores only the changes")
+            context.inform(logging.INFO, f"Every raw image in {folder} is a full copy. {advice}")
         return plan
 
     def _preview(self, context: ActionContext, plan: _Plan) -> Outcome:
         job = plan.job
         disks = ", ".join(f'"{name}"' for name in plan.disks)
-        changes = [change("added", f"a {job.format} backup in {job.destination}", [disks])]
+        content = Fact(disks, f"It will contain {describe_disks(plan.disks)}")
+        changes = [change("added", f"a {job.format} backup in {job.destination}", [content])]
         for old in expired(job.earlier, self.keep, plan.seeds.values()) if self.keep else ():
             try:
                 plan.pruner.plan(old.path, gone=interrupted_removals(job.destination))
             except StillNeeded as why:
-                context.explain(f"{old.path} will be kept: {why}")
+                context.explain(f"{old.path} will be kept, because {why}.")
             else:
                 changes.append(change("removed", f"backup {old.path}"))
         missing = {**plan.served.not_ready, **plan.too_large}
@@ -299,6 +314,10 @@ class BackUp(Action):
         plan.pruner.add(new)
         mismatch = _untracked_changes(context, job, new)
         lines.append(_summary(new))
+        if not is_named_after_its_time(new):
+            when = f"{local_datetime(new.manifest.time_s):%Y-%m-%d %H:%M %Z}"
+            text = "Its name continues from an earlier backup that was made with a later clock."
+            lines.append(f"It was made at {when}. {text}")
         errors += [problem for image in new.images.values() for problem in problems_of(image)]
         errors += [f'disk "{name}" is missing: {why}' for name, why in new.manifest.missing.items()]
         paths = interrupted_removals(job.destination) if no_room else []
@@ -370,8 +389,8 @@ class BackUp(Action):
                             why = "its changes were not tracked"
                             if disk.name in compare:
                                 why = "its periodic comparison with the last backup is due"
-                            text = f"{why}, so all of it is read"
-                            context.inform(logging.INFO, f'Disk "{disk.name}": {text}.')
+                            text = f'All of disk "{disk.name}" will be read, because {why}.'
+                            context.inform(logging.INFO, text)
                     return write_backup(job, served, plan.too_large, progress)
             except ServerStarting:
                 context.inform(
@@ -421,4 +440,5 @@ def _summary(new: Backup) -> str:
     images = new.images.values()
     written = format_size(sum(image.entry.written_bytes for image in images))
     shares = any(image.entry.family != image.manifest.id for image in images)
-    return f"{new.path}: {written} written" + (", the rest is shared with earlier backups" * shares)
+    rest = ", and the rest shared with earlier backups" * shares
+    return f"Created backup {new.path}: {written} written{rest}."

@@ -19,7 +19,7 @@ from ....backup.retention import copies_by_identity
 from ....backup.verification import problems_of
 from ....config.model import Config
 from ....config.pipe import base_dir_of
-from ....server.reload.change import Predicate
+from ....server.reload.change import Fact, Predicate
 from ....storage.base import StorageError, StorageFault
 from ....storage.space import Reserves
 from ....util.errors import ExpectedError, UsageError
@@ -46,7 +46,7 @@ def remove_backups(
         try:
             merges = _remove(context, pruner, path)
         except StillNeeded as why:
-            context.inform(logging.WARNING, f"Kept {path}: {why}")
+            context.inform(logging.WARNING, f"Backup {path} was kept, because {why}.")
             if isinstance(why, DamageFound):  # older backups may have the last good copies now
                 errors += [f"{why.image.backup.path}: {text}" for text in problems_of(why.image)]
                 break
@@ -57,7 +57,7 @@ def remove_backups(
             else:
                 errors.append(text)
         else:
-            lines.append(f"Removed {path}" + (" and merged its images." if merges else "."))
+            lines.append(f"Removed backup {path}" + (" and merged its images." if merges else "."))
     if lines and too_large:
         return lines + remove_backups(context, pruner, too_large, errors, space_errors)
     (errors if space_errors is None else space_errors).extend(too_large.values())
@@ -126,7 +126,13 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
                 pruner.verify(merges, progress)
         if merges and not interrupted:
             pruner.require_space(path, merges)
-        details = [Predicate(f"will be merged into {child.path}") for child in merges.values()]
+        details = [
+            Fact(
+                f"will be merged into {child.path}",
+                f'Its image of disk "{child.disk}" will be merged into {child.backup.path.name}',
+            )
+            for child in merges.values()
+        ]
         changes = [change("removed", f"the rest of backup {other}") for other in interrupted]
         return Outcome(changes=(*changes, change("removed", f"backup {path}", details)))
     errors: list[str] = []
@@ -139,4 +145,4 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
             _remove(context, pruner, path)
         except StillNeeded as why:
             raise StillNeeded(f"{path}: was not deleted, because {why}") from why
-    return Outcome((*lines, f"Deleted {path}."))
+    return Outcome((*lines, f"Deleted backup {path}."))

@@ -1,8 +1,9 @@
-"""The actions of the `backups` group: verify, delete and forget."""
+"""The actions of the `backups` group: verify, delete, accept and forget."""
 
 import logging
 import os
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
@@ -12,6 +13,7 @@ from ....backup.destination import (
     VERIFY_LOCK,
     Backup,
     backups_in,
+    directories_in,
     images_by_disk,
     is_backup,
     local_directory,
@@ -19,6 +21,7 @@ from ....backup.destination import (
 from ....backup.offline_lock import holding
 from ....backup.verification import changed_files, problems_of, verify_images
 from ....config.model import Config
+from ....server.reload.change import Predicate
 from ....util.errors import UsageError
 from ...control import NotRunning, ask
 from ...control.events import report_event
@@ -68,18 +71,27 @@ class VerifyBackups(Action):
             raise outside_config(self.folder, self.command)
         return self
 
-    def verify(self, context: ActionContext, config: Config | None) -> Outcome:
-        """Like `run`, but also without a config, as on a machine that is being recovered."""
+    def verify(
+        self, context: ActionContext, config: Config | None, since_s: float = inf
+    ) -> Outcome:
+        """Like `run`, but also without a config, as on a machine that is being recovered.
+
+        Images that have been verified since `since_s` are not read again.
+        """
         folder = local_directory(self.folder)
         backups = existing_backups(folder)
         if context.dry_run:
             changes = tuple(change("verified", f"backup {one.path}") for one in backups)
             return Outcome(changes=changes).with_result(folder=str(folder), damaged=[])
-        return _verify(context, config, folder, backups)
+        return _verify(context, config, folder, backups, since_s)
 
 
 def _verify(
-    context: ActionContext, config: Config | None, folder: Path, backups: list[Backup]
+    context: ActionContext,
+    config: Config | None,
+    folder: Path,
+    backups: list[Backup],
+    since_s: float,
 ) -> Outcome:
     destination = folder.parent if is_backup(folder) else folder
     denied = {backup: why for backup in backups if (why := backup.why_denied())}
@@ -87,7 +99,7 @@ def _verify(
     backups = [backup for backup in backups if backup not in denied]
     images = [image for backup in backups for image in backup.images.values()]
     with holding(destination / VERIFY_LOCK), context.progress("verifying") as progress:
-        verify_images(images, context.inform, progress)
+        verify_images(images, context.inform, progress, since_s)
     lines, damaged = [], []
     for backup in reversed(backups):
         if not backup.path.exists():  # a backup with --keep has removed it meanwhile
@@ -98,7 +110,7 @@ def _verify(
         else:
             harmless = "; restoring does not need it" if backup.manifest.files else ""
             problems += [f"{name} has changed{harmless}" for name in changed_files(backup)]
-        lines += [f"{backup.path}: {text}" for text in problems or ["intact"]]
+        lines += [f"{backup.path}: {text}" for text in problems] or [f"{backup.path} is intact."]
         damaged += [backup.path.name] if problems else []
     if any(one.entry.format == "vhdx" and one.check and one.check.is_damaged for one in images):
         text = "A restore may recover damaged VHDX images; `restore --dry-run` shows what is lost."
@@ -110,6 +122,33 @@ def _verify(
     outcome = Outcome(tuple(lines), (summary, *errors) if summary else tuple(errors))
     paths = [str(destination / name) for name in damaged]
     return outcome.with_result(folder=str(folder), damaged=paths)
+
+
+class AcceptDestination(Action):
+    """Accept the drive that received the last backup to FOLDER, and clear the alert about it.
+
+    The server raises that alert if a backup does not find the earlier ones, because the usual drive
+    may not be mounted. Drives that you use in turn each need to be accepted only once.
+    """
+
+    command = "backups accept"
+    summary = "Accept a new drive for a destination."
+    button = Button("changed destination", "Accept", "Accept the new drive at {folder}", "Accept")
+
+    action: Literal["accept-destination"] = "accept-destination"
+    folder: Folder
+
+    def run(self, context: ActionContext) -> Outcome:
+        config, folder = context.load(), local_directory(self.folder)
+        known = known_destinations(config).get(folder)
+        if known is None or not known.is_changed:
+            raise UsageError(f"{folder}: is not a destination whose drive has changed")
+        if context.dry_run:
+            details = [Predicate("will be accepted"), "The earlier drives will remain accepted too"]
+            changes = (change("changed", f"the drive at {folder}", details),)
+            return Outcome(changes=changes, based_on=str(known.id)).with_result(folder=str(folder))
+        report(config.server.state_dir, folder, id=known.id, accept=True)
+        return Outcome((f"Accepted the drive at {folder}.",)).with_result(folder=str(folder))
 
 
 class ForgetDestination(Action):
@@ -148,7 +187,10 @@ class ForgetDestination(Action):
             others = ", ".join(map(str, known)) or "none"
             raise UsageError(f"{folder}: is not a known destination; the server knows: {others}")
         if context.dry_run:
-            details = ["its alerts will be cleared, and its backups will not be deleted"]
+            details = [
+                Predicate("will be forgotten"),
+                "Its alerts will be cleared, and its backups will not be deleted",
+            ]
             changes = (change("removed", f"destination {folder}", details),)
             return Outcome(changes=changes).with_result(folder=str(folder))
         report(config.server.state_dir, folder, forget=True)
@@ -181,7 +223,11 @@ class DeleteBackup(Action):
                 if [image.backup.path for image in images if image.is_good] == [path]:
                     context.explain(f'It has the only good copy of disk "{disk}" in {path.parent}.')
         elif not outcome.errors:
-            report_event(context.load().server.state_dir, "backup_deleted", path=str(path))
+            config = context.load()
+            report_event(config.server.state_dir, "backup_deleted", path=str(path))
+            known = known_destinations(config).get(path.parent)
+            if known and known.id and not known.is_changed and not directories_in(path.parent):
+                try_report(config.server.state_dir, path.parent, id=None)  # it is empty on purpose
         return outcome.with_result(backup=str(path))
 
     def for_web_ui(self, context: ActionContext) -> Self:

@@ -38,9 +38,11 @@ from ...control import ControlError, Json, NotRunning, ask
 from ...control.command_line import command_line
 from ...jobs.backup_report import known_destinations
 from ...jobs.destination import check_destination
+from ...jobs.history import server_time_zone
 from ..action import Action, Button, FormField, Text, Value
 from ..context import ActionContext, Outcome, change
 from ..disks.snapshots import Disks, images_with_snapshots
+from ..inventory import current_status
 from .web_backups import is_permitted, outside_config
 
 _TABLE, _SNAPSHOT_TABLE = "backup_jobs", "snapshot_jobs"
@@ -71,6 +73,12 @@ def _kept(job: JobConfig) -> str:
     if job.keep is None:
         return "all backups"
     return f"the last {'copy' if job.keep == 1 else f'{job.keep} copies'} of each disk"
+
+
+def _summary(config: Config, job: JobConfig) -> str:
+    verb = f"backs up to {job.destination}" if isinstance(job, BackupJobConfig) else "runs"
+    zone = server_time_zone(current_status(config))
+    return f"It {verb} {job.schedule} {zone}, and keeps {_kept(job)}."
 
 
 def _time_of_day(text: str) -> str:
@@ -165,9 +173,8 @@ class AddJob(Action):
         with context.edit() as edit:
             _add_job(edit, _TABLE, self.name, settings)
             job = edit.draft()[1].backup_jobs[self.name]
-            details = f"It backs up to {folder} {job.schedule}, and keeps {_kept(job)}."
-            context.explain(f"It will back up to {folder} {job.schedule}, and keep {_kept(job)}.")
-            outcome = context.apply(edit, f'Created backup job "{self.name}". {details}')
+            done = f'Created backup job "{self.name}". {_summary(edit.config, job)}'
+            outcome = context.apply(edit, done)
         return outcome.with_result(job=self.name, **job.model_dump(mode="json"))
 
     def _check(self, context: ActionContext, folder: Path) -> Json:
@@ -185,8 +192,8 @@ class AddJob(Action):
         for warning in filter(None, (checked["problem"], checked["warning"])):
             context.inform(logging.WARNING, warning)
         if self.keep is not None and checked["backups"] >= self.keep:
-            text = f"{folder} already has {checked['backups']} backups, and the job will delete the"
-            context.inform(logging.WARNING, f"{text} oldest ones.")
+            text = f"{folder} already has backups, and the job will delete all but the newest"
+            context.inform(logging.WARNING, f"{text} {self.keep}.")
         return checked
 
 
@@ -262,8 +269,8 @@ class AddSnapshotJob(Action):
             _add_job(edit, _SNAPSHOT_TABLE, self.name, settings)
             job = edit.draft()[1].snapshot_jobs[self.name]
             context.explain(f"It will keep {_kept(job)}.")
-            details = f"It runs {job.schedule}, and keeps {_kept(job)}."
-            outcome = context.apply(edit, f'Created snapshot job "{self.name}". {details}')
+            done = f'Created snapshot job "{self.name}". {_summary(edit.config, job)}'
+            outcome = context.apply(edit, done)
         return outcome.with_result(job=self.name, **job.model_dump(mode="json"))
 
 
@@ -338,10 +345,8 @@ class ChangeJob(Action):
                     f"backups in {job.destination}" if isinstance(job, BackupJobConfig) else "ones"
                 )
                 context.inform(logging.WARNING, f"{text} {what}.")
-            details = (
-                f"It {'backs up' if is_backup else 'runs'} {job.schedule}, and keeps {_kept(job)}."
-            )
-            outcome = context.apply(edit, f'Changed {job_kind(job)} "{self.name}". {details}')
+            done = f'Changed {job_kind(job)} "{self.name}". {_summary(edit.config, job)}'
+            outcome = context.apply(edit, done)
         return outcome.with_result(job=self.name, **job.model_dump(mode="json"))
 
 
@@ -371,7 +376,7 @@ class RunJob(Action):
         request = partial(ask, config.server.state_dir, "run_backup_job", name=self.name)
         if context.dry_run:
             request(dry_run=True)
-            details = [f"will keep {_kept(job)}"]
+            details = [f"The job will keep {_kept(job)}"]
             what = (
                 f"a backup in {job.destination}"
                 if isinstance(job, BackupJobConfig)
@@ -419,9 +424,9 @@ class CancelJob(Action):
         response = ask(state_dir, "cancel_backup_job", name=self.name, dry_run=context.dry_run)
         if not context.dry_run:
             return Outcome((f'Cancelled {kind} "{self.name}".',)).with_result(job=self.name)
-        details = ["an unfinished backup will be discarded, and earlier backups will be kept"]
+        details = ["An unfinished backup will be discarded, and earlier backups will be kept"]
         if self.name in config.snapshot_jobs:
-            details = ["the next run will finish any deletion that is in progress"]
+            details = ["The next run will finish any deletion that is in progress"]
         changes = (change("stopped", f'the current run of {kind} "{self.name}"', details),)
         outcome = Outcome(changes=changes, based_on=str(response["began_s"]))
         return outcome.with_result(job=self.name)
@@ -460,5 +465,5 @@ class RemoveJob(Action):
         if context.dry_run or results is None or not (results.times_s or results.error):
             return outcome
         forget = command_line("backups", "forget", str(context.file), str(folder))
-        hint = f"If no more backups will go there, turn off the destination's alerts: {forget}"
+        hint = f"If you no longer use this destination, turn off its alerts with: {forget}"
         return replace(outcome, lines=(*outcome.lines, hint))

@@ -1,6 +1,6 @@
 // The rows of `CHOICES` in fields.js for backups and their jobs.
 
-import { bytes } from "../format.js";
+import { bytes, serverZone } from "../format.js";
 
 const NO_FOLDER = "Set backup_folder in the [server] section of the configuration first.";
 
@@ -33,7 +33,7 @@ export const BACKUP_CHOICES = {
     };
   },
 
-  "job time": ({ time = "03:00" }) => ({ value: time, required: true, hint: "24-hour clock, in the server's time zone." }),
+  "job time": ({ time = "03:00" }) => ({ value: time, required: true, hint: `24-hour clock, in the server's time zone${serverZone() && ` (${serverZone().trim()})`}.` }),
   "job day": ({ every_hours: hours, day, days = day ? [day] : [] }) => !hours && ({ value: days, checkBoxes: true, hint: "Select none to run every day." }),
   "job verify": ({ verify }) => Boolean(verify) && { value: verify },
 

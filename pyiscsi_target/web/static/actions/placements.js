@@ -46,6 +46,8 @@ export const PLACEMENTS = {
   "notifications": ({ kind }) => kind === "notifications" && {},
   "notification": ({ kind, name }) => kind === "notification" && { name },
   "destination": ({ kind, folder }) => kind === "destination" && { folder },
+  "changed destination": ({ kind, destination }) => kind === "problem" && destination && { folder: destination },
+  "lost identity": ({ kind, name }) => kind === "problem" && name === "identity_lost" && {},
   "refused initiator": (it) => isDenied(it) && it.command && { initiator: it.initiator, ...(it.target && { target: it.target }) },
   "denied login": (it) => isDenied(it) && { initiator: it.initiator },
   "dead node": ({ kind, name, initiator, initiator_port: port }) =>

@@ -1,6 +1,6 @@
 // The active alerts, each with its remedy.
 
-import { actionsFor } from "../actions/buttons.js";
+import { actionButton, actionsFor } from "../actions/buttons.js";
 import { lines } from "../copy.js";
 import { h } from "../dom.js";
 import { shorten } from "../names.js";
@@ -19,6 +19,9 @@ export function drawAlerts(status, problems = status.summary) {
 function item(status, problem) {
   const { kind, disk, initiator, initiator_port: port, address, target, command } = problem;
   const buttons = actionsFor({ ...problem, kind: "problem", name: kind });
+  if (kind === "identity_lost") {
+    buttons.push(actionButton("restore-identity", { keep_current: true }, { label: "Keep current", title: "Keep the current identity" }));
+  }
   return h("li", { key: JSON.stringify([kind, disk, initiator, port, address, command]) },
     icon("alert"),
     h("div",

@@ -55,6 +55,7 @@ const SENTENCES = {
   identities_copied: () => "The state directory may be a copy, so initiators could see two disks with the same serial number",
   image_created: ({ disk, path }) => `${disk ? `Disk "${disk}"` : "An image"} was created: ${path}`,
   image_deleted: ({ name }) => `The image of the detached disk "${name}" was deleted`,
+  identity_restored: ({ disk }) => `Disk "${disk}" got its former serial number and WWN back`,
   image_harmed: ({ disk }) => `The image of disk "${disk}" may not open after a restart`,
   image_incomplete: ({ path }) => `The image ${path} is truncated`,
   image_renamed: ({ disk }) => `The image of disk "${disk}" was renamed. Update its path in the configuration`,

@@ -1,10 +1,11 @@
-// The first-run checklist, which leads from an empty server to a validated target with connected nodes.
+// The first-run checklist, which leads from an empty server to a validated target with connected nodes and backups.
 
-import { canChange } from "../actions/buttons.js";
+import { actionButton, canChange } from "../actions/buttons.js";
 import { lines } from "../copy.js";
 import { h, redraw } from "../dom.js";
-import { list } from "../format.js";
+import { age, list } from "../format.js";
 import { nameOf } from "../names.js";
+import { href } from "../router.js";
 import { icon, link, links, panel } from "../widgets.js";
 import { connectCommands } from "./connect.js";
 import { storedImages } from "./detached.js";
@@ -15,7 +16,7 @@ import { drawValidation } from "./validation.js";
 const STATE = "pyiscsi-target setup";
 
 // Each takes the model and the first target. In its result, `form` has the arguments of `setupForm`.
-const STEPS = [targetStep, disksStep, nodesStep, chapStep, connectStep, validateStep];
+const STEPS = [targetStep, disksStep, nodesStep, chapStep, connectStep, validateStep, backupStep];
 
 export function drawSetup(model) {
   const [target] = model.targets.values();
@@ -25,11 +26,11 @@ export function drawSetup(model) {
   if (!target && ["create-disk", "allow", "password", "validate"].some((action) => lastRun(action).done)) forgetRuns(); // they belong to a removed target
   const steps = STEPS.map((step) => step(model, target));
   const next = steps.find(({ isDone }) => !isDone);
-  const canFinish = steps.slice(-2).some(({ isDone }) => isDone);
+  const canFinish = steps.slice(-3, -1).some(({ isDone }) => isDone);
   const close = () => { sessionStorage.setItem(STATE, "closed"); forgetRuns(); redraw(); };
   const drawForm = ([action, options], isMain) => setupForm(action, { ...options, isMain });
   return panel("Set up shared storage",
-    target && h("button", { onclick: close, class: steps.at(-1).isDone && "main" }, canFinish ? "Finish setup" : "Hide"),
+    target && h("button", { onclick: close, class: steps.slice(-2).every(({ isDone }) => isDone) && "main" }, canFinish ? "Finish setup" : "Hide"),
     h("ol.setup", steps.map((step, index) => h("li", { class: step.isDone ? "done" : step === next && "next" },
       h("span.step", step.isDone ? [icon("check"), h("span.unseen", "Done:")] : index + 1),
       h("div", h("h3", step.title), h("p.soft", step.text)),
@@ -104,6 +105,17 @@ function validateStep(_, target) {
     text: "Simulated nodes test what a failover cluster requires, in about 20 seconds. They write nothing, and reserve only an empty disk that no node has registered on, so validate before you format the disk.",
     form: isUsable(target) && target.luns.length > 0 && ["validate", { about: { target: target.name }, subject: target }],
     more: report?.checks && drawValidation(report),
+  };
+}
+
+function backupStep({ status, disks, now }) {
+  const { backup_jobs: jobs = [], last_backup: last } = status;
+  const state = last ? `The last backup was made ${age(last, now)} ago.` : "There is no backup yet.";
+  return {
+    title: "Schedule backups",
+    isDone: jobs.length > 0,
+    text: jobs.length ? [state, " ", h("a", { href: href("backups") }, "View backups")] : `${state} A job backs up all disks while they stay online.`,
+    more: !jobs.length && disks.size > 0 && h("div.tools", actionButton("add-backup-job", {}, { subject: { jobs } })),
   };
 }
 

@@ -3,7 +3,7 @@
 import { actionButton, actionsFor } from "../actions/buttons.js";
 import { lines } from "../copy.js";
 import { h } from "../dom.js";
-import { age, bytes, capitalized, dateTime, sentence } from "../format.js";
+import { age, bytes, capitalized, dateTime, sentence, serverZone } from "../format.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { actionsColumn } from "../parts/lists.js";
 import { resource } from "../resources.js";
@@ -62,7 +62,8 @@ function sameFileSystem({ same_file_system: shared, permitted }) {
 }
 
 function destination(one, { backup_folder: backupFolder, permitted }, jobs, now) {
-  const { folder, last_success: last } = one;
+  const { folder } = one;
+  const last = one.last_success ?? one.backups.find(({ status }) => status === "ok")?.time; // an earlier server may have made it
   const backups = one.backups.map((backup) => ({
     ...backup,
     isPermitted: permitted.includes(folder),
@@ -89,11 +90,11 @@ function whyKept({ disk, removed, reason, remedy }, folder, isPermitted) {
   return h("p.soft", `${reason} `, release || remedy);
 }
 
-function lastResult({ running, error, unavailable, backups }) {
+function lastResult({ running, error, unavailable, last_success: last }) {
   if (running) return badge("info", "Running");
   if (error) return badge("bad", "Failed");
   if (unavailable) return badge("warn", "Unavailable");
-  return backups.length ? badge("good", "Succeeded") : none();
+  return last ? badge("good", "Succeeded") : none();
 }
 
 function backupState({ status, verified }) {
@@ -103,7 +104,7 @@ function backupState({ status, verified }) {
 }
 
 function schedule({ day, days = day ? [day] : [], time }) {
-  return `${days.map((one) => `${capitalized(one)}s`).join(", ") || "Daily"} at ${time}`;
+  return `${days.map((one) => `${capitalized(one)}s`).join(", ") || "Daily"} at ${time}${serverZone()}`;
 }
 
 function jobState({ running, error, last_run: last }) {

@@ -44,7 +44,7 @@ export function overviewView(context) {
   ];
 }
 
-function tiles({ status, targets, disks, initiators }) {
+function tiles({ status, targets, disks, initiators, now }) {
   const all = [...disks.values()];
   const connected = [...initiators.values()].filter((one) => one.sessions.length).length;
   const disabled = [...targets.values()].filter((one) => !one.enabled).length;
@@ -56,7 +56,15 @@ function tiles({ status, targets, disks, initiators }) {
       `${bytes(sum(all, (one) => one.allocated_bytes))} of ${bytes(sum(all, (one) => one.size_bytes))} used`),
     tile("initiators", "Initiators connected", `${connected} of ${connected + status.missing.length}`,
       count(status.sessions.length, "session")),
-    tile("disks", "IOPS", number(sum(all, iopsOf)), `${bytes(sum(all, throughputOf))}/s`));
+    tile("disks", "IOPS", number(sum(all, iopsOf)), `${bytes(sum(all, throughputOf))}/s`),
+    status.server.config && "last_backup" in status
+      && tile("backups", "Last backup", status.last_backup ? `${age(status.last_backup, now)} ago` : "None", nextBackup(status)));
+}
+
+function nextBackup({ backup_jobs: jobs, time }) {
+  if (jobs.some((job) => job.running)) return "A job is running";
+  const [next] = jobs.map((job) => job.next_run).filter(Boolean).sort();
+  return next ? `Next in ${age(time, Date.parse(next))}` : "Not scheduled";
 }
 
 // The first rows of a view's list. Those with the highest `priority` come first.

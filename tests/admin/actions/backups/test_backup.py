@@ -19,6 +19,7 @@ from pyiscsi_target.admin.actions.backups.backup import BackUp
 from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.handlers import backup as handler
+from pyiscsi_target.admin.jobs.destination import default_format
 from pyiscsi_target.backup import writing
 from pyiscsi_target.backup.destination import backups_in, directories_in
 from pyiscsi_target.client.cdbs import read_16, write_16
@@ -336,3 +337,12 @@ def test_a_nearly_empty_60_tib_disk_takes_little_space_and_is_not_scanned(tmp_pa
     run("backups", "verify", lab.destination)
     assert [image.entry.records for image in backups_in(lab.destination)[0].images.values()] == [2]
     assert sum(file.stat().st_blocks * 512 for file in lab.destination.rglob("*")) < 16 * MIB
+
+
+def test_automatic_format_is_that_of_a_job(tmp_path):
+    lab = Lab(tmp_path)
+    assert f"a {default_format(lab.destination)} backup" in lab.back_up(
+        "--format", "automatic", "--dry-run"
+    )
+    run("schedule", "add", lab.config, "nightly", lab.destination, "--format", "raw")
+    assert "a raw backup" in lab.back_up("--format", "automatic", "--dry-run")

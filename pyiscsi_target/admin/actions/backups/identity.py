@@ -1,0 +1,73 @@
+"""The `backups restore-identity` action, for disks that have outlived their state directory."""
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from ....backup.lost_identities import lost_identities
+from ....server.reload.change import Difference, Predicate, Subject
+from ....util.errors import UsageError
+from ...control.requests import describe_disks
+from ...jobs.backup_report import known_destinations
+from ..action import Action, Button, Text
+from ..configs import require_disk
+from ..context import ActionContext, Outcome, change
+
+
+class RestoreIdentity(Action):
+    """Give disks the serial numbers and WWNs that they had before the state directory was lost.
+
+    The identities are taken from the backups in the destinations that `backups list` shows. The
+    data is not changed, and reservations are not restored. Do not run this on a copy of a server,
+    because initiators treat two disks with the same identity as one disk.
+    """
+
+    command = "backups restore-identity"
+    summary = "Restore lost serial numbers and WWNs."
+    button = Button("lost identity", "Restore identity", "Restore the former identity", "Apply")
+
+    action: Literal["restore-identity"] = "restore-identity"
+    disk: Annotated[
+        tuple[Text, ...],
+        Field(description="Only this disk, even if it has no alert. Can be repeated."),
+    ] = ()
+    keep_current: Annotated[
+        bool, Field(description="Keep the current identities, and only clear the alert.")
+    ] = False
+    force: Annotated[bool, Field(description="Proceed even if initiators are connected.")] = False
+
+    def run(self, context: ActionContext) -> Outcome:
+        config = context.load()
+        names = [require_disk(config, context.file, name) for name in self.disk]
+        lost = lost_identities(config, known_destinations(config), names)
+        if (missing := [name for name in names if name not in lost]) or not lost:
+            which = describe_disks(missing) if missing else "any disk"
+            raise UsageError(f"no backup in a known destination has a lost identity of {which}")
+        identities = {name: {} if self.keep_current else one.entry for name, one in lost.items()}
+        response = context.ask(
+            config,
+            "restore_identity",
+            identities=identities,
+            force=self.force,
+            dry_run=context.dry_run,
+        )
+        lines, changes = [], []
+        for name, one in lost.items():
+            old, new = one.former.logical_unit_name, one.current.logical_unit_name
+            subject, users = Subject("disk", name), response.get("users", {}).get(name, ())
+            if self.keep_current:
+                lines.append(f'Disk "{name}" keeps the WWN {new}.')
+                changes.append(change("kept", subject, [Predicate(f"will keep the WWN {new}")]))
+            else:
+                lines.append(f'Disk "{name}" has its former WWN {old} again.')
+                serial = Difference("serial number", one.current.serial, one.former.serial)
+                changes.append(
+                    change("changed", subject, [Difference("WWN", new, old), serial], users)
+                )
+        if not self.keep_current:
+            context.explain("The data will not be changed. Do not continue on a copy of a server.")
+            lines.append("Reconnect the initiators, and then make a new backup.")
+        if context.dry_run:
+            outcome = Outcome(changes=tuple(changes), harmful=tuple(response["harmful"]))
+            return outcome.with_result(disks=[*lost])
+        return Outcome(tuple(lines)).with_result(disks=[*lost])

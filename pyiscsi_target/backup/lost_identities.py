@@ -1,0 +1,66 @@
+"""Finds the identities that disks had before their state directory was lost.
+
+Without its state, the server generates new identities for the same images. A backup of an image
+then shows an identity that the state has never heard of. Nothing is restored automatically, because
+a cloned server has the same paths, and its disks must not get the WWNs of the originals.
+"""
+
+import os
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from ..config.model import Config
+from ..disks.detached import CREATED
+from ..disks.identities import IDENTITY_KEYS, UNCONFIRMED, identity_of
+from ..disks.images import DOCUMENT
+from ..scsi.identifiers import Identity
+from ..state.store import StateError, StateReader
+from ..storage.base import StorageError
+from .destination import Backup, backups_in
+
+
+@dataclass(frozen=True, slots=True)
+class LostIdentity:
+    """The identity that a disk has in a backup, and the one that it has now."""
+
+    backup: Path
+    entry: dict[str, str]  # the former identity in its stored form
+    former: Identity
+    current: Identity
+
+
+def lost_identities(
+    config: Config, destinations: Iterable[Path], disks: Collection[str] = ()
+) -> dict[str, LostIdentity]:
+    """Return the lost identities by disk. Blocking. Raises StateError.
+
+    Unless `disks` are specified, this ignores disks whose image is new, and those whose identity
+    the user has chosen.
+    """
+    stored = (StateReader(config.server.state_dir).load(DOCUMENT) or {}).get("disks", {})
+    seeds = {entry.get("seed") for entry in stored.values()}
+    suspects = {
+        name
+        for name, entry in stored.items()
+        if entry.get(UNCONFIRMED) and entry.get("format") and not entry.get(CREATED)
+    }
+    wanted = {*(disks or suspects)} & stored.keys() & config.disks.keys()
+    backups: list[Backup] = []
+    for destination in destinations if wanted else ():
+        with suppress(StorageError):
+            backups += backups_in(destination)
+    lost = {}
+    for backup in sorted(backups, key=lambda backup: backup.path.name):
+        entries = (backup.identities() or {}).get("disks", {})
+        for name, image in backup.images.items():
+            if name not in wanted or image.seed is None or image.seed in seeds:
+                continue
+            disk = config.disks[name]
+            if os.path.normcase(image.entry.was) == os.path.normcase(disk.path):
+                entry = {key: str(entries[name].get(key, "")) for key in IDENTITY_KEYS}
+                with suppress(StateError):
+                    both = (identity_of(name, one, disk) for one in (entry, stored[name]))
+                    lost[name] = LostIdentity(backup.path, entry, *both)
+    return {name: one for name, one in lost.items() if one.former != one.current}
