@@ -55,6 +55,7 @@ def record(source, release, *, with_backup=False):
                     run_tool([*program, "backup", config, Path(backups, "backups")], env=env)
                     _pack(Path(backups, "backups"), release / "backup.tar.xz")
             assert server.stop() == 0
+        (folder / "state/spare-space").unlink(missing_ok=True)  # random, and created again
         _pack(folder, release / "served.tar.xz")
     disks = (f"{json.dumps(name)}: {json.dumps(found)}" for name, found in seen.items())
     (release / "seen.json").write_text("{\n" + ",\n".join(disks) + "\n}\n", encoding="utf-8")

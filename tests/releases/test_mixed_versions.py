@@ -14,7 +14,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "756d7015"
+PREVIOUS = "9dd97130"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -61,10 +61,16 @@ COMMANDS = {
         "schedule list config.toml",
         "schedule remove config.toml nightly",
     ],
-    PREVIOUS: [
+    "756d7015": [
         "disk describe config.toml raw scratch",
         "disk list config.toml --disk raw",
         f"target change config.toml {TARGET} --alias lab",
+    ],
+    PREVIOUS: [
+        "disk snapshot three vhdx --description text --config config.toml",
+        "schedule add-snapshots config.toml hourly vhdx --every 1",
+        "schedule remove config.toml hourly",
+        "notification list config.toml",
     ],
 }
 # One process runs them all, because starting each release's program takes seconds.

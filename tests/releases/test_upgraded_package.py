@@ -1,4 +1,4 @@
-"""A running server of the previous release starts its child processes from the new package."""
+"""A running server of an earlier release starts its child processes from the new package."""
 
 import os
 import signal
@@ -17,9 +17,11 @@ from tests.support.system.process import run_tool
 pytestmark = pytest.mark.slow
 
 
-def test_job_and_web_ui_work_after_the_package_is_replaced(tmp_path):
+# 756d7015 starts its job worker from a module that has moved since.
+@pytest.mark.parametrize("release", ["756d7015", PREVIOUS])
+def test_job_and_web_ui_work_after_the_package_is_replaced(tmp_path, release):
     installed, config = tmp_path / "installed", tmp_path / "config.toml"
-    installed.symlink_to(source_of(PREVIOUS, tmp_path / "source"))
+    installed.symlink_to(source_of(release, tmp_path / "source"))
     settings = {"web": "127.0.0.1:0", "backup_folder": tmp_path / "backups"}
     setup = Setup({"data": {"path": "data.vhdx", "size": "8MiB"}}, server=settings)
     with serving(setup, tmp_path, source=installed) as server:
