@@ -12,13 +12,12 @@ from ..config.create import numbers
 from ..config.model import Config
 from ..state.store import StateReader, StateStore
 from ..storage.schemes import is_in_ceph
-from ..util.errors import ErrorKind, UsageError
 from .detached import recorded_images
 from .identities import regenerate_identities, seeds_of
 from .images import DOCUMENT
 from .reservations import document_name
 from .restore_marker import RECORD_KEY, delete_marker, marker_renamed
-from .state_router import state_to_change
+from .state_router import StateRouter, state_to_change
 
 
 def successor_name(state: StateReader, name: str, taken: Collection[str]) -> str | None:
@@ -29,12 +28,7 @@ def successor_name(state: StateReader, name: str, taken: Collection[str]) -> str
     entries = (state.load(DOCUMENT) or {}).get("disks", {})
     if name not in entries or entries[name].get("format", "unknown") is None:
         return None
-    path = (entries[name].get("image") or {}).get("path")
-    if path and is_in_ceph(path):
-        raise UsageError(
-            f'"{name}" is the name of the disk in {path}, whose pool stores its identity and'
-            " reservations under that name; choose another name"
-        ).of_kind(ErrorKind.EXISTS)
+    path = (entries[name].get("image") or {}).get("path", "")
     existing = {image.name for image in recorded_images(state.directory)}
 
     def is_free(other: str) -> bool:
@@ -43,19 +37,21 @@ def successor_name(state: StateReader, name: str, taken: Collection[str]) -> str
             return True
         image = entries[other].get("image") or {}
         is_deleted = other not in existing and not image.get("device")
-        return is_deleted and path is not None and image.get("path") == path
+        return is_deleted and image.get("path") == path and not is_in_ceph(path)
 
     names = (f"{name}-old{suffix}" for suffix in numbers())
     return next(other for other in names if other not in taken and is_free(other))
 
 
-def release_name(state: StateStore, name: str, taken: Collection[str]) -> None:
+def release_name(router: StateRouter, name: str, taken: Collection[str]) -> None:
     """Move a former disk's state to its `successor_name`, so that a new disk can have `name`.
 
     This can be repeated after an interruption. Blocking. Raises ExpectedError.
     """
-    with state.locked(DOCUMENT):
-        successor = successor_name(state, name, taken)
+    with router.locked(DOCUMENT):
+        successor = successor_name(router, name, taken)
+        former = (router.load(DOCUMENT) or {}).get("disks", {}).get(name, {}).get("image") or {}
+        state = router.take_former(former.get("path", ""), [name, successor or name])
         entries = dict((state.load(DOCUMENT) or {}).get("disks", {}))
         entry = entries.pop(name, None)
         if successor is not None:
@@ -63,7 +59,7 @@ def release_name(state: StateStore, name: str, taken: Collection[str]) -> None:
                 state.save(DOCUMENT, {"disks": {**entries, successor: entry}})
         elif entry is not None:
             state.save(DOCUMENT, {"disks": entries})
-        _clear_reservations(state, name)
+        _clear_reservations(state.local, name)
         delete_marker(state.directory, name)
 
 
@@ -97,10 +93,11 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
         return
     with state_to_change(config, directory) as state:
         disks = {**config.disks, new: config.disks[old]}
-        state.locate_disks(config.model_copy(update={"disks": disks}))
+        state.locate_disks(config)
         seeds = seeds_of(state)
         if old not in seeds or seeds.get(new) != seeds[old]:  # else this rename was interrupted
             release_name(state, new, config.disks)
+        state.locate_disks(config.model_copy(update={"disks": disks}))
         entries = (state.load(DOCUMENT) or {}).get("disks", {})
         entry = dict(entries.get(old, {}))
         with _moved(state, old, new, entry):

@@ -11,7 +11,7 @@ there take precedence, because another server may have served the disks last.
 With `moves`, the state directory itself may have come from another machine.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from socket import gethostname
@@ -31,10 +31,11 @@ from .reservations import document_name, is_per_disk, read_boot_id
 class StateRouter(StateStore):
     """A state store that combines the state directory (`local`) and Ceph objects (`pools`)."""
 
-    def __init__(self, local: StateStore, pools: PoolObjects) -> None:
+    def __init__(self, local: StateStore, pools: PoolObjects, former: Sequence[str] = ()) -> None:
         self.directory = local.directory
         self.local = local
         self._pools = pools
+        self._former = former  # the only disks whose identities may be deleted from a pool
         self._locations: dict[str, ObjectReader | None] = {}  # by disk; None: the state directory
         self._owners: dict[str, ObjectReader] = {}  # by name, for per-disk documents
         self._moves = False  # the state directory fails over between two machines
@@ -57,6 +58,20 @@ class StateRouter(StateStore):
         self._moves = config.server.moves
         self._locations.update(locations)
         self._owners = {document_name(disk): one for disk, one in self._locations.items() if one}
+
+    def take_former(self, path: str, names: Sequence[str]) -> "StateRouter":
+        """Forget the location of disks that are not served, so that new ones can be anywhere.
+
+        Returns a store that has them at `path`, and must not be closed. Raises StateError.
+        """
+        former, pool = StateRouter(self.local, self._pools, names), pool_of(path)
+        for name in names:
+            self._locations.pop(name, None)
+            self._owners.pop(document_name(name), None)
+            if pool is not None:
+                location = self._pools.open([pool])[pool]
+                former._locations[name] = former._owners[document_name(name)] = location
+        return former
 
     def require_free(self) -> None:
         """Raise StateError if another server owns any of the Ceph state objects."""
@@ -152,6 +167,7 @@ class StateRouter(StateStore):
         disks = _disks_in(document)
         for one in self._objects():
             known = _disks_in(one.load(DOCUMENT))  # includes disks from earlier configs
+            known = {name: entry for name, entry in known.items() if name not in self._former}
             own = {name: disks[name] for name in self._disks_at(one) & disks.keys()}
             _save_changed(one, DOCUMENT, {"disks": {**known, **own}})
         _save_changed(self.local, DOCUMENT, document)

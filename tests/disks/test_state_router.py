@@ -15,6 +15,7 @@ from pyiscsi_target.disks.reservations import document_name
 from pyiscsi_target.disks.state_router import state_to_read
 from pyiscsi_target.scsi.reservations import ReservationType
 from pyiscsi_target.state.store import StateReader
+from tests.support.frontends.commands import succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
 from tests.support.system.process import run_tool
@@ -102,6 +103,33 @@ async def test_recreated_image_is_not_tied_to_the_old_state_object(machines, cep
     machines.server["ceph_object"] = "another"
     async with machines.serving("two"):
         pass
+
+
+@pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
+async def test_new_disk_takes_the_name_of_a_former_ceph_disk(machines, is_running):
+    """The former disk keeps its identity and reservations in the pool, under its new name."""
+    config = "--config", machines.folder / "one/config.toml"
+
+    async def replace_disk():
+        await succeeds("disk", "detach", "disk", "--force", *config)
+        await succeeds("disk", "add", "disk", "8MiB", *config)
+
+    async def state_of(session, lun):
+        serial = await session.vital_product_data(lun, 0x80)
+        return serial, len((await Reservations(session, lun).read_keys())[1])
+
+    async with machines.serving("one") as (_, session):
+        await Reservations(session, 0).register(KEY)
+        former = await state_of(session, 0)
+        if is_running:
+            await replace_disk()
+    if not is_running:
+        await replace_disk()
+    new = {"path": f"{machines.image['path']}-new", "size": 8 * MIB}
+    async with machines.serving("two", {"disk-old": machines.image, "disk": new}) as (_, session):
+        assert await state_of(session, 0) == former
+        serial, keys = await state_of(session, 1)
+        assert (serial != former[0], keys) == (True, 0)
 
 
 async def test_second_server_cannot_start_with_the_same_disks(machines):
