@@ -168,6 +168,10 @@ async def test_snapshots_of_all_disks_are_created_and_restored_together(tmp_path
             restored = [one["disks"] for one in events(server.process, "snapshot_restored")]
             assert restored == ["data, logs, more", "logs"]
             await go_to(page, "Disks", "copy")
+            await press(page, "Clone")
+            await page.get_by_role("dialog").get_by_label("Target").select_option("")
+            await confirm(page, {"Name": "unmapped"})
+            await expect(page.get_by_role("dialog")).to_contain_text("without a target")
 
 
 @pytest.mark.exhaustive

@@ -26,7 +26,8 @@ const CHOICES = {
     return options.length > 1 && { options };
   },
 
-  "optional targets": (_, { targets }) => ({
+  "optional targets": ({ luns }, { targets }) => ({
+    value: luns?.[0]?.target, // of the disk that is being cloned
     options: [...Object.keys(targets).map((name) => [name, nameOf(name)]), ["", "None (map the disk later)"]],
     flagIfEmpty: "no_target",
   }),
