@@ -359,6 +359,7 @@ def new_backup(destination: Path, time_s: float) -> Iterator[tuple[Path, Path]]:
     final = destination / utc_datetime(int(time_s)).strftime(_TIME_FORMAT)
     make_private_directory(unfinished)
     try:
+        give_to_owner(unfinished, destination)  # who must be able to remove it after a kill
         yield unfinished, final
         hand_over(unfinished, destination)
         rename(unfinished, final, LONG_RETRY_S)

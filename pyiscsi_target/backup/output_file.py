@@ -19,7 +19,7 @@ from ..storage.file.durability import sync_file
 from ..storage.file.engine.calls import best_calls
 from ..storage.file.errors import open_error
 from ..storage.file.file_system import is_remote
-from ..storage.file.new_file import share_blocks
+from ..storage.file.new_file import TEMPORARY_PREFIX, remove_leftovers, share_blocks
 from ..storage.file.ntfs import fill_ntfs_holes, ntfs_attributes
 from ..storage.space import Reserves, SpacePlan
 from ..util.files import open_file
@@ -173,6 +173,7 @@ class FileSystem:
     def probe(cls, directory: Path) -> "FileSystem":
         """Probe a directory, or its parent if it does not exist yet. Raises StorageError."""
         existing = directory if os.path.lexists(directory) else directory.parent
+        remove_leftovers(existing)
         try:
             device = existing.stat().st_dev
             with _temporary(existing) as first, _temporary(existing) as second:
@@ -228,4 +229,4 @@ class FileSystem:
 
 
 def _temporary(directory: Path) -> FileIO:
-    return tempfile.TemporaryFile(buffering=0, prefix=".probe-", dir=directory)
+    return tempfile.TemporaryFile(buffering=0, prefix=TEMPORARY_PREFIX, dir=directory)

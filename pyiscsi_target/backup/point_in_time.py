@@ -56,6 +56,8 @@ class PointInTime:
     """
     tracked: Mapping[str, DirtyBitmap]
     """The changes that the server has seen on the disk that is being read, if it knows them."""
+    changed_bytes: Mapping[str, int]
+    """In a dry run, how much of each tracked disk has changed since the destination's backup."""
 
     @property
     def seeds(self) -> dict[str, str]:

@@ -15,9 +15,11 @@ from ..storage.base import StorageError, StorageFault
 from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap, runs
 from ..storage.file_names import why_unfit_for_backups
 from ..storage.formats import ImageFormat
+from ..storage.images.inspect import data_bytes_at_most
+from ..storage.schemes import image_path
 from ..storage.vhdx.format import DISK_BYTES_MAX
 from ..util.files import remove
-from ..util.permissions import make_private_directory
+from ..util.permissions import give_to_owner, make_private_directory
 from ..version import find_version
 from .checksums import checksum_file
 from .destination import Backup, Image, images_by_disk, new_backup, seal
@@ -45,6 +47,7 @@ from .verification import Progress
 MAX_CHAIN = 32  # VHDX images that depend on each other; then a new full image begins
 CHECK_DAYS = 7  # between complete reads of a disk, and between verifications of its shared data
 
+_OVERHEAD_BYTES = 8 << 20  # the tables and the checksums of an image
 _DAY_S = 86400
 _EARLY_S = 7200  # a nightly job starts at slightly different times, and clocks change by an hour
 
@@ -131,6 +134,22 @@ class Job:
                     f"a raw image of {size} does not fit there; use --format vhdx"
                 )
         return too_large
+
+    def most_bytes(self, served: PointInTime) -> int:
+        """Return a bound for the space that the backup needs, including the room for a merge."""
+        total_bytes = 0
+        images = (image for backup in self.earlier for image in backup.images.values())
+        children = (one for one in images if one.entry.family != one.manifest.id)
+        merged = [one.entry.written_bytes for one in children if one.entry.format == "vhdx"]
+        for disk in served.disks:
+            data_bytes = disk.size_bytes
+            if self.format == "vhdx" or self.file_system.has_holes:
+                data_bytes = data_bytes_at_most(image_path(disk.path, Path()), disk.size_bytes)
+            if self.base_for(disk) is not None:
+                data_bytes = served.changed_bytes.get(disk.name, data_bytes)
+                merged.append(data_bytes if self.format == "vhdx" else 0)
+            total_bytes += data_bytes + _OVERHEAD_BYTES
+        return total_bytes + max(merged, default=0)
 
     def require_same_server(self, served: PointInTime) -> None:
         """Raise StorageError if the destination has the backups of another server.
@@ -281,6 +300,7 @@ def small_files(job: Job, served: PointInTime) -> dict[str, bytes]:
 def _write_small_files(directory: Path, job: Job, served: PointInTime) -> dict[str, bytes]:
     for part in (DISKS, SECRETS, STATE):
         make_private_directory(directory / part)
+        give_to_owner(directory / part, directory)
     files = small_files(job, served)
     for name, content in files.items():
         write_private(directory / name, content)

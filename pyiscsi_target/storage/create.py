@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..util.files import open_file
 from ..util.permissions import give_to_owner
 from .base import BackingStore, ImageKind, StorageError, StorageFault
 from .blocks.chain import paths_between
@@ -18,6 +17,7 @@ from .blocks.image_file import ImageFile
 from .file.allocation import make_sparse, overwrite_in_place
 from .file.engine import FileIo
 from .file.errors import open_error
+from .file.locks import open_locked
 from .file.new_file import new_file
 from .formats import ImageFormat
 from .space import SpacePlan
@@ -78,10 +78,10 @@ def new_image(
         if image.kind is ImageKind.FIXED:
             require_possible(path, image)
             (space or SpacePlan(path, "a fixed image")).require(image.size_bytes, is_data=False)
+        if owner is not None:  # first, so that the owner can remove what a kill leaves
+            give_to_owner(temporary, owner)
         _fill(temporary, path, image, parent)
         yield temporary
-        if owner is not None:
-            give_to_owner(temporary, owner)
 
 
 def create_image(
@@ -100,7 +100,7 @@ def create_image(
 def _fill(file_path: Path, path: Path, image: NewImage, parent: BackingStore | None) -> None:
     """Turn an empty file into a new image, which will be moved to `path`. Raises StorageError."""
     try:
-        fd = open_file(file_path, os.O_RDWR)
+        fd = open_locked(file_path, os.O_RDWR, shared=False)  # see `remove_leftovers`
     except OSError as error:
         raise open_error(error, str(path)) from error
     if image.kind is ImageKind.FIXED:

@@ -4,6 +4,8 @@ import os
 import tempfile
 from pathlib import Path
 
+from .file.new_file import TEMPORARY_PREFIX
+
 
 def folders_of(path: Path) -> tuple[Path, Path]:
     """Return the image's directory, and that of its link target."""
@@ -19,7 +21,7 @@ def may_create(directory: Path, base: Path) -> bool:
 
 def require_writable(directory: Path) -> None:
     """Raise OSError unless files can be created in the directory, which may be missing."""
-    tempfile.TemporaryFile(prefix="pyiscsi-target-", dir=nearest_existing(directory)).close()
+    tempfile.TemporaryFile(prefix=TEMPORARY_PREFIX, dir=nearest_existing(directory)).close()
 
 
 def nearest_existing(directory: Path) -> Path:

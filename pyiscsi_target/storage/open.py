@@ -35,6 +35,7 @@ from .file.engine import FileIo
 from .file.errors import open_error
 from .file.file_system import is_copy_on_write
 from .file.locks import Locks, open_locked, require_no_writer
+from .file.new_file import TEMPORARY_PREFIX
 from .filters import filtered
 from .formats import ImageFormat, format_of
 from .overlay import OverlayStore
@@ -127,7 +128,7 @@ def _memory_file() -> int | None:
 
 
 def _unlinked_file(directory: Path | None = None) -> int:
-    with tempfile.TemporaryFile(prefix="pyiscsi-target-", dir=directory) as file:
+    with tempfile.TemporaryFile(prefix=TEMPORARY_PREFIX, dir=directory) as file:
         make_sparse(file.fileno())
         return os.dup(file.fileno())
 

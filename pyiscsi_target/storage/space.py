@@ -2,7 +2,8 @@
 
 An operation calls `require` with its estimate before it changes anything, in a dry run too. While
 it runs, it calls `take` before each write, because hosts are writing as well. If either raises
-OUT_OF_SPACE, the operation backs out, and the reserve is still there for the hosts.
+OUT_OF_SPACE, the operation backs out, and the reserve is still there for the hosts. An operation
+that knows only an upper bound reports a `warning` instead of refusing.
 """
 
 import os
@@ -62,6 +63,13 @@ class SpacePlan:
             need_bytes = 1
         if need_bytes > 0:
             self.check(need_bytes)
+
+    def warning(self, most_bytes: int) -> str | None:
+        """Return a warning if an operation that needs at most this much may not fit. Blocking."""
+        if most_bytes <= (spare_bytes := max(0, self.spare_bytes())):
+            return None
+        facts = f"up to {format_size(most_bytes)}, but only {format_size(spare_bytes)} can be used"
+        return f"{self.path}: {self.purpose} may need {facts}; it will stop if it does not fit"
 
     def take(self, length_bytes: int) -> None:
         """Raise OUT_OF_SPACE unless a write that allocates this much fits. May block."""

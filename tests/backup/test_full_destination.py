@@ -71,8 +71,19 @@ def test_a_backup_leaves_room_for_its_merge(tmp_path):
         lab.destination = mounted / "backups"
         lab.back_up("--format", "vhdx")
         change(lab, MIB, random.Random(2).randbytes(24 * MIB))  # fits once, but not twice
+        assert "may need up to" in lab.back_up("--dry-run")
         assert "merging the backups" in lab.back_up(status=1)
         assert len(lab.backups()) == 1
+
+
+def test_the_dry_run_of_an_incremental_backup_counts_only_the_changes(tmp_path):
+    lab = lab_with_data(tmp_path, 24 * MIB)
+    with small_file_system(tmp_path) as mounted, lab.serving():
+        lab.destination = mounted / "backups"
+        lab.back_up("--format", "vhdx")
+        lab.write("a", MIB, b"new." * 1024)
+        assert "may need" not in lab.back_up("--dry-run")
+        assert "may need" in lab.back_up("--dry-run", "--full")
 
 
 def test_the_alert_of_a_full_destination_explains_how_to_release_a_removed_disk(lab, tmp_path):

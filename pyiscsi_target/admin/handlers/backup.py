@@ -109,7 +109,9 @@ class BackupRequests:
 
         if request.dry_run:
             identities = await run_in_thread(partial(_load, state, [DOCUMENT]))
-            return response({one: False for one in disks if one.unit.store.is_ready}, identities)
+            answer = response({one: False for one in disks if one.unit.store.is_ready}, identities)
+            changed = {one.name: one.tracker.changed_bytes(request.destination) for one in disks}
+            return answer | {"changed_bytes": {k: v for k, v in changed.items() if v is not None}}
         before = {name: unit.reservations for name, unit in units.items()}
         documents = await run_in_thread(partial(_documents, state, [*units]))
         space = SpacePlan(state.directory, "the data that hosts overwrite meanwhile", reserves)

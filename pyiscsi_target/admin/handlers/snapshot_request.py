@@ -87,8 +87,8 @@ async def change_snapshots(
     """
     name, configured = request.snapshot, disks.configured_images()
     images = {disk: await disks.image(disk, change) for disk in request.disks}
-    reserves = {} if change is RESTORE else await disks.reserves()
-    options = {"is_served": disks.is_served, "reserves": reserves} if change is TAKE else {}
+    reserves = await disks.reserves()
+    options = {"reserves": reserves, **({"is_served": disks.is_served} if change is TAKE else {})}
     for disk, image in images.items():
         if change is TAKE and request.job:
             await disks.read(disk, partial(require_schedulable, image, reserves))

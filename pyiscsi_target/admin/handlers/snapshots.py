@@ -73,7 +73,7 @@ class _ServedImages:
         self._replaced: list[str] = []  # even if they failed to reopen
 
     async def reserves(self) -> Reserves:
-        return (await measure_reserves(self._disks))[0] if self.is_served else {}
+        return (await measure_reserves(self._disks))[0]
 
     async def image(self, disk: str, change: SnapshotChange) -> Path:
         if (served := self._disks.by_name.get(disk)) is None:

@@ -84,6 +84,7 @@ def point_in_time_of(
                 dict(answer["reserves"]),
                 stream.read,
                 stream.tracked,
+                answer.get("changed_bytes", {}),
             )
     except PointInTimeLost as error:
         if is_offline and wait_for_server(state_dir):

@@ -5,6 +5,8 @@ import stat
 import tempfile
 from pathlib import Path
 
+from .new_file import TEMPORARY_PREFIX
+
 WRITABLE = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
@@ -14,7 +16,7 @@ def keeps_modes(directory: Path) -> bool:
     This is tested with a temporary file. Returns True if none can be created.
     """
     try:
-        with tempfile.NamedTemporaryFile(prefix=".pyiscsi-target-", dir=directory) as file:
+        with tempfile.NamedTemporaryFile(prefix=TEMPORARY_PREFIX, dir=directory) as file:
             try:
                 os.chmod(file.name, stat.S_IRUSR)
                 return not os.stat(file.name).st_mode & WRITABLE

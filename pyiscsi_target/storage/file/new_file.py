@@ -8,8 +8,9 @@ import errno
 import os
 import stat
 import tempfile
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ...util import files
@@ -20,7 +21,7 @@ from .allocation import data_runs, make_sparse, overwrite_in_place, overwrites_i
 from .durability import sync_directory
 from .errors import open_error
 from .file_system import reports_holes_reliably
-from .locks import Locks, replace_file
+from .locks import Locks, open_locked, replace_file
 from .ntfs import fill_ntfs_holes
 
 try:
@@ -36,6 +37,10 @@ _CANNOT_SHARE = frozenset(
     {errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL, errno.EXDEV, errno.ENOSYS, errno.EPERM}
 )
 _COPY_BYTES = 4 << 20
+
+TEMPORARY_PREFIX = ".pyiscsi-target-"
+"""Of the unfinished images and the probes that `remove_leftovers` recognizes."""
+_LEFTOVER_AGE_S = 60  # a file that is in use is never unlocked and unchanged for this long
 
 
 @contextmanager
@@ -70,9 +75,22 @@ def require_valid_name(path: Path) -> None:
         raise StorageError(StorageFault.INVALID, f"{path}: {why}")
 
 
+def remove_leftovers(directory: Path) -> None:
+    """Delete the temporary files that killed processes have left in a directory, if possible."""
+    with suppress(OSError):
+        names = [name for name in os.listdir(directory) if name.startswith(TEMPORARY_PREFIX)]
+        for path in map(directory.joinpath, names):
+            with suppress(OSError, StorageError):
+                if (status := path.lstat()).st_mtime < time.time() - _LEFTOVER_AGE_S:
+                    if stat.S_ISREG(status.st_mode) and status.st_size and status.st_nlink == 1:
+                        os.close(open_locked(path, os.O_RDWR, shared=False))
+                    files.remove_tree(path)
+
+
 def _filled(path: Path, replaced: Locks | None) -> Iterator[Path]:
+    remove_leftovers(path.parent)
     try:
-        fd, name = tempfile.mkstemp(".tmp", f".{path.name}.", path.parent)
+        fd, name = tempfile.mkstemp(".tmp", TEMPORARY_PREFIX, path.parent)
         os.close(fd)
     except OSError as error:
         raise open_error(error, str(path)) from error

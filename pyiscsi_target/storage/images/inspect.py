@@ -1,5 +1,6 @@
 """Describing an open image: format, kind, sizes, identity, parents, and how much is allocated."""
 
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from uuid import UUID
@@ -13,6 +14,7 @@ from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd
 from ..vhd.format import DiskType
 from ..vhdx.disk import VhdxDisk
+from .orphans import parents_of
 
 _EXTENTS = 4096  # per request
 
@@ -30,6 +32,15 @@ class ImageDescription:
     identity: UUID | None  # a VHD's unique ID or a VHDX's virtual disk ID
     file_bytes: int  # the length of the file
     allocated_bytes: int  # the space that the file occupies
+
+
+def data_bytes_at_most(image: Path | None, size_bytes: int) -> int:
+    """Return an upper bound for the data of a disk, which may be in use. Blocking."""
+    with suppress(OSError):
+        if image is not None and image.is_file():
+            chain = (image, *parents_of(image))
+            return min(size_bytes, sum(space_used(one, one.stat()) for one in chain))
+    return size_bytes
 
 
 def describe_chain(store: BackingStore) -> list[ImageDescription]:

@@ -20,8 +20,9 @@ import re
 import stat
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
 
 from ...util.errors import ErrorKind
 from ...util.files import REPLACES_OPEN_FILES, RETRY_S, discard, remove
@@ -58,7 +59,7 @@ from .snapshot_marks import (
 
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 COPY_LIMIT_BYTES = 4 << 30  # for a raw file, because I/O is paused while it is copied
-_CHILD_BYTES = 7 << 20  # the log and the tables of a new VHDX child
+_CHILD_BYTES = 6304 << 10  # the headers, the log and the tables of a new VHDX child
 _MANUAL_SNAPSHOTS = 8  # for which jobs leave room in a chain
 
 
@@ -121,41 +122,32 @@ def require_takeable(
         )
         raise StorageError(StorageFault.INVALID, message)
     try:
-        with _trial_files(image) as (source, target):
-            if supports_differencing(image):
-                _link(source, target, image)
-                plan = SpacePlan(snapshot, "the snapshot", reserves or {})
-                plan.require(_CHILD_BYTES, is_data=False)
-            elif not _can_reflink(source, target):
-                _require_copyable(image, snapshot, is_served, reserves or {})
+        if supports_differencing(image):
+            with TemporaryDirectory(prefix=new_file.TEMPORARY_PREFIX, dir=image.parent) as trial:
+                give_to_owner(Path(trial), image)
+                Path(trial, "source").touch()
+                _link(Path(trial, "source"), Path(trial, "target"), image)
+            SpacePlan(snapshot, "the snapshot", reserves or {}).require(_CHILD_BYTES, is_data=False)
+        elif not _has_reflinks(image):
+            _require_copyable(image, snapshot, is_served, reserves or {})
     except OSError as error:
         raise open_error(error, str(snapshot)) from error
 
 
 def require_schedulable(image: Path, reserves: Reserves) -> None:
     """Raise StorageError if a job must not take a snapshot, although an operator could."""
-    if not supports_differencing(image):
-        with mapped_errors(image), _trial_files(image) as (source, target):
-            if not _can_reflink(source, target):
-                message = (
-                    f"{image}: each snapshot would be a full copy, during which I/O is paused;"
-                    " convert the image to VHDX with `disk convert`"
-                )
-                raise StorageError(StorageFault.INVALID, message)
-    elif (depth := len(parents_of(image)) + 1) >= MAX_DEPTH - _MANUAL_SNAPSHOTS:
+    if not (supports_differencing(image) or _has_reflinks(image)):
+        message = (
+            f"{image}: each snapshot would be a full copy, during which I/O is paused;"
+            " convert the image to VHDX with `disk convert`"
+        )
+        raise StorageError(StorageFault.INVALID, message)
+    if (depth := len(parents_of(image)) + 1) >= MAX_DEPTH - _MANUAL_SNAPSHOTS:
         message = (
             f"{image}: its chain has {depth} of at most {MAX_DEPTH} files; delete some snapshots"
         )
         raise StorageError(StorageFault.INVALID, message)
     SpacePlan(image, "a scheduled snapshot", reserves).check()
-
-
-@contextlib.contextmanager
-def _trial_files(image: Path) -> Iterator[tuple[Path, Path]]:
-    """Yield an empty file and an unused path, to test the image's file system."""
-    with TemporaryDirectory(prefix=".pyiscsi-target-", dir=image.parent) as directory:
-        Path(directory, "source").touch()
-        yield Path(directory, "source"), Path(directory, "target")
 
 
 def _require_copyable(image: Path, snapshot: Path, is_served: bool, reserves: Reserves) -> None:
@@ -170,8 +162,9 @@ def _require_copyable(image: Path, snapshot: Path, is_served: bool, reserves: Re
     SpacePlan(snapshot, "the snapshot", reserves).require(data_bytes)
 
 
-def _can_reflink(source: Path, target: Path) -> bool:
-    with source.open("rb") as original, target.open("xb") as copy:
+def _has_reflinks(image: Path) -> bool:
+    unnamed = partial(TemporaryFile, prefix=new_file.TEMPORARY_PREFIX, dir=image.parent)
+    with mapped_errors(image), unnamed() as original, unnamed() as copy:
         return new_file.share_blocks(original.fileno(), copy.fileno())
 
 
@@ -280,10 +273,10 @@ def _replace_with_child(
         discard(temporary)
 
 
-def require_restorable(image: Path, name: str) -> Path:
-    """Return the path of a snapshot that can be restored.
+def require_restorable(image: Path, name: str, reserves: Reserves | None = None) -> Path:
+    """Return the path of a snapshot that can be restored, and with `reserves` check the space.
 
-    Raises StorageError (MISSING; INVALID if a deletion of the snapshot was interrupted).
+    Raises StorageError (MISSING; OUT_OF_SPACE; INVALID if its deletion was interrupted).
     """
     snapshot = existing_snapshot(image, name)
     if deletion_mark(snapshot).exists():
@@ -291,6 +284,14 @@ def require_restorable(image: Path, name: str) -> Path:
             f"{snapshot}: cannot be restored because its deletion was interrupted; delete it again"
         )
         raise StorageError(StorageFault.INVALID, message)
+    if reserves is not None:  # the old image is freed only after the new one has been written
+        plan = SpacePlan(image, "the restore", reserves).temporary()
+        if format_of(image) is ImageFormat.VHDX:
+            if image.exists() and space_used(image, image.stat()) > _CHILD_BYTES:
+                plan.reserves = {}  # this frees space immediately, so it is a way out
+            plan.require(_CHILD_BYTES, is_data=False)
+        elif not (supports_differencing(image) or _has_reflinks(image)):
+            plan.require(new_file.allocated_bytes(snapshot))
     return snapshot
 
 

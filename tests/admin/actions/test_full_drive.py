@@ -1,11 +1,13 @@
 """The way out when the config shares a full file system with the disks."""
 
 import asyncio
+import shutil
 
 import pytest
 
 from pyiscsi_target.util.spare_space import SPARE_BYTES
-from tests.support.frontends.commands import succeeds
+from tests.support.frontends.commands import fails, succeeds
+from tests.support.servers.live import config_of
 from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import MIB
 from tests.support.system.small_file_system import fill_up, small_file_system
@@ -26,3 +28,21 @@ async def test_disks_can_be_removed_although_all_freed_space_is_taken_again(tmp_
             fill_up(directory)
             await succeeds("disk", *command.split(), "--config", drive / "config.toml")
         assert not (drive / "data.vhdx").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["data.vhdx", "data.img"])
+async def test_restore_and_clone_report_a_lack_of_space_in_their_dry_runs(tmp_path, name):
+    (tmp_path / "source.img").write_bytes(b"data" * (2 * MIB))
+    with small_file_system(tmp_path) as drive:
+        await succeeds("disk", "convert", tmp_path / "source.img", drive / name)
+        config_of(tmp_path, disks={"data": {"path": str(drive / name)}})
+        config = "--config", tmp_path / "config.toml"
+        await succeeds("disk", "snapshot", "monday", "data", *config)
+        (drive / "filler").write_bytes(bytes(shutil.disk_usage(drive).free - 10 * MIB))
+        for options in (["--dry-run"], []):
+            error = await fails("disk", "restore", "monday", "data", *config, *options, status=1)
+            assert "not enough space for the restore" in error
+        preview = await succeeds("disk", "clone", "data", "copy", *config, "--dry-run")
+        assert "the clone may need up to" in preview.output
+        assert "not enough space" in await fails("disk", "clone", "data", "copy", *config, status=1)

@@ -4,14 +4,17 @@ import asyncio
 import subprocess
 import sys
 import threading
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 
 from pyiscsi_target.admin.actions import context as context_module
 from pyiscsi_target.admin.actions.all import action_of
 from pyiscsi_target.admin.actions.context import ActionContext
+from pyiscsi_target.admin.actions.job_worker import run_job
 from pyiscsi_target.admin.control import ControlError, ask
+from pyiscsi_target.admin.jobs import scheduler
+from pyiscsi_target.backup.destination import backups_in
 from pyiscsi_target.config.load import load_config
 from tests.support.servers.live import MIB, config_of, serving
 
@@ -117,6 +120,31 @@ async def test_a_backup_waits_for_a_clone(lab, tmp_path):
     async with lab.paused("clone", disk="data", name="copy"):
         backup = await lab.start_waiting("backup", folder=str(tmp_path / "backups"))
     assert (await backup).result["disks"] == ["data", "logs", "copy"]
+
+
+async def test_a_backup_job_waits_for_a_clone(lab, tmp_path, monkeypatch):
+    """The clone has begun to copy, so the server would reject a second point in time."""
+    destination, is_copying, resume = tmp_path / "backups", threading.Event(), threading.Event()
+    await lab.start("add-backup-job", name="nightly", folder=str(destination))
+
+    def pause(done_bytes, total_bytes):
+        is_copying.set()
+        resume.wait()
+
+    async def run_in_thread(run, *_):
+        context = ActionContext(lab.file, inform=lambda _, text: "Waiting" in text and resume.set())
+        return await asyncio.to_thread(run_job, run, context)
+
+    monkeypatch.setattr(scheduler, "run_in_process", run_in_thread)
+    context = ActionContext(lab.file, progress=lambda name: nullcontext(pause))
+    clone = lab.start("clone", disk="data", name="copy", context=context)
+    try:
+        await asyncio.to_thread(is_copying.wait)
+        assert not (await lab.start("run-backup-job", name="nightly")).errors
+    finally:
+        resume.set()
+        await clone
+    assert {*backups_in(destination)[0].images} == {"data", "logs", "copy"}
 
 
 async def test_a_backup_is_not_deleted_while_it_is_restored(lab, tmp_path):

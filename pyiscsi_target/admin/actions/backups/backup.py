@@ -24,6 +24,7 @@ from ....backup.destination import (
     mount_point,
     require_unused,
 )
+from ....backup.merging import require_room_to_merge
 from ....backup.offline_lock import is_locked
 from ....backup.output_file import FileSystem, backup_space
 from ....backup.point_in_time import PointInTime
@@ -52,7 +53,7 @@ from ....storage.base import StorageError, StorageFault
 from ....storage.file.errors import open_error
 from ....storage.schemes import is_volatile
 from ....util.errors import ExpectedError, UsageError
-from ....util.permissions import give_to_owner
+from ....util.permissions import give_to_owner, make_private_directory
 from ....util.times import local_datetime
 from ...control.command_line import command_line
 from ...control.requests import describe_disks
@@ -163,12 +164,12 @@ class BackUp(Action):
         with ExitStack() as stack:
             try:
                 file_system = self._check_destination(context, config, folder)
-                is_new = not os.path.lexists(folder)
-                stack.enter_context(changing(folder))
                 create_state_dir(config, context.file)  # or each run would invent new identities
-                if is_new:  # the server's jobs may use it next
-                    give_to_owner(folder / LOCK, state_dir)
-                    give_to_owner(folder, state_dir)
+                with suppress(FileExistsError):
+                    if not os.path.lexists(folder):
+                        make_private_directory(folder)
+                        give_to_owner(folder, state_dir)  # the server's jobs may use it next
+                stack.enter_context(changing(folder))
                 stack.enter_context(running_backup(state_dir, folder))
                 return self._back_up(context, self._plan(context, config, folder, file_system))
             except InUse:
@@ -228,9 +229,9 @@ class BackUp(Action):
             image_format = next(formats, None) or default_format(folder)
         job = Job(folder, context.file, config, file_system, earlier, image_format, self.disk)
         job.check_days = self.check_every
-        needs_server = context.needs_server
+        options = {"dry_run": True, "destination": job.destination_id}
         with point_in_time_of(
-            config, context.file, self.disk, needs_server=needs_server, dry_run=True
+            config, context.file, self.disk, needs_server=context.needs_server, **options
         ) as served:
             pass
         for disk in served.disks:
@@ -276,6 +277,13 @@ class BackUp(Action):
                 context.explain(f"{old.path} will be kept, because {why}.")
             else:
                 changes.append(change("removed", f"backup {old.path}"))
+        if not self.full:
+            job.choose_bases(plan.seeds)
+        space = backup_space(job.destination, plan.served.reserves)
+        if not (self.keep and expired(job.earlier, self.keep)):  # or their removal makes room
+            require_room_to_merge(job.earlier, space)
+        if warning := space.warning(job.most_bytes(plan.served)):
+            context.inform(logging.WARNING, warning)
         missing = {**plan.served.not_ready, **plan.too_large}
         errors = (f'disk "{name}" will be missing: {why}' for name, why in missing.items())
         outcome = Outcome(errors=tuple(errors), changes=tuple(changes))

@@ -17,8 +17,10 @@ from ....disks.detached import announce_new_image, take_announcement
 from ....disks.reserves import least_reserves
 from ....storage.base import ImageKind
 from ....storage.create import NewImage, new_image
+from ....storage.file.new_file import remove_leftovers
 from ....storage.formats import ImageFormat, format_of
 from ....storage.images.convert import copy_disk, open_writer
+from ....storage.images.inspect import data_bytes_at_most
 from ....storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
 from ....storage.open import open_image, require_creatable
 from ....storage.schemes import image_path, is_volatile
@@ -27,14 +29,14 @@ from ....util.files import discard
 from ....util.permissions import make_directories_for
 from ...control import ControlError, require_support
 from ...jobs.backup_client import point_in_time_of, server_reserves
-from ..action import Action, Button, Disk, FormField, Target, Text
+from ..action import Action, Button, Disk, FormField, Text
 from ..configs import relative_path, require_disk
 from ..context import ActionContext, Outcome
 from ..disk_inventory import list_disks
 from ..inventory import current_status
 from ..locks import POINT_IN_TIME, Lock, disk_lock
 from .luns import free_lun
-from .mappings import Lun, NoTarget, chosen_target
+from .mappings import Lun, NoTarget, OptionalTarget, chosen_target
 from .new_disk import new_image_path, take_name
 from .snapshots import images_with_snapshots
 
@@ -43,6 +45,7 @@ _INHERITED_KEYS = (
     *("physical_block_size", "write_cache", "thin", "copy_offload", "removable", "multi_writer"),
     *("space_warning", "max_iops", "max_throughput", "vendor", "product", "revision"),
 )
+_OVERHEAD_BYTES = 36 << 20  # the tables of a VHDX and, without holes, the rest of a block
 
 
 class CloneDisk(Action):
@@ -65,7 +68,7 @@ class CloneDisk(Action):
         Text | None, Field(description="Copy this snapshot instead of the current data.")
     ] = None
     target: Annotated[
-        Target, Field(description="Target of the new disk.  [default: the target of DISK]")
+        OptionalTarget, Field(description="Target of the new disk.  [default: the target of DISK]")
     ] = None
     lun: Lun = None
     no_target: NoTarget = False
@@ -80,7 +83,7 @@ class CloneDisk(Action):
             source = require_disk(config, context.file, self.disk)
             image = new_image_path(config, context.file, self.name, _clone_format(config, source))
             require_creatable(image, context.file.absolute().parent)
-            snapshot = self._check_source(context, config, source)
+            snapshot, most_bytes = self._check_source(context, config, source)
             quiet = replace(context, inform=lambda level, text: None)
             target, lun = self._add_to_config(quiet, edit, source, image)
             take_name(
@@ -89,7 +92,10 @@ class CloneDisk(Action):
             preview = replace(context, dry_run=True).apply(edit, "")
         reserves = {**least_reserves(image), **server_reserves(config, image)}
         space = SpacePlan(image, "the clone", reserves)
+        remove_leftovers(image.parent)
         space.require(1)  # the source's allocated blocks may hold zeroes, which take no space
+        if warning := space.warning(most_bytes + _OVERHEAD_BYTES):
+            context.inform(logging.WARNING, warning)
         facts = {"disk": self.name, "source": source, "path": str(image.absolute())}
         context.inform(
             logging.WARNING,
@@ -119,8 +125,10 @@ class CloneDisk(Action):
             discard(image)
             raise
 
-    def _check_source(self, context: ActionContext, config: Config, source: str) -> Path | None:
-        """Check that the source can be copied, and return the snapshot's file if any."""
+    def _check_source(
+        self, context: ActionContext, config: Config, source: str
+    ) -> tuple[Path | None, int]:
+        """Check the source, and return the snapshot's file if any, and a bound for its data."""
         if is_volatile(config.disks[source].path):
             raise config_error(context.file, ("disks", source), "a RAM disk cannot be cloned")
         if self.snapshot is not None:
@@ -128,7 +136,7 @@ class CloneDisk(Action):
             snapshot = existing_snapshot(file, self.snapshot)
             if any(one.path == snapshot and not one.is_intact for one in list_snapshots(file)):
                 raise ControlError(f"{snapshot}: cannot be cloned, because it is partly deleted")
-            return snapshot
+            return snapshot, data_bytes_at_most(snapshot, snapshot_size(file, snapshot))
         if (status := current_status(config)) is not None:
             require_support(config.server.state_dir, "forget_changes")  # as `point_in_time_of` does
         only_source = config.model_copy(update={"disks": {source: config.disks[source]}})
@@ -140,7 +148,8 @@ class CloneDisk(Action):
         )
         if not is_ready:
             raise ControlError(f'disk "{source}" is unavailable: {info["problem"] or "not served"}')
-        return None
+        image = image_path(config.disks[source].path, Path())
+        return None, data_bytes_at_most(image, info["size_bytes"] or 0)
 
     def _add_to_config(
         self, context: ActionContext, edit: ConfigEdit, source: str, image: Path

@@ -20,6 +20,7 @@ from ....storage.file.allocation import space_used
 from ....storage.file.durability import sync_directory
 from ....storage.file.file_mark import file_mark
 from ....storage.file.locks import Locks
+from ....storage.file.new_file import remove_leftovers
 from ....storage.formats import format_of
 from ....storage.images import orphans
 from ....storage.images.neighbors import Neighbors
@@ -193,6 +194,7 @@ class DeleteImage(Action):
                         for one in (snapshot, deletion_mark(snapshot), label_file(snapshot)):
                             remove(one, missing_ok=True)
                     remove(path)
+                remove_leftovers(path.parent)
                 sync_directory(path.parent)
             except OSError as error:
                 raise ControlError(f"{path}: {reason(error)}") from error
