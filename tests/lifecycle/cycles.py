@@ -34,10 +34,11 @@ async def trims(lab: Simulation, number: int) -> None:
 
 
 async def disks(lab: Simulation, number: int) -> None:
-    await lab.succeed("clone", disk="quorum", name="copy", lun=2)  # or each takes an unused LUN
+    await lab.succeed("clone", disk="quorum", name="copy")
     await lab.reserve("copy")
     await lab.succeed("detach", disk="copy", force=True)
     await lab.succeed("delete-image", name="copy", confirm="copy")
+    await lab.log_out()  # a LUN is not reused while a host may still associate it with the old disk
 
 
 CYCLES: dict[str, Callable[[Simulation, int], Awaitable[None]]] = {

@@ -12,8 +12,9 @@ from random import Random
 from typing import Self
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.backup.destination import Backup, backups_in
+from pyiscsi_target.backup.destination import REMOVED, VERIFY_LOCK, Backup, backups_in
 from pyiscsi_target.client import Portal
+from pyiscsi_target.storage.file.new_file import TEMPORARY_PREFIX
 from tests.lifecycle.drives import FILLER, Drive, mounted, new_drive
 from tests.lifecycle.processes import Json, Launcher, Process, require, until
 
@@ -70,6 +71,10 @@ class View:
     @property
     def jobs(self) -> dict[str, Json]:
         return self.config.get("backup_jobs", {})
+
+    @property
+    def snapshot_jobs(self) -> dict[str, Json]:
+        return self.config.get("snapshot_jobs", {})
 
     @property
     def images(self) -> list[Path]:
@@ -164,15 +169,19 @@ class Lab:
         return {one.path: one for destination in destinations for one in backups_in(destination)}
 
     def files(self) -> Iterator[Path]:
-        """Yield the files on the drives, except for the state and for empty locks and probes."""
+        """Yield the files on the drives, except for the state, empty locks and `leftovers`."""
         for top in {self.config.parent, self.data.path, self.vault.path}:
             for directory, _, names in os.walk(top):
                 if Path(directory).is_relative_to(self.state_dir):
                     continue
                 for file in (Path(directory, name) for name in names if name != FILLER):
-                    is_helper = file.name.startswith(".") or "pyiscsi-target-" in str(file)
-                    if not is_helper or (file.is_file() and file.stat().st_size):
+                    if TEMPORARY_PREFIX not in str(file) and not _is_lock(file):
                         yield file
+
+    def leftovers(self) -> list[Path]:
+        """Return the temporary files of killed processes, which later commands must remove."""
+        found = (one for drive in self.drives for one in drive.path.rglob(f"{TEMPORARY_PREFIX}*"))
+        return [path for path in found if not path.is_relative_to(self.state_dir)]
 
     async def footprint(self) -> dict[str, int]:
         """Measure what the running server and its files take."""
@@ -191,6 +200,11 @@ class Lab:
             "descriptors": len(os.listdir(f"/proc/{server.pid}/fd")),
             "memory blocks": int(re.findall(r"allocated_blocks=(\d+)", server.stdout)[-1]),
         }
+
+
+def _is_lock(file: Path) -> bool:
+    """Return whether this is a lock, or the link that protects a destination from old versions."""
+    return file.name.endswith(".lock") or file.name in (VERIFY_LOCK, REMOVED)
 
 
 @contextlib.asynccontextmanager

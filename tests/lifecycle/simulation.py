@@ -28,7 +28,7 @@ _RESTORES = {"restore", "restore-disk"}
 _BULK = {"snapshot", "clone", "backup", "run-backup-job", *_REMOVALS, *_RESTORES}
 _MAINTENANCE = {"grow", "describe", "reload", "verify-backups", "create-disk", *_BULK}
 # Their dry runs only announce the work or, for `reload`, also fail for a problem of the machine.
-_UNPREDICTABLE = {"validate", "reload", "run-backup-job", "run-snapshot-job"}
+_UNPREDICTABLE = {"validate", "reload", "run-backup-job"}
 
 
 class Simulation:
@@ -120,7 +120,9 @@ class Simulation:
 
     async def run(self, command: Command, previews: bool = False) -> Run:
         """Run one command, with `previews` after its dry run."""
-        before, is_tight = self.view, self._is_tight()
+        # No plan covers the few blocks of a config, a directory or an empty image.
+        needed_bytes = MIB if command.action in _BULK else 48 * MIB
+        before, is_full = self.view, any(one.free_bytes < needed_bytes for one in self.lab.drives)
         if previews:
             preview = await self._finish(await self._start(command, "--dry-run"))
             self._require_unchanged(before, await self.lab.view(), "a dry run changes nothing")
@@ -131,8 +133,8 @@ class Simulation:
             self._require_unchanged(before, await self.lab.view(), "a failure changes nothing")
         await self._check([run])
         if previews and command.action not in _UNPREDICTABLE:
-            ran_out = preview.succeeded and (is_tight or self._is_tight())
-            is_predicted = preview.succeeded == run.succeeded or ran_out
+            is_doubtful = is_full or "may need up to" in preview.process.stderr
+            is_predicted = preview.succeeded == run.succeeded or (preview.succeeded and is_doubtful)
             details = preview.process.stderr + run.process.stderr
             require(is_predicted, "a dry run predicts the result", details)
         if run.succeeded:
@@ -182,8 +184,27 @@ class Simulation:
         await self._start_server()
         await self._check([run])
 
-    def _is_tight(self) -> bool:
-        return any(drive.free_bytes < 48 * MIB for drive in self.lab.drives)
+    async def cancel_deletion(self, command: Command, point: int) -> None:
+        """Press Ctrl-C while the server deletes a snapshot, before the server's nth effect."""
+        if (server := self.lab.server) is None:
+            return
+        async with self._watched([command]):
+            server.pause_after(point)
+            run = await self._start(command)
+            waits = [asyncio.create_task(one.paused_or_ended()) for one in (server, run.process)]
+            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            server.pause_after(0)
+            if server.is_paused:
+                self._log(f"  # SIGINT before the server's effect {point}")
+                run.process.is_disturbed = True
+                run.process.send(signal.SIGINT)
+                await asyncio.wait(waits, timeout=PAIR_WAIT_S)
+            server.resume()
+            for task in waits:
+                task.cancel()
+            await self._finish(run)
+            await self._finish(await self._start(command, "--dry-run"))  # waits for the server
+        await self._check([run])
 
     @contextlib.asynccontextmanager
     async def _watched(self, commands: Sequence[Command]) -> AsyncIterator[None]:
@@ -224,9 +245,9 @@ class Simulation:
         # The product leaves at least a twentieth free. Below that, only a way out may take space.
         floor_bytes = drive.total_bytes // 50
         is_way_out = actions & (_REMOVALS | {"restore"}) and free_bytes < 2 * floor_bytes
-        if "restore" in actions:  # it creates the new image before it frees the old one
+        if "restore" in actions:  # it is a way out if it frees more than it has borrowed
             drive.settle()
-            lowest_bytes = drive.free_bytes
+            is_way_out = is_way_out or drive.free_bytes > free_bytes
         if actions <= _BULK and free_bytes <= 48 * MIB and not is_way_out:
             is_left = lowest_bytes >= min(floor_bytes, free_bytes - SLACK_BYTES)
             details = f"{free_bytes >> 10} KiB were free, then {lowest_bytes >> 10} KiB"
@@ -387,25 +408,30 @@ class Simulation:
         """Empty the lab with the product's commands, however full it is, and build it again."""
         self._log("# everything is removed")
         await self.hosts.disconnect()
+        for path in self.lab.leftovers():  # only recent ones may still be in use
+            os.utime(path, (0, 0))
         tried: list[Command] = []
         while commands := [one for one in self._removals() if one not in tried]:
             tried.append(commands[0])
             before = self.view.summary()
-            run = await self.run(replace(commands[0], as_root=True))  # root may own a destination
+            run = await self.run(commands[0])
             if run.succeeded and self.view.summary() != before:
                 tried = [one for one in tried if one.action == "attach"]
         left = sorted(map(str, self.view.files - {self.lab.config}))
         left = [file for file in left if "secret" not in file]
         require(not left and not [*self._removals()], "there is always a way out", left[:6])
         await self.build()
+        for directory in {path.parent for path in self.lab.leftovers()}:
+            destination = directory if directory.name == "backups" else directory / "backups"
+            await self._finish(await self._start(Command("backup", {"folder": str(destination)})))
+        require(not (left := self.lab.leftovers()), "temporary files are removed", left)
 
     def _removals(self):
         """Yield the commands that lead to an empty lab, the preferred ones first."""
         view, force = self.view, {"force": True}
         for table, jobs in view.config.items():
             if table.endswith("_jobs"):
-                action = f"remove-{table.removesuffix('_jobs')}-job"
-                yield from (Command(action, {"name": name}) for name in jobs)
+                yield from (Command("remove-backup-job", {"name": name}) for name in jobs)
         for path in sorted(view.backups, reverse=self._seed % 2 == 0):
             yield Command("delete-backup", {"folder": str(path)})
         for one in view.listing["detached"]:
@@ -449,7 +475,20 @@ def _is_done(run: Run, view: View) -> bool:
             return Path(result["path"]) not in view.files
         case "grow":
             return view.disks[fields["disk"]]["size_bytes"] == _bytes(fields["size"])
-        case "snapshot" | "restore":
+        case "snapshot":
+            return all(
+                (fields["snapshot"], fields.get("description", ""))
+                in [(one["name"], one.get("description") or "") for one in disk["snapshots"]]
+                for name, disk in view.disks.items()
+                if name in run.command.disks
+            )
+        case "run-backup-job" if job := view.snapshot_jobs.get(fields["name"]):
+            taken = (
+                sum(one.get("job") == fields["name"] for one in view.disks[name]["snapshots"])
+                for name in job["disks"]
+            )
+            return all(1 <= number <= job["keep"] for number in taken) or "Kept" in str(result)
+        case "restore":
             return all(snapshots)
         case "delete-snapshot":
             return not any(snapshots)
