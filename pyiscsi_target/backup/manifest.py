@@ -77,6 +77,7 @@ class Manifest(BaseModel):
     disks: dict[DiskName, DiskEntry]
     missing: dict[str, str] = {}  # disks that could not be backed up, with the reasons
     excluded: list[str] = []  # disks that were not selected
+    jobs: dict[str, dict[str, Any]] = {}  # see `portable_jobs`
     files: dict[str, str] = {}  # the small files, in base64
     file_digests: dict[str, str] = {}  # the first format has only these
 
@@ -103,6 +104,8 @@ class Verification(BaseModel):
 
     disks: dict[str, Check] = {}
     merged_ns: dict[str, int] = {}  # the modification times that merges gave to its images
+    # Which new results this process writes to the backup
+    stores: Literal["all", "damage", "nothing"] = Field(default="all", exclude=True)
 
 
 def add_range(ranges: Ranges, start: int, end: int) -> None:

@@ -93,6 +93,18 @@ def portable_config(
     return dump_toml(document), {name: file.read_bytes() for file, name in files.items()}
 
 
+def portable_jobs(config: Config, destination: Path) -> dict[str, dict[str, Any]]:
+    """Return the settings of the jobs, which a restored server resumes only on request.
+
+    `destination` is stored as an empty string, because its drive may be mounted elsewhere then.
+    """
+    jobs = {name: job.model_dump(mode="json") for name, job in config.jobs.items()}
+    for name, job in config.backup_jobs.items():
+        if job.destination == destination:
+            jobs[name]["destination"] = ""
+    return jobs
+
+
 def remove_keys(table: MutableMapping[str, Any], keys: Sequence[str]) -> None:
     """Remove keys from a table of a config, if it has them."""
     for key in keys:

@@ -88,12 +88,16 @@ def record(image: Image, check: Check, inform: Inform) -> None:
 def _store(images: Iterable[Image], inform: Inform) -> None:
     for backup, group in groupby(images, key=lambda image: image.backup):
         checks = {image.disk: backup.verification.disks[image.disk] for image in group}
+        is_damaged = any(check.is_damaged for check in checks.values())
+        stores = backup.verification.stores
+        if stores == "nothing" or (stores == "damage" and not is_damaged):
+            continue
         stored = read_verification(backup.path)  # another command may have verified other disks
         stored.disks |= checks
         try:
             write_verification(backup.path, stored)
         except OSError as error:
-            if any(check.is_damaged for check in checks.values()):
+            if is_damaged:
                 text = f"the damage cannot be recorded ({reason(error)}); back up with --full"
                 inform(logging.WARNING, f"{backup.path}: {text}")
 

@@ -14,7 +14,16 @@ from .actions import command_of
 # Without a handler, Python would print log events that repeat the command's own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
 
-_BACKUPS_COMMANDS = ("list", "verify", "delete", "accept", "forget", "restore", "restore-identity")
+_BACKUPS_COMMANDS = (
+    "list",
+    "verify",
+    "delete",
+    "accept",
+    "forget",
+    "restore",
+    "restore-identity",
+    "restore-server",
+)
 
 
 class _BackupCommand(click.Command):

@@ -55,8 +55,9 @@ _RELATED = (
     },
     {
         "disk restore": "Revert disks to a snapshot.",
-        "backups restore": "Overwrite one disk of this server with its backup.",
-        "restore": "Rebuild a whole server from a backup.",
+        "backups restore": "Restore one disk of this server from its backup.",
+        "backups restore-server": "Restore a lost server into an existing, empty config.",
+        "restore": "Rebuild a whole server from a backup, in a new directory.",
     },
 )
 

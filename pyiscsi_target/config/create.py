@@ -181,12 +181,12 @@ def require_unused(path: Path) -> None:
 
 
 @contextmanager
-def _new_text(path: Path, text: str) -> Iterator[Path]:
+def _new_text(path: Path, text: str | bytes) -> Iterator[Path]:
     """Write a temporary owner-only file, and move it to `path` when the block ends."""
     require_unused(path)
     with new_file(path) as temporary:
-        with open(temporary, "w", encoding="utf-8") as file:
-            file.write(text)
+        with open(temporary, "wb") as file:
+            file.write(text.replace("\n", os.linesep).encode() if isinstance(text, str) else text)
             file.flush()
             os.fsync(file.fileno())
         yield temporary
@@ -204,7 +204,7 @@ def secret_file(config: Path, name: str) -> Path:
 
 
 @contextmanager
-def _new_secret(config: Path, file: Path, secret: str) -> Iterator[Path]:
+def _new_secret(config: Path, file: Path, secret: str | bytes) -> Iterator[Path]:
     """Like `_new_text`, but first create the secret's private directory if it needs one."""
     if file.parent != config.parent:
         with suppress(OSError):  # it exists, or writing the file will fail too
@@ -226,7 +226,7 @@ def name_in(config: Path, file: Path) -> str:
 
 @contextmanager
 def new_secret_file(
-    config: Path, secret: str, *, use: str = "chap", dry_run: bool = False
+    config: Path, secret: str | bytes, *, use: str = "chap", dry_run: bool = False
 ) -> Iterator[Path]:
     """Create a secret file for this config. Delete it if the block fails, or after a dry run."""
     files = (secret_file(config, f"{config.stem}.{use}-secret{suffix}") for suffix in numbers())

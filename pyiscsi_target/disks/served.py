@@ -18,10 +18,12 @@ from ..log import log_event
 from ..scsi.identifiers import Identity
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.sense import Asc
+from ..state.store import Document
 from ..storage.base import StorageError, StorageFault
 from ..storage.schemes import is_in_ceph
 from ..storage.unavailable import AbsentStore
 from ..util.threads import run_in_thread
+from .adoption import adopt_identity
 from .backend import backend_of
 from .disk import ServedDisk, settings_of
 from .identities import confirm_identities, identities_of
@@ -128,11 +130,22 @@ class ServedDisks:
 
     async def release_name(self, name: str) -> None:
         """Free the name of a former disk for a new one. Raises ExpectedError."""
+        await run_in_thread(partial(release_name, self._state, name, self._names_other_than(name)))
+
+    async def adopt_identity(
+        self, name: str, identity: Mapping[str, str], documents: Mapping[str, Document]
+    ) -> None:
+        """Free a name for a disk that is being restored, and store its state. See `adoption`."""
+        taken = self._names_other_than(name)
+        await run_in_thread(partial(adopt_identity, self._state, name, taken, identity, documents))
+
+    def _names_other_than(self, name: str) -> set[str]:
+        """Return the disks that are being served. Raises StorageError if `name` is one of them."""
         taken = {*self.by_name, *(disk.name for disk in self.removed)}
         if name in taken:
             message = f'disk "{name}" is still being served; reload the config, then try again'
             raise StorageError(StorageFault.BUSY, message)
-        await run_in_thread(partial(release_name, self._state, name, taken))
+        return taken
 
     async def make_all(
         self, names: Sequence[str], config: Config, identities: Mapping[str, Identity]

@@ -10,6 +10,7 @@ from typing import TypeVar, get_args
 from fastapi import APIRouter
 from typing_extensions import TypedDict
 
+from ..admin.actions.backups.restore_server import FoundBackup, found_backups
 from ..admin.actions.backups.web_backups import device_of, disks_by_device, is_permitted
 from ..admin.actions.context import ActionContext
 from ..admin.actions.disk_inventory import Inventory, read_inventory
@@ -43,11 +44,13 @@ class BackupList(BackupReport):
 
     `permitted` lists the destinations whose backups the web UI may restore and delete.
     `same_file_system` has, for each destination, the disks that share its file system.
+    `found` lists the backups of an earlier server in `backup_folder`.
     """
 
     backup_folder: str | None
     permitted: list[str]
     same_file_system: dict[str, list[str]]
+    found: list[FoundBackup]
 
 
 def inventory_routes(feed: Feed, context: ActionContext) -> APIRouter:
@@ -108,6 +111,7 @@ def _list_backups(context: ActionContext) -> BackupList:
         "backup_folder": None if folder is None else str(folder),
         "permitted": [str(path) for path in paths if is_permitted(config, path)],
         "same_file_system": {str(path): disks.get(device_of(path), []) for path in paths},
+        "found": [*found_backups(config)],
     }
 
 

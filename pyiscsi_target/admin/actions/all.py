@@ -12,6 +12,7 @@ from .backups.backup import BackUp
 from .backups.backups import AcceptDestination, DeleteBackup, ForgetDestination, VerifyBackups
 from .backups.identity import RestoreIdentity
 from .backups.restore import RestoreDisk
+from .backups.restore_server import RestoreServer
 from .backups.schedule import AddJob, AddSnapshotJob, CancelJob, ChangeJob, RemoveJob, RunJob
 from .disks.attach import Attach
 from .disks.clone import CloneDisk
@@ -64,6 +65,7 @@ AnyAction = Annotated[
     | BackUp
     | VerifyBackups
     | RestoreDisk
+    | RestoreServer
     | RestoreIdentity
     | DeleteBackup
     | AcceptDestination

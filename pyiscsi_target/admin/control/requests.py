@@ -136,6 +136,14 @@ class AcceptDeviceRequest(DiskRequest):
     force: bool = False
 
 
+class AdoptIdentityRequest(DiskRequest):
+    identity: dict[str, str]
+    """The seed, serial, vendor and product from a backup."""
+    reservations: dict[str, Any] | None = None
+    ports: dict[str, Annotated[int, Field(ge=1, le=0xFFFF)]] | None = None
+    """The relative target port identifiers to which the reservations refer."""
+
+
 class RestoreIdentityRequest(Request):
     identities: dict[str, dict[str, str]]
     """By disk: its former seed, serial, vendor and product, or nothing to keep the current ones."""
@@ -346,6 +354,7 @@ REQUESTS: Mapping[str, RequestRow] = {
     "restore_identity": RequestRow(
         RestoreIdentityRequest, _CHANGES_DISKS, "restoring the identity of {disks}"
     ),
+    "adopt_identity": RequestRow(AdoptIdentityRequest, _CHANGES_DISKS, "restoring {disks}"),
     "release_name": RequestRow(DiskRequest, _CHANGES_DISKS, "reusing the name of {disks}"),
     "snapshot": RequestRow(SnapshotRequest, _CHANGES_DISKS, "creating a snapshot of {disks}"),
     "restore": RequestRow(SnapshotRequest, _CHANGES_DISKS, "reverting {disks} to a snapshot"),

@@ -7,12 +7,14 @@ from functools import partial
 
 from ...config.values import MAX_SIZE_BYTES
 from ...disks.backend import NewDevice
+from ...disks.reservations import document_name
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
 from ...scsi.reservations import NexusKey, ReservationsNotSaved, ReservationType, State, purge
 from ...scsi.transport_ids import device_name
 from ...server.access.denied_logins import DeniedLogins
+from ...server.identity.port_numbers import PORTS
 from ...state.store import StateError
 from ...storage.base import StorageError
 from ...storage.images.orphans import Images
@@ -21,6 +23,7 @@ from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import (
     AcceptDeviceRequest,
+    AdoptIdentityRequest,
     ClearLostRequest,
     DiskRequest,
     InitiatorChangeRequest,
@@ -80,6 +83,7 @@ class DiskRequests:
             "resize": self._resize,
             "accept_device": self._accept_device,
             "release_name": self._release_name,
+            "adopt_identity": self._adopt_identity,
             "restore_identity": self._restore_identity,
         }
 
@@ -100,6 +104,19 @@ class DiskRequests:
             await self._disks.restore_identities(request.identities)
         except StateError as error:
             raise ControlError(str(error)) from error
+        return {}
+
+    async def _adopt_identity(self, request: AdoptIdentityRequest) -> Json:
+        """Store the `identity` of a disk that is about to be restored under an unused name."""
+        documents = {}
+        if request.reservations is not None:
+            documents[document_name(request.disk)] = {**request.reservations, "disk": request.disk}
+        if request.ports is not None:
+            if self._units or len({*request.ports.values()}) < len(request.ports):
+                raise ControlError("the target ports of this backup cannot be restored")
+            documents[PORTS] = {"numbers": request.ports}
+        if not request.dry_run:
+            await self._disks.adopt_identity(request.disk, request.identity, documents)
         return {}
 
     async def _release_name(self, request: DiskRequest) -> Json:

@@ -4,14 +4,16 @@ import logging
 import os
 import re
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from ...config.create import numbers
 from ...config.load import load_config
+from ...config.model import Config
 from ...config.values import format_size
 from ...state.store import StateError, is_in_use
 from ...storage.base import ImageKind, StorageError, StorageFault
@@ -26,6 +28,7 @@ from ...util.permissions import make_private_directory
 from ...util.user_text import read_text
 from ..destination import (
     UNFINISHED,
+    Backup,
     Image,
     hand_over,
     is_backup,
@@ -68,10 +71,19 @@ class RestoreOptions:
 class Restored:
     """Which backup was restored, and what is missing from the result or damaged in it."""
 
-    backup: Path
+    source: Candidate
     disks: Sequence[str]
     problems: Sequence[str]
     newer_copies: Mapping[str, Path]  # by disk: a later backup that has it, but was not usable
+    formats: Mapping[str, ImageFormat]  # of the new images
+
+    @property
+    def backup(self) -> Path:
+        return self.source.backup.path
+
+
+Configure = Callable[[Backup, Mapping[str, ImageFormat], Inform], Config]
+"""Prepares the directory for a backup whose disks get these formats, and returns their config."""
 
 
 def restore(source: Path, options: RestoreOptions, inform: Inform, progress: Progress) -> Restored:
@@ -85,36 +97,59 @@ def restore(source: Path, options: RestoreOptions, inform: Inform, progress: Pro
     if warning := file_system.secrets_warning:
         inform(logging.WARNING, warning)
     _in_the_way(options, source)
+    space = SpacePlan(options.into, "the restored disks")
+
+    def restore_in(new: Path) -> Restored:
+        configure = partial(_write_small_files, new, options)
+        images = ImageRestore(new, options, file_system, space, configure, inform, progress)
+        return images.best_of(candidates)
+
     if options.dry_run:
         require_unused(options.into)
         with TemporaryDirectory(prefix="pyiscsi-target-") as temporary:
-            new = Path(temporary) / "new"
-            return _Restore(new, options, file_system, inform, progress).best_of(candidates)
+            return restore_in(Path(temporary) / "new")
     with locked(options.into):
         new = options.into / UNFINISHED
         try:
-            restored = _Restore(new, options, file_system, inform, progress).best_of(candidates)
+            restored = restore_in(new)
             _move_into_place(new, _in_the_way(options, source), inform)
         finally:
             remove_tree(new)
     return restored
 
 
-class _Restore:
-    """Builds a server in the temporary directory `new`."""
+def _write_small_files(
+    new: Path,
+    options: RestoreOptions,
+    backup: Backup,
+    formats: Mapping[str, ImageFormat],
+    inform: Inform,
+) -> Config:
+    remove_tree(new)
+    for directory in (new, new / DISKS, new / SECRETS, new / STATE):
+        make_private_directory(directory)
+    write_config(backup, new, formats, inform, as_copy=options.as_copy, portals=options.portals)
+    return load_config(new / CONFIG)
+
+
+class ImageRestore:
+    """Chooses a backup, and writes its images to the temporary directory `new`."""
 
     def __init__(
         self,
         new: Path,
         options: RestoreOptions,
         file_system: FileSystem,
+        space: SpacePlan,
+        configure: Configure,
         inform: Inform,
         progress: Progress,
     ) -> None:
         self._new, self._options, self._file_system = new, options, file_system
         self._inform, self._progress = inform, progress
         self._inspector = Inspector(inform, progress)
-        self._space = SpacePlan(options.into, "the restored disks")
+        self._space, self._configure = space, configure
+        self._formats: dict[str, ImageFormat] = {}
 
     def best_of(self, candidates: Sequence[Candidate]) -> Restored:
         """Restore the first candidate that is intact, or else as much as possible of the best."""
@@ -137,6 +172,11 @@ class _Restore:
             problems_text = "; ".join(result.problems)
             raise ExpectedError(f"{best.backup.path}: no disk is intact: {problems_text}")
         return result
+
+    def plan(self, candidate: Candidate) -> Restored:
+        """Check that a candidate fits, without reading its images. Raises ExpectedError."""
+        self._prepare(candidate, self._inform)
+        return self._result(candidate, [candidate])
 
     def _problems(self, candidate: Candidate) -> list[str]:
         known = self._inspector.known_problems
@@ -163,26 +203,30 @@ class _Restore:
             for image in candidate.images
             if not self._inspector.known_problems(image)
         }
-        return Restored(chosen.backup.path, disks, problems, newer)
+        return Restored(chosen, disks, problems, newer, self._formats)
+
+    def _prepare(self, candidate: Candidate, inform: Inform) -> dict[str, NewImage]:
+        """Choose the formats and check the space. Returns the image to create for each disk."""
+        images = candidate.backup.images
+        self._formats = {name: self._usual_format(image) for name, image in images.items()}
+        wanted = dict(self._new_images(candidate.images, inform))
+        copies = [(one, wanted[one.disk]) for one in candidate.images if self._is_wanted(one)]
+        require_space(self._space, copies)
+        self._formats |= {name: one.format for name, one in wanted.items()}
+        return wanted
 
     def _write(self, candidate: Candidate, *, strict: bool) -> bool:
         """Restore a candidate. With `strict`, returns False at the first damaged disk."""
-        new, options, backup = self._new, self._options, candidate.backup
-        remove_tree(new)
-        for directory in (new, new / DISKS, new / SECRETS, new / STATE):
-            make_private_directory(directory)
+        options, backup = self._options, candidate.backup
+        if not options.dry_run:  # the images of an earlier candidate need space
+            remove_tree(self._new)
         messages: list[tuple[int, str]] = []  # they matter only if this backup is the one
 
         def note(level: int, text: str) -> None:
             messages.append((level, text))
 
-        formats = {name: self._usual_format(image) for name, image in backup.images.items()}
-        wanted = dict(self._new_images(candidate.images, note))
-        copies = [(one, wanted[one.disk]) for one in candidate.images if self._is_wanted(one)]
-        require_space(self._space, copies)
-        formats |= {name: one.format for name, one in wanted.items()}
-        write_config(backup, new, formats, note, as_copy=options.as_copy, portals=options.portals)
-        disks = load_config(new / CONFIG).disks
+        wanted = self._prepare(candidate, note)
+        disks = self._configure(backup, self._formats, note).disks
         total_bytes, done_bytes = sum(image.entry.size_bytes for image in candidate.images), 0
         for image in candidate.images:
             if image.disk not in disks:
@@ -210,7 +254,9 @@ class _Restore:
         if self._options.dry_run:
             return self._inspector.read(image, progress)
         path = self._new / DISKS / f"{image.disk}{wanted.format.value}"
-        with extracted(image, path, wanted, self._space, self._inform, progress) as content:
+        with extracted(
+            image, path, wanted, self._space, self._inform, progress, owner=self._new
+        ) as content:
             self._inspector.add(content)
         if not self._is_wanted(image):
             remove(path)

@@ -13,7 +13,7 @@ from ...config.model import Config
 from ...config.values import Endpoint
 from ...state.store import StateError, StateStore
 
-_PORTALS, _PORTS = "portals", "target-ports"
+_PORTALS, PORTS = "portals", "target-ports"
 
 
 def portal_tags(config: Config, store: StateStore) -> list[int]:
@@ -38,7 +38,7 @@ def number_ports(
     They are unique across the server, because a disk may be in several targets. Raises StateError.
     """
     keys = {f"{portal} {target}": (target, portal) for target in targets for portal in portals}
-    numbers = _number(list(keys), _PORTS, store)
+    numbers = _number(list(keys), PORTS, store)
     return {pair: numbers[key] for key, pair in keys.items()}
 
 

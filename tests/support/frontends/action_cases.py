@@ -251,6 +251,16 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         do("accept-destination", Effect.OTHER, folder=BACKUPS),
         do("forget-destination", Effect.OTHER, folder=BACKUPS),
     ],
+    "recovery": [
+        do("backup", folder=BACKUPS),
+        do("restore-disk", folder=BACKUPS, disk="vhd", as_copy=True),
+        do("detach", disk="raw", force=True),
+        do("restore-disk", folder=BACKUPS, disk="raw"),
+        do("restore-server", Effect.REJECTED, folder=BACKUPS),
+        *(do("detach", disk=disk, force=True) for disk in (*IMAGES, "vhd-copy")),
+        do("remove-target", name=TARGET),
+        do("restore-server", folder=BACKUPS),
+    ],
     "jobs": [
         do("add-backup-job", name="nightly", folder=BACKUPS),
         do("change-backup-job", name="nightly", keep=3),

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+from collections.abc import Mapping
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +14,6 @@ from pydantic import Field
 from ....backup.destination import (
     Backup,
     Image,
-    is_backup,
     local_directory,
 )
 from ....backup.output_file import FileSystem
@@ -42,12 +42,17 @@ from ...control import ControlError, Incoming, Json, NotRunning, answer_in, ask
 from ...handlers.offline import ask_for_data
 from ...handlers.restore import PIECE
 from ...jobs.backup_client import server_reserves
-from ..action import Action, Button, Disk, FormField
+from ...jobs.backup_report import current_seeds, is_removed
+from ..action import Action, Button, Disk, FormField, Text
+from ..configs import listed
 from ..context import ActionContext, Outcome, change
+from ..disks.new_disk import fresh_name
 from ..disks.resize import sizes_in_config
-from ..locks import Lock, backups_lock, disk_lock
+from ..locks import Lock, disk_lock
 from .backups import Folder, existing_backups
-from .web_backups import is_permitted, is_permitted_backup, outside_config
+from .recovery import source_lock
+from .restore_new_disk import restore_new_disk
+from .web_backups import is_permitted, require_permitted_backup
 
 
 class RestoreDisk(Action):
@@ -57,10 +62,13 @@ class RestoreDisk(Action):
     been renamed. The server may be running: DISK is not ready while it is restored, and its hosts
     then receive a unit attention. The disk keeps its serial number, WWN, reservations, image format
     and snapshots. If its image file is missing, it is recreated.
+
+    If DISK has been deleted, it is added again with its format, settings, serial number and WWN,
+    but without reservations. It is mapped to its old target if that still exists.
     """
 
     command = "backups restore"
-    summary = "Overwrite one disk with its backup."
+    summary = "Restore one disk, a deleted disk or a copy from a backup."
     button = Button(
         "backup", "Restore", 'Restore disk "{disk}" from a backup', "Restore", destructive=True
     )
@@ -69,6 +77,18 @@ class RestoreDisk(Action):
     action: Literal["restore-disk"] = "restore-disk"
     folder: Folder
     disk: Annotated[Disk, FormField("Disk", choices="disks of backup")]
+    as_copy: Annotated[
+        bool,
+        Field(
+            description="Restore a new disk with a new WWN, and do not map it. DISK is not changed."
+        ),
+        FormField("Restore as", choices="original or copy"),
+    ] = False
+    name: Annotated[
+        Text | None,
+        Field(description="Name of the copy or of the deleted disk.  [default: DISK-copy or DISK]"),
+        FormField("New name", choices="restored name"),
+    ] = None
     connected: Annotated[
         bool,
         Field(
@@ -92,32 +112,48 @@ class RestoreDisk(Action):
         """Also select one backup, so that no older copy than the previewed one is restored."""
         config, folder = context.load(), Path(self.folder)
         if is_permitted(config, folder):
-            seed = seeds_of(StateReader(config.server.state_dir)).get(self.disk)
-            images = self._copies(local_directory(self.folder), seed)
+            images = self._copies(config, existing_backups(local_directory(self.folder)))
             folder = next((one for one in images if one.is_good), images[0]).backup.path
-        if not is_permitted_backup(config, folder):
-            raise outside_config(folder, self.command)
+        require_permitted_backup(config, folder, self.command)
         return self.model_copy(update={"folder": str(folder)})
 
-    def _copies(self, folder: Path, seed: str | None) -> list[Image]:
-        if not (images := copies_of(self.disk, seed, existing_backups(folder))):
-            raise UsageError(f'{folder}: contains no copy of disk "{self.disk}"')
+    def _copies(self, config: Config, backups: list[Backup]) -> list[Image]:
+        if self.name and not self.as_copy:  # another disk may have taken the deleted disk's name
+            current = current_seeds(config)
+            if deleted := [
+                it for it in copies_of(self.disk, None, backups) if is_removed(it, current)
+            ]:
+                return deleted
+        seed = seeds_of(StateReader(config.server.state_dir)).get(self.disk)
+        if not (images := copies_of(self.disk, seed, backups)):
+            known = listed(sorted({name for backup in backups for name in backup.images}))
+            folder = local_directory(self.folder)
+            raise UsageError(f'{folder}: contains no copy of disk "{self.disk}", only of: {known}')
         return images
 
+    def _changed_disk(self, config: Config) -> str:
+        default = fresh_name(f"{self.disk}-copy", config.disks) if self.as_copy else self.disk
+        return self.name or default
+
     def locks(self, config: Config) -> list[Lock]:
-        folder = local_directory(self.folder)
-        destination = folder.parent if is_backup(folder) else folder
-        return [disk_lock(config, self.disk), backups_lock(destination, shared=True)]
+        return [disk_lock(config, self._changed_disk(config)), source_lock(self.folder)]
 
     def run(self, context: ActionContext) -> Outcome:
-        config, folder = context.load(), local_directory(self.folder)
-        seeds = seeds_of(StateReader(config.server.state_dir))
-        if self.disk not in config.disks:
-            name = self._new_name(context, config, seeds, existing_backups(folder))
+        config, backups = context.load(), existing_backups(local_directory(self.folder))
+        for backup in backups if context.dry_run else ():
+            backup.verification.stores = "nothing"
+        images, seeds = self._copies(config, backups), current_seeds(config)
+        is_new = self.as_copy or self.name is not None
+        if not is_new and self.disk not in config.disks and (name := _name_now(images[0], seeds)):
+            context.inform(logging.INFO, f'Disk "{self.disk}" is now named "{name}".')
             is_locked = name.casefold() == self.disk.casefold()
             return self.model_copy(update={"disk": name}).run(replace(context, has_locks=is_locked))
-        seed = seeds.get(self.disk)
-        images = self._copies(folder, seed)
+        if is_new or self.disk not in config.disks:
+            name = self._changed_disk(config)
+            return restore_new_disk(
+                context, images, name, as_copy=self.as_copy, damaged=self.damaged
+            )
+        seed = seeds[self.disk]
         file = image_path(config.disks[self.disk].path, base_dir_of(context.file))
         if file is None or os.path.lexists(file) or file.is_relative_to("/dev"):
             file = None  # the disk is overwritten in place
@@ -149,22 +185,12 @@ class RestoreDisk(Action):
             disk=self.disk, backup=str(image.backup.path), size_bytes=image.entry.size_bytes
         )
 
-    def _new_name(
-        self, context: ActionContext, config: Config, seeds: dict[str, str], backups: list[Backup]
-    ) -> str:
-        """Return the current name of a disk that has been renamed. Raises UsageError."""
-        names = {seeds[name]: name for name in config.disks if name in seeds}
-        for image in copies_of(self.disk, None, backups)[:1]:
-            if name := names.get(seed_of(image) or ""):
-                context.inform(logging.INFO, f'Disk "{self.disk}" is now named "{name}".')
-                return name
-        known = ", ".join(config.disks)
-        raise UsageError(f'{context.file}: has no disk "{self.disk}", only: {known}')
-
     def _check_identity(self, image: Image, seed: str | None) -> str | None:
         """Describe a copy with another identity. Raises ExpectedError unless it is forced."""
         if (text := _other_identity(image, seed)) and not self.force:
-            raise ExpectedError(f"{text}; use --force to restore it anyway")
+            raise ExpectedError(
+                f"{text}; use --force to restore it anyway, or --name to add it as a separate disk"
+            )
         return text
 
     def _request(self, image: Image) -> Json:
@@ -274,7 +300,8 @@ class RestoreDisk(Action):
             context.explain(f"In this backup, {problem}")
         if foreign := _other_identity(image, seed):
             if not self.force:
-                return replace(outcome, harmful=(*outcome.harmful, foreign))
+                reason = f"{foreign}; to keep both disks, go back and enter a new name"
+                return replace(outcome, harmful=(*outcome.harmful, reason))
             context.explain(foreign)
         return outcome
 
@@ -362,6 +389,11 @@ class RestoreDisk(Action):
         except ExpectedError as error:
             text = f"The disk stays larger than its backup, with zeroes at the end: {error}"
             context.inform(logging.WARNING, text)
+
+
+def _name_now(image: Image, seeds: Mapping[str, str | None]) -> str | None:
+    """Return the configured disk that has the identity of an image."""
+    return next((name for name, seed in seeds.items() if seed and seed == image.seed), None)
 
 
 def _restore_space(config: Config, file: Path) -> SpacePlan:

@@ -12,7 +12,8 @@ from typing import Annotated, Literal, Self
 import tomlkit
 from pydantic import Field
 
-from ....backup.destination import local_directory
+from ....backup.destination import backups_in, local_directory
+from ....backup.retention import expired
 from ....config.backup_jobs import (
     DEFAULT_SNAPSHOTS,
     DEFAULT_TIME,
@@ -33,10 +34,10 @@ from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....config.toml_layout import remove_table
 from ....storage.images.snapshots import require_schedulable
-from ....util.errors import UsageError
+from ....util.errors import ExpectedError, UsageError
 from ...control import ControlError, Json, NotRunning, ask
 from ...control.command_line import command_line
-from ...jobs.backup_report import known_destinations
+from ...jobs.backup_report import current_seeds, known_destinations
 from ...jobs.destination import check_destination
 from ...jobs.history import server_time_zone
 from ..action import Action, Button, FormField, Text, Value
@@ -194,6 +195,10 @@ class AddJob(Action):
         if self.keep is not None and checked["backups"] >= self.keep:
             text = f"{folder} already has backups, and the job will delete all but the newest"
             context.inform(logging.WARNING, f"{text} {self.keep}.")
+            with suppress(ExpectedError):  # only the server may be able to read them
+                seeds = [*filter(None, current_seeds(config).values())]
+                if old := [one.path.name for one in expired(backups_in(folder), self.keep, seeds)]:
+                    context.inform(logging.WARNING, f"Its first run will delete: {', '.join(old)}")
         return checked
 
 

@@ -11,7 +11,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from ....backup.destination import is_backup
+from ....backup.destination import Backup, is_backup
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....storage.schemes import image_path
@@ -45,6 +45,15 @@ def is_permitted_backup(config: Config, backup: Path) -> bool:
         and not is_link(path)
         and is_backup(path)
     )
+
+
+def require_permitted_backup(config: Config, backup: Path, command: str) -> None:
+    """Raise ControlError unless the web UI may restore from a backup. Blocking."""
+    if not is_permitted_backup(config, backup):
+        raise outside_config(backup, command)
+    for image in Backup.load(_normalized(backup)).images.values():
+        if is_link(image.path) or is_link(image.path.parent):
+            raise outside_config(image.path, command)
 
 
 def outside_config(folder: object, command: str) -> ControlError:

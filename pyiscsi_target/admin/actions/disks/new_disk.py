@@ -175,10 +175,8 @@ def directories_for_new_images(config: Config, file: Path) -> list[Path]:
     return [*directories] or [file.absolute().parent / DEFAULT_DIRECTORY]
 
 
-def new_image_path(
-    config: Config, file: Path, name: str, image_format: ImageFormat, directory: Path | None = None
-) -> Path:
-    """Return the image path for a brand-new disk called `name`. Raises ExpectedError."""
+def require_unused_name(config: Config, file: Path, name: str) -> None:
+    """Raise ExpectedError unless a new disk can be called `name`."""
     if not _DISK_NAME.fullmatch(name):
         raise UsageError(
             f'"{name}" is not a valid disk name; use up to 64 letters, digits, ".", "_" and "-",'
@@ -187,6 +185,13 @@ def new_image_path(
     if name in config.disks:
         message = "already exists; choose a different name"
         raise config_error(file, ("disks", name), message, ErrorKind.EXISTS)
+
+
+def new_image_path(
+    config: Config, file: Path, name: str, image_format: ImageFormat, directory: Path | None = None
+) -> Path:
+    """Return the image path for a brand-new disk called `name`. Raises ExpectedError."""
+    require_unused_name(config, file, name)
     directory = directory or directories_for_new_images(config, file)[0]
     image = directory / f"{name}{image_format.value}"
     require_valid_name(image)

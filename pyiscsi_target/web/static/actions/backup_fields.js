@@ -59,6 +59,12 @@ export const BACKUP_CHOICES = {
     none: "This backup has no readable disks.",
   }),
 
+  "original or copy": () => ({
+    options: [["", "The original disk"], ["true", "A copy, as a new disk"]],
+    hint: "The original is overwritten, or added again if it was deleted. A copy has a new WWN and is not mapped.",
+  }),
+  "restored name": () => ({ hint: "For a copy, or for a deleted disk whose name another disk has taken." }),
+
   "if damaged": ({ disks }) => disks.some(({ damaged }) => damaged) && {
     options: [["", "Do not restore it"], ["true", "Restore what remains"]],
   },

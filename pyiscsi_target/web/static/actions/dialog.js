@@ -23,7 +23,7 @@ import { drawField, fieldsOf, filled, neededChoices, valuesOf } from "./fields.j
 const PATH = "api/actions";
 const WAIT_S = 1; // for the result of an action, before the server responds with its progress
 const FEW = 5; // entries of a list that are shown initially
-const ADDS_LUN = ["attach", "create-disk", "clone", "map"];
+const ADDS_LUN = ["attach", "create-disk", "clone", "map", "restore-disk"];
 const REMOVES_OBJECT = ["detach", "remove-target"];
 
 const dialog = document.createElement("dialog");

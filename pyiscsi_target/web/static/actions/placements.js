@@ -40,6 +40,7 @@ export const PLACEMENTS = {
   "deletable image": ({ kind, name, why_kept: why }) => kind === "detached image" && !why && { name },
   "pending edits": ({ kind }) => kind === "pending edits" && {},
   "backup": ({ kind, path }) => kind === "backup" && { folder: path },
+  "backup for empty server": ({ kind, path, isForEmptyServer }) => kind === "backup" && isForEmptyServer && { folder: path },
   "backup job": ({ kind, name }) => kind === "job" && { name },
   "idle backup job": ({ kind, name, running }) => kind === "job" && !running && { name },
   "running backup job": ({ kind, name, running }) => kind === "job" && running && { name },

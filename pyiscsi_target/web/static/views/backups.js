@@ -6,6 +6,7 @@ import { h } from "../dom.js";
 import { age, bytes, capitalized, dateTime, sentence, serverZone } from "../format.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { actionsColumn } from "../parts/lists.js";
+import { drawRecovery, isEmptyServer } from "../parts/recovery.js";
 import { resource } from "../resources.js";
 import { table } from "../table.js";
 import { badge, emptyState, facts, none, panel, viewTitle } from "../widgets.js";
@@ -19,7 +20,7 @@ const COLUMNS = [
   { title: "Size", style: "wider number", cell: (backup) => bytes(backup.size_bytes) },
   { title: "Written", style: "wide number", cell: (backup) => bytes(backup.written_bytes) },
   { title: "Last verified", style: "wider", cell: ({ verified }) => (verified ? dateTime(verified) : none("Never")) },
-  actionsColumn((backup) => actionsFor({ ...backup, kind: "backup" }, { except: backup.isPermitted ? [] : ["restore-disk", "delete-backup"] })),
+  actionsColumn((backup) => actionsFor({ ...backup, kind: "backup" }, { except: backup.isPermitted ? [] : ["restore-disk", "restore-server", "delete-backup"] })),
 ];
 
 const JOB_COLUMNS = [
@@ -31,7 +32,8 @@ const JOB_COLUMNS = [
   actionsColumn((job) => actionsFor({ ...job, kind: "job" }, { except: ["cancel-backup-job"] })),
 ];
 
-export function backupsView({ status, now }) {
+export function backupsView(model) {
+  const { status } = model;
   if (!status.server.config) {
     return [viewTitle("Backups"), emptyState("backups", "Backups are unavailable", "This server was started without a configuration file.")];
   }
@@ -44,9 +46,10 @@ export function backupsView({ status, now }) {
     drawAlerts(status, status.summary.filter(({ kind }) => kind.startsWith("backup_"))),
     error && h("p.banner", `Cannot list the backups: ${sentence(error, false)}`),
     !value && !error && h("p.soft", "Loading…"),
+    drawRecovery(model, value),
     value && sameFileSystem(value),
     jobs.length > 0 && panel("Backup jobs", null, table("backup jobs", JOB_COLUMNS, jobs)),
-    destinations.map((one) => destination(one, value, jobs, now)),
+    destinations.map((one) => destination(one, value, jobs, model)),
     value && !value.backup_folder && !jobs.length && emptyState("backups", "No backup directory is configured",
       `To run backups from the web UI, add this line to the [server] section of ${status.server.config}, and reload the configuration.`,
       lines('backup_folder = "/path/to/backups"')),
@@ -61,12 +64,13 @@ function sameFileSystem({ same_file_system: shared, permitted }) {
       folder.startsWith("/") ? "Mount another drive or a network share there." : "Set backup_folder in the config to a folder on another drive."));
 }
 
-function destination(one, { backup_folder: backupFolder, permitted }, jobs, now) {
+function destination(one, { backup_folder: backupFolder, permitted }, jobs, model) {
   const { folder } = one;
   const last = one.last_success ?? one.backups.find(({ status }) => status === "ok")?.time; // an earlier server may have made it
   const backups = one.backups.map((backup) => ({
     ...backup,
     isPermitted: permitted.includes(folder),
+    isForEmptyServer: isEmptyServer(model),
     keptFor: one.kept.filter((kept) => kept.backups.includes(backup.name)).map(({ disk }) => `Kept for disk "${disk}"`),
   }));
   const isConfigured = folder === backupFolder || jobs.some((job) => job.destination === folder);
@@ -77,7 +81,7 @@ function destination(one, { backup_folder: backupFolder, permitted }, jobs, now)
   return panel(folder, !isConfigured && actionsFor({ ...one, kind: "destination" }),
     facts(
       ["Last result", lastResult(one)],
-      ["Last successful backup", last ? `${dateTime(last)} (${age(last, now)} ago)` : "Never"],
+      ["Last successful backup", last ? `${dateTime(last)} (${age(last, model.now)} ago)` : "Never"],
       ["Format", { raw: "Raw images", vhdx: "VHDX images" }[one.format]]),
     [one.error, one.unavailable].filter(Boolean).map((text) => h("p.problem", sentence(text))),
     one.kept.map((kept) => whyKept(kept, folder, permitted.includes(folder))),

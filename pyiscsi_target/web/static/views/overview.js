@@ -11,6 +11,7 @@ import { drawFailovers } from "../parts/failovers.js";
 import { drawFaults } from "../parts/faults.js";
 import { graphs } from "../parts/graph.js";
 import { DISK, INITIATOR } from "../parts/lists.js";
+import { drawRecovery } from "../parts/recovery.js";
 import { drawSetup } from "../parts/setup.js";
 import { href } from "../router.js";
 import { table } from "../table.js";
@@ -28,6 +29,7 @@ export function overviewView(context) {
   return [
     viewTitle("Overview"),
     drawAlerts(status),
+    drawRecovery(context),
     setup,
     !setup && tiles(context),
     disks.size > 0 && h("div.columns", { key: "lists" },

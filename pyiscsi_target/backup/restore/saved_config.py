@@ -1,0 +1,145 @@
+"""Reads the parts of a backup's config that may be added to an existing server's config.
+
+Anyone who can write to the backup drive can edit a backup, so its config is not trusted. Only the
+keys that are listed here are taken, and none of them runs a program or selects a path, a device or
+a cluster. A key that a later release adds is therefore left out until it is listed.
+"""
+
+import tomllib
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import tomlkit
+from pydantic import BaseModel, Field, ValidationError
+
+from ...config.load import ConfigError, config_from_text
+from ...config.messages import KeyPath, spell
+from ...config.model import Config
+from ...disks.images import DOCUMENT
+from ...state.state_file import Document, decode
+from ...storage.schemes import is_volatile
+from ...util.errors import ExpectedError
+from ..destination import Backup
+from ..manifest import CONFIG, DISKS, STATE, read_small
+from ..reading import file_digest
+
+Table = dict[str, Any]
+UNIQUE_KEYS = ("serial", "naa", "eui64", "t10_id")
+
+_ANY_NAME = "*"
+
+
+def _keys(names: str, **tables: Table) -> Table:
+    """Return the permitted keys of a table. None permits the whole value."""
+    return {**dict.fromkeys(names.split()), **tables}
+
+
+_AUTHENTICATION = dict.fromkeys(("chap", "mutual_chap"), _keys("user secret_file"))
+_SERVER = _keys(
+    "max_connections max_connections_per_address login_timeout_s ping_interval_s ping_timeout_s"
+    " drain_timeout_s",
+    discovery=_AUTHENTICATION,
+)
+_DISK = _keys(
+    "description block_size physical_block_size read_only discard_on_exit removable multi_writer"
+    " write_cache thin copy_offload space_warning max_iops max_throughput vendor product revision "
+    + " ".join(UNIQUE_KEYS)
+)
+_TARGET = _keys(
+    "enabled luns alias description header_digest data_digest limits",
+    initiators=_keys("name address luns max_iops max_throughput", **_AUTHENTICATION),
+    **_AUTHENTICATION,
+)
+_PERMITTED = _keys("", server=_SERVER, disks={_ANY_NAME: _DISK}, targets={_ANY_NAME: _TARGET})
+
+
+class _Identity(BaseModel):
+    """The keys of an entry in the identities document by which initiators recognize a disk."""
+
+    seed: str = Field(pattern=r"^[0-9a-f]{16}$")
+    vendor: str = Field(pattern=r"^[ -~]{1,8}$")
+    product: str = Field(pattern=r"^[ -~]{1,16}$")
+    serial: str = Field(pattern=r"^[ -~]{1,64}$")
+
+
+@dataclass(frozen=True, slots=True)
+class SavedConfig:
+    """The permitted tables of a backup's config. Each `secret_file` is a name in the backup."""
+
+    tables: Table
+    config: Config  # the same tables, validated. Its paths and secrets are placeholders.
+    left_out: Mapping[KeyPath, object]  # the other keys, with their values
+    identities: Mapping[str, dict[str, str]]  # by disk, if they are known
+
+    @classmethod
+    def of(cls, backup: Backup) -> "SavedConfig":
+        """Blocking. Raises ExpectedError."""
+        file, left_out = backup.path / CONFIG, dict[KeyPath, object]()
+        try:
+            saved = tomllib.loads(small_file(backup, CONFIG).decode())
+            tables: Table = {"server": {}, "disks": {}, "targets": {}}
+            tables |= _permitted(saved, _PERMITTED, (), left_out)
+            for name, table in tables["disks"].items():
+                table["path"] = f"{DISKS}/{name}.img"
+                if is_volatile(saved["disks"][name]["path"]):
+                    table |= {"path": "ram:", "size": left_out.pop(("disks", name, "size"))}
+                if left_out["disks", name, "path"] == table["path"]:
+                    del left_out["disks", name, "path"]
+                if left_out.get(("server", "moves")):  # it changes this default
+                    table.setdefault("write_cache", False)
+            config, identities = config_from_text(file, tomlkit.dumps(tables)), {}
+            for name, entry in (state_document(backup, DOCUMENT) or {}).get("disks", {}).items():
+                with suppress(ValidationError):
+                    identities[name] = _Identity.model_validate(entry).model_dump()
+        except ConfigError as error:  # its line numbers are those of the permitted tables
+            problems = "; ".join(f"{one.key}: {one.message}" for one in error.problems)
+            raise ExpectedError(f"{file}: {problems}") from error
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            raise ExpectedError(f"{file}: is not a valid config") from None
+        for name in backup.images.keys() - config.disks.keys():
+            raise ExpectedError(f'{file}: has no disk "{name}"')
+        return cls(tables, config, left_out, identities)
+
+    def left_out_of(self, *table: str) -> list[str]:
+        """Return the keys of a table that were left out."""
+        return [spell(key) for key in self.left_out if key[: len(table)] == table]
+
+
+def small_file(backup: Backup, name: str) -> bytes:
+    """Return a file that the manifest of a backup lists. Raises ExpectedError."""
+    manifest = backup.manifest
+    assert manifest is not None
+    if name in manifest.files:
+        return manifest.content_of(name)
+    if name in manifest.file_digests:
+        with suppress(OSError):
+            if (
+                file_digest(content := read_small(backup.path / name))
+                == manifest.file_digests[name]
+            ):
+                return content
+    raise ExpectedError(f"{backup.path}: needs {name!r}, but contains no intact copy of that file")
+
+
+def state_document(backup: Backup, name: str) -> Document | None:
+    """Return a state document of a backup, if it has that. Raises ExpectedError."""
+    manifest, file = backup.manifest, f"{STATE}/{name}.json"
+    if manifest is None or (file not in manifest.files and file not in manifest.file_digests):
+        return None
+    return decode(small_file(backup, file), str(backup.path / file)).document
+
+
+def _permitted(value: Any, keys: Table | None, at: KeyPath, left_out: dict[KeyPath, object]) -> Any:
+    if keys is None or not isinstance(value, dict | list):
+        return value
+    if isinstance(value, list):
+        return [_permitted(one, keys, (*at, index), left_out) for index, one in enumerate(value)]
+    kept = {}
+    for key, one in value.items():
+        if key in keys or _ANY_NAME in keys:
+            kept[key] = _permitted(one, keys.get(key, keys.get(_ANY_NAME)), (*at, key), left_out)
+        else:
+            left_out[*at, key] = one
+    return kept

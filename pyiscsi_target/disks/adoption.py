@@ -1,0 +1,50 @@
+"""Gives a disk that is about to be added the identity and the reservations from its backup."""
+
+from collections.abc import Collection, Mapping
+
+from ..config.model import DiskConfig
+from ..state.store import Document, StateError, StateReader, StateStore
+from .identities import identity_of, regenerate_identities, seeds_of
+from .images import DOCUMENT
+from .renaming import release_name
+
+
+def owner_of(
+    identity: Mapping[str, str],
+    disk: DiskConfig,
+    disks: Mapping[str, DiskConfig],
+    state: StateReader,
+) -> str | None:
+    """Return the one of `disks` that initiators would mistake for `disk` with this identity."""
+    entries: dict[str, Document] = (state.load(DOCUMENT) or {}).get("disks", {})
+    wwn = identity_of("", identity, disk).naa
+    for name in disks.keys() & entries.keys():
+        other = identity_of(name, entries[name], disks[name])
+        if entries[name]["seed"] == identity["seed"] or (wwn and other.naa == wwn):
+            return name
+    return None
+
+
+def adopt_identity(
+    state: StateStore,
+    name: str,
+    taken: Collection[str],
+    identity: Mapping[str, str],
+    documents: Mapping[str, Document],
+) -> None:
+    """Store the identity and other `documents` of the future disk `name`.
+
+    `taken` has the disks that are being served. A detached disk that has this identity gets a new
+    one, so that both can be served later. This can be repeated after an interruption. Blocking.
+    Raises ExpectedError.
+    """
+    release_name(state, name, taken)
+    for other in [other for other, seed in seeds_of(state).items() if seed == identity["seed"]]:
+        if other in taken:
+            raise StateError(f'disk "{other}" has this WWN, and is still being served')
+        regenerate_identities({other: DiskConfig.model_construct(path="")}, state)
+    with state.locked(DOCUMENT):
+        entries = (state.load(DOCUMENT) or {}).get("disks", {})
+        state.save(DOCUMENT, {"disks": {**entries, name: {**identity, "format": None}}})
+    for key, document in documents.items():
+        state.save(key, document)
