@@ -95,7 +95,7 @@ def record(page: Page) -> None:
     page.unroute("**/api/actions/*")
     submit(page, "Validate", {})
     expect(page.locator(".verdict.good")).to_be_visible()
-    save(page, "validate", steps.last)
+    save(page, "validate", steps.nth(-2))
 
 
 def main() -> None:

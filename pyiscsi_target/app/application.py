@@ -213,6 +213,7 @@ class Application:
         self._start_monitoring()
         await self._schedule.start(state.local, self._backups)
         await self._start_control()
+        self._background.start(self._destinations.run(state.local, self._backups))
         self._background.start(self.connections.watch())
         self._background.start(self._portals.watch())
         self._background.start(warn_of_copy(state.local, self.running.config))
@@ -272,7 +273,6 @@ class Application:
         self._background.start(sample_loop_lag(self.status.measure))
         self._background.start(self.alerts.notifier.run())
         self._background.start(self._lost_writes.run())
-        self._background.start(self._destinations.run(self._backups))
 
     def _begin_serving(self, state: StateRouter, *, require_disks: bool) -> None:
         """Make the last checks, then listen. Raises StartError, StateError and PortalError."""

@@ -31,22 +31,22 @@ class LostIdentity:
     current: Identity
 
 
-def lost_identities(
-    config: Config, destinations: Iterable[Path], disks: Collection[str] = ()
-) -> dict[str, LostIdentity]:
-    """Return the lost identities by disk. Blocking. Raises StateError.
-
-    Unless `disks` are specified, this ignores disks whose image is new, and those whose identity
-    the user has chosen.
-    """
-    stored = (StateReader(config.server.state_dir).load(DOCUMENT) or {}).get("disks", {})
-    seeds = {entry.get("seed") for entry in stored.values()}
-    suspects = {
+def unconfirmed_disks(config: Config, state: StateReader) -> set[str]:
+    """Return the disks whose image existed before their identity. Blocking. Raises StateError."""
+    stored = (state.load(DOCUMENT) or {}).get("disks", {})
+    return config.disks.keys() & {
         name
         for name, entry in stored.items()
         if entry.get(UNCONFIRMED) and entry.get("format") and not entry.get(CREATED)
     }
-    wanted = {*(disks or suspects)} & stored.keys() & config.disks.keys()
+
+
+def lost_identities(
+    config: Config, state: StateReader, destinations: Iterable[Path], disks: Collection[str]
+) -> dict[str, LostIdentity]:
+    """Return the identities that these disks have lost. Blocking. Raises StateError."""
+    stored = (state.load(DOCUMENT) or {}).get("disks", {})
+    seeds, wanted = {entry.get("seed") for entry in stored.values()}, stored.keys() & disks
     backups: list[Backup] = []
     for destination in destinations if wanted else ():
         with suppress(StorageError):

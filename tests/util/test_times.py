@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 
 from pyiscsi_target.log import iso_time
-from pyiscsi_target.util.times import local_datetime
+from pyiscsi_target.util.times import local_datetime, time_zone_name, time_zone_problem
 
 
 @pytest.mark.parametrize(
@@ -32,3 +32,19 @@ def test_any_time_can_be_shown_in_utc_and_in_local_time(time_s, text):
 def test_local_time_has_the_offset_of_its_season(month):
     expected = datetime(2026, month, 1, 12).astimezone()
     assert local_datetime(expected.timestamp()).isoformat() == expected.isoformat()
+
+
+@pytest.mark.parametrize("name", ["", "UTC", "CET-1CEST,M3.5.0,M10.5.0/3", "<+03>-3"])
+def test_time_zone_that_needs_no_file_is_accepted(monkeypatch, name):
+    monkeypatch.setenv("TZ", name)
+    assert time_zone_problem() is None
+
+
+def test_time_zone_without_a_file_is_reported_and_labelled_as_utc(monkeypatch, tmp_path):
+    (tmp_path / "Known").touch()
+    monkeypatch.setenv("TZDIR", str(tmp_path))
+    monkeypatch.setenv("TZ", ":Known")
+    assert time_zone_problem() is None
+    monkeypatch.setenv("TZ", "Europe/Berln")
+    assert "Europe/Berln" in (time_zone_problem() or "")
+    assert time_zone_name() == "UTC"

@@ -243,7 +243,7 @@ class Scheduler:
         if isinstance(running.job, SnapshotJobConfig):
             pass  # its snapshots and its alert have their own events
         elif error is None:
-            summary = _shorten("; ".join(line.removesuffix(".") for line in result.output))
+            summary = _shorten(" ".join(result.output))
             log_event(_log, logging.INFO, "backup_job_finished", job=name, result=summary)
         else:
             log_event(_log, logging.WARNING, "backup_job_failed", job=name, reason=error)

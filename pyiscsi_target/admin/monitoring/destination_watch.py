@@ -4,12 +4,13 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from ...backup.destination import backups_in
-from ...backup.lost_identities import LostIdentity, lost_identities
+from ...backup.lost_identities import LostIdentity, lost_identities, unconfirmed_disks
 from ...config.model import Config
-from ...state.store import StateError
+from ...state.store import StateError, StateStore
 from ...storage.base import StorageError
 from ...util.tasks import periodically
 from ...util.threads import run_in_thread
@@ -25,8 +26,6 @@ RETURN_CHECK_S = 60.0  # only while a destination is on an unexpected drive
 
 class DestinationWatch:
     """Checks after the start and after changes, so that idle backup drives can stay asleep."""
-
-    _backups: LastBackups  # from `run` on
 
     def __init__(self, config: Callable[[], Config]) -> None:
         self._config = config
@@ -44,30 +43,29 @@ class DestinationWatch:
 
         return handle
 
-    async def run(self, backups: LastBackups) -> None:
+    async def run(self, store: StateStore, backups: LastBackups) -> None:
         """Check until cancelled."""
 
         def pause_s() -> float | None:
             is_changed = any(one.is_changed for one in backups.results.values())
             return RETURN_CHECK_S if is_changed else None
 
-        self._backups = backups
-        await periodically(
-            lambda: run_in_thread(self._check), pause_s, immediately=True, wake=self._wake
-        )
+        check = partial(run_in_thread, partial(self._check, store, backups))
+        await periodically(check, pause_s, immediately=True, wake=self._wake)
 
-    def _check(self) -> None:
-        for folder, known in self._backups.results.items():
+    def _check(self, store: StateStore, backups: LastBackups) -> None:
+        for folder, known in backups.results.items():
             with suppress(StorageError, StateError):
                 for newest in backups_in(Path(folder))[:1] if known.is_changed else ():
                     if newest.manifest and known.expects(found := newest.manifest.destination):
-                        self._backups.update({"folder": folder, "id": found}, time.time())
+                        backups.update({"folder": folder, "id": found}, time.time())
         config = self._config()
-        destinations = destinations_of(config, self._backups.results)
-        basis = config.disks, {folder: known.id for folder, known in destinations.items()}
-        if self._lost or basis != self._checked:
-            with suppress(StateError):  # a damaged state has its own alerts
-                self._lost, self._checked = lost_identities(config, destinations), basis
+        folders = {path: one.id for path, one in destinations_of(config, backups.results).items()}
+        with suppress(StateError):  # a damaged state has its own alerts
+            disks = unconfirmed_disks(config, store)
+            if self._lost or (disks, folders) != self._checked:
+                self._lost = lost_identities(config, store, folders, disks)
+                self._checked = disks, folders
 
     def problems(self, config_file: str) -> Iterator[Problem]:
         """Yield an alert for each disk whose identity was lost."""
@@ -78,8 +76,8 @@ class DestinationWatch:
                 f" {lost.backup}, so initiators no longer recognize it. The state directory was"
                 " probably lost.",
                 "Restore the former identity, which does not change the data. If this server is a"
-                " copy, or the initiators already use the new identity, keep it with"
-                " --keep-current instead.",
+                " copy, or the initiators already use the new identity, keep the current"
+                " one instead (--keep-current).",
                 command_line("backups", "restore-identity", config_file),
                 disk=name,
             )

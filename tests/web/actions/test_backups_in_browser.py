@@ -6,7 +6,8 @@ import pytest
 from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
-from pyiscsi_target.backup.destination import directories_in, locked
+from pyiscsi_target.admin.jobs.destination import default_format
+from pyiscsi_target.backup.destination import backups_in, directories_in, locked
 from pyiscsi_target.config.edit import edit_config
 from pyiscsi_target.config.load import load_config
 from tests.support.frontends.browser import (
@@ -109,3 +110,20 @@ async def test_backups_of_a_removed_disk_are_explained_and_released(lab, browser
         await expect(page.get_by_text('Kept for disk "old"')).to_have_count(0)
     await asyncio.to_thread(lab.back_up, "--keep", 1)
     assert len(lab.backups()) == 1
+
+
+@pytest.mark.exhaustive
+async def test_overview_shows_the_last_backup_and_accepts_a_changed_drive(lab, browser):
+    async with open_page(browser, lab.url, timezone_id="Asia/Kolkata") as page:
+        tile = page.get_by_role("link", name="Last backup")
+        await expect(tile).to_contain_text("None")
+        await tile.click()
+        await act(page, "Back up now", {})
+        assert backups_in(lab.destination)[0].manifest.format == default_format(lab.destination)
+        await expect(page.locator("tbody time")).to_contain_text("UTC+5:30")
+        lab.destination.rename(lab.directory / "usb")
+        await act(page, "Back up now", {})
+        await go_to(page, "Overview")
+        await expect(tile).to_contain_text(" ago")
+        await act(page, "Accept")
+        await expect(page.get_by_role("region", name="Alerts")).to_have_count(0)

@@ -21,7 +21,6 @@ from ....backup.destination import (
 from ....backup.offline_lock import holding
 from ....backup.verification import changed_files, problems_of, verify_images
 from ....config.model import Config
-from ....server.reload.change import Predicate
 from ....util.errors import UsageError
 from ...control import NotRunning, ask
 from ...control.events import report_event
@@ -144,8 +143,8 @@ class AcceptDestination(Action):
         if known is None or not known.is_changed:
             raise UsageError(f"{folder}: is not a destination whose drive has changed")
         if context.dry_run:
-            details = [Predicate("will be accepted"), "The earlier drives will remain accepted too"]
-            changes = (change("changed", f"the drive at {folder}", details),)
+            details = ["The earlier drives will remain accepted"]
+            changes = (change("accepted", f"the drive at {folder}", details),)
             return Outcome(changes=changes, based_on=str(known.id)).with_result(folder=str(folder))
         report(config.server.state_dir, folder, id=known.id, accept=True)
         return Outcome((f"Accepted the drive at {folder}.",)).with_result(folder=str(folder))
@@ -187,10 +186,7 @@ class ForgetDestination(Action):
             others = ", ".join(map(str, known)) or "none"
             raise UsageError(f"{folder}: is not a known destination; the server knows: {others}")
         if context.dry_run:
-            details = [
-                Predicate("will be forgotten"),
-                "Its alerts will be cleared, and its backups will not be deleted",
-            ]
+            details = ["Its alerts will be cleared, and its backups will not be deleted"]
             changes = (change("removed", f"destination {folder}", details),)
             return Outcome(changes=changes).with_result(folder=str(folder))
         report(config.server.state_dir, folder, forget=True)
@@ -221,7 +217,8 @@ class DeleteBackup(Action):
         if context.dry_run:
             for disk, images in images_by_disk(backups_in(path.parent)).items():
                 if [image.backup.path for image in images if image.is_good] == [path]:
-                    context.explain(f'It has the only good copy of disk "{disk}" in {path.parent}.')
+                    text = f'has the only good copy of disk "{disk}" in {path.parent}'
+                    context.explain(f"This backup {text}.")
         elif not outcome.errors:
             config = context.load()
             report_event(config.server.state_dir, "backup_deleted", path=str(path))

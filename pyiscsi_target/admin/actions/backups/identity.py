@@ -4,8 +4,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ....backup.lost_identities import lost_identities
-from ....server.reload.change import Difference, Predicate, Subject
+from ....backup.lost_identities import lost_identities, unconfirmed_disks
+from ....server.reload.change import Subject
+from ....state.store import StateReader
 from ....util.errors import UsageError
 from ...control.requests import describe_disks
 from ...jobs.backup_report import known_destinations
@@ -39,7 +40,9 @@ class RestoreIdentity(Action):
     def run(self, context: ActionContext) -> Outcome:
         config = context.load()
         names = [require_disk(config, context.file, name) for name in self.disk]
-        lost = lost_identities(config, known_destinations(config), names)
+        state = StateReader(config.server.state_dir)
+        disks = names or unconfirmed_disks(config, state)
+        lost = lost_identities(config, state, known_destinations(config), disks)
         if (missing := [name for name in names if name not in lost]) or not lost:
             which = describe_disks(missing) if missing else "any disk"
             raise UsageError(f"no backup in a known destination has a lost identity of {which}")
@@ -51,19 +54,16 @@ class RestoreIdentity(Action):
             force=self.force,
             dry_run=context.dry_run,
         )
+        action, which = ("kept", "current") if self.keep_current else ("changed", "former")
         lines, changes = [], []
         for name, one in lost.items():
-            old, new = one.former.logical_unit_name, one.current.logical_unit_name
-            subject, users = Subject("disk", name), response.get("users", {}).get(name, ())
-            if self.keep_current:
-                lines.append(f'Disk "{name}" keeps the WWN {new}.')
-                changes.append(change("kept", subject, [Predicate(f"will keep the WWN {new}")]))
-            else:
-                lines.append(f'Disk "{name}" has its former WWN {old} again.')
-                serial = Difference("serial number", one.current.serial, one.former.serial)
-                changes.append(
-                    change("changed", subject, [Difference("WWN", new, old), serial], users)
-                )
+            identity = one.current if self.keep_current else one.former
+            text = (
+                f"its {which} serial number {identity.serial} and WWN {identity.logical_unit_name}"
+            )
+            users = () if self.keep_current else response.get("users", {}).get(name, ())
+            changes.append(change(action, Subject("disk", name), [f"It will have {text}"], users))
+            lines.append(f'Disk "{name}" has {text}.')
         if not self.keep_current:
             context.explain("The data will not be changed. Do not continue on a copy of a server.")
             lines.append("Reconnect the initiators, and then make a new backup.")

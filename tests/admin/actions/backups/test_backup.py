@@ -17,10 +17,12 @@ import pytest
 
 from pyiscsi_target.admin.actions.backups.backup import BackUp
 from pyiscsi_target.admin.actions.context import ActionContext
+from pyiscsi_target.admin.actions.job_worker import run_job
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.handlers import backup as handler
 from pyiscsi_target.admin.jobs.destination import default_format
-from pyiscsi_target.backup import writing
+from pyiscsi_target.admin.jobs.process import Run
+from pyiscsi_target.backup import verification, writing
 from pyiscsi_target.backup.destination import backups_in, directories_in
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.load import load_config
@@ -346,3 +348,36 @@ def test_automatic_format_is_that_of_a_job(tmp_path):
     )
     run("schedule", "add", lab.config, "nightly", lab.destination, "--format", "raw")
     assert "a raw backup" in lab.back_up("--format", "automatic", "--dry-run")
+
+
+def test_backup_after_one_from_a_wrong_clock_shows_its_real_time(tmp_path):
+    lab, this_year = Lab(tmp_path), time.strftime("%Y-")
+    assert "made at" not in lab.back_up()
+    lab.backups()[0].rename(lab.destination / "2137-01-01T00-00-00Z")
+    assert f"made at {this_year}" in lab.back_up()
+    row = run("backups", "list", lab.destination).splitlines()[2].split()
+    assert (row[0], row[1][:5]) == ("2137-01-01T00-00-01Z", this_year)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_weekly_job_verifies_each_image_once(tmp_path, monkeypatch, is_damaged):
+    lab, reads = Lab(tmp_path), []
+    for _ in range(2):
+        lab.back_up("--format", "vhdx")
+    if is_damaged:
+        damage(lab.backups()[0] / "config.disks" / "a.vhdx", lab.disks["a"][:32])
+
+    def counted(image, check, parent, read=verification.read_image):
+        reads.append((image.path, parent is None))
+        return read(image, check, parent)
+
+    monkeypatch.setattr(verification, "read_image", counted)
+    monkeypatch.setattr(writing, "time", SimpleNamespace(time=lambda: time.time() + 7 * 86400))
+    paths = {"config_file": lab.config, "state_dir": lab.state_dir, "destination": lab.destination}
+    job = Run(
+        **{key: str(one) for key, one in paths.items()}, format="vhdx", keep=None, verify=True
+    )
+    assert bool(run_job(job, ActionContext(lab.config)).errors) == is_damaged
+    assert sorted(path for path, _ in reads) == sorted(lab.destination.rglob("*.vhdx"))
+    assert sum(is_whole for _, is_whole in reads) == 2 + is_damaged  # only the full images

@@ -172,3 +172,14 @@ async def test_api_starts_a_job_in_a_backup_folder_that_does_not_exist_yet(tmp_p
             while (await jobs_of(page.config))[0]["running"]:  # noqa: ASYNC110
                 await asyncio.sleep(0.2)
     assert len(backups_in(folder)) == 1
+
+
+async def test_unknown_time_zone_raises_an_alert_once_there_is_a_job(tmp_path, monkeypatch):
+    monkeypatch.setenv("TZ", "Europe/Berln")
+    config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
+    async with serving(config, tmp_path):
+        assert not await alerts_of(config)
+        added = await succeeds("schedule", "add", file, "nightly", tmp_path / "backups")
+        assert "03:00 UTC" in added.stdout
+        assert [one["kind"] for one in await alerts_of(config)] == ["time_zone_unknown"]
+    assert "Europe/Berln" in (await succeeds("check", file)).stderr
