@@ -41,7 +41,7 @@ from .manifest import (
 from .merging import require_room_to_merge
 from .output_file import FileSystem, backup_space
 from .point_in_time import DiskLost, PointInTime, PointInTimeDisk
-from .portable import persistent_disks, portable_config, portable_state
+from .portable import persistent_disks, portable_config, portable_jobs, portable_state
 from .verification import Progress
 
 MAX_CHAIN = 32  # VHDX images that depend on each other; then a new full image begins
@@ -229,6 +229,7 @@ def write_backup(
             disks=disks,
             missing=missing,
             excluded=others if job.selected else [],
+            jobs=portable_jobs(job.config, job.destination),
             files=embedded(files),
         )
         for_merge = replace(space, purpose="merging the backups when they expire")

@@ -12,6 +12,7 @@ from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.releases.served import look
 from tests.support.servers.live import serving
+from tests.support.storage.backups import run
 from tests.support.system.archives import unpack
 from tests.support.system.process import run_tool
 
@@ -51,3 +52,13 @@ async def test_a_backup_restores_the_same_disks(release, tmp_path):
     unpack(release / "backup.tar.xz", backups)
     run_tool([sys.executable, "-m", "pyiscsi_target", "restore", "--yes", backups, restored])
     await _assert_same_disks(release, restored)
+
+
+@pytest.mark.exhaustive(after=2)
+@pytest.mark.parametrize("release", WITH_BACKUP, ids=lambda folder: folder.name)
+async def test_an_empty_server_recovers_the_same_disks_from_a_backup(release, tmp_path):
+    backups, config = tmp_path / "backups", tmp_path / "config.toml"
+    unpack(release / "backup.tar.xz", backups)
+    config.write_text('[server]\nportals = ["127.0.0.1:0", "127.0.0.1:0"]\n', encoding="utf-8")
+    await asyncio.to_thread(run, "backups", "restore-server", config, backups)
+    await _assert_same_disks(release, tmp_path)

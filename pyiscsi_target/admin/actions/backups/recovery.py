@@ -26,6 +26,7 @@ from ....disks.detached import announce_new_image, take_announcement
 from ....disks.reserves import least_reserves
 from ....state.store import StateStore, require_state_dir
 from ....storage.directories import nearest_existing
+from ....storage.file.allocation import space_used
 from ....storage.file.durability import sync_directory
 from ....storage.file.errors import open_error
 from ....storage.formats import ImageFormat
@@ -34,6 +35,7 @@ from ....storage.space import SpacePlan
 from ....util.errors import ExpectedError
 from ....util.files import LONG_RETRY_S, discard, remove_tree, rename
 from ....util.permissions import make_directories_for
+from ....util.times import local_datetime
 from ...control import Json
 from ...jobs.backup_client import server_reserves
 from ..configs import relative_path
@@ -44,13 +46,13 @@ from ..locks import Lock, backups_lock
 
 @dataclass(frozen=True, slots=True)
 class Additions:
-    """An edit that adds restored disks. `undo` is unwound if it fails."""
+    """An edit that adds restored disks. `files` is closed when it has ended."""
 
     context: ActionContext
     edit: ConfigEdit
     saved: SavedConfig
     restored: Restored
-    undo: ExitStack
+    files: ExitStack
     _directory: Path
     _moves: dict[str, tuple[Image, Path, Json | None]]  # by new name, with the identity to adopt
 
@@ -94,17 +96,17 @@ class Additions:
             self.context.inform(logging.WARNING, text)
         return path
 
-    def commit(self, staged: Path) -> None:
-        """Store the identities, and move the images out of `staged`. A dry run only checks."""
+    def commit(self, staged: Path, undo: ExitStack) -> None:
+        """Move the images out of `staged`, and store the identities. A dry run only checks."""
         context, config = self.context, self.edit.config
         for name, (image, path, state) in self._moves.items():
             if not context.dry_run:
                 suffix = self.restored.formats[image.disk].value
                 rename(staged / DISKS / f"{image.disk}{suffix}", path, LONG_RETRY_S)
-                self.undo.callback(discard, path)
+                undo.callback(discard, path)
                 sync_directory(path.parent)
                 announce_new_image(path, config.server.state_dir)
-                self.undo.callback(take_announcement, path, config.server.state_dir)
+                undo.callback(take_announcement, path, config.server.state_dir)
             if state is None:
                 take_name(context, config, name)
             else:
@@ -117,91 +119,96 @@ def source_lock(folder: str) -> Lock:
     return backups_lock(path.parent if is_backup(path) else path, shared=True)
 
 
-def recover(
-    context: ActionContext,
-    candidates: Sequence[Candidate],
-    add: Callable[[Additions], Outcome],
-    *,
-    damaged: bool,
-) -> Outcome:
-    """Restore the best of the candidates, and `add` it to the config. Raises ExpectedError."""
-    config, images = context.load(), [image for one in candidates for image in one.images]
-    for image in images:
-        image.backup.verification.stores = "nothing" if context.dry_run else "damage"
-    directory = directories_for_new_images(config, context.file)[0]
-    require_creatable(directory / DISKS, base_dir_of(context.file))
-    file_system = FileSystem.probe(nearest_existing(directory))
-    reserves = {**least_reserves(directory / DISKS), **server_reserves(config, directory / DISKS)}
-    staged = directory / f".{context.file.stem}.restoring" / UNFINISHED
-    was_good = [image for image in images if image.is_good]
+class Recovery:
+    """Restores the best of several backups. `add` edits the config, and describes the result."""
 
-    def images_for(context: ActionContext, progress: Progress) -> ImageRestore:
+    def __init__(
+        self, context: ActionContext, add: Callable[[Additions], Outcome], *, damaged: bool
+    ) -> None:
+        self._context, self._add, self._damaged = context, add, damaged
+        self._config = context.load()
+        self._directory = directories_for_new_images(self._config, context.file)[0]
+        self._staged = self._directory / f".{context.file.stem}.restoring" / UNFINISHED
+
+    def run(self, candidates: Sequence[Candidate]) -> Outcome:
+        """Restore, or preview that in a dry run. Raises ExpectedError."""
+        context, likely = self._context, most_complete(candidates)
+        for one in candidates:
+            one.backup.verification.stores = "nothing" if context.dry_run else "damage"
+        if context.dry_run and context.from_web_ui:  # it cannot wait for the images to be read
+            problems = (text for image in likely.images for text in problems_of(image))
+            for problem in (*likely.gaps, *problems):
+                context.explain(f"In this backup, {problem}")
+            return self._commit(context, self._images(context).plan(likely))
+        quiet = replace(context, dry_run=True, inform=lambda level, text: None)
+        self._commit(quiet, self._images(quiet).plan(likely))  # fail before reading for hours
+        previewed = {image.disk for image in likely.images if image.is_good}
+        with nullcontext() if context.dry_run else self._staging():
+            with context.progress("verifying" if context.dry_run else "copying") as progress:
+                restored = self._images(context, progress).best_of(candidates)
+            # The damage is now recorded, so the next preview can select an older backup.
+            if context.from_web_ui and not previewed.issubset(restored.disks):
+                why = "; ".join(restored.problems)
+                raise ExpectedError(f"{restored.backup}: nothing was restored: {why}")
+            return self._commit(context, restored)
+
+    def _images(self, context: ActionContext, progress: Progress = lambda *_: None) -> ImageRestore:
         def configure(backup: Backup, formats: Mapping[str, ImageFormat], _: Inform) -> Config:
             if not context.dry_run:
-                make_directories_for(staged / DISKS, config.server.state_dir)
+                make_directories_for(self._staged / DISKS, self._config.server.state_dir)
             return SavedConfig.of(backup).config
 
-        options = RestoreOptions(
-            directory, original_format=True, includes_damaged=damaged, dry_run=context.dry_run
-        )
+        directory, image = self._directory, self._directory / DISKS
+        require_creatable(image, base_dir_of(context.file))
+        file_system = FileSystem.probe(nearest_existing(directory))
+        reserves = {**least_reserves(image), **server_reserves(self._config, image)}
+        with suppress(OSError, KeyError):  # a real run deletes what an interrupted one has left
+            leftovers = (self._staged / DISKS).iterdir()
+            reserves[file_system.device] -= sum(space_used(one, one.stat()) for one in leftovers)
         space = SpacePlan(directory, "the restored disks", reserves)
+        options = RestoreOptions(
+            directory, original_format=True, includes_damaged=self._damaged, dry_run=context.dry_run
+        )
         return ImageRestore(
-            staged, options, file_system, space, configure, context.inform, progress
+            self._staged, options, file_system, space, configure, context.inform, progress
         )
 
-    def commit(context: ActionContext, restored: Restored) -> Outcome:
-        saved = SavedConfig.of(restored.source.backup)
-        with ExitStack() as undo, context.edit() as edit:
-            additions = Additions(context, edit, saved, restored, undo, directory, {})
-            result = add(additions)
+    def _commit(self, context: ActionContext, restored: Restored) -> Outcome:
+        backup = restored.source.backup
+        assert backup.manifest is not None
+        made = f"{local_datetime(backup.manifest.time_s):%Y-%m-%d %H:%M %Z}"
+        context.explain(f"The backup of {made} will be verified and restored: {backup.path}")
+        saved = SavedConfig.of(backup)
+        with ExitStack() as undo, ExitStack() as files, context.edit() as edit:
+            additions = Additions(context, edit, saved, restored, files, self._directory, {})
+            result = self._add(additions)
             if not context.dry_run:  # a detached disk must not lose its identity for nothing
                 replace(context, dry_run=True).apply(edit, "")
-            additions.commit(staged)
-            outcome = context.apply(edit, result.lines[0])
-            if not context.dry_run:
+            additions.commit(self._staged, undo)
+            try:
+                outcome = context.apply(edit, result.lines[0])
+            except KeyboardInterrupt:  # the server may be serving the images already
                 undo.pop_all()
-                outcome = replace(outcome, lines=(*outcome.lines, *result.lines[1:]))
-        errors = (f"{restored.backup}: {problem}" for problem in restored.problems)
+                raise
+            undo.pop_all()
+        if not context.dry_run:
+            outcome = replace(outcome, lines=(*outcome.lines, *result.lines[1:]))
+        errors = (f"{backup.path}: {problem}" for problem in restored.problems)
         outcome = replace(outcome, errors=(*errors, *outcome.errors))
-        return outcome.with_result(backup=str(restored.backup), **result.result)
+        return outcome.with_result(backup=str(backup.path), **result.result)
 
-    likely = most_complete(candidates)
-    if context.dry_run and context.from_web_ui:  # it cannot wait for the images to be read
-        planned = images_for(context, lambda *_: None).plan(likely)
-        context.explain(f"The data will be restored from {planned.backup}, and verified.")
-        problems = (text for image in planned.source.images for text in problems_of(image))
-        for problem in (*planned.source.gaps, *problems):
-            context.explain(f"In this backup, {problem}")
-        return commit(context, planned)
-    quiet = replace(context, dry_run=True, inform=lambda level, text: None)
-    commit(quiet, images_for(quiet, lambda *_: None).plan(likely))  # fail before reading for hours
-    with nullcontext() if context.dry_run else _staging(context, config, staged.parent):
-        with context.progress("verifying" if context.dry_run else "copying") as progress:
-            restored = images_for(context, progress).best_of(candidates)
-        context.explain(f"The data will be restored from {restored.backup}.")
-        is_surprise = any(not one.is_good and one.disk not in restored.disks for one in was_good)
-        if context.from_web_ui and is_surprise:  # the next preview can select an older backup
-            problems_text = "; ".join(restored.problems)
-            raise ExpectedError(f"{restored.backup}: nothing was restored: {problems_text}")
-        return commit(context, restored)
-
-
-@contextmanager
-def _staging(context: ActionContext, config: Config, directory: Path) -> Iterator[None]:
-    """Lock a temporary directory, and remove what an interrupted recovery has left in it."""
-    state_dir = config.server.state_dir
-    if not state_dir.is_dir():  # the first server must find the identities
-        require_state_dir(state_dir, base_dir_of(context.file), is_first_start=not config.disks)
-        StateStore(state_dir).close()
-    try:
-        make_directories_for(directory, state_dir)
-    except OSError as error:
-        raise open_error(error, str(directory)) from error
-    with ExitStack() as cleanup, locked(directory):
-        cleanup.callback(_remove, directory)
-        yield
-
-
-def _remove(directory: Path) -> None:
-    with suppress(OSError):
-        remove_tree(directory)
+    @contextmanager
+    def _staging(self) -> Iterator[None]:
+        """Lock the temporary directory, which removes what an interrupted recovery has left."""
+        state_dir, directory = self._config.server.state_dir, self._staged.parent
+        if not state_dir.is_dir():  # the first server must find the identities
+            base_dir = base_dir_of(self._context.file)
+            require_state_dir(state_dir, base_dir, is_first_start=not self._config.disks)
+            StateStore(state_dir).close()
+        try:
+            make_directories_for(directory, state_dir)
+            with ExitStack() as cleanup, locked(directory):
+                cleanup.callback(remove_tree, directory)
+                yield
+        except OSError as error:
+            raise open_error(error, str(directory)) from error

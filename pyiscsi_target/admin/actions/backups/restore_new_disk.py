@@ -17,7 +17,7 @@ from ..context import ActionContext, Outcome
 from ..disks.luns import free_lun
 from ..disks.mappings import describe_mapping, explain_rescan
 from ..disks.new_disk import require_unused_name, warn_of_former_disk
-from .recovery import Additions, recover
+from .recovery import Additions, Recovery
 
 _NOT_IN_COPIES = ("description", "read_only", "discard_on_exit")
 
@@ -28,7 +28,7 @@ def restore_new_disk(
     """Add the disk `name` from the first intact one of `images`. Raises ExpectedError."""
     candidates = [Candidate(one.backup, [one], []) for one in images if one.seed == images[0].seed]
     add = partial(_add_copy if as_copy else _add_original, name=name)
-    outcome = recover(context, candidates, add, damaged=damaged)
+    outcome = Recovery(context, add, damaged=damaged).run(candidates)
     explain_rescan(outcome, context)
     return outcome.with_result(disk=name)
 

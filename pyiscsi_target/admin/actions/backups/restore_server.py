@@ -28,7 +28,7 @@ from ..action import Action, Button
 from ..context import ActionContext, Outcome
 from ..locks import Lock
 from .backups import Folder
-from .recovery import Additions, recover, source_lock
+from .recovery import Additions, Recovery, source_lock
 from .schedule import AddJob, AddSnapshotJob
 from .web_backups import is_permitted, require_permitted_backup
 
@@ -75,7 +75,7 @@ class RestoreServer(Action):
     def run(self, context: ActionContext) -> Outcome:
         _require_empty(context.load(), context.file)
         candidates = candidates_in(local_directory(self.folder), (), context.inform)
-        return recover(context, candidates, _add_server, damaged=self.damaged)
+        return Recovery(context, _add_server, damaged=self.damaged).run(candidates)
 
 
 def _best_backup(folder: Path) -> Backup:
@@ -101,7 +101,7 @@ def _add_server(new: Additions) -> Outcome:
         if key == "secret_file" and value not in secret_files:
             secret = small_file(backup, value)
             file = new_secret_file(context.file, secret, dry_run=context.dry_run)
-            secret_files[value] = name_in(context.file, new.undo.enter_context(file))
+            secret_files[value] = name_in(context.file, new.files.enter_context(file))
         if isinstance(value, dict):
             table = tomlkit.inline_table()
             table.update({name: converted(one, name) for name, one in value.items()})
