@@ -21,8 +21,9 @@ IMAGE = "localhost/pyiscsi-target-test"
 RUN_OPTIONS = ("--network=host", "--cap-drop=ALL")
 
 
-def _volume_option(volume):
-    return () if volume is None else (f"--volume={volume}:/config",)
+def _volume_options(volume, backups):
+    mounts = {"/config": volume, "/config/backups": backups}
+    return [f"--volume={one}:{path}" for path, one in mounts.items() if one is not None]
 
 
 def _unique_name():
@@ -88,10 +89,16 @@ class Docker:
             run_tool(["docker", "volume", "rm", "--force", name])
 
     @contextmanager
-    def run(self, volume, *arguments, image=IMAGE, read_only=True) -> Iterator[Container]:
+    def run(
+        self, volume, *arguments, image=IMAGE, read_only=True, backups=None
+    ) -> Iterator[Container]:
         (details,) = json.loads(run_tool(["docker", "image", "inspect", image]).stdout)
         name = _unique_name()
-        options = [*RUN_OPTIONS, *_volume_option(volume), f"--read-only={read_only}".lower()]
+        options = [
+            *RUN_OPTIONS,
+            *_volume_options(volume, backups),
+            f"--read-only={read_only}".lower(),
+        ]
         command = [tool("docker"), "run", "--name", name, *options, image, *arguments]
         try:
             with child(command, merge=True) as process:
@@ -171,12 +178,20 @@ class Buildah:
         yield volume
 
     @contextmanager
-    def run(self, volume, *arguments, image=IMAGE, read_only=True) -> Iterator[Container]:
+    def run(
+        self, volume, *arguments, image=IMAGE, read_only=True, backups=None
+    ) -> Iterator[Container]:
         """`read_only` has no effect, because buildah lacks that option."""
         config = json.loads(self._buildah("inspect", "--type=image", image))["Docker"]["config"]
         with ExitStack() as stack:
             name = stack.enter_context(self._container(image))
-            command = [*self._command, "run", self._runtime, *RUN_OPTIONS, *_volume_option(volume)]
+            command = [
+                *self._command,
+                "run",
+                self._runtime,
+                *RUN_OPTIONS,
+                *_volume_options(volume, backups),
+            ]
             command += [name, "--", *config["Entrypoint"], *(arguments or config["Cmd"])]
             process = stack.enter_context(child(command, merge=True))
             container = BuildahContainer(process, config)
