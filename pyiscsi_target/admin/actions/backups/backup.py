@@ -363,7 +363,7 @@ class BackUp(Action):
                     damaged = recheck(images, due, context.inform, progress)
                 except StorageError as error:  # an image is open for writing, or access is denied
                     job.unverified.add(disk)
-                    context.inform(logging.WARNING, f"{error}, so it cannot be verified")
+                    context.inform(logging.WARNING, f"{error}, so it cannot be verified.")
                     continue
                 for image in damaged:
                     yield from (f"{image.backup.path}: {text}" for text in problems_of(image))
@@ -397,8 +397,8 @@ class BackUp(Action):
                             why = "its changes were not tracked"
                             if disk.name in compare:
                                 why = "its periodic comparison with the last backup is due"
-                            text = f'All of disk "{disk.name}" will be read, because {why}.'
-                            context.inform(logging.INFO, text)
+                            text = f"{why}, so all of it is read"
+                            context.inform(logging.INFO, f'Disk "{disk.name}": {text}.')
                     return write_backup(job, served, plan.too_large, progress)
             except ServerStarting:
                 context.inform(
@@ -448,5 +448,5 @@ def _summary(new: Backup) -> str:
     images = new.images.values()
     written = format_size(sum(image.entry.written_bytes for image in images))
     shares = any(image.entry.family != image.manifest.id for image in images)
-    rest = ", and the rest shared with earlier backups" * shares
+    rest = "; the rest is shared with earlier backups" * shares
     return f"Created backup {new.path}: {written} written{rest}."

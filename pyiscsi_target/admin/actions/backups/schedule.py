@@ -273,7 +273,7 @@ class AddSnapshotJob(Action):
         with context.edit() as edit:
             _add_job(edit, _SNAPSHOT_TABLE, self.name, settings)
             job = edit.draft()[1].snapshot_jobs[self.name]
-            context.explain(f"It will keep {_kept(job)}.")
+            context.explain(f"The job will keep {_kept(job)}.")
             done = f'Created snapshot job "{self.name}". {_summary(edit.config, job)}'
             outcome = context.apply(edit, done)
         return outcome.with_result(job=self.name, **job.model_dump(mode="json"))
@@ -345,7 +345,7 @@ class ChangeJob(Action):
                     table[key] = value
             job = edit.draft()[1].jobs[self.name]
             if job.keep is not None and (old.keep is None or job.keep < old.keep):
-                text = f"The next run will keep {_kept(job)}, and delete the older"
+                text = f"On its next run, the job will keep {_kept(job)}, and delete the older"
                 what = (
                     f"backups in {job.destination}" if isinstance(job, BackupJobConfig) else "ones"
                 )
@@ -457,11 +457,11 @@ class RemoveJob(Action):
             if is_last and not edit.document[_table_of(job)]:
                 del edit.document[_table_of(job)]  # older versions reject even an empty table
             if isinstance(job, SnapshotJobConfig):
-                context.explain("Its snapshots will not be deleted.")
+                context.explain("The snapshots that the job has taken will not be deleted.")
                 result = f'Removed snapshot job "{self.name}". Its snapshots were not deleted.'
                 return context.apply(edit, result).with_result(job=self.name, disks=[*job.disks])
             folder = job.destination
-            context.explain(f"Its backups in {folder} will not be deleted.")
+            context.explain(f"The backups in {folder} will not be deleted.")
             result = f'Removed backup job "{self.name}". Its backups in {folder} were not deleted.'
             outcome = context.apply(edit, result).with_result(
                 job=self.name, destination=str(folder)

@@ -3,7 +3,7 @@
 import { interval } from "../actions/backup_fields.js";
 import { actionButton, actionsFor } from "../actions/buttons.js";
 import { h } from "../dom.js";
-import { bytes, count, dateTime } from "../format.js";
+import { bytes, count, dateTime, serverZone } from "../format.js";
 import { sum } from "../model.js";
 import { table } from "../table.js";
 import { badge, links, none, panel } from "../widgets.js";
@@ -18,7 +18,7 @@ const TAKEN = { title: "Created", style: "wide", cell: ({ taken }) => dateTime(t
 const SIZE = { title: "Size", style: "number", cell: (one) => bytes(one.file_bytes), sort: (one) => one.file_bytes };
 
 const JOB_COLUMNS = [
-  { title: "Job", cell: (job) => [job.name, h("div.soft", `${interval(job.every_hours)} ${job.every_hours < 24 ? "from" : "at"} ${job.time}, keeps ${job.keep}`)] },
+  { title: "Job", cell: (job) => [job.name, h("div.soft", `${interval(job.every_hours)} ${job.every_hours < 24 ? "from" : "at"} ${job.time}${serverZone()}, keeps ${job.keep}`)] },
   { title: "Disks", style: "wide", cell: (job) => links("disks", job.disks) },
   { title: "Last run", cell: jobState },
   { title: "Next run", style: "wider", cell: (job) => (job.next_run ? dateTime(job.next_run) : none()) },

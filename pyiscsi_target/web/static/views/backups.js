@@ -3,7 +3,7 @@
 import { actionButton, actionsFor } from "../actions/buttons.js";
 import { lines } from "../copy.js";
 import { h } from "../dom.js";
-import { age, bytes, capitalized, dateTime, sentence, serverZone } from "../format.js";
+import { age, bytes, capitalized, dateTime, list, sentence, serverZone } from "../format.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { actionsColumn } from "../parts/lists.js";
 import { drawRecovery, isEmptyServer } from "../parts/recovery.js";
@@ -43,7 +43,7 @@ export function backupsView(model) {
   const destinations = value?.destinations ?? [];
   return [
     viewTitle("Backups", { actions: (value?.backup_folder || jobs.length > 0) && actionsFor({ kind: "backups", jobs }, { main }) }),
-    drawAlerts(status, status.summary.filter(({ kind }) => kind.startsWith("backup_"))),
+    drawAlerts(status, status.summary.filter(({ kind }) => kind.startsWith("backup_") || kind === "time_zone_unknown")),
     error && h("p.banner", `Cannot list the backups: ${sentence(error, false)}`),
     !value && !error && h("p.soft", "Loading…"),
     drawRecovery(model, value),
@@ -118,5 +118,5 @@ function jobState({ running, error, last_run: last }) {
 }
 
 function diskNames(names) {
-  return names.length > 4 ? `${names.slice(0, 3).join(", ")} and ${names.length - 3} more` : names.join(", ");
+  return names.length > 4 ? `${names.slice(0, 3).join(", ")} and ${names.length - 3} more` : list(names);
 }
