@@ -37,7 +37,7 @@ def unconfirmed_disks(config: Config, state: StateReader) -> set[str]:
     return config.disks.keys() & {
         name
         for name, entry in stored.items()
-        if entry.get(UNCONFIRMED) and entry.get("format") and not entry.get(CREATED)
+        if entry.get(UNCONFIRMED) and entry.get("format") and CREATED not in entry
     }
 
 

@@ -150,7 +150,7 @@ def test_reflinks_share_only_what_is_intact(lab, tmp_path):
         with lab.serving():
             lab.write("a", MIB, b"new." * 1024)
             lab.write("a", 2 * MIB - 16 * KIB, bytes(32 * KIB))
-            assert "16 KiB written, the rest is shared" in lab.back_up()
+            assert "16 KiB written; the rest is shared" in lab.back_up()
         assert lab.restored() == lab.disks
         image = lab.backups()[-1] / "config.disks" / "b.img"
         image.chmod(0o600)

@@ -1,6 +1,6 @@
 """Lists destinations and their backups, for `backups list`, the API and the web UI."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
@@ -8,16 +8,25 @@ from typing import Literal
 from typing_extensions import TypedDict
 
 from ...backup.chains import Chains
-from ...backup.destination import VERIFY_LOCK, Backup, Image, backups_in, is_backup
+from ...backup.destination import (
+    VERIFY_LOCK,
+    Backup,
+    Image,
+    backups_in,
+    is_backup,
+    is_named_after_its_time,
+)
 from ...backup.offline_lock import is_locked
 from ...backup.retention import best_copies, copies_by_identity
 from ...backup.verification import problems_of
 from ...backup.writing import remembered_format
 from ...config.model import Config
+from ...config.values import format_size
 from ...disks.identities import seeds_of
 from ...log import iso_time
 from ...state.store import StateError, StateReader
 from ...storage.base import StorageError
+from ...util.times import local_datetime
 from ..control.command_line import command_line
 from ..monitoring.last_backups import (
     INTERRUPTED,
@@ -147,6 +156,19 @@ def kept_backups(
                 }
             )
     return reports
+
+
+def describe_new_backup(new: Backup) -> Iterator[str]:
+    """Yield the sentences that report a backup that has just been written."""
+    assert new.manifest is not None
+    entries = new.manifest.disks.values()
+    written = format_size(sum(entry.written_bytes for entry in entries))
+    shares = any(entry.family != new.manifest.id for entry in entries)
+    rest = "; the rest is shared with earlier backups" * shares
+    yield f"Created backup {new.path}: {written} written{rest}."
+    if not is_named_after_its_time(new):
+        when = f"{local_datetime(new.manifest.time_s):%Y-%m-%d %H:%M %Z}"
+        yield f"It was made at {when}, and named so that it sorts after the previous backup."
 
 
 def backup_report(

@@ -193,7 +193,8 @@ class LastBackups:
 
     def last_success(self) -> str | None:
         """Return when the last successful backup to any destination ended."""
-        times_s = [one.times_s[-1] for one in self._results.values() if one.times_s]
+        limit_s = time.time() + _DAY_S  # a time from a wrong clock must not hide the real ones
+        times_s = [at_s for one in self._results.values() for at_s in one.times_s if at_s < limit_s]
         return iso_time(max(times_s)) if times_s else None
 
     def save(self) -> None:
@@ -236,8 +237,8 @@ class LastBackups:
                     "backup_destination_changed",
                     f"The last backup to {folder} did not find the earlier backups there, so it may"
                     " have been written to the wrong drive.",
-                    "Mount the usual drive and back up again. If you have changed the drive or"
-                    " moved the backups on purpose, accept the destination as it is now:",
+                    "Mount the usual drive and back up again. If you have deliberately changed the"
+                    " drive or moved the backups, accept the change:",
                     command_line("backups", "accept", config_file, folder),
                     destination=folder,
                     cause=folder,

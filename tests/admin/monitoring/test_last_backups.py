@@ -75,3 +75,12 @@ def test_success_clears_the_failure_of_another_spelling_on_windows(store, monkey
     note(backups, r"E:\Backups", "no space left.", 0)
     note(backups, r"e:\backups", None, 1)
     assert not kinds(store, 2)
+
+
+def test_last_success_ignores_failures_and_times_from_a_wrong_clock(store):
+    backups = LastBackups(store)
+    assert backups.last_success() is None
+    note(backups, "/srv/a", None, 1e10)
+    note(backups, "/srv/b", None, DAY_S)
+    note(backups, "/srv/b", "no space left", 2 * DAY_S)
+    assert backups.last_success() == "1970-01-02T00:00:00.000Z"

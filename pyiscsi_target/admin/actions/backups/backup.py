@@ -18,7 +18,6 @@ from ....backup.destination import (
     directories_in,
     images_by_disk,
     is_backup,
-    is_named_after_its_time,
     local_directory,
     missing_mount,
     mount_point,
@@ -47,19 +46,17 @@ from ....backup.writing import (
 )
 from ....config.model import Config
 from ....config.pipe import base_dir_of
-from ....config.values import format_size
 from ....server.reload.change import Fact
 from ....storage.base import StorageError, StorageFault
 from ....storage.file.errors import open_error
 from ....storage.schemes import is_volatile
 from ....util.errors import ExpectedError, UsageError
 from ....util.permissions import give_to_owner, make_private_directory
-from ....util.times import local_datetime
 from ...control.command_line import command_line
 from ...control.requests import describe_disks
 from ...hosting.grants import show_backups
 from ...jobs.backup_client import ServerStarting, create_state_dir, point_in_time_of
-from ...jobs.backup_report import kept_backups, known_destinations
+from ...jobs.backup_report import describe_new_backup, kept_backups, known_destinations
 from ...jobs.destination import default_format
 from ...monitoring.last_backups import running_backup, try_report
 from ..action import Action, Button, FormField, Text
@@ -321,11 +318,7 @@ class BackUp(Action):
         show_backups(context.file, job.destination)
         plan.pruner.add(new)
         mismatch = _untracked_changes(context, job, new)
-        lines.append(_summary(new))
-        if not is_named_after_its_time(new):
-            when = f"{local_datetime(new.manifest.time_s):%Y-%m-%d %H:%M %Z}"
-            text = "Its name continues from an earlier backup that was made with a later clock."
-            lines.append(f"It was made at {when}. {text}")
+        lines += describe_new_backup(new)
         errors += [problem for image in new.images.values() for problem in problems_of(image)]
         errors += [f'disk "{name}" is missing: {why}' for name, why in new.manifest.missing.items()]
         paths = interrupted_removals(job.destination) if no_room else []
@@ -442,11 +435,3 @@ def _untracked_changes(context: ActionContext, job: Job, new: Backup) -> str | N
                 job.config, "forget_changes", opens=[*texts], destination=None, disks=[*texts]
             )
     return "; ".join(texts.values()) or None
-
-
-def _summary(new: Backup) -> str:
-    images = new.images.values()
-    written = format_size(sum(image.entry.written_bytes for image in images))
-    shares = any(image.entry.family != image.manifest.id for image in images)
-    rest = "; the rest is shared with earlier backups" * shares
-    return f"Created backup {new.path}: {written} written{rest}."

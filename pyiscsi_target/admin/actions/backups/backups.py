@@ -224,7 +224,7 @@ class DeleteBackup(Action):
             report_event(config.server.state_dir, "backup_deleted", path=str(path))
             known = known_destinations(config).get(path.parent)
             if known and known.id and not known.is_changed and not directories_in(path.parent):
-                try_report(config.server.state_dir, path.parent, id=None)  # it is empty on purpose
+                try_report(config.server.state_dir, path.parent, id=None)  # any ID may follow
         return outcome.with_result(backup=str(path))
 
     def for_web_ui(self, context: ActionContext) -> Self:
