@@ -40,6 +40,7 @@ _COMMANDS = {
     "Disk and Access Commands": {
         "disk": "Manage disks, snapshots and image files.",
         "target": "Manage targets and their CHAP secrets.",
+        "portal": "List, disable and enable the server's addresses.",
         "allow": "Allow initiators, or list the denied logins.",
         "deny": "Revoke an initiator's access to a target.",
         "initiator": "List initiators, and dismiss denied logins.",

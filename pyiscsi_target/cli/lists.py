@@ -1,4 +1,4 @@
-"""`target list` and `initiator list`, and what they share with `disk list`.
+"""`target list`, `portal list` and `initiator list`, and what they share with `disk list`.
 
 They show what the server is running, or what the config file contains if it is stopped.
 """
@@ -15,6 +15,7 @@ from ..admin.actions.inventory import (
     InitiatorInfo,
     TargetInfo,
     current_status,
+    list_addresses,
     list_initiators,
     list_portals,
     list_targets,
@@ -27,6 +28,7 @@ from ..admin.control.names import short_names
 from ..admin.control.schema import StatusReport
 from ..config.load import load_config
 from ..config.model import Config
+from ..config.values import Endpoint
 from . import completion
 from .config_file import config_argument
 from .options import INITIATOR_NAME
@@ -137,6 +139,24 @@ def _describe_rule(rule: AccessRuleInfo) -> str:
         luns = ", ".join(f"{one['lun']}: {one['disk']}" for one in rule["luns"])
         notes.append(f"LUNs {luns or 'none'}")
     return f"{rule['rule']} ({'; '.join(notes)})" if notes else rule["rule"]
+
+
+@list_command("List the server's addresses, and whether they serve iSCSI.")
+def portal_list(file: Path, as_json: bool) -> None:
+    """List the addresses at which the server of CONFIG listens, and those that are disabled."""
+    config, status, common = served_config(file, as_json)
+    portals = list_addresses(config, status)
+    if as_json:
+        echo_json({**common, "portals": portals})
+        return
+    rows = [
+        (
+            str(Endpoint(one["address"], one["port"])) + " (all other addresses)" * one["wildcard"],
+            "enabled" if one["enabled"] else "disabled",
+        )
+        for one in portals
+    ]
+    print_list(("Portal", "State"), rows, "No portals.", running=status is not None)
 
 
 @list_command("List allowed, connected and denied initiators.")

@@ -101,6 +101,11 @@ class DiskConfig(Section):
         " image in its directory, such as a Hyper-V checkpoint. The first write makes that child"
         " unusable. The key can be removed once the disk has been served.",
     )
+    close_when_unmapped: bool = Field(
+        default=False,
+        description="Keep the image closed while the disk is not mapped to a target, so that other"
+        " programs can mount it. The PowerShell cmdlets set this.",
+    )
     read_only: Reopens[bool] = Field(default=False, description="Reject all writes.")
     discard_on_exit: Reopens[bool] = Field(
         default=False,

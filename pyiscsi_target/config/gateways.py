@@ -63,6 +63,11 @@ def gateway_errors(config: Config) -> Iterator[Message]:
         yield ("gateways",), "needs disks to share; add them under [disks]"
     if "portals" in config.server.model_fields_set:
         yield ("server", "portals"), "each gateway has its own portals; remove these"
+    if config.server.disabled_addresses:
+        yield (
+            ("server", "disabled_addresses"),
+            "cannot be used with gateways, which redirect logins to each other; edit their portals",
+        )
     (one, first), (other, second) = gateways.items()
     if len(first.portals) != len(second.portals):
         yield ("gateways", other, "portals"), f'needs as many addresses as gateway "{one}"'

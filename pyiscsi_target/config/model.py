@@ -8,9 +8,10 @@ import ipaddress
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self
+from typing import Annotated, Any, Self
 
 from pydantic import (
+    AfterValidator,
     Field,
     PrivateAttr,
     ValidationInfo,
@@ -46,7 +47,7 @@ from .fields import (
 from .notifications import NotificationConfig as NotificationConfig
 from .section import Section
 from .target_limits import TargetLimits as TargetLimits
-from .values import Endpoint, format_size, parse_network
+from .values import Endpoint, format_size, parse_host, parse_network
 
 MIN_MEMORY_LIMIT_BYTES = 64 << 20
 
@@ -66,6 +67,12 @@ class ServerConfig(Section):
         description="Addresses that discovery returns instead of `portals`. Set this for"
         " [multipath](connecting.md) over two networks, or if the server is behind NAT, as in a"
         " Docker network.",
+    )
+    disabled_addresses: tuple[Annotated[str, AfterValidator(parse_host)], ...] = Field(
+        default=(),
+        examples=[["192.0.2.1"]],
+        description="Addresses of the server on which iSCSI connections are rejected, and which"
+        " discovery omits, even if `portals` includes them. `portal disable` adds one.",
     )
     state_dir: Restarts[ConfigPath] = Field(
         default="state",
@@ -203,6 +210,18 @@ class ServerConfig(Section):
         le=600,
         description="Seconds that initiators have to finish and log out when the server stops.",
     )
+
+    def is_disabled(self, host: str) -> bool:
+        """Return whether iSCSI is disabled on this address of the server."""
+        return bool(self.disabled_addresses) and parse_host(host) in self.disabled_addresses
+
+    @field_validator("disabled_addresses")
+    @classmethod
+    def _specific(cls, hosts: tuple[str, ...]) -> tuple[str, ...]:
+        for host in hosts:
+            if ipaddress.ip_address(host).is_unspecified:
+                raise ValueError(f"cannot contain {host}; list the server's own addresses instead")
+        return hosts
 
     @field_validator("web_certificate")
     @classmethod
@@ -475,10 +494,11 @@ class Config(Section):
 
     @property
     def offline_disks(self) -> set[str]:
-        """The disks that are mapped only to disabled targets."""
+        """The disks to keep closed: those of disabled targets, and some unmapped ones."""
         targets = self.targets.values()
-        disabled = {disk for target in targets if not target.enabled for disk in target.disks}
-        return disabled.difference(*(one.disks for one in targets if disabled and one.enabled))
+        closed = {disk for target in targets if not target.enabled for disk in target.disks}
+        closed.update(name for name, disk in self.disks.items() if disk.close_when_unmapped)
+        return closed.difference(*(one.disks for one in targets if closed and one.enabled))
 
     @field_validator("snapshot_jobs")
     @classmethod

@@ -220,6 +220,17 @@ def parse_endpoint(text: str, default_port: int | None = None) -> Endpoint:
     return Endpoint(str(address), _parse_port(port or "", wanted))
 
 
+def parse_host(text: str) -> str:
+    """Return the canonical form of an IP address, without brackets or a `%` zone."""
+    try:
+        address = ipaddress.ip_address(text.strip().strip("[]").partition("%")[0])
+    except ValueError:
+        raise ValueError(
+            "is not an IP address; write it without a port, like '192.0.2.1'"
+        ) from None
+    return str(getattr(address, "ipv4_mapped", None) or address)
+
+
 def _require_one(text: str, what: str) -> None:
     """Raise ValueError if the string contains several addresses."""
     parts = re.split(r"[\s,;]+", text.strip().strip(",;"))

@@ -40,7 +40,7 @@ class DiskChanges:
         self._replaced = [one for one in kept if one.is_replaced and one not in reopened]
         reopened.update(self._replaced)
         self._offline = config.offline_disks
-        self._released = [  # of a disabled target; needed now, at least to apply their changes
+        self._released = [  # offline, but needed now, at least to apply their changes
             one
             for one in kept
             if is_released(one)

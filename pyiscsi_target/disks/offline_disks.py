@@ -1,5 +1,6 @@
-"""Keeps the images of disabled targets closed, so that other programs can use them.
+"""Keeps the images of offline disks closed, so that other programs can use them.
 
+A disk is offline if its targets are all disabled, or if it has none and has `close_when_unmapped`.
 Such a disk stays in the server with its identity and reservations. It is opened for the duration of
 each operation that needs it, such as a backup or a snapshot.
 """
@@ -21,7 +22,7 @@ CLOSE_TIMEOUT_S = 5.0  # a disk that hangs finishes closing in the background
 
 
 class OfflineDisks:
-    """The disks whose targets are all disabled."""
+    """Closes and opens the offline disks."""
 
     def __init__(
         self,
@@ -112,10 +113,10 @@ class _ReleasedStore(AbsentStore):
 
 def release(disk: ServedDisk) -> None:
     """Mark a disk as closed deliberately. The caller must close it."""
-    store = _ReleasedStore("its target is disabled", disk.unit.store, StorageFault.BUSY)
+    store = _ReleasedStore("it is not on an enabled target", disk.unit.store, StorageFault.BUSY)
     disk.unit.take_store(store, disk.unit.settings)
 
 
 def is_released(disk: ServedDisk) -> bool:
-    """Return whether the disk's image is closed because its targets were disabled."""
+    """Return whether the disk's image is closed because it is offline."""
     return isinstance(disk.unit.store, _ReleasedStore)

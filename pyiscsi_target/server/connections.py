@@ -165,23 +165,29 @@ class Connections:
             )
 
     def accept(self, accepted: socket.socket, peer: Peer) -> None:
-        """Serve a new connection, or close it if there are too many."""
-        if not self.limits.make_room(peer.address):
-            log_event(
-                _log,
-                logging.WARNING,
-                "connection_refused",
-                peer=peer,
-                reason="too many connections",
-                hint="see max_connections and max_connections_per_address",
-            )
-            accepted.close()
+        """Serve a new connection, or close it if its address is disabled or there are too many."""
+        if self._running.config.server.is_disabled(peer.local_address):
+            reason = f"iSCSI is disabled on {peer.local_address}"
+            hint = "connect to another address, or see `pyiscsi-target portal enable`"
+        elif not self.limits.make_room(peer.address):
+            reason = "too many connections"
+            hint = "see max_connections and max_connections_per_address"
+        else:
+            policy = PeerPolicy(self._running, peer)
+            engine = TargetConnection(policy, secrets.token_bytes, self._receive_buffers)
+            connection = Connection(accepted, peer, engine, self, self._arenas, self.memory)
+            self.open.add(connection)
+            self.limits.add(connection)
             return
-        policy = PeerPolicy(self._running, peer)
-        engine = TargetConnection(policy, secrets.token_bytes, self._receive_buffers)
-        connection = Connection(accepted, peer, engine, self, self._arenas, self.memory)
-        self.open.add(connection)
-        self.limits.add(connection)
+        log_event(_log, logging.WARNING, "connection_refused", peer=peer, reason=reason, hint=hint)
+        accepted.close()
+
+    def close_disabled(self) -> None:
+        """Close the logins and discovery sessions on disabled addresses."""
+        normal = self._connections_where(lambda session: session.nexus is not None)
+        for connection in self.open.difference(normal):
+            if self._running.config.server.is_disabled(connection.peer.local_address):
+                connection.close("its address has been disabled")
 
     def drop_users(self, units: Set[LogicalUnit], reason: str) -> None:
         """Close the sessions that use any of these disks, and abort their commands immediately."""

@@ -2,9 +2,13 @@
 
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface, ip_network
 from pathlib import Path
+
+from ..config.model import ServerConfig
+from ..config.own_addresses import has_address
+from ..config.values import Endpoint, parse_host
 
 _REMOTE_ADDRESSES = {  # for each wildcard, a destination that only the default route matches
     "0.0.0.0": (socket.AF_INET, "192.0.2.1"),
@@ -40,6 +44,43 @@ def address(wildcard: str) -> str:
         if interface.version == version and not (interface.is_loopback or interface.is_link_local)
     )
     return next(usable, "localhost")
+
+
+def is_wildcard(portal: Endpoint) -> bool:
+    return portal.host in _REMOTE_ADDRESSES
+
+
+def serves(portal: Endpoint, host: str) -> bool:
+    """Return whether the portal listens on this address, which is in its canonical form."""
+    if parse_host(portal.host) == host:
+        return True
+    return is_wildcard(portal) and (":" in host) == (":" in portal.host) and is_local(host)
+
+
+def is_local(host: str) -> bool:
+    """Return whether this machine has the address. A link-local one needs no `%` zone."""
+    return has_address(host) or any(str(one.ip) == host for one in _interfaces())
+
+
+def specific_endpoints(portals: Sequence[Endpoint]) -> list[Endpoint]:
+    """Return the portals with each wildcard replaced by this machine's addresses, loopback last."""
+    local = sorted(_interfaces(), key=lambda one: (one.is_loopback, one.is_link_local))
+    endpoints: list[Endpoint] = []
+    for portal in portals:
+        hosts = [str(one.ip) for one in local if one.version == ip_address(portal.host).version]
+        endpoints += (
+            [Endpoint(one, portal.port) for one in hosts] if is_wildcard(portal) else [portal]
+        )
+    return [*dict.fromkeys(endpoints)]
+
+
+def enabled_portals(server: ServerConfig, portals: Sequence[Endpoint]) -> Sequence[Endpoint]:
+    """Return the portals to suggest to a client, which omit disabled addresses if possible."""
+    if not server.disabled_addresses:
+        return portals
+    return [
+        one for one in specific_endpoints(portals) if not server.is_disabled(one.host)
+    ] or portals
 
 
 def _interfaces() -> Iterator[IPv4Interface | IPv6Interface]:

@@ -81,7 +81,8 @@ class PeerPolicy:
     ) -> list[tuple[str, list[str]]]:
         """Return the initiator's allowed targets and their addresses (RFC 7143 appendix C)."""
         visible = self._running.targets.visible_targets(initiator_name, self._peer.address)
-        addresses = [f"{endpoint},{tag}" for endpoint, tag in self._addresses()]
+        is_disabled = self._running.config.server.is_disabled
+        addresses = [f"{one},{tag}" for one, tag in self._addresses() if not is_disabled(one.host)]
         if not visible:
             self._report_empty(initiator_name)
         elif target_name is None:

@@ -29,7 +29,7 @@ class RunningConfig:
         self.config = config
         self.targets = ConfiguredTargets(config)
         self.units = units
-        self.offline = config.offline_disks  # the disks whose targets are all disabled
+        self.offline = config.offline_disks  # the disks that are kept closed
         self.devices: Mapping[str, TargetDevice] = {}
         self.portals: Sequence[Portal] = ()
         self.denied_logins = DeniedLogins()

@@ -186,6 +186,7 @@ _VALUES: dict[str, Callable[[Chooser, str], object]] = {
     "initiator": _one_of(OWNER, RIVAL),
     "initiators": _one_of("*", OWNER),
     "allow": _one_of("*"),
+    "address": _one_of("127.0.0.2"),  # the hosts connect to another one
 }
 # How often an optional field is given, if not in a quarter of the commands.
 _SHARES = {

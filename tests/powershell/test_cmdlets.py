@@ -18,14 +18,16 @@ from click.testing import CliRunner
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.powershell import MODULE_DIRECTORY
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.config.values import parse_disk_size
 from tests.powershell.session import environment, pwsh_command, running_powershell
-from tests.support.servers.server import Setup, serving
+from tests.support.servers.server import TARGET, Setup, serving
 from tests.support.system.process import child, run_tool, tool
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 NODE1, NODE2, NODE3 = (f"iqn.1991-05.com.microsoft:node{n}.lab.test" for n in (1, 2, 3))
 SECRET, REVERSE_SECRET = "s3cret'$é\"x-9", "reverse-secret"
+NOTE = '--before "SP1" é 日本'
 MIB = 1 << 20
 
 CREDENTIAL = """
@@ -258,7 +260,10 @@ def test_snapshot_is_restored_only_while_the_disk_is_not_in_use(
     target = add_mapped_disk(config, "snapshots", tmp_path / "data.vhdx")
     node = qemu_io_command(server, target)
     assert succeeds(node, "write -P 1 0 4k")
-    (snapshot,) = powershell.run("($snapshot = Checkpoint-IscsiVirtualDisk T:/data.vhdx)")
+    (snapshot,) = powershell.run(
+        "($snapshot = Checkpoint-IscsiVirtualDisk T:/data.vhdx -Description $text)", text=NOTE
+    )
+    assert snapshot["Description"] == NOTE
     assert succeeds(node, "write -P 2 0 4k")
     with connected(server, target):
         message = powershell.fails("$snapshot | Restore-IscsiVirtualDisk", "ResourceBusy")
@@ -312,6 +317,41 @@ def test_change_without_a_running_server_is_saved_with_a_warning(powershell, tmp
 def test_settings_list_the_portals(powershell, server):
     script = "(Get-IscsiTargetServerSetting).Portals | Where-Object Enabled"
     assert powershell.run(f'"$(({script}).IPEndpoint)"') == [server.portal]
+
+
+@pytest.mark.exhaustive
+def test_address_is_disabled_and_enabled_on_a_server_that_listens_on_all(powershell, tmp_path):
+    setup = Setup({"disk": {"path": "ram:", "size": MIB}}, portals=["0.0.0.0:0"])
+    with serving(setup, tmp_path) as server:
+        port = server.address[1]
+
+        def is_reachable(host):
+            url = f"iscsi://{host}:{port}/{TARGET}/0"
+            return succeeds(["qemu-io", "-f", "raw", url], "read 0 512")
+
+        powershell.run("Set-Location T:; Set-IscsiTargetServerSetting -IP 127.0.0.1 -Enable $false")
+        portals = powershell.run('(Get-IscsiTargetServerSetting).Portals | ForEach-Object { "$_" }')
+        assert f"-127.0.0.1:{port}" in portals
+        assert portals[-1] == f"+0.0.0.0:{port}"
+        assert (is_reachable("127.0.0.1"), is_reachable("127.0.0.2")) == (False, True)
+        powershell.fails("Set-IscsiTargetServerSetting 127.0.0.1 -Port 1", "NotImplemented")
+        powershell.fails("Set-IscsiTargetServerSetting 0.0.0.0 -Enable $false", "InvalidArgument")
+        enable = "Set-IscsiTargetServerSetting 127.0.0.1 -Port $port -Enable $true -PassThru"
+        assert all(powershell.run(f"({enable}).Portals.Enabled", port=port))
+        assert is_reachable("127.0.0.1")
+    powershell.run("Set-Location /")
+
+
+@pytest.mark.exhaustive
+def test_sizes_are_rounded_up_to_whole_sectors(powershell):
+    sizes = powershell.run(
+        "(New-IscsiVirtualDisk T:/4k.vhdx 1.1GB -LogicalSectorSizeBytes 4096).Size\n"
+        "(Resize-IscsiVirtualDisk T:/4k.vhdx 1.2GB -PassThru).Size\n"
+        "(New-IscsiVirtualDisk T:/fixed.vhd 8.1MB -UseFixed).Size\n"
+        "(New-IscsiVirtualDisk ramdisk:rounded 8.1MB).Size"
+    )
+    assert sizes == [*map(parse_disk_size, ("1.1 GiB", "1.2 GiB", "8.1 MiB", "8.1 MiB"))]
+    powershell.fails("New-IscsiVirtualDisk T:/tiny.vhdx 100", "InvalidArgument")
 
 
 @pytest.mark.exhaustive

@@ -64,6 +64,7 @@ REFERENCE = {
     "Get-IscsiVirtualDiskSnapshot": ["", "OriginalPath/Path@0<", "SnapshotId<"],
     "Remove-IscsiVirtualDiskSnapshot": ["", "SnapshotId@0<!", "InputObject!"],
     "Get-IscsiTargetServerSetting": [""],
+    "Set-IscsiTargetServerSetting": ["PassThru", "IP@0! Port Enable", "DisableRemoteManagement!"],
 }
 # The other cmdlets in that reference.
 UNSUPPORTED = [
@@ -73,7 +74,6 @@ UNSUPPORTED = [
     "Export-IscsiVirtualDiskSnapshot",
     "Import-IscsiTargetServerConfiguration",
     "Mount-IscsiVirtualDiskSnapshot",
-    "Set-IscsiTargetServerSetting",
     "Set-IscsiVirtualDiskSnapshot",
     "Stop-IscsiVirtualDiskOperation",
 ]

@@ -24,6 +24,7 @@ from .disks.reservations import PurgeRegistrations
 from .disks.resize import Resize
 from .disks.snapshots import DeleteSnapshot, RevertToSnapshot, TakeSnapshot
 from .notifications import AddNotification, RemoveNotification, SendTestNotification
+from .portals import DisablePortal, EnablePortal
 from .reload import Reload
 from .targets.access import Allow, AllowExactName, Deny, DismissDeniedLogin
 from .targets.chap import SetChapSecret
@@ -58,6 +59,8 @@ AnyAction = Annotated[
     | DisableTarget
     | EnableTarget
     | RemoveTarget
+    | DisablePortal
+    | EnablePortal
     | Reload
     | AddNotification
     | SendTestNotification

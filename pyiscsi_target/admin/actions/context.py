@@ -101,6 +101,8 @@ class ActionContext:
     """Whether the user fills in a form, cannot wait for long, and has restricted rights."""
     has_locks: bool = False
     """Whether the running action holds its locks, so that one that it calls must not take them."""
+    ignored_reservations: tuple[str, ...] = ()
+    """The disks that a reload may remove although they are reserved."""
 
     @property
     def needs_server(self) -> bool:
@@ -226,6 +228,8 @@ class ActionContext:
 
     def _request_reload(self, config: Config, **options: object) -> Json:
         file = str(self.file.absolute())
+        if self.ignored_reservations:  # older servers reject the argument
+            options["ignore_reservations"] = [*self.ignored_reservations]
         return ask_for_change(
             config.server.state_dir, "reload", config=file, max_wait_s=MAX_WAIT_S, **options
         )

@@ -35,9 +35,11 @@ from ..control.names import (
 )
 from ..control.schema import DiskReport, StatusReport
 from .inventory import (
+    AddressInfo,
     InitiatorInfo,
     TargetInfo,
     disk_users,
+    list_addresses,
     list_initiators,
     list_targets,
 )
@@ -104,6 +106,7 @@ class Inventory(TypedDict):
     targets: list[TargetInfo]
     disks: list[DiskInfo]
     initiators: list[InitiatorInfo]
+    portals: list[AddressInfo]
 
 
 def read_inventory(config: Config, file: Path, status: StatusReport | None) -> Inventory:
@@ -113,6 +116,7 @@ def read_inventory(config: Config, file: Path, status: StatusReport | None) -> I
         "targets": list_targets(config, status),
         "disks": list_disks(config, file, status),
         "initiators": list_initiators(config, status),
+        "portals": list_addresses(config, status),
     }
 
 

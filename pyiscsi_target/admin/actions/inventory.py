@@ -11,9 +11,10 @@ from typing import Literal, cast
 from typing_extensions import TypedDict
 
 from ...config.model import Config, InitiatorRule, TargetConfig, is_pattern
-from ...config.values import parse_endpoint
+from ...config.values import Endpoint, parse_endpoint, parse_host
 from ...server.access.acl import ConfiguredTargets, parse_address
 from ...server.access.acl_index import RuleIndex
+from ...server.local_addresses import is_wildcard, specific_endpoints
 from ..control import Json, NotRunning, ask
 from ..control.names import (
     OperatingSystem,
@@ -46,6 +47,14 @@ class PortalInfo(TypedDict):
 
     address: str
     port: int
+
+
+class AddressInfo(PortalInfo):
+    """An address of the server, and whether it serves iSCSI."""
+
+    enabled: bool
+    wildcard: bool
+    """Whether it is `0.0.0.0` or `::`, and stands for the addresses that are not listed."""
 
 
 class AccessRuleInfo(TypedDict):
@@ -147,6 +156,25 @@ def list_portals(config: Config, status: StatusReport | None) -> list[PortalInfo
     """List the portals of the running server, or else those in the config."""
     portals = map(parse_endpoint, status["server"]["portals"]) if status else config.server.portals
     return [{"address": portal.host, "port": portal.port} for portal in portals]
+
+
+def list_addresses(config: Config, status: StatusReport | None) -> list[AddressInfo]:
+    """List each address that the portals cover or that is disabled, followed by the wildcards."""
+    server = config.server
+    portals = [Endpoint(one["address"], one["port"]) for one in list_portals(config, status)]
+    endpoints = specific_endpoints(portals)
+    listed = {parse_host(one.host) for one in endpoints}
+    port = (portals or server.portals)[0].port
+    endpoints += [Endpoint(host, port) for host in server.disabled_addresses if host not in listed]
+    return [
+        {
+            "address": one.host,
+            "port": one.port,
+            "enabled": not server.is_disabled(one.host),
+            "wildcard": is_wildcard(one),
+        }
+        for one in (*endpoints, *filter(is_wildcard, portals))
+    ]
 
 
 # Targets

@@ -49,6 +49,8 @@ class Features:
         self.require(request)
         if request == "snapshot" and arguments.get("description"):
             self.require("snapshot descriptions")
+        if arguments.get("ignore_reservations"):
+            self.require("ignore_reservations")
         is_plain_reload = request == "reload" and "candidate" not in arguments
         if arguments.get("dry_run") and not is_plain_reload:  # that has always had a dry run
             self.require("--dry-run")

@@ -14,7 +14,16 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from ...disks.operation_locks import CONFIG, EVERYTHING, NOTHING, Scope
 
-FEATURES = ("origin", "--dry-run", "disabled targets", "progress", "snapshot descriptions")
+FEATURES = (
+    "origin",
+    "--dry-run",
+    "disabled targets",
+    "progress",
+    "snapshot descriptions",
+    "disabled addresses",
+    "close_when_unmapped",
+    "ignore_reservations",
+)
 """What `hello` reports besides the requests."""
 
 MAX_DESCRIPTION_LENGTH = 1024  # of a snapshot
@@ -272,6 +281,8 @@ class ReloadRequest(Request):
     """The file that the operator means, which must be the server's."""
     candidate: str | None = None
     """With `dry_run`, a file to evaluate instead of the config."""
+    ignore_reservations: list[str] = []
+    """Disks that may be removed although they are reserved, if no initiator uses them."""
     force: bool = False
     dry_run: bool = False
 

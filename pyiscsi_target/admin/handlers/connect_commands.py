@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from ...config.model import ChapConfig, InitiatorRule, TargetConfig, is_pattern
 from ...config.values import Endpoint
 from ...iscsi.constants import ISCSI_PORT
-from ...server.local_addresses import address, in_container
+from ...server.local_addresses import address, enabled_portals, in_container
 from ...server.running_config import RunningConfig
 from ...util.shell import quote_for_cmdlet
 from ..control import ControlError, Json
@@ -59,7 +59,8 @@ async def answer_connect(running: RunningConfig, request: ConnectRequest) -> Jso
         known = ", ".join(config.targets) or "none"
         raise ControlError(f'target "{name}" does not exist; available targets: {known}')
     bound = [portal.endpoint for portal in running.portals]
-    portals = config.server.advertise or bound or config.server.portals
+    server = config.server
+    portals = enabled_portals(server, server.advertise or bound or server.portals)
     target, host = config.targets[name], _usable_host(request.host or "")
     instructions = _instructions(name, target, portals, bool(config.gateways), host)
     return {"lines": [*instructions.lines()], **asdict(instructions)}

@@ -10,7 +10,7 @@ import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
@@ -40,6 +40,7 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
         config = await run_in_thread(partial(load_config, file))
     except ConfigError as error:
         return _response(file, problems=error.problems, logs=not dry_run)
+    reloader = replace(reloader, ignored_reservations=request.ignore_reservations)
     plan = await reloader.plan(config)
     errors: list[str] = []
     applied = not (dry_run or plan.impossible or (plan.harmful and not force))

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from ...config.model import Config, DiskConfig, InitiatorRule, TargetConfig
 from ...config.values import format_size
+from ...server.local_addresses import enabled_portals
 
 NOBODY = "none"
 _MAX_RULES = 20  # rendering thousands of rows would stall the server for minutes
@@ -47,7 +48,11 @@ def overview_of(
         for name, target in config.targets.items()
     )
     addresses = tuple(map(str, portals))
-    return Overview(tuple(rows), addresses, tuple(_urls(config, addresses[0])))
+    return Overview(
+        tuple(rows),
+        addresses,
+        tuple(_urls(config, str(enabled_portals(config.server, portals)[0]))),
+    )
 
 
 def _urls(config: Config, portal: str) -> Iterable[str]:

@@ -23,6 +23,7 @@ from ...config.model import Config
 from ...config.pipe import base_dir_of, is_pipe
 from ...config.values import parse_endpoint
 from ...server.limits.descriptors import raise_limit
+from ...server.local_addresses import enabled_portals
 from ...util import shell
 from ...util.event_loop import PollingEventLoop
 from ...util.spare_space import keep_spare_space, using_spare_space
@@ -178,7 +179,9 @@ def _print_overview(
         ((name, target),) = config.targets.items()
         portals = config.server.advertise or [*map(parse_endpoint, overview.portals)]
         is_pair = bool(config.gateways)
-        for line in connect_lines(name, target, portals, has_two_gateways=is_pair):
+        for line in connect_lines(
+            name, target, enabled_portals(config.server, portals), has_two_gateways=is_pair
+        ):
             echo(line)
     echo("# On the server, in another terminal: list the connected and the denied initiators")
     for command in ("status", "allow"):

@@ -6,6 +6,7 @@ function New-IscsiVirtualDisk {
     Creates a disk that is not mapped to a target.
     .DESCRIPTION
     The disk is dynamic unless -UseFixed or -ParentPath is specified. An existing file is never overwritten.
+    The server keeps the file closed until the disk is mapped, so you can mount it to format it.
     .EXAMPLE
     New-IscsiVirtualDisk -Path D:\Disks\data.vhdx -SizeBytes 100GB
     #>
@@ -14,7 +15,7 @@ function New-IscsiVirtualDisk {
     param(
         # The file to create, or ramdisk:NAME for a disk that loses its data when the server stops.
         [Parameter(Mandatory, Position = 0, ValueFromPipelineByPropertyName)] [Alias('DevicePath')] [string] $Path,
-        # The size of the disk. By default, a differencing disk has the size of its parent.
+        # The size of the disk, which is rounded up to whole sectors. By default, a differencing disk has the size of its parent.
         [Parameter(ParameterSetName = 'Dynamic', Mandatory, Position = 1, ValueFromPipelineByPropertyName)]
         [Parameter(ParameterSetName = 'Fixed', Mandatory, Position = 1, ValueFromPipelineByPropertyName)]
         [Parameter(ParameterSetName = 'Differencing', Position = 1, ValueFromPipelineByPropertyName)]
@@ -43,9 +44,9 @@ function New-IscsiVirtualDisk {
             $location, $options = 'ram:', @{ 'no-target' = $true; name = $Matches[1] }
         }
         else {
-            $location, $options = ([FilePath] $Path), @{ 'no-target' = $true; create = $true }
+            $location, $options = ([FilePath] $Path), @{ 'no-target' = $true; 'close-when-unmapped' = $true; create = $true }
         }
-        if ($SizeBytes) { $options.size = $SizeBytes }
+        if ($SizeBytes) { $options.size = Format-Size $SizeBytes }
         if ($ParentPath) { $options.parent = [FilePath] $ParentPath }
         if ($UseFixed) { $options.kind = 'fixed' }
         if ($LogicalSectorSizeBytes) { $options['sector-size'] = $LogicalSectorSizeBytes }
@@ -82,7 +83,7 @@ function Import-IscsiVirtualDisk {
         [Parameter(ValueFromPipelineByPropertyName)] [pscredential] $Credential
     )
     process {
-        $options = @{ 'no-target' = $true }
+        $options = @{ 'no-target' = $true; 'close-when-unmapped' = $true }
         if ($Description) { $options.description = $Description }
         $result = Invoke-Cli $PSCmdlet 'disk attach' ([FilePath] $Path) $options
         if ($result -and $PassThru) { ConvertTo-Disk $result.disk_info }
@@ -191,7 +192,7 @@ function Resize-IscsiVirtualDisk {
         [Alias('DevicePath')] [string] $Path,
         # A disk from Get-IscsiVirtualDisk.
         [Parameter(ParameterSetName = 'InputObject', Mandatory)] [PSTypeName('PyIscsiTarget.VirtualDisk')] $InputObject,
-        # The new size.
+        # The new size, which is rounded up to whole sectors.
         [Parameter(Mandatory, Position = 1)] [Alias('Size')] [uint64] $SizeBytes,
         # Returns the disk.
         [switch] $PassThru,
@@ -203,7 +204,7 @@ function Resize-IscsiVirtualDisk {
     process {
         $disk = Find-Disk $PSCmdlet @{ disk = Get-DiskArgument $Path $InputObject }
         if (-not $disk) { return }
-        $result = Invoke-Cli $PSCmdlet 'disk resize' @($disk.Name, $SizeBytes) @{ config = $disk.Config }
+        $result = Invoke-Cli $PSCmdlet 'disk resize' @($disk.Name, (Format-Size $SizeBytes)) @{ config = $disk.Config }
         if ($result -and $PassThru) { ConvertTo-Disk $result.disk_info }
     }
 }
@@ -224,7 +225,7 @@ function Remove-IscsiVirtualDisk {
         [Alias('DevicePath')] [string] $Path,
         # A disk from Get-IscsiVirtualDisk.
         [Parameter(ParameterSetName = 'InputObject', Mandatory)] [PSTypeName('PyIscsiTarget.VirtualDisk')] $InputObject,
-        # Removes the disk even if it is in use.
+        # Removes the disk even if initiators are connected.
         [switch] $Force,
         # Must be this computer.
         [Parameter(ValueFromPipelineByPropertyName)] [string] $ComputerName,
@@ -232,7 +233,7 @@ function Remove-IscsiVirtualDisk {
         [Parameter(ValueFromPipelineByPropertyName)] [pscredential] $Credential
     )
     process {
-        $null = Invoke-Cli $PSCmdlet 'disk detach' (Get-DiskArgument $Path $InputObject) @{ force = $Force }
+        $null = Invoke-Cli $PSCmdlet 'disk detach' (Get-DiskArgument $Path $InputObject) (Get-RemovalOption $Force)
     }
 }
 
@@ -279,7 +280,7 @@ function Remove-IscsiVirtualDiskTargetMapping {
         [Parameter(Mandatory, Position = 0, ValueFromPipelineByPropertyName)] [string] $TargetName,
         # The disk's file.
         [Parameter(Mandatory, Position = 1, ValueFromPipelineByPropertyName)] [Alias('DevicePath')] [string] $Path,
-        # Unmaps the disk even if it is in use.
+        # Unmaps the disk even if initiators are connected.
         [switch] $Force,
         # Must be this computer.
         [Parameter(ValueFromPipelineByPropertyName)] [string] $ComputerName,
@@ -287,7 +288,7 @@ function Remove-IscsiVirtualDiskTargetMapping {
         [Parameter(ValueFromPipelineByPropertyName)] [pscredential] $Credential
     )
     process {
-        $null = Invoke-Cli $PSCmdlet 'disk unmap' (Get-DiskArgument $Path) @{ target = "name=$TargetName"; force = $Force }
+        $null = Invoke-Cli $PSCmdlet 'disk unmap' (Get-DiskArgument $Path) ((Get-RemovalOption $Force) + @{ target = "name=$TargetName" })
     }
 }
 
@@ -295,6 +296,16 @@ function Get-DiskArgument([string] $Path, $InputObject) {
     <# Returns how the command refers to an existing disk. This is the reverse of Format-DiskPath. #>
     if ($InputObject) { $Path = $InputObject.Path }
     if ($Path -match '^ramdisk:(.+)') { $Matches[1] } elseif ($Path -match '^rbd:') { $Path } else { [FilePath] $Path }
+}
+
+function Format-Size([uint64] $Bytes) {
+    <# The command rounds only a size that has a unit. A tiny one gets none, so that it is reported as an error. #>
+    if ($Bytes -ge 1MB -and $Bytes % 4KB) { "$Bytes B" } else { "$Bytes" }
+}
+
+function Get-RemovalOption([bool] $Force) {
+    <# A teardown script runs after its nodes were deleted, so they cannot release their reservations. #>
+    @{ force = $Force; 'ignore-reservations' = $true }
 }
 
 function Find-Disk($Cmdlet, [hashtable] $Filter) {

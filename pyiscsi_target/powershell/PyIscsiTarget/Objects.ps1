@@ -35,9 +35,9 @@ class Session {
 
 class Portal {
     [Net.IPEndPoint] $IPEndpoint
-    [bool] $Enabled = $true
+    [bool] $Enabled
 
-    [string] ToString() { return "+$($this.IPEndpoint)" }
+    [string] ToString() { return "$(if ($this.Enabled) { '+' } else { '-' })$($this.IPEndpoint)" }
 }
 
 $script:HostName = [Net.Dns]::GetHostName()
@@ -114,7 +114,7 @@ function Format-SnapshotId($Info) {
 
 function ConvertTo-Setting($List) {
     $portals = @(foreach ($one in $List.portals) {
-            [Portal] @{ IPEndpoint = [Net.IPEndPoint]::new([ipaddress] $one.address, [int] $one.port) }
+            [Portal] @{ IPEndpoint = [Net.IPEndPoint]::new([ipaddress] $one.address, [int] $one.port); Enabled = $one.enabled }
         })
     [pscustomobject] @{ PSTypeName = 'PyIscsiTarget.ServerSetting'; ComputerName = $HostName; Portals = $portals }
 }

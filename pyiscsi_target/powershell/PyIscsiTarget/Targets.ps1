@@ -164,15 +164,16 @@ function Remove-IscsiServerTarget {
     )
     process {
         $name = if ($InputObject) { $InputObject.TargetName } else { $TargetName }
-        $null = Invoke-Cli $PSCmdlet 'target remove' "name=$name" @{ 'keep-disks' = $true; force = $Force }
+        $null = Invoke-Cli $PSCmdlet 'target remove' "name=$name" ((Get-RemovalOption $Force) + @{ 'keep-disks' = $true })
     }
 }
 
 function Get-IscsiTargetServerSetting {
     <#
     .SYNOPSIS
-    Gets the portals on which the server listens.
+    Gets the server's addresses, and whether iSCSI is enabled on them.
     .DESCRIPTION
+    If the server listens on all addresses, each of them is returned, followed by 0.0.0.0 or ::.
     If the server is not running, the portals in the config are returned.
     .EXAMPLE
     (Get-IscsiTargetServerSetting).Portals.IPEndpoint
@@ -186,7 +187,59 @@ function Get-IscsiTargetServerSetting {
         [Parameter(ValueFromPipelineByPropertyName)] [pscredential] $Credential
     )
     process {
-        $list = Invoke-Cli $PSCmdlet 'target list'
+        $list = Invoke-Cli $PSCmdlet 'portal list'
+        if ($list) { ConvertTo-Setting $list }
+    }
+}
+
+function Set-IscsiTargetServerSetting {
+    <#
+    .SYNOPSIS
+    Disables or enables iSCSI on one of the server's addresses.
+    .DESCRIPTION
+    Disabling an address closes the sessions that use it. Reservations are kept.
+    .EXAMPLE
+    Set-IscsiTargetServerSetting -IP 192.0.2.1 -Enable $false
+    #>
+    [CmdletBinding(DefaultParameterSetName = 'IpScoped')]
+    [OutputType('PyIscsiTarget.ServerSetting')]
+    param(
+        # An IP address of the server.
+        [Parameter(ParameterSetName = 'IpScoped', Mandatory, Position = 0)] [string] $IP,
+        # Must be the port on which the server already listens.
+        [Parameter(ParameterSetName = 'IpScoped')] [int] $Port,
+        # $false rejects connections to the address, and omits it from discovery.
+        [Parameter(ParameterSetName = 'IpScoped')] [bool] $Enable,
+        # Must be $false.
+        [Parameter(ParameterSetName = 'ServerGlobal', Mandatory)] [bool] $DisableRemoteManagement,
+        # Returns the settings.
+        [switch] $PassThru,
+        # Must be this computer.
+        [Parameter(ValueFromPipelineByPropertyName)] [string] $ComputerName,
+        # Not supported.
+        [Parameter(ValueFromPipelineByPropertyName)] [pscredential] $Credential
+    )
+    process {
+        if ($DisableRemoteManagement) {
+            Write-Failure $PSCmdlet unsupported ('-DisableRemoteManagement is not supported. Restrict PowerShell remoting, ' +
+                'and set web = false in the [server] table of the config.')
+            return
+        }
+        if ($PSBoundParameters.ContainsKey('Port')) {
+            $list = Invoke-Cli $PSCmdlet 'portal list'
+            if (-not $list) { return }
+            if (-not ($list.portals | Where-Object { $_.address -eq $IP.Split('%')[0] -and $_.port -eq $Port })) {
+                Write-Failure $PSCmdlet unsupported ("The server does not listen on port $Port of $IP, and -Port cannot " +
+                    'change that. Edit portals in the [server] table of the config, then run: pyiscsi-target reload')
+                return
+            }
+        }
+        if ($PSBoundParameters.ContainsKey('Enable')) {
+            $command = if ($Enable) { 'portal enable' } else { 'portal disable' }
+            if (-not (Invoke-Cli $PSCmdlet $command $IP @{ force = -not $Enable })) { return }
+        }
+        if (-not $PassThru) { return }
+        $list = Invoke-Cli $PSCmdlet 'portal list'
         if ($list) { ConvertTo-Setting $list }
     }
 }

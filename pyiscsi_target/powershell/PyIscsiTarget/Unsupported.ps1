@@ -8,8 +8,7 @@ $script:Alternatives = @{
     'Export-IscsiVirtualDiskSnapshot'       = 'To serve a copy of a snapshot, run: pyiscsi-target disk clone --snapshot'
     'Import-IscsiTargetServerConfiguration' = 'Use Import-IscsiVirtualDisk and New-IscsiServerTarget, or run: pyiscsi-target restore'
     'Mount-IscsiVirtualDiskSnapshot'        = 'To serve a copy of a snapshot, run: pyiscsi-target disk clone --snapshot'
-    'Set-IscsiTargetServerSetting'          = 'Edit portals in the [server] table of the config, then run: pyiscsi-target reload'
-    'Set-IscsiVirtualDiskSnapshot'          = 'Snapshots have no descriptions. To create one with a name, run: pyiscsi-target disk snapshot'
+    'Set-IscsiVirtualDiskSnapshot'          = 'A description cannot be changed. Specify it with Checkpoint-IscsiVirtualDisk -Description.'
     'Stop-IscsiVirtualDiskOperation'        = 'Nothing continues in the background after a cmdlet has returned.'
 }
 

@@ -23,6 +23,7 @@ _ENTRY_SENTENCES: Mapping[str, tuple[str, str]] = {
     ),
     "day": ("{value} {be} added to its days", "{value} {be} removed from its days"),
     "initiators": ("{value} {be} allowed", "{value} {be} removed from the allowed initiators"),
+    "disabled_addresses": ("iSCSI {be} disabled on {value}", "iSCSI {be} enabled on {value}"),
     "chap": (
         'A CHAP secret for user "{key}" {be} added',
         'A CHAP secret for user "{key}" {be} removed',

@@ -27,6 +27,7 @@ class OpenSession:
     target: str
     luns: Mapping[int, str]
     lost_luns: Mapping[int, str] = field(default_factory=dict)
+    local_address: str = "0.0.0.0"  # the address of the server that it has connected to
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,21 +53,22 @@ def make_plan(
     before: Config, after: Config, disks: Mapping[str, DiskUse], sessions: Iterable[OpenSession]
 ) -> Plan:
     """Compare two configs, given the disks and sessions that are being served under `before`."""
-    targets = ConfiguredTargets(after)
+    targets, sessions = ConfiguredTargets(after), [*sessions]
+    cut_off = [one for one in sessions if after.server.is_disabled(one.local_address)]
     effects = [
         (one, effect_on(one, targets.luns_for(one.target, one.initiator, one.address)))
         for one in sessions
     ]
     return Plan(
         changes=(
-            *_server(before, after),
+            *_server(before, after, cut_off),
             *_disks(before, after, disks),
             *_targets(before, after, effects),
             *_jobs(before, after),
             *_notifications(before, after),
         ),
         impossible=(*_fixed(before, after), *_smaller(before, after, disks)),
-        harmful=(*_in_use(before, after, disks), *_remapped(effects)),
+        harmful=(*_in_use(before, after, disks), *_remapped(effects), *_cut_off(cut_off)),
     )
 
 
@@ -111,12 +113,22 @@ def _remapped(effects: _Effects) -> Iterator[Message]:
             )
 
 
+def _cut_off(sessions: Iterable[OpenSession]) -> Iterator[Message]:
+    for one in sessions:
+        yield (
+            ("targets", one.target),
+            f"is in use by {one.initiator} through {one.local_address}, which would be disabled;"
+            " log out first",
+        )
+
+
 # Differences
 
 
-def _server(before: Config, after: Config) -> Iterator[Change]:
+def _server(before: Config, after: Config, cut_off: Iterable[OpenSession]) -> Iterator[Change]:
     if details := compare(before.server, after.server):
-        yield Change("changed", "server", details)
+        ends = (f"{one.initiator} at {one.address} {SessionEffect.ENDS.value}" for one in cut_off)
+        yield Change("changed", "server", details, tuple(ends))
 
 
 def _disks(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Iterator[Change]:

@@ -10,7 +10,7 @@ Unaffected sessions are not touched.
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, Self
@@ -75,6 +75,7 @@ class Reloader:
     portals: Portals
     connections: Connections
     state: StateStore
+    ignored_reservations: Collection[str] = ()  # the disks whose reservations are no obstacle
 
     async def plan(self, config: Config) -> Plan:
         """Return the changes that applying this config would make."""
@@ -95,7 +96,10 @@ class Reloader:
         return make_plan(
             served.config,
             config,
-            {name: _use(unit, served) for name, unit in self.disks.units.items()},
+            {
+                name: _use(unit, served, self.ignored_reservations)
+                for name, unit in self.disks.units.items()
+            },
             [
                 _open_session(session, session.nexus)
                 for session in self.connections.sessions.by_key.values()
@@ -135,6 +139,7 @@ class Reloader:
                 exchanged = {unit for unit in changes.reopened() if unit.name in served.sizes_bytes}
                 self.connections.drop_users(exchanged, "a disk has been exchanged")
                 self.running.change(config, portals, ports, luns)
+                self.connections.close_disabled()
                 ending, leaving = self._change_sessions()
         finally:
             self.portals.discard()
@@ -175,6 +180,8 @@ class Reloader:
             if nexus is None or device is None:
                 continue
             luns = self.running.luns_for(device.name, nexus.initiator_name, session.address)
+            if self.running.config.server.is_disabled(session.connection.peer.local_address):
+                luns = None
             effect = effect_on(
                 _open_session(session, nexus), None if luns is None else _names(luns)
             )
@@ -206,6 +213,7 @@ def _open_session(session: Session, nexus: MappedNexus) -> OpenSession:
         session.login_result.options.name or "",
         _names(nexus.luns),
         nexus.lost_luns,
+        session.connection.peer.local_address,
     )
 
 
@@ -218,12 +226,13 @@ def _names(luns: Mapping[int, LogicalUnit]) -> dict[int, str]:
     return {lun: unit.name for lun, unit in luns.items()}
 
 
-def _use(unit: LogicalUnit, served: _Served) -> DiskUse:
+def _use(unit: LogicalUnit, served: _Served, ignored: Collection[str]) -> DiskUse:
+    is_reserved = unit.reserved_by is not None or unit.reservations.reservation is not None
     attentions = unit.attentions
     users = [nexus for nexus in attentions.nexuses if nexus not in attentions.unseen]
     return DiskUse(
         served.sizes_bytes.get(unit.name),
         initiators=tuple(dict.fromkeys(nexus.initiator_name for nexus in users)),
-        reserved=unit.reserved_by is not None or unit.reservations.reservation is not None,
+        reserved=is_reserved and unit.name not in ignored,
         is_replaced=unit.name in served.replaced,
     )

@@ -158,6 +158,7 @@ def test_only_known_disk_keys_can_change_without_reopening():
     """Add a new key here, or mark it with `Reopens`."""
     live = DiskConfig.model_fields.keys() - set(keys_with(Effect.REOPENS, DiskConfig))
     assert live == {
+        "close_when_unmapped",
         "size_bytes",
         "kind",
         "data_pool",

@@ -232,6 +232,8 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         do("add-target", name=OTHER, allow=["iqn.*", "192.0.2.0/24"]),
         do("add-target", name="sql", allow=["node1.lab.example"]),
         do("change-target", name="sql", alias="SQL 1", iqn=f"{OTHER}-2", allow=["192.0.2.7"]),
+        do("disable-portal", address="127.0.0.2"),
+        do("enable-portal", address="127.0.0.2"),
         do("disable-target", name="disks"),
         do("enable-target", name=TARGET),
         do("remove-target", name=TARGET),

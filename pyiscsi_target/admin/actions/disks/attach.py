@@ -2,6 +2,7 @@
 
 import logging
 import os
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
@@ -25,7 +26,8 @@ from ....storage.images.neighbors import Neighbors
 from ....storage.images.orphans import identity, parents_of
 from ....storage.schemes import is_volatile, split
 from ....util.errors import ErrorKind, UsageError
-from ...control import ControlError
+from ...control import ControlError, NotRunning, require_support
+from ...control.messages import OutdatedServer
 from ..action import SIZE, Action, Button, Description, FormField, Text, Value, requested_size
 from ..configs import disk_path, find_disk, listed, relative_path
 from ..context import ActionContext, Outcome
@@ -72,6 +74,10 @@ class Attach(Action):
     target: OptionalTarget = None
     lun: Lun = None
     no_target: NoTarget = False
+    close_when_unmapped: Annotated[
+        bool,
+        Field(description="Let other programs use the image while it is not mapped to a target."),
+    ] = False
     size: Annotated[
         Text | None,
         SIZE,
@@ -218,6 +224,8 @@ class Attach(Action):
             name = name or fresh_name(disk_name(image), config.disks)
         name = name or unused_name(image, config.disks, known, rename, context.inform)
         keys = _previous_settings(name, image, config, context) | self._config_keys(context)
+        if self.close_when_unmapped and _can_close(config, context):
+            keys["close_when_unmapped"] = True
         new = self._inspect(context, config, keys.get("differencing_of"))
         if self.name:
             warn_of_known_name(name, image, known, context.inform)
@@ -278,6 +286,18 @@ class Attach(Action):
             raise ControlError(f"{image}: no such file; to create it, enter a size")
         parent = self.parent and str(usable_image(config, context.file, self.parent))
         return self.model_copy(update={"disk": str(image), "parent": parent})
+
+
+def _can_close(config: Config, context: ActionContext) -> bool:
+    """Return whether the server knows `close_when_unmapped`, and warn if it does not."""
+    try:
+        with suppress(NotRunning):
+            require_support(config.server.state_dir, "close_when_unmapped")
+    except OutdatedServer:
+        text = "The running server is an older version, so it keeps the unmapped image open."
+        context.inform(logging.WARNING, text)
+        return False
+    return True
 
 
 def _previous_settings(

@@ -1,6 +1,7 @@
 """Actions that create, describe and detach disks, and accept replaced devices."""
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
@@ -18,12 +19,14 @@ from ..configs import disk_path, no_such_disk, relative_path, require_disk
 from ..context import ActionContext, Outcome, change
 from ..locks import Lock, disk_lock
 from .mappings import (
+    IgnoreReservations,
     Lun,
     NoTarget,
     OptionalTarget,
     chosen_target,
     describe_mapping,
     explain_rescan,
+    ignored_reservations,
     map_disk,
 )
 from .new_disk import (
@@ -142,11 +145,14 @@ class Detach(Action):
     action: Literal["detach"] = "detach"
     disk: Disk
     force: Force = False
+    ignore_reservations: IgnoreReservations = False
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
             name = require_disk(edit.config, context.file, self.disk)
             disk = edit.config.disks[name]
+            ignored = ignored_reservations(context, edit.config, [name], self.ignore_reservations)
+            context = replace(context, ignored_reservations=() if self.force else ignored)
             explain_removal(name, disk, context)
             if not context.dry_run:
                 record_image(name, disk, edit.config.server.state_dir)

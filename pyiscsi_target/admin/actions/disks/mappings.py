@@ -15,6 +15,7 @@ from ....config.model import Config
 from ....util.errors import ErrorKind, UsageError
 from ...control import OR_FORCE, ControlError
 from ...control.names import operating_system, rescan_command
+from ...control.schema import DiskReport
 from ..action import Action, Button, Disk, Force, FormField, Target
 from ..configs import listed, require_disk, require_target
 from ..context import ActionContext, Outcome
@@ -28,6 +29,9 @@ Lun = Annotated[
 OptionalTarget = Annotated[Target, FormField("Target", choices="optional targets")]
 NoTarget = Annotated[
     bool, Field(description="Do not map the disk to a target yet; see `disk map`.")
+]
+IgnoreReservations = Annotated[
+    bool, Field(description="Proceed despite a reservation if no initiator is connected.")
 ]
 
 
@@ -129,6 +133,7 @@ class UnmapDisk(Action):
         Target, Field(description="The target. Optional if the disk is mapped to only one.")
     ] = None
     force: Force = False
+    ignore_reservations: IgnoreReservations = False
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
@@ -139,7 +144,9 @@ class UnmapDisk(Action):
             if target is None or target not in mapped:
                 message = f"is not mapped to {target or 'a target'}"
                 raise config_error(context.file, ("disks", disk), message, ErrorKind.NOT_FOUND)
-            harmful = require_unused(context, uses_of(config, target, [disk]), force=self.force)
+            ignored = ignored_reservations(context, config, [disk], self.ignore_reservations)
+            uses = uses_of(config, target, [disk], ignored)
+            harmful = require_unused(context, uses, force=self.force)
             remove_luns(edit.document, target, disk)
             context.explain(f'Disk "{disk}" will keep its data, identity and reservations.')
             result = f'Unmapped disk "{disk}" from target {target}.'
@@ -148,7 +155,28 @@ class UnmapDisk(Action):
         return outcome.with_result(disk=disk, target=target)
 
 
-def uses_of(config: Config, target: str, disks: Collection[str]) -> Iterator[str]:
+def ignored_reservations(
+    context: ActionContext, config: Config, disks: Collection[str], is_wanted: bool
+) -> tuple[str, ...]:
+    """If `is_wanted`, return the disks that are reserved but not in use, and warn about each."""
+    if not is_wanted or (status := current_status(config)) is None:
+        return ()
+    users = disk_users(config, status["sessions"])
+    reserved = (one["name"] for one in status["disks"] if _is_reserved(one))
+    unused = tuple(disk for disk in reserved if disk in disks and disk not in users)
+    for disk in unused:
+        text = f'Disk "{disk}" is reserved, but no initiator is connected to it.'
+        context.inform(logging.WARNING, f"{text} The reservation stays with the disk.")
+    return unused
+
+
+def _is_reserved(report: DiskReport) -> bool:
+    return bool(report["reservations"]["type"] or report["reservations"]["reserved_by"])
+
+
+def uses_of(
+    config: Config, target: str, disks: Collection[str], ignored: Collection[str]
+) -> Iterator[str]:
     """Yield reasons for `require_unused` if initiators depend on these disks of the target."""
     if (status := current_status(config)) is None:
         return
@@ -158,7 +186,7 @@ def uses_of(config: Config, target: str, disks: Collection[str]) -> Iterator[str
             continue
         if disk in users:
             yield f'disk "{disk}" is in use by {listed(sorted(users[disk]))}; log out first'
-        elif report["reservations"]["type"] or report["reservations"]["reserved_by"]:
+        elif _is_reserved(report) and disk not in ignored:
             yield f'disk "{disk}" is reserved; release it first'
 
 

@@ -12,9 +12,9 @@ from ....client import Credentials, Portal, TargetUrl
 from ....config.iscsi_names import check_name
 from ....config.load import load_config
 from ....config.model import TargetConfig, is_pattern
-from ....config.values import parse_endpoint
+from ....config.values import Endpoint, parse_endpoint
 from ....server.access.acl import ConfiguredTargets, credentials
-from ....server.local_addresses import address
+from ....server.local_addresses import address, enabled_portals
 from ....util.errors import UsageError
 from ...control.command_line import command_line
 from ..configs import require_target
@@ -61,7 +61,9 @@ def find_access(
     if status is None:
         command = command_line("serve", str(file))
         raise UsageError(f"the server is not running; to start it, run: {command}")
-    targets, portals = ConfiguredTargets(config), list(_local_portals(status["server"]["portals"]))
+    listening = [*map(parse_endpoint, status["server"]["portals"])]
+    portals = list(_local_portals(enabled_portals(config.server, listening)))
+    targets = ConfiguredTargets(config)
     choices = [names, *(_allowed_names(config.targets[target], len(names)) if may_rename else ())]
     for choice in choices:
         for portal in portals:
@@ -88,8 +90,8 @@ def find_access(
     )
 
 
-def _local_portals(endpoints: Sequence[str]) -> Iterator[Portal]:
-    for endpoint in map(parse_endpoint, endpoints):
+def _local_portals(endpoints: Sequence[Endpoint]) -> Iterator[Portal]:
+    for endpoint in endpoints:
         if endpoint.host in _LOOPBACK:
             yield Portal(_LOOPBACK[endpoint.host], endpoint.port)
             yield Portal(address(endpoint.host), endpoint.port)

@@ -20,7 +20,7 @@ from ..action import Action, Button, Description, Force, FormField, Text, Value
 from ..configs import find_target, listed, require_target, targets_called
 from ..context import ActionContext, Outcome
 from ..disks.disks import explain_removal
-from ..disks.mappings import require_unused, uses_of
+from ..disks.mappings import IgnoreReservations, ignored_reservations, require_unused, uses_of
 from ..inventory import current_status
 from ..locks import Lock, disk_lock
 from .access import initiator_entries
@@ -157,6 +157,7 @@ class RemoveTarget(Action):
         bool, Field(description="Keep the target's disks in the config, without a target.")
     ] = False
     force: Force = False
+    ignore_reservations: IgnoreReservations = False
 
     def locks(self, config: Config) -> list[Lock]:
         if self.keep_disks:
@@ -173,9 +174,13 @@ class RemoveTarget(Action):
             others = [one.disks for name, one in config.targets.items() if name != target]
             disks = sorted(config.targets[target].disks.difference(*others))
             harmful: tuple[str, ...] = ()
+            mapped = config.targets[target].disks
+            ignored = ignored_reservations(context, config, mapped, self.ignore_reservations)
             if self.keep_disks:  # the server objects only to the removal of disks
-                uses = uses_of(config, target, config.targets[target].disks)
+                uses = uses_of(config, target, mapped, ignored)
                 harmful, disks = require_unused(context, uses, force=self.force), []
+            elif not self.force:
+                context = replace(context, ignored_reservations=ignored)
             remove_target(edit.document, target)
             for disk in disks:
                 explain_removal(disk, config.disks[disk], context)

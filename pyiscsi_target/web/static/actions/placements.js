@@ -8,6 +8,7 @@
 //   detached image            the image of a disk that is no longer in the config
 //   pending edits             the banner for edits of the config file
 //   job                       a backup job
+//   portal                    an address of the server, in the settings
 //   notifications             their section of the settings
 //   notification              one of them
 //   destination               a backup directory
@@ -44,6 +45,8 @@ export const PLACEMENTS = {
   "backup job": ({ kind, name }) => kind === "job" && { name },
   "idle backup job": ({ kind, name, running }) => kind === "job" && !running && { name },
   "running backup job": ({ kind, name, running }) => kind === "job" && running && { name },
+  "enabled portal": ({ kind, address, enabled, wildcard }) => kind === "portal" && enabled && !wildcard && { address },
+  "disabled portal": ({ kind, address, enabled }) => kind === "portal" && !enabled && { address },
   "notifications": ({ kind }) => kind === "notifications" && {},
   "notification": ({ kind, name }) => kind === "notification" && { name },
   "destination": ({ kind, folder }) => kind === "destination" && { folder },

@@ -11,6 +11,7 @@ import { badge, panel, viewTitle } from "../widgets.js";
 // One row for each section: a function from the view's context to a panel, and the kinds of alerts
 // that its settings can resolve.
 const SECTIONS = [
+  { draw: portals, alerts: ["portal_missing"] },
   { draw: notifications, alerts: ["notification_failed"] },
 ];
 
@@ -22,6 +23,21 @@ export function settingsView(context) {
     drawAlerts(status, status.summary.filter(({ kind }) => kinds.includes(kind))),
     SECTIONS.map(({ draw }) => draw(context)),
   ];
+}
+
+const isIpv6 = (address) => address.includes(":");
+const PORTAL_COLUMNS = [
+  { title: "Address", cell: ({ address, wildcard }) => (wildcard ? `Any other ${isIpv6(address) ? "IPv6" : "IPv4"} address` : address) },
+  { title: "Port", style: "wide", cell: ({ port }) => port },
+  { title: "Status", cell: ({ enabled }) => (enabled ? badge("good", "Enabled") : badge("", "Disabled")) },
+  actionsColumn((one) => actionsFor({ ...one, kind: "portal" })),
+];
+
+function portals({ inventory }) {
+  if (!inventory?.portals) return null; // the demo has no config
+  return panel("Portals", [],
+    h("p.soft", "Initiators connect to these addresses of the server. Disable an address to keep iSCSI off its network."),
+    table("portals", PORTAL_COLUMNS, inventory.portals, { key: ({ address, port }) => `${address} ${port}`, empty: "The server is not listening on any address." }));
 }
 
 const NOTIFICATION_COLUMNS = [

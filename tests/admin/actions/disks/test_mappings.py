@@ -150,3 +150,28 @@ async def test_initiator_whose_last_lun_is_unmapped_does_not_get_the_targets_lun
     await change(file, "disk", "unmap", "a")
     assert NODE1 in (await change(file, "disk", "map", "a"))["warnings"][0]
     assert load_config(file).targets[TARGET].initiators[0].luns == {}
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("disk", "unmap", "b"),
+        ("disk", "detach", "b"),
+        ("target", "remove", TARGET),
+        ("target", "remove", TARGET, "--keep-disks"),
+    ],
+    ids=" ".join,
+)
+async def test_reservation_can_be_ignored_only_while_nobody_is_connected(tmp_path, words):
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        async with connect(live) as owner:
+            await owner.ready(1)
+            await Reservations(owner, 1).register(7)
+            await Reservations(owner, 1).reserve(7, ReservationType.WRITE_EXCLUSIVE)
+            assert await error_kind(file, *words, "--ignore-reservations") == "in_use"
+        await live.until(lambda: not live.app.connections.open)
+        assert await error_kind(file, *words) == "in_use"
+        (warning,) = (await change(file, *words, "--ignore-reservations"))["warnings"]
+        assert '"b"' in warning
+        assert not any("b" in target.disks for target in live.app.running.config.targets.values())

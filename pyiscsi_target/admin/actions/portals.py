@@ -1,0 +1,98 @@
+"""The actions that disable and enable iSCSI on one of the server's addresses."""
+
+import logging
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Literal
+
+import tomlkit
+
+from ...config.edit import ConfigEdit
+from ...config.values import parse_host
+from ...server.local_addresses import is_local, serves
+from ...util.errors import ErrorKind, UsageError
+from ..control import NotRunning, require_support
+from ..control.command_line import command_line
+from .action import Action, Button, Force, Text
+from .context import ActionContext, Outcome
+from .inventory import list_addresses
+
+
+class DisablePortal(Action):
+    """Stop serving iSCSI on ADDRESS, one of the server's IP addresses.
+
+    This keeps iSCSI off a management network, even if the server listens on all addresses.
+    Connections to the address are rejected, and discovery omits it. Reservations and the web UI are
+    not affected. If initiators are connected through it, --force is required.
+    """
+
+    command = "portal disable"
+    summary = "Stop serving iSCSI on an address."
+    button = Button(
+        "enabled portal", "Disable", "Disable iSCSI on {address}", "Disable", destructive=True
+    )
+
+    action: Literal["disable-portal"] = "disable-portal"
+    address: Text
+    force: Force = False
+
+    def run(self, context: ActionContext) -> Outcome:
+        host = _host(self.address)
+        with context.edit() as edit:
+            server = edit.config.server
+            if ip_address(host).is_unspecified:
+                raise UsageError(f"{host} stands for all addresses; specify one of them")
+            known = {parse_host(portal.host) for portal in server.portals}
+            if not (host in known or server.is_disabled(host) or is_local(host)):
+                command = command_line("portal", "list", str(context.file))
+                message = f"{host} is not an address of this server; to list them, run: {command}"
+                raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
+            with suppress(NotRunning):
+                require_support(server.state_dir, "disabled addresses")
+            _set_disabled(edit, [*dict.fromkeys((*server.disabled_addresses, host))])
+            outcome = context.apply(edit, f"Disabled iSCSI on {host}.", force=self.force)
+        assert outcome.config is not None
+        addresses = list_addresses(outcome.config, None)
+        if not any(one["enabled"] and not one["wildcard"] for one in addresses):
+            context.inform(logging.WARNING, "No other address is enabled, so nobody can connect.")
+        return outcome.with_result(address=host)
+
+
+class EnablePortal(Action):
+    """Serve iSCSI on the disabled ADDRESS again."""
+
+    command = "portal enable"
+    summary = "Serve iSCSI on a disabled address again."
+    button = Button("disabled portal", "Enable", "Enable iSCSI on {address}", "Enable")
+
+    action: Literal["enable-portal"] = "enable-portal"
+    address: Text
+
+    def run(self, context: ActionContext) -> Outcome:
+        host = _host(self.address)
+        with context.edit() as edit:
+            server = edit.config.server
+            result = f"Enabled iSCSI on {host}."
+            if not any(serves(portal, host) for portal in server.portals):
+                advice = "to listen on it, add it to `portals` in the config"
+                if not server.is_disabled(host):
+                    message = f"{host} is not an address that this server listens on; {advice}"
+                    raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
+                result = f"{host} is no longer disabled."
+                context.inform(logging.WARNING, f"The server does not listen on {host}.")
+            _set_disabled(edit, [one for one in server.disabled_addresses if one != host])
+            return context.apply(edit, result).with_result(address=host)
+
+
+def _host(address: str) -> str:
+    try:
+        return parse_host(address)
+    except ValueError as error:
+        raise UsageError(f"{address!r} {error}") from None
+
+
+def _set_disabled(edit: ConfigEdit, hosts: list[str]) -> None:
+    if hosts:
+        edit.document.setdefault("server", tomlkit.table())["disabled_addresses"] = hosts
+    else:  # older versions do not know the key
+        edit.document.get("server", {}).pop("disabled_addresses", None)

@@ -1,0 +1,11 @@
+"""`pyiscsi-target portal`: list, disable and enable the server's addresses."""
+
+import click
+
+from .group import Group, add_actions
+from .lists import portal_list
+
+
+@click.group(cls=Group, commands=[portal_list], add_more=add_actions)
+def portal() -> None:
+    """Choose the addresses that serve iSCSI. A running server applies changes immediately."""
