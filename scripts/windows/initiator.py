@@ -5,6 +5,7 @@ python initiator.py WHAT URL prints its result, and exits with 0 if the check pa
 - refused: a host that has not registered cannot write to the reserved disk. It tries to write back
   the block that it has read, so the disk keeps its content even if the write succeeds.
 - preempt: preempts the reservation holder, and then unregisters.
+- abandon: reserves a disk that must not be reserved yet, and drops the connection.
 - mapped: prints how many bytes of the disk are allocated.
 - write, verify: write a pattern to the start of the disk, and check that it is still there.
 - unmap: writes and unmaps a range after the pattern, which must free its space.
@@ -20,6 +21,7 @@ from pyiscsi_target.client import (
     CommandFailed,
     Initiator,
     Reservations,
+    ReservationType,
     Session,
     Status,
     TargetUrl,
@@ -60,6 +62,18 @@ async def preempt(disk: TargetUrl, lun: int) -> str:
         await reservations.preempt(KEY, held.key, held.type)
         await reservations.register(0, existing=KEY)
         return f"preempted key {held.key:#x}"
+
+
+async def abandon(disk: TargetUrl, lun: int) -> str:
+    async with log_in(disk) as session:
+        await session.ready(lun)
+        reservations = Reservations(session, lun)
+        if await reservations.read_reservation() is not None:
+            sys.exit("the new disk is already reserved")
+        await reservations.register(KEY)
+        await reservations.reserve(KEY, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
+        session.drop()
+    return ""
 
 
 async def mapped(disk: TargetUrl, lun: int) -> str:
@@ -120,7 +134,10 @@ async def main(what: str, url: str) -> None:
     print(await TASKS[what](disk, disk.lun or 0))
 
 
-TASKS = {task.__name__: task for task in (refused, preempt, mapped, write, verify, unmap, sessions)}
+TASKS = {
+    task.__name__: task
+    for task in (refused, preempt, abandon, mapped, write, verify, unmap, sessions)
+}
 
 if __name__ == "__main__":
     asyncio.run(main(*sys.argv[1:]))

@@ -1,4 +1,4 @@
-# The step for the PowerShell module. Windows PowerShell 5.1 quotes arguments and encodes pipes
+# The steps for the PowerShell module. Windows PowerShell 5.1 quotes arguments and encodes pipes
 # differently from PowerShell 7, in which the module's own tests run.
 
 function Test-ModuleLogin($Lab, [string] $Iqn, [string] $User, [string] $Secret) {
@@ -12,6 +12,14 @@ function Test-ModuleLogin($Lab, [string] $Iqn, [string] $User, [string] $Secret)
         if ($wrong) { throw 'The server accepted a wrong CHAP secret' }
     }
     finally { $created | Remove-IscsiTargetPortal -Confirm:$false }
+}
+
+function Invoke-LabStep($Lab, [string] $Step) {
+    # Run lab.ps1 in a new session of this PowerShell, and return its output.
+    $module = (Invoke-Program $Lab $installedProgram @('powershell')).Trim()
+    $script = (Join-Path $PSScriptRoot 'lab.ps1'), $Step, $module, (Join-Path $dataDirectory 'lab')
+    $options = '-NoProfile', '-NonInteractive', '-ExecutionPolicy', 'Bypass', '-File'
+    Invoke-Program $Lab ([Diagnostics.Process]::GetCurrentProcess().Path) ($options + $script) $dataDirectory
 }
 
 $moduleSteps = @(
@@ -49,6 +57,21 @@ $moduleSteps = @(
             Remove-IscsiVirtualDisk -Path $path
             if (-not (Test-Path -LiteralPath $path)) { throw 'Remove-IscsiVirtualDisk has deleted the image' }
             "PowerShell $($PSVersionTable.PSVersion)"
+        }
+    }
+    @{
+        Name = 'Build and tear down a lab twice'
+        Needs = 'Install the package'
+        Do = {
+            param($lab)
+            foreach ($cycle in 1, 2) {
+                $iqn = Get-LastLine ((Invoke-LabStep $lab 'build') -split "`n")
+                foreach ($lun in 0, 1) {
+                    $url = "iscsi://127.0.0.1:$($lab.ServicePort)/$iqn/$lun"
+                    $null = Invoke-Program $lab $lab.Python @((Join-Path $PSScriptRoot 'initiator.py'), 'abandon', $url)
+                }
+                if ((Invoke-LabStep $lab 'teardown') -notmatch 'is reserved') { throw 'The teardown did not warn about the reservations' }
+            }
         }
     }
 )

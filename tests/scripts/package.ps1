@@ -30,6 +30,7 @@ function Invoke-WindowsOnly([string] $Program, [string[]] $Words) {
     $isInstalled = $Program.StartsWith($global:installed)
     if ($Program -eq 'icacls.exe') { return '' }
     switch -Regex ("$Words") {
+        'lab.ps1 ' { return Invoke-LabScript $Program $Words }
         '^install' { return Install-Package (Split-Path $Program) $Words }
         '^uninstall' { return Uninstall-Package }
         '^-c ' { Fail-If 'the web UI'; return '' }
@@ -45,6 +46,16 @@ function Invoke-WindowsOnly([string] $Program, [string[]] $Words) {
     if ($Words[1] -eq 'run') { Remove-Item (Join-Path (Split-Path (Get-ServiceConfig)) 'backups/2026') }
     if ($Words[1] -eq 'attach') { $null = New-Item $Words[2] -Force }
     if ($Words[0] -eq 'powershell') { Join-Path $PSScriptRoot 'PyIscsiTarget.psm1' } else { '' }
+}
+
+function Invoke-LabScript([string] $Program, [string[]] $Words) {
+    Fail-If 'the lab'
+    if (-not $env:PYTHON) { return 'is reserved' }
+    Push-Location (Split-Path (Get-ServiceConfig))
+    try { $output = & $Program '-NoProfile' @($Words | Select-Object -Skip 1) 2>&1 | Out-String }
+    finally { Pop-Location }
+    if ($LASTEXITCODE) { throw $output }
+    $output
 }
 
 function Install-Package([string] $Package, [string[]] $Words) {

@@ -90,6 +90,7 @@ INDEPENDENT_FAULTS = {
     "the mount": "Reject an image that Windows has mounted",
     "the recovery": "Restart the service after a crash",
     "the encoding": "Create a target with the PowerShell module",
+    "the lab": "Build and tear down a lab twice",
     "the rollback": "Roll back a failed upgrade",
     "the upgrade": "Upgrade",
     "the restore": "Restore the service from a backup",
