@@ -56,7 +56,7 @@ def test_backup_with_an_image_in_use_is_not_pruned(lab):
     (first,) = lab.backups()
     image = first / "config.disks" / "a.img"
     with open_image(image, read_only=True):
-        assert f"Kept {first}" in lab.back_up("--keep", 1)
+        assert f"{first} was kept" in lab.back_up("--keep", 1)
     text = lab.config.read_text()
     lab.config.write_text(f'{text}\n[disks.old]\npath = "{image}"\nread_only = true\n')
     assert 'disk "old" of the config uses' in lab.back_up("--keep", 1, "--disk", "a", "--disk", "b")

@@ -218,12 +218,11 @@ class BackUp(Action):
         self, context: ActionContext, config: Config, folder: Path, file_system: FileSystem
     ) -> _Plan:
         earlier = backups_in(folder) if folder.is_dir() else []
-        image_format = self.format or remembered_format(earlier)
-        if image_format == "automatic":
-            formats = (
-                job.format for job in config.backup_jobs.values() if job.destination == folder
-            )
-            image_format = next(formats, None) or default_format(folder)
+        if self.format == "automatic":
+            jobs = [job for job in config.backup_jobs.values() if job.destination == folder]
+            image_format = (jobs[0].format if jobs else None) or default_format(folder)
+        else:
+            image_format = self.format or remembered_format(earlier)
         job = Job(folder, context.file, config, file_system, earlier, image_format, self.disk)
         job.check_days = self.check_every
         options = {"dry_run": True, "destination": job.destination_id}
