@@ -2,17 +2,34 @@
 
 import asyncio
 import re
+from typing import NamedTuple
 
 import pytest
 from playwright.async_api import expect
 
-from pyiscsi_target.client import Credentials, Initiator, LoginRefused, Portal, Session
+from pyiscsi_target.client import (
+    Credentials,
+    Initiator,
+    LoginRefused,
+    Portal,
+    Reservations,
+    Session,
+)
+from pyiscsi_target.scsi.reservations import ReservationType
 from tests.support.frontends.browser import chromium, confirm, go_to, open_page, press
 from tests.support.frontends.https import PASSWORD
 
 NODES = ["node1.example.com", "node2.example.com"]
 DATA_LUN = 1
 BACKED_UP, OVERWRITTEN = b"\x5a" * 4096, b"\xee" * 4096
+KEY = 0xC1  # of the reservation on the quorum disk
+
+
+class Cluster(NamedTuple):
+    """What the nodes know about a server."""
+
+    powershell: str
+    identities: list[bytes]
 
 
 async def submit(page, name, fields):
@@ -52,6 +69,12 @@ async def connect(powershell, node, *, has_secret=True):
     for lun in (0, DATA_LUN):
         await session.ready(lun)
     return session
+
+
+async def identities_seen_by(session):
+    """Return the serial number page and the device identification page of both disks."""
+    pages = [(lun, page) for lun in (0, DATA_LUN) for page in (0x80, 0x83)]
+    return [await session.vital_product_data(*one) for one in pages]
 
 
 async def write_both_disks(session, data):
@@ -108,7 +131,7 @@ async def be_notified_of_failed_backup(page, webhook, break_destination):
 async def set_up_back_up_and_restore(setup_link, *, validates=True, then=None):
     """Set up a cluster's disks in Chromium, back them up, and restore one of them.
 
-    `then` continues on the same page.
+    `then` continues on the same page. Returns the `Cluster`.
     """
     options = {"ignore_https_errors": True, "permissions": ["clipboard-read"]}
     async with chromium() as browser, open_page(browser, setup_link, **options) as page:
@@ -124,6 +147,9 @@ async def set_up_back_up_and_restore(setup_link, *, validates=True, then=None):
         await press(page, "Finish setup")
         await expect(page.locator(".tiles")).to_contain_text("2 of 2")
         await write_both_disks(first, BACKED_UP)
+        await Reservations(first, 0).register(KEY, aptpl=True)
+        await Reservations(first, 0).reserve(KEY, ReservationType.WRITE_EXCLUSIVE)
+        cluster = Cluster(powershell, await identities_seen_by(first))
         await take_snapshot(page)
         await schedule_and_run_backup(page)
         await write_both_disks(first, OVERWRITTEN)
@@ -140,3 +166,4 @@ async def set_up_back_up_and_restore(setup_link, *, validates=True, then=None):
         await second.logout()
         if then is not None:
             await then(page)
+    return cluster
