@@ -19,7 +19,8 @@ from pathlib import Path
 from random import Random
 
 from pyiscsi_target.client import ClientError
-from tests.lifecycle.cycles import CYCLES, repeat
+from tests.lifecycle import cycles, rebuilds
+from tests.lifecycle.cycles import CYCLES
 from tests.lifecycle.drives import run
 from tests.lifecycle.lab import Layout, new_lab
 from tests.lifecycle.processes import Launcher, Violation, launching
@@ -56,10 +57,8 @@ class Runner:
 
         async def perform(step: Step) -> None:
             life.steps.append(step)
-            if step.kind == "repeat":
-                await repeat(simulation, *step.arguments)
-            else:
-                await simulation.perform(step)
+            owner = next(one for one in (Simulation, rebuilds, cycles) if hasattr(one, step.kind))
+            await getattr(owner, step.kind)(simulation, *step.arguments)
 
         layout = Layout.choose(random)
         log(f"# {layout}")

@@ -79,7 +79,7 @@ class View:
     @property
     def images(self) -> list[Path]:
         """The image files, whether or not they are in the config, without their snapshots."""
-        is_image = re.compile(rf"/{DISKS}/\w+\.(img|vhdx?)$").search
+        is_image = re.compile(rf"/{DISKS}/[\w-]+\.(img|vhdx?)$").search
         return sorted(file for file in self.files if is_image(str(file)))
 
     def summary(self) -> set[object]:

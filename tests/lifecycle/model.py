@@ -4,6 +4,7 @@ After simultaneous or interrupted commands, several results are correct. The mod
 a set of possible contents, which shrinks to one as soon as the disk can be read.
 """
 
+import re
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -29,6 +30,8 @@ from tests.lifecycle.steps import Command
 
 # A reservation may end when its host is purged, or when the disk leaves a target.
 _END_RESERVATIONS = {"free", "detach", "unmap", "remove-target", "change-target"}
+# These may create a disk from a backup, or give a disk the WWN that it has there.
+_RECOVERIES = {"restore-disk", "restore-server", "restore-identity"}
 
 
 @dataclass(frozen=True)
@@ -66,6 +69,9 @@ class Image:
     exists: bool = False
     is_reserved: bool = False
     may_have_keys: bool = False
+    may_have_old_wwn: bool = False
+    is_foreign: bool = False
+    """Whether the server has lost its record of having created the file."""
 
     def write(self, start: int, blocks: Content, *, is_certain: bool = True) -> None:
         written = {overwritten(content, start, blocks) for content in self.possible}
@@ -78,7 +84,8 @@ class Copy:
     """One disk in one backup."""
 
     image: Image
-    wwn: str | None
+    identity: object
+    """The same for all copies of one disk, even if that disk was restored in between."""
     content: Content
 
 
@@ -96,18 +103,23 @@ class Model:
         self._hosts = hosts
         self.images: dict[Path, Image] = {}
         self._backups: dict[Path, dict[str, Copy]] = {}
-        self._released: set[Image] = set()
+        self._released: set[object] = set()
         self._wwns: set[str] = set()
         self._verified: dict[Path, object] = {}
 
     def image_of(self, view: View, disk: str) -> Image | None:
         return self.images.get(Path(view.disks[disk]["path"])) if disk in view.disks else None
 
+    def lose_state(self) -> None:
+        for image in self.images.values():
+            image.wwn, image.is_reserved, image.is_foreign = None, False, True
+
     async def update(self, before: View, runs: Sequence[Run], after: View) -> None:
         """Apply the commands of a step, and check the state after it. Raises Violation."""
         self._apply_restores(before, runs)
         old = {name: self.image_of(before, name) for name in before.disks}
         self._track_images(before, runs, after)
+        self._apply_recoveries(runs, after, old.values())
         try:
             await self._check_backups(before, runs, after, old)
             for name, disk in after.disks.items():
@@ -130,7 +142,11 @@ class Model:
             if run.action in ("restore", "restore-disk") and run.may_have_acted:
                 for image, sources in self._restored_by(run, before, runs):
                     restored.setdefault(image, set()).update(sources)
-                    certain |= {image} if run.succeeded else set()
+                    is_in_place = run.action == "restore" or (
+                        run.process.result.get("disk") in before.disks
+                        and "path" not in run.process.result
+                    )
+                    certain |= {image} if run.succeeded and is_in_place else set()
         for image, sources in restored.items():
             image.possible = sources if image in certain else image.possible | sources
             image.history |= sources
@@ -143,24 +159,41 @@ class Model:
                 yield image, self._snapshot_contents(image, run.command.fields["snapshot"], runs)
             return
         result, name = run.process.result, run.command.fields["disk"]
-        backups = [
-            copies
-            for path, copies in self._backups.items()
-            if result.get("backup") in (None, str(path))
-        ]
-        renamed = [copies[name].image for copies in backups if name in copies]
+        if "path" in result or run.command.fields.get("as_copy"):  # it has created a new disk
+            return
         named = self.image_of(before, result.get("disk", name))
-        for image in [named] if named else renamed:
-            sources = {
-                copy.content
-                for copies in backups
-                for disk, copy in copies.items()
-                if copy.image is image or disk == name
-            }
+        for image in [named] if named else self.images.values():
+            sources = self._contents_in_backup(run, name, image)
             yield (
                 image,
                 sources | (image.history if others & {"backup", "run-backup-job"} else set()),
             )
+
+    def _contents_in_backup(self, run: Run, name: str, image: Image | None) -> set[Content]:
+        """Return the copies that a command may have restored for a disk, which it calls `name`."""
+        copies = [(path, *one) for path, its in self._backups.items() for one in its.items()]
+        same = {copy.identity for _, disk, copy in copies if copy.image is image or disk == name}
+        found = [
+            (disk, copy)
+            for path, disk, copy in copies
+            if run.process.result.get("backup") in (None, str(path))
+        ]
+        if image is not None and image.may_have_old_wwn:
+            return {copy.content for _, copy in found}
+        return {copy.content for _, copy in found if copy.identity in same}
+
+    def _apply_recoveries(
+        self, runs: Sequence[Run], after: View, configured: Collection[Image | None]
+    ) -> None:
+        """Allow for the identities and reservations that commands take from a backup."""
+        for run in (one for one in runs if one.action in _RECOVERIES and one.may_have_acted):
+            for image in self.images.values():
+                # A detached image gets a new WWN if a restored disk takes its own.
+                if run.action == "restore-identity" or image not in configured:
+                    image.wwn, image.may_have_old_wwn = None, True
+                    image.may_have_keys |= run.action == "restore-server"
+        wwns = [disk["wwn"] for disk in after.disks.values() if disk["wwn"]]
+        require(len(wwns) == len({*wwns}), "no two disks have the same WWN", wwns)
 
     def _snapshot_contents(self, image: Image, name: str, runs: Sequence[Run]) -> set[Content]:
         known = {image.snapshots[name]} if name in image.snapshots else set()
@@ -170,6 +203,9 @@ class Model:
     def _track_images(self, before: View, runs: Sequence[Run], after: View) -> None:
         """Forget the images that were deleted, and add the new ones."""
         new: set[Content] = set()
+        recoveries = [run for run in runs if run.action in _RECOVERIES and run.may_have_acted]
+        if recoveries and any(run.action in ("backup", "run-backup-job") for run in runs):
+            new = new.union(*(image.history for image in self.images.values()))
         for run in runs:
             if run.action != "clone":
                 new |= {()} if run.action in ("create-disk", "attach") else set()
@@ -188,8 +224,15 @@ class Model:
             if is_deleted or path not in paths:
                 del self.images[path]
         for path in paths:
-            image = self.images.setdefault(path, Image(set(new), set(new)))
+            if (image := self.images.get(path)) is None:
+                possible = new.union(*(self._recovered(run, path) for run in recoveries))
+                image = self.images[path] = Image(possible, set(possible))
             image.exists = path in after.files
+
+    def _recovered(self, run: Run, path: Path) -> set[Content]:
+        """Return what a new image may contain if this command has created it."""
+        name = run.command.fields.get("disk") if run.action == "restore-disk" else path.stem
+        return self._contents_in_backup(run, re.sub(r"-\d+$", "", name), None)
 
     def _check_identity(self, name: str, disk: Json, image: Image, before: View) -> None:
         stayed = any(one["path"] == disk["path"] for one in before.disks.values())
@@ -199,7 +242,8 @@ class Model:
         image.name = name
         if (wwn := disk["wwn"]) is not None and image.exists:
             require(image.wwn in (None, wwn), "a disk keeps its WWN", name)
-            require(image.wwn or wwn not in self._wwns, "a new disk has a new WWN", name)
+            is_new = wwn not in self._wwns
+            require(image.wwn or is_new or image.may_have_old_wwn, "a new disk has a new WWN", name)
             image.wwn = wwn
             self._wwns.add(wwn)
 
@@ -266,7 +310,7 @@ class Model:
         for run in runs:
             if run.action == "forget-destination":
                 self._released |= {
-                    copies[name].image
+                    copies[name].identity
                     for copies in known.values()
                     for name in run.command.disks
                     if name in copies
@@ -284,7 +328,7 @@ class Model:
                     else:
                         image = old.get(name) or self.image_of(after, name) or Image({()}, {()})
                         possible = image.history
-                        self._backups[path][name] = Copy(image, image.wwn, found)
+                        self._backups[path][name] = Copy(image, stored.seed or image, found)
                     require_among(found, possible, "a backup holds its disk's data", stored.path)
         self._check_retention(before, runs, known)
 
@@ -298,16 +342,16 @@ class Model:
         if before.jobs:
             keep = min(keep, 7)  # the default
 
-        def counts(backups: dict[Path, dict[str, Copy]]) -> Counter[tuple[Path, Image]]:
+        def counts(backups: dict[Path, dict[str, Copy]]) -> Counter[tuple[Path, object]]:
             return Counter(
-                (path.parent, copy.image)
+                (path.parent, copy.identity)
                 for path, copies in backups.items()
                 for copy in copies.values()
-                if copy.image not in self._released
+                if copy.identity not in self._released
             )
 
         remaining = counts(self._backups)
-        for (destination, image), had in counts(known).items():
-            has = remaining[destination, image]
-            details = f'{destination} has {has} of {had} copies of disk "{image.name}"'
+        for (destination, identity), had in counts(known).items():
+            has = remaining[destination, identity]
+            details = f"{destination} has {has} of {had} copies of the disk {identity}"
             require(has >= min(had, keep) - len(deleted), "backups are kept", details)

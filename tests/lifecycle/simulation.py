@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import shutil
 import signal
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
@@ -14,10 +13,10 @@ from random import Random
 from pyiscsi_target.client import ClientError, CommandFailed
 from tests.lifecycle.drives import MIB
 from tests.lifecycle.hosts import BLOCK_BYTES, Hosts, Unit, is_conflict
-from tests.lifecycle.lab import DISKS, Lab, View
+from tests.lifecycle.lab import Lab, View
 from tests.lifecycle.model import Image, Model, Run
 from tests.lifecycle.processes import Violation, require
-from tests.lifecycle.steps import TARGET, Command, Step
+from tests.lifecycle.steps import TARGET, Command
 
 PAIR_WAIT_S = 0.6  # before the first command of a pair continues although the second has not ended
 SLACK_BYTES = MIB // 2  # for the config, the state and the file system's own structures
@@ -32,20 +31,17 @@ _UNPREDICTABLE = {"validate", "reload", "run-backup-job"}
 
 
 class Simulation:
-    """Each public coroutine is a kind of step. All of them raise Violation."""
+    """The kinds of `Step`, and their checks. All coroutines raise Violation."""
 
     view: View
 
     def __init__(self, lab: Lab, seed: int, log: Callable[[str], None]) -> None:
-        self.lab, self._seed, self._log = lab, seed, log
+        self.lab, self.seed, self.log = lab, seed, log
         self.hosts = Hosts(lab)
         self.model = Model(self.hosts)
         self._numbers = count(1)
 
-    async def perform(self, step: Step) -> None:
-        await getattr(self, step.kind)(*step.arguments)
-
-    async def _check(self, runs: Sequence[Run] = ()) -> None:
+    async def check(self, runs: Sequence[Run] = ()) -> None:
         before, self.view = self.view, await self.lab.view()
         if any(run.may_have_acted and not run.succeeded for run in runs):
             runs = [*runs, *await self._recover(runs)]
@@ -87,7 +83,7 @@ class Simulation:
                 repeated.append(await self._finish(await self._start(command)))
                 self.view = await self.lab.view()
         if self._problems():  # the server expands a disk whose resize was interrupted
-            await self._stop_server()
+            await self.stop_server()
             await self._start_server()
             self.view = await self.lab.view()
         return repeated
@@ -106,7 +102,7 @@ class Simulation:
         arguments = await lab.launcher.command_line(command.action, fields, Path(lab.layout.config))
         arguments = [*(arguments or ["--version"]), *options]
         user = 0 if command.as_root else lab.layout.user
-        self._log(f"{'sudo ' * (user != lab.layout.user)}pyiscsi-target {' '.join(arguments)}")
+        self.log(f"{'sudo ' * (user != lab.layout.user)}pyiscsi-target {' '.join(arguments)}")
         process = await lab.start([*arguments, "--json"], user=user, pause_after=pause_after)
         return Run(command, process)
 
@@ -114,7 +110,7 @@ class Simulation:
         await self.lab.finish(run.process)
         if not run.succeeded:
             error = run.process.stderr.strip().rpartition("\n")[2]
-            self._log(f"  # {run.action} exits {run.process.status}: {error}")
+            self.log(f"  # {run.action} exits {run.process.status}: {error}")
         require(not run.process.result.get("damaged"), "backups stay intact", run.process.stdout)
         return run
 
@@ -131,7 +127,7 @@ class Simulation:
         is_partial = run.process.result.get("messages")  # it reports what it has done
         if not run.may_have_acted and not is_partial:
             self._require_unchanged(before, await self.lab.view(), "a failure changes nothing")
-        await self._check([run])
+        await self.check([run])
         if previews and command.action not in _UNPREDICTABLE:
             is_doubtful = is_full or "may need up to" in preview.process.stderr
             is_predicted = preview.succeeded == run.succeeded or (preview.succeeded and is_doubtful)
@@ -149,12 +145,12 @@ class Simulation:
         async with self._watched([first, second]):
             one = await self._start(first, pause_after=point)
             await one.process.paused_or_ended()
-            self._log(f"  # paused before effect {point}" if one.process.is_paused else "  # ended")
+            self.log(f"  # paused before effect {point}" if one.process.is_paused else "  # ended")
             two = await self._start(second)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(two.process.paused_or_ended(), PAIR_WAIT_S)
             runs = await asyncio.gather(self._finish(one), self._finish(two))
-        await self._check(runs)
+        await self.check(runs)
 
     async def interrupt(self, command: Command, name: str, point: int) -> None:
         """Send a signal to a command before its nth effect."""
@@ -162,11 +158,11 @@ class Simulation:
             run = await self._start(command, pause_after=point)
             await run.process.paused_or_ended()
             if run.process.is_paused:
-                self._log(f"  # {name} before effect {point}")
+                self.log(f"  # {name} before effect {point}")
                 run.process.is_disturbed = True
                 run.process.send(signal.Signals[name])
             await self._finish(run)
-        await self._check([run])
+        await self.check([run])
 
     async def kill_server_during(self, command: Command, point: int) -> None:
         """Kill the server before its nth effect, or else while the command is about to end."""
@@ -177,12 +173,12 @@ class Simulation:
         run.process.is_disturbed = True
         waits = [asyncio.create_task(one.paused_or_ended()) for one in (server, run.process)]
         await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-        self._log(f"  # the server is killed before its effect {point}, or at the command's end")
-        await self._stop_server("SIGKILL")
+        self.log(f"  # the server is killed before its effect {point}, or at the command's end")
+        await self.stop_server("SIGKILL")
         await asyncio.wait(waits)
         await self._finish(run)
         await self._start_server()
-        await self._check([run])
+        await self.check([run])
 
     async def cancel_deletion(self, command: Command, point: int) -> None:
         """Press Ctrl-C while the server deletes a snapshot, before the server's nth effect."""
@@ -195,7 +191,7 @@ class Simulation:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
             server.pause_after(0)
             if server.is_paused:
-                self._log(f"  # SIGINT before the server's effect {point}")
+                self.log(f"  # SIGINT before the server's effect {point}")
                 run.process.is_disturbed = True
                 run.process.send(signal.SIGINT)
                 await asyncio.wait(waits, timeout=PAIR_WAIT_S)
@@ -204,7 +200,7 @@ class Simulation:
                 task.cancel()
             await self._finish(run)
             await self._finish(await self._start(command, "--dry-run"))  # waits for the server
-        await self._check([run])
+        await self.check([run])
 
     @contextlib.asynccontextmanager
     async def _watched(self, commands: Sequence[Command]) -> AsyncIterator[None]:
@@ -273,7 +269,7 @@ class Simulation:
             if is_conflict(error) and not image.is_reserved:
                 return  # the reservation was made through another target
             require(self._is_full(length * BLOCK_BYTES), "hosts can write", error)
-            self._log(f"  # {error}")
+            self.log(f"  # {error}")
             await self._accept_partial(unit, image, start, blocks)
         else:
             image.write(start, blocks)
@@ -297,14 +293,14 @@ class Simulation:
     async def write(self, disk: str, position: float, length: int) -> None:
         if found := await self._unit(disk):
             start, length = self._extent(disk, position, length)
-            self._log(f'# a host writes {length} blocks at {start} of disk "{disk}"')
+            self.log(f'# a host writes {length} blocks at {start} of disk "{disk}"')
             await self._write(*found, start, length)
             found[1].history = set(found[1].possible)
 
     async def trim(self, disk: str, position: float, length: int) -> None:
         if found := await self._unit(disk):
             start, length = self._extent(disk, position, length)
-            self._log(f'# a host trims {length} blocks at {start} of disk "{disk}"')
+            self.log(f'# a host trims {length} blocks at {start} of disk "{disk}"')
             with contextlib.suppress(CommandFailed):  # a fixed disk does not support it
                 await found[0].trim(start, length)
             await self._accept_partial(*found, start, (0,) * length)
@@ -312,7 +308,7 @@ class Simulation:
 
     async def reserve(self, disk: str) -> None:
         if found := await self._unit(disk):
-            self._log(f'# a host reserves disk "{disk}"')
+            self.log(f'# a host reserves disk "{disk}"')
             try:
                 await found[0].reserve()
             except ClientError as error:
@@ -320,42 +316,42 @@ class Simulation:
             found[1].is_reserved = found[1].may_have_keys = True
 
     async def log_out(self) -> None:
-        self._log("# the hosts log out")
+        self.log("# the hosts log out")
         await self.hosts.disconnect()
 
     # The machine
 
     async def fill(self, drive: str, leave_mib: int) -> None:
-        self._log(f"# another program fills {drive}/ until {leave_mib} MiB are free")
+        self.log(f"# another program fills {drive}/ until {leave_mib} MiB are free")
         getattr(self.lab, drive).fill(leave_mib * MIB)
 
     def _make_room(self) -> None:
         for drive in self.lab.drives:
             if (drive.path / "filler").exists():
-                self._log(f"# the other program's file in {drive.path.name}/ is deleted")
+                self.log(f"# the other program's file in {drive.path.name}/ is deleted")
                 drive.fill(None)
 
     async def make_room(self) -> None:
         self._make_room()
 
     async def _start_server(self) -> None:
-        self._log("# the server starts")
+        self.log("# the server starts")
         await self.lab.start_server()
 
-    async def _stop_server(self, name: str = "SIGTERM") -> None:
+    async def stop_server(self, name: str = "SIGTERM") -> None:
         if self.lab.server is not None:
-            self._log(f"# the server gets {name}")
+            self.log(f"# the server gets {name}")
             await self.hosts.disconnect(log_out=name == "SIGTERM")
             await self.lab.stop_server(signal.Signals[name])
 
     async def start(self) -> None:
         if self.lab.server is None:
             await self._start_server()
-            await self._check()
+            await self.check()
 
     async def stop(self) -> None:
-        await self._stop_server()
-        await self._check()
+        await self.stop_server()
+        await self.check()
 
     async def restart(self, name: str) -> None:
         def served() -> dict[str, object]:
@@ -366,9 +362,9 @@ class Simulation:
                 if one["ready"]
             }
 
-        await self._check()
+        await self.check()
         before = served()
-        await self._stop_server(name)
+        await self.stop_server(name)
         await self.start()
         require(before.items() <= served().items(), "a restart changes nothing", (before, served()))
 
@@ -381,7 +377,7 @@ class Simulation:
 
     async def build(self) -> None:
         """Create the target and the first disks, which must be new whatever was there before."""
-        random = Random(self._seed)
+        random = Random(self.seed)
         self._make_room()
         if not hasattr(self, "view"):
             self.view = await self.lab.view()
@@ -391,65 +387,6 @@ class Simulation:
             image_format = random.choice(("vhdx", "vhdx", "vhd", "raw"))
             await self.succeed("create-disk", name=name, size=size, format=image_format)
             await self.write(name, 0, 700)
-
-    async def lose_volume(self) -> None:
-        """Lose everything except the backups, and build the lab again."""
-        self._log("# the config, the state and the disks are lost")
-        await self._stop_server("SIGKILL")
-        self._make_room()
-        shutil.rmtree(self.lab.state_dir)
-        shutil.rmtree(self.lab.root / DISKS)
-        self.model.images.clear()
-        self.lab.install()
-        self.view = await self.lab.view()
-        await self.build()
-
-    async def rebuild(self) -> None:
-        """Empty the lab with the product's commands, however full it is, and build it again."""
-        self._log("# everything is removed")
-        await self.hosts.disconnect()
-        for path in self.lab.leftovers():  # only recent ones may still be in use
-            os.utime(path, (0, 0))
-        tried: list[Command] = []
-        while commands := [one for one in self._removals() if one not in tried]:
-            tried.append(commands[0])
-            before = self.view.summary()
-            run = await self.run(commands[0])
-            if run.succeeded and self.view.summary() != before:
-                tried = [one for one in tried if one.action == "attach"]
-        left = sorted(map(str, self.view.files - {self.lab.config}))
-        left = [file for file in left if "secret" not in file]
-        require(not left and not [*self._removals()], "there is always a way out", left[:6])
-        await self.build()
-        for directory in {path.parent for path in self.lab.leftovers()}:
-            destination = directory if directory.name == "backups" else directory / "backups"
-            await self._finish(await self._start(Command("backup", {"folder": str(destination)})))
-        require(not (left := self.lab.leftovers()), "temporary files are removed", left)
-
-    def _removals(self):
-        """Yield the commands that lead to an empty lab, the preferred ones first."""
-        view, force = self.view, {"force": True}
-        for table, jobs in view.config.items():
-            if table.endswith("_jobs"):
-                yield from (Command("remove-backup-job", {"name": name}) for name in jobs)
-        for path in sorted(view.backups, reverse=self._seed % 2 == 0):
-            yield Command("delete-backup", {"folder": str(path)})
-        for one in view.listing["detached"]:
-            fields = {"name": one["name"], "confirm": one["name"]}
-            if "snapshots" in self.lab.launcher.actions["delete-image"]:
-                fields["snapshots"] = True
-            yield Command("delete-image", fields)
-        for name, disk in view.disks.items():
-            snapshots = [{"snapshot": one["name"], "disks": [name]} for one in disk["snapshots"]]
-            yield from (Command("delete-snapshot", fields) for fields in snapshots)
-            yield Command("detach", {"disk": name, **force})
-        used = {disk["path"] for disk in view.disks.values()}
-        names = {one["path"]: one["name"] for one in view.listing["detached"]}
-        for path in (str(path) for path in view.images if str(path) not in used):
-            name = {"name": names[path]} if path in names else {}
-            yield Command("attach", {"disk": path, "no_target": True, **name})
-        for name in view.config.get("targets", ()):
-            yield Command("remove-target", {"name": name, "keep_disks": True, **force})
 
 
 def _bytes(size: int | str) -> int:
