@@ -12,7 +12,7 @@ from ...config.notifications import parse_url
 from ...config.toml_layout import remove_table
 from ...server.reload.change import Predicate, Subject
 from ...util.errors import UsageError
-from ..control import ask
+from ..control import ask, require_support
 from ..monitoring.delivery import digest_of, why_invalid
 from .action import Action, Button, FormField, FromStdin, Text
 from .context import ActionContext, Outcome, change
@@ -101,7 +101,8 @@ class SendTestNotification(Action):
             _require(config, context, self.name)
         names = [*config.notifications] if self.name is None else [self.name]
         has_program = self.name is None and bool(config.server.on_problem or not names)
-        if context.dry_run:
+        if context.dry_run and (names or config.server.on_problem):  # or it fails below
+            require_support(config.server.state_dir)  # only a running server sends messages
             subjects: list[Subject | str] = [Subject("notification", name) for name in names]
             subjects += ["the on_problem program"] * bool(has_program and config.server.on_problem)
             detail = [Predicate("will be sent a test message")]
