@@ -70,7 +70,10 @@ def assign_images(disks: dict[str, dict[str, Any]], images: Mapping[str, Image])
     for other, entry in disks.items():
         its = entry.get("image") or {}
         if owners.get(its.get("file"), other) != other:
-            entry["image"] = {"path": its.get("path"), "now": owners[its["file"]]}
+            owner = owners[its["file"]]
+            entry["image"] = {"path": its.get("path"), "now": owner}
+            if entry.get("created") and has_same_path(its, images[owner]):  # see `detached`
+                disks[owner]["created"] = True
     for name, image in images.items():
         disks[name]["image"] = image
 

@@ -30,6 +30,7 @@ from tests.lifecycle.steps import Command
 
 # A reservation may end when its host is purged, or when the disk leaves a target.
 _END_RESERVATIONS = {"free", "detach", "unmap", "remove-target", "change-target"}
+_REPLACE_FILES = {"snapshot", "restore", "delete-snapshot", "run-backup-job"}
 # These may create a disk from a backup, or give a disk the WWN that it has there.
 _RECOVERIES = {"restore-disk", "restore-server", "restore-identity"}
 
@@ -71,7 +72,7 @@ class Image:
     may_have_keys: bool = False
     may_have_old_wwn: bool = False
     is_foreign: bool = False
-    """Whether the server has lost its record of having created the file."""
+    """Whether the server may have no record of having created the file, and so must keep it."""
 
     def write(self, start: int, blocks: Content, *, is_certain: bool = True) -> None:
         written = {overwritten(content, start, blocks) for content in self.possible}
@@ -227,6 +228,9 @@ class Model:
             if (image := self.images.get(path)) is None:
                 possible = new.union(*(self._recovered(run, path) for run in recoveries))
                 image = self.images[path] = Image(possible, set(possible))
+            # A kill can separate a new file from its record.
+            is_new = not image.exists or any(run.action in _REPLACE_FILES for run in runs)
+            image.is_foreign |= is_new and any(run.process.is_disturbed for run in runs)
             image.exists = path in after.files
 
     def _recovered(self, run: Run, path: Path) -> set[Content]:

@@ -116,9 +116,9 @@ async def rebuild(life: Simulation) -> None:
 
 
 async def _delete_foreign_images(life: Simulation) -> None:
-    """Delete by hand what a server that has lost its state must not delete."""
+    """Delete by hand the images that the server must keep, because it cannot know their origin."""
     for path, image in [*life.model.images.items()]:
-        if image.is_foreign:
+        if image.is_foreign and path.exists():
             life.log(f"# {path} is deleted by hand")
             for file in [*path.parent.glob(f"{path.stem}@*{path.suffix}*"), path]:
                 file.unlink(missing_ok=True)

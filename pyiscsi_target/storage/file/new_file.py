@@ -23,6 +23,7 @@ from .errors import open_error
 from .file_system import reports_holes_reliably
 from .locks import Locks, open_locked, replace_file
 from .ntfs import fill_ntfs_holes
+from .os_lock import try_lock
 
 try:
     import fcntl
@@ -81,10 +82,18 @@ def remove_leftovers(directory: Path) -> None:
         names = [name for name in os.listdir(directory) if name.startswith(TEMPORARY_PREFIX)]
         for path in map(directory.joinpath, names):
             with suppress(OSError, StorageError):
-                if (status := path.lstat()).st_mtime < time.time() - _LEFTOVER_AGE_S:
-                    if stat.S_ISREG(status.st_mode) and status.st_size and status.st_nlink == 1:
-                        os.close(open_locked(path, os.O_RDWR, shared=False))
+                if path.lstat().st_mtime < time.time() - _LEFTOVER_AGE_S and _is_unused(path):
                     files.remove_tree(path)
+
+
+def _is_unused(path: Path) -> bool:
+    """Check the lock of an image, or that of a directory in which a command writes images."""
+    if (path / ".lock").is_file():
+        with open(path / ".lock", "ab") as lock:
+            return try_lock(lock.fileno(), shared=False)
+    if path.is_file() and (status := path.stat()).st_size and status.st_nlink == 1:
+        os.close(open_locked(path, os.O_RDWR, shared=False))
+    return True
 
 
 def _filled(path: Path, replaced: Locks | None) -> Iterator[Path]:

@@ -6,9 +6,10 @@ import tempfile
 
 import pytest
 
+from pyiscsi_target.backup.destination import LOCK
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.file.new_file import TEMPORARY_PREFIX, new_file
-from pyiscsi_target.storage.file.os_lock import lock_image
+from pyiscsi_target.storage.file.os_lock import lock_image, try_lock
 from pyiscsi_target.storage.open import open_image
 
 
@@ -131,15 +132,19 @@ def test_creation_error_names_the_requested_file(tmp_path, monkeypatch):
 
 
 def test_next_file_removes_what_killed_processes_have_left(tmp_path):
-    for name in ("dead.tmp", "locked.tmp", "recent.tmp", "probe/source"):
+    for name in ("dead.tmp", "locked.tmp", "recent.tmp", "probe/source", "busy/.lock"):
         (path := tmp_path / f"{TEMPORARY_PREFIX}{name}").parent.mkdir(exist_ok=True)
         path.write_bytes(b"data")
     (tmp_path / ".other.tmp").touch()
     for path in {*tmp_path.iterdir()} - {tmp_path / f"{TEMPORARY_PREFIX}recent.tmp"}:
         os.utime(path, (0, 0))
-    with open(tmp_path / f"{TEMPORARY_PREFIX}locked.tmp", "r+b") as file:
+    with (
+        open(tmp_path / f"{TEMPORARY_PREFIX}locked.tmp", "r+b") as file,
+        open(tmp_path / f"{TEMPORARY_PREFIX}busy" / LOCK, "r+b") as lock,
+    ):
+        assert try_lock(lock.fileno(), shared=False)
         lock_image(file.fileno(), "locked", shared=False)
         with new_file(tmp_path / "disk.vhd"):
             pass
     left = [name.removeprefix(TEMPORARY_PREFIX) for name in names(tmp_path)]
-    assert left == [".other.tmp", "locked.tmp", "recent.tmp", "disk.vhd"]
+    assert left == [".other.tmp", "busy", "locked.tmp", "recent.tmp", "disk.vhd"]

@@ -29,6 +29,7 @@ from ....storage.directories import nearest_existing
 from ....storage.file.allocation import space_used
 from ....storage.file.durability import sync_directory
 from ....storage.file.errors import open_error
+from ....storage.file.new_file import TEMPORARY_PREFIX
 from ....storage.formats import ImageFormat
 from ....storage.open import require_creatable
 from ....storage.space import SpacePlan
@@ -128,7 +129,7 @@ class Recovery:
         self._context, self._add, self._damaged = context, add, damaged
         self._config = context.load()
         self._directory = directories_for_new_images(self._config, context.file)[0]
-        self._staged = self._directory / f".{context.file.stem}.restoring" / UNFINISHED
+        self._staged = self._directory / f"{TEMPORARY_PREFIX}{context.file.stem}" / UNFINISHED
 
     def run(self, candidates: Sequence[Candidate]) -> Outcome:
         """Restore, or preview that in a dry run. Raises ExpectedError."""

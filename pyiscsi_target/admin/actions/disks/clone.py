@@ -112,7 +112,7 @@ class CloneDisk(Action):
                 _copy_disk(context, config, source, space, progress)
             else:
                 _copy_snapshot(context, config, source, snapshot, space, progress)
-        announce_new_image(image, config.server.state_dir)  # again: a rename may change its mark
+        announce_new_image(image, config.server.state_dir)
         try:
             with context.edit() as edit:
                 target, lun = self._add_to_config(context, edit, source, image)
@@ -203,7 +203,6 @@ def _copy_disk(
         image = _dynamic_image(space.path, disk.size_bytes, disk.block_size)
         with new_image(space.path, image, owner=config.server.state_dir) as temporary:
             asyncio.run(write(temporary))
-            announce_new_image(temporary, config.server.state_dir)
 
 
 def _copy_snapshot(
@@ -229,7 +228,6 @@ def _copy_snapshot(
         image = _dynamic_image(space.path, max(size_bytes, store.size_bytes), disk.block_size)
         with new_image(space.path, image, owner=config.server.state_dir) as temporary:
             asyncio.run(write(temporary))
-            announce_new_image(temporary, config.server.state_dir)
 
 
 def _dynamic_image(path: Path, size_bytes: int, block_size: int) -> NewImage:

@@ -260,7 +260,7 @@ def test_an_interrupted_recovery_can_be_repeated_and_leaves_the_backup_as_it_was
         patch.setattr(recovery, step, interrupt_second_call)
         RestoreServer(folder=str(lab.destination)).run(ActionContext(empty))
     assert not load_config(empty).disks
-    leftover = empty.parent / "disks/.config.restoring/.unfinished"  # as after a power failure
+    leftover = empty.parent / "disks/.pyiscsi-target-config/.unfinished"  # as after a power failure
     shutil.copytree(lab.backups()[0], leftover)
     restore_server(lab, empty)
     assert (data_of(empty), seeds(empty)) == (lab.disks, seeds(lab.config))

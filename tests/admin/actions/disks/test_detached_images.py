@@ -52,6 +52,14 @@ async def test_image_is_deleted_only_after_its_name_is_typed(tmp_path):
         assert await why_kept(page) == {}
 
 
+async def test_image_stays_deletable_after_it_was_served_under_another_name(tmp_path):
+    async with serving_web_api(tmp_path, disks={"data": DATA}) as page:
+        await act(page, "detach", disk="data")
+        await act(page, "attach", disk=str(tmp_path / DATA["path"]), name="other")
+        await act(page, "detach", disk="other")
+        assert await why_kept(page) == {"other": None}
+
+
 async def test_image_that_the_server_did_not_create_is_kept(tmp_path):
     (tmp_path / "data.img").write_bytes(bytes(MIB))
     async with serving_web_api(tmp_path, disks={"data": {"path": "data.img", "size": MIB}}) as page:
