@@ -5,6 +5,7 @@ Commands come from the action table of the checkout under test. A field gets its
 """
 
 import os
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
@@ -47,7 +48,8 @@ _WEIGHTS = {
     "snapshot": 14, "restore": 8, "delete-snapshot": 10, "clone": 6, "grow": 8,
     "backup": 14, "restore-disk": 10, "delete-backup": 5, "create-disk": 5, "attach": 4,
     "detach": 4, "delete-image": 3, "describe": 2, "rename": 2, "map": 2,
-    "reload": 2, "add-backup-job": 2, "run-backup-job": 2, "validate": 0.2,
+    "reload": 2, "add-backup-job": 2, "add-snapshot-job": 4, "run-backup-job": 10,
+    "validate": 0.2,
 }  # fmt: skip
 # These tell the server to misread an image, or ask for a secret on standard input.
 _OMITTED = {("attach", "format"), ("attach", "ignore_children"), ("change-target", "mutual_chap")}
@@ -75,6 +77,7 @@ class Chooser:
             (4, lambda: Step("interrupt", (self._command(), "SIGINT", point))),
             (4, lambda: Step("interrupt", (self._command(), "SIGKILL", point))),
             (4, lambda: Step("kill_server_during", (self._command(), (point + 1) // 2))),
+            (self._weight("delete-snapshot") / 2, lambda: self._cancellation(point)),
             (16, lambda: Step("write", (self._disk, *extent))),
             (3, lambda: Step("trim", (self._disk, *extent))),
             (3, lambda: Step("reserve", (self._disk,))),
@@ -87,13 +90,14 @@ class Chooser:
         ]
         return random.choices([make for _, make in steps], [weight for weight, _ in steps])[0]()
 
+    def _cancellation(self, point: int) -> Step:
+        return Step("cancel_deletion", (self._command("delete-snapshot"), (point + 1) // 2))
+
     def _mostly(self, likely: Sequence[Any], others: Sequence[Any], share: float = 0.9) -> Any:
         return self._random.choice(likely if likely and self._random.random() < share else others)
 
     def _weight(self, action: str) -> float:
-        view, fields = self._view, self._lab.launcher.actions[action]
-        if self._lab.layout.user and action.startswith("run-"):
-            return 0  # a job starts Python, which an unprivileged user may be unable to read
+        view = self._view
         lacks = {
             "restore": not self._snapshots(),
             "delete-snapshot": not self._snapshots(),
@@ -101,13 +105,18 @@ class Chooser:
             "delete-backup": not view.backups,
             "delete-image": not view.listing["detached"],
             "rename": view.status is not None,
-        }.get(action, "job" in action and "folder" not in fields and not view.jobs)
+        }.get(action, "job" in action and not action.startswith("add-") and not self._jobs(action))
         return _WEIGHTS.get(action, 1) / (8 if lacks else 1)
 
-    def _command(self) -> Command:
+    def _jobs(self, action: str) -> list[str]:
+        # A backup job starts Python, which an unprivileged user may be unable to read.
+        is_impossible = self._lab.layout.user and action.startswith("run-")
+        return [*self._view.snapshot_jobs, *(() if is_impossible else self._view.jobs)]
+
+    def _command(self, action: str = "") -> Command:
         random, actions = self._random, self._lab.launcher.actions
         names = sorted(actions)
-        (action,) = random.choices(names, [*map(self._weight, names)])
+        action = action or random.choices(names, [*map(self._weight, names)])[0]
         fields = {}
         for name, kind in actions[action].items():
             share = _SHARES.get(name, 0.25)
@@ -141,7 +150,8 @@ class Chooser:
         if "target" in action:
             return self._mostly(["spare"], [TARGET])
         if "job" in action:
-            return "nightly"
+            new = {"add-backup-job": "nightly", "add-snapshot-job": "regular"}.get(action)
+            return new or self._mostly(self._jobs(action), ["unknown"])
         if action == "delete-image":
             self._disk = self._mostly(
                 [one["name"] for one in self._view.listing["detached"]], DISK_NAMES
@@ -182,6 +192,9 @@ _VALUES: dict[str, Callable[[Chooser, str], object]] = {
     "target": Chooser._target,
     "size": _one_of("4MiB", "6MiB", "8MiB", "12MiB"),
     "keep": _one_of(1, 2, 3),
+    # No job becomes due during a simulation.
+    "time": lambda *_: time.strftime("%H:%M", time.localtime(time.time() + 3 * 3600)),
+    "every": _one_of(6, 12),
     "description": _one_of("first", "second"),
     "initiator": _one_of(OWNER, RIVAL),
     "initiators": _one_of("*", OWNER),
@@ -190,6 +203,6 @@ _VALUES: dict[str, Callable[[Chooser, str], object]] = {
 }
 # How often an optional field is given, if not in a quarter of the commands.
 _SHARES = {
-    "target": 0.97, "confirm": 0.95, "force": 0.75, "allow": 0.9, "keep": 0.6,
+    "target": 0.97, "confirm": 0.95, "force": 0.75, "allow": 0.9, "keep": 0.6, "time": 1,
     "format": 0.6, "no_target": 0.05, "deny_all": 0.05, "full": 0.1, "connected": 0.5,
 }  # fmt: skip
