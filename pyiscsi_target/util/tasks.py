@@ -57,6 +57,21 @@ def run_inline(work: Awaitable[T]) -> T:
     raise AssertionError(f"{work} needs an event loop")
 
 
+async def uninterrupted(work: Awaitable[T]) -> T:
+    """Wait for the work to end, and only then raise a cancellation of this task."""
+    task = asyncio.ensure_future(work)
+    cancelled: asyncio.CancelledError | None = None
+    while not task.done():
+        try:
+            await asyncio.wait((task,))
+        except asyncio.CancelledError as error:
+            cancelled = error
+    if cancelled is not None:
+        task.exception()  # retrieved, so that asyncio does not log it
+        raise cancelled
+    return task.result()
+
+
 async def periodically(
     callback: Callable[[], object],
     interval_s: float | Callable[[], float | None] | None,

@@ -22,7 +22,7 @@ from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
 from ...scsi.scheduling.task_set import QUIESCE_TIMEOUT_S
 from ...storage.base import BackingStore, StorageError, StorageFault
-from ...storage.blocks.image import BlockImage, uninterrupted
+from ...storage.blocks.image import BlockImage
 from ...storage.dirty_bitmap import BLOCK_BYTES, runs
 from ...storage.file.locks import Locks
 from ...storage.images.merge import Merge, Progress
@@ -31,6 +31,7 @@ from ...storage.images.snapshot_deletion import Deletion, in_thread
 from ...storage.images.snapshots import mapped_errors
 from ...util import files
 from ...util.errors import ExpectedError
+from ...util.tasks import uninterrupted
 from ...util.threads import run_in_thread
 
 PAUSE_S = 0.25  # for the work that must be done in a pause, before the chain is reopened

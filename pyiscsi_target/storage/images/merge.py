@@ -13,10 +13,11 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
+from ...util.tasks import uninterrupted
 from ..base import Extent, Provisioning, StorageError, StorageFault, end_of, whole_blocks
 from ..blocks.chain import ParentFolders
 from ..blocks.content import CHUNK_BYTES, read_into
-from ..blocks.image import BlockImage, uninterrupted
+from ..blocks.image import BlockImage
 from ..blocks.layout import Piece, Source
 from ..file.locks import Locks
 from ..formats import format_of

@@ -33,9 +33,10 @@ from typing import TypeVar
 
 from ...util import files
 from ...util.permissions import give_to_owner
+from ...util.tasks import uninterrupted
 from ...util.threads import run_in_thread
 from ..base import StorageError, StorageFault
-from ..blocks.image import BlockImage, uninterrupted
+from ..blocks.image import BlockImage
 from ..file.durability import sync_directory, sync_file
 from ..file.locks import Locks, open_locked, replace_file
 from ..open import open_image

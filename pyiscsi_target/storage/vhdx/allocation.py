@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
 
+from ...util.tasks import uninterrupted
 from ..base import Buffer, StorageError
-from ..blocks.image import BlockImage, uninterrupted
+from ..blocks.image import BlockImage
 from ..blocks.layout import Source
 from ..blocks.table import UNKNOWN
 from .bat import offset_and_state

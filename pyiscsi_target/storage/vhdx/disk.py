@@ -14,9 +14,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from uuid import UUID, uuid4
 
+from ...util.tasks import uninterrupted
 from ..base import BackingStore, Buffer, Capabilities, Finding, StorageError, StorageFault
 from ..blocks.chain import ParentPaths, how_to_accept
-from ..blocks.image import BlockImage, uninterrupted
+from ..blocks.image import BlockImage
 from ..blocks.image_file import ImageFile
 from ..blocks.layout import Piece
 from .allocation import Allocator

@@ -119,7 +119,7 @@ class Tables:
         return pieces
 
     def own_sectors(self, block: int, start: int, end: int) -> int | None:
-        """See `BlockImage._own_sectors`."""
+        """See `BlockReader._own_sectors`."""
         value = self.blocks[block]
         if value == NOT_PRESENT:
             return 0

@@ -5,9 +5,10 @@ import asyncio
 import pytest
 
 from pyiscsi_target.storage.base import Capabilities, Extent, Provisioning, StorageError
-from pyiscsi_target.storage.blocks.image import BlockImage, uninterrupted
+from pyiscsi_target.storage.blocks.image import BlockImage
 from pyiscsi_target.storage.blocks.layout import Piece, Source
 from pyiscsi_target.storage.blocks.table import UNKNOWN, BlockTable
+from pyiscsi_target.util.tasks import uninterrupted
 from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.store import MemoryStore
 from tests.support.storage.vhdx_disks import read, write

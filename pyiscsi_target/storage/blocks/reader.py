@@ -1,0 +1,262 @@
+"""The read path of all block-based image formats. `image` adds the write path.
+
+Requests are split at block boundaries. Whatever is not in the file reads as zeroes or comes from
+the parent. A read of an allocated block costs one table lookup and one call on the file.
+"""
+
+import asyncio
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Iterator
+
+from ..base import BackingStore, Capabilities, Extent, OnComplete, append, end_of, whole_blocks
+from .buffers import fill_zeroes
+from .image_file import ImageFile
+from .in_use import BlocksInUse
+from .layout import Piece, Source, extents_of, own_sectors_of
+from .owners import OwnerMap
+from .parent import share_parent
+from .table import PAGE_MASK, PAGE_SHIFT, BlockTable
+
+BLOCKS_PER_SLICE = 256  # processed before other tasks may run
+_PIECES_MAX = 1 << 14  # examined per call of `extents`
+
+
+class BlockReader(BackingStore):
+    """Locates and reads the data of a disk in `file`. `block_bytes` is a power of two."""
+
+    def __init__(
+        self,
+        file: ImageFile,
+        size_bytes: int,
+        block_bytes: int,
+        capabilities: Capabilities,
+        table: BlockTable,
+        parent: BackingStore | None = None,
+    ) -> None:
+        self.size_bytes = size_bytes
+        self.capabilities = capabilities
+        self.file = file
+        self.parent = parent
+        self.owners = OwnerMap(parent)
+        self.block_bytes = block_bytes
+        self.table = table
+        self.in_use = BlocksInUse(file.drain)
+        self._shift = block_bytes.bit_length() - 1
+        self._mask = block_bytes - 1
+        # These are cached because every request needs them.
+        self._pages = table.pages
+        self._file_read_now = file.read_now
+
+    # Methods that a format implements
+
+    @abstractmethod
+    def _pieces(self, block: int, start: int, end: int) -> list[Piece] | None:
+        """Return the sources of bytes [start, end) of the block, or None if it needs `_load`."""
+
+    def _own_sectors(self, block: int, start: int, end: int) -> int | None:
+        """Like `own_sectors`, for bytes [start, end) of the block."""
+        pieces, size = self._pieces(block, start, end), self.capabilities.logical_block_bytes
+        return None if pieces is None else own_sectors_of(pieces, size)
+
+    @abstractmethod
+    async def _load(self, block: int) -> None:
+        """Load the metadata that `_pieces` needs for the block. Raises StorageError."""
+
+    def _run_without_space(self, block: int) -> int:
+        """Return how many blocks, starting at this one, are known to be unallocated."""
+        return 0
+
+    # Splitting requests
+
+    def _split(self, offset_bytes: int, length_bytes: int) -> Iterator[tuple[int, int, int, int]]:
+        """Yield (block, start in the block, end in the block, start in the request) per block."""
+        position, end = offset_bytes, offset_bytes + length_bytes
+        while position < end:
+            block, start = position >> self._shift, position & self._mask
+            stop = min(self.block_bytes, start + end - position)
+            yield block, start, stop, position - offset_bytes
+            position += stop - start
+
+    async def _known_pieces(self, block: int, start: int, end: int) -> list[Piece]:
+        """Like `_pieces`, but loads missing metadata. Raises StorageError."""
+        while (pieces := self._pieces(block, start, end)) is None:
+            await self._load(block)
+        return pieces
+
+    # The chain of parents
+
+    def own_sectors(self, offset_bytes: int, length_bytes: int) -> int | None:
+        """Return a bit for each sector of the range that hides the parent, starting at bit 0.
+
+        Returns None if the range needs `load`. The disk must have a parent.
+        """
+        sectors = 0
+        for block, start, end, first in self._split(offset_bytes, length_bytes):
+            if (part := self._own_sectors(block, start, end)) is None:
+                return None
+            sectors |= part << first // self.capabilities.logical_block_bytes
+        return sectors
+
+    async def load(self, offset_bytes: int, length_bytes: int) -> None:
+        """Load the metadata of the range, as far as it is within the disk. Raises StorageError."""
+        length_bytes = min(length_bytes, self.size_bytes - offset_bytes)
+        for block, start, end, _ in self._split(offset_bytes, length_bytes):
+            if self._own_sectors(block, start, end) is None:
+                await self._load(block)
+
+    # Reading
+
+    def read_now(self, offset_bytes: int, into: memoryview) -> bool:
+        block, start = offset_bytes >> self._shift, offset_bytes & self._mask
+        file_offset = self._pages[block >> PAGE_SHIFT][block & PAGE_MASK]
+        if file_offset > 0 and start + len(into) <= self.block_bytes:
+            return self._file_read_now(file_offset + start, into)
+        if self._is_inherited(block, start, start + len(into)):
+            return self.owners.read_now(offset_bytes, into)
+        return all(
+            self._read_block_now(block, start, into[first : first + end - start])
+            for block, start, end, first in self._split(offset_bytes, len(into))
+        )
+
+    def _is_inherited(self, block: int, start: int, end: int) -> bool:
+        """Return whether [start, end) is within the block and known to come from the parent."""
+        return (
+            self.parent is not None
+            and end <= self.block_bytes
+            and self._own_sectors(block, start, end) == 0
+        )
+
+    def _read_block_now(self, block: int, start: int, into: memoryview) -> bool:
+        pieces = self._pieces(block, start, start + len(into))
+        if pieces is None:
+            return False
+        offset = (block << self._shift) + start
+        for piece in pieces:
+            part, into = into[: piece.length_bytes], into[piece.length_bytes :]
+            if piece.source is Source.ZEROES:
+                fill_zeroes(part)
+            elif piece.source is Source.FILE:
+                if not self._file_read_now(piece.at_bytes, part):
+                    return False
+            elif not self.owners.read_now(offset, part):
+                return False
+            offset += piece.length_bytes
+        return True
+
+    def submit_read(
+        self, offset_bytes: int, length_bytes: int, on_complete: OnComplete, token: object
+    ) -> bool:
+        block, start = offset_bytes >> self._shift, offset_bytes & self._mask
+        position, end = self._pages[block >> PAGE_SHIFT][block & PAGE_MASK], start + length_bytes
+        if position > 0 and (end <= self.block_bytes or self._is_contiguous(block, position, end)):
+            return self.file.submit_read(position + start, length_bytes, on_complete, token)
+        if self._is_inherited(block, start, end):
+            return self.owners.submit_read(offset_bytes, length_bytes, on_complete, token)
+        position = self._position_in_partial_block(block, start, end)
+        return position > 0 and self.file.submit_read(position, length_bytes, on_complete, token)
+
+    def _position_in_partial_block(self, block: int, start: int, end: int) -> int:
+        """Return the file offset of [start, end) if it is loaded and all in the block, or 0."""
+        pieces = self._pieces(block, start, end) if end <= self.block_bytes else None
+        if pieces is None or len(pieces) != 1 or pieces[0].source is not Source.FILE:
+            return 0
+        return pieces[0].at_bytes
+
+    def _is_contiguous(self, block: int, file_offset: int, length_bytes: int) -> bool:
+        """Return whether the first `length_bytes` from `block` on are contiguous in the file."""
+        return all(
+            self.table[block + index] == file_offset + (index << self._shift)
+            for index in range(1, -(-length_bytes >> self._shift))
+        )
+
+    async def read(self, offset_bytes: int, into: memoryview) -> None:
+        for block, start, end, first in self._split(offset_bytes, len(into)):
+            await self._read_block(block, start, into[first : first + end - start])
+
+    async def _read_block(self, block: int, start: int, into: memoryview) -> None:
+        pieces = await self._known_pieces(block, start, start + len(into))
+        offset = (block << self._shift) + start
+        with self.in_use.using(block):
+            for piece in pieces:
+                part, into = into[: piece.length_bytes], into[piece.length_bytes :]
+                if piece.source is Source.ZEROES:
+                    fill_zeroes(part)
+                elif piece.source is Source.PARENT:
+                    await self.owners.read(offset, part)
+                elif not self._file_read_now(piece.at_bytes, part):
+                    await self.file.read(piece.at_bytes, part)
+                offset += piece.length_bytes
+
+    async def prefetch(self, offset_bytes: int, length_bytes: int) -> None:
+        for block, start, end, _ in self._split(offset_bytes, length_bytes):
+            for piece in await self._known_pieces(block, start, end):
+                if piece.source is Source.FILE:
+                    await self.file.prefetch(piece.at_bytes, piece.length_bytes)
+
+    async def share(
+        self, offset_bytes: int, length_bytes: int, destination: BackingStore, at_bytes: int
+    ) -> int:
+        shared = 0
+        for block, start, end, _ in self._split(offset_bytes, length_bytes):
+            pieces = await self._known_pieces(block, start, end)
+            with self.in_use.using(block):
+                for piece in pieces:
+                    wanted, to = piece.length_bytes, at_bytes + shared
+                    if piece.source is Source.FILE:
+                        done = await self.file.send(piece.at_bytes, wanted, destination, to)
+                    elif piece.source is Source.PARENT:
+                        offset = offset_bytes + shared
+                        done = await share_parent(self.parent, offset, wanted, destination, to)
+                    else:
+                        done = 0
+                    shared += done
+                    if done < wanted:
+                        return shared
+        return shared
+
+    # Extents
+
+    async def extents(self, offset_bytes: int, length_bytes: int, limit: int) -> list[Extent]:
+        found: list[Extent] = []
+        end, seen = offset_bytes + length_bytes, 0
+        while offset_bytes < end and seen < _PIECES_MAX and len(found) <= limit:
+            pieces = await self._pieces_of_blocks(offset_bytes, end)
+            seen += len(pieces)
+            for extent in await extents_of(pieces, offset_bytes, self.file, self.parent, limit):
+                append(found, extent)
+                offset_bytes = end_of(extent)
+            await asyncio.sleep(0)
+        return whole_blocks(found, self.capabilities.logical_block_bytes, end)[:limit]
+
+    async def _pieces_of_blocks(self, offset_bytes: int, end_bytes: int) -> list[Piece]:
+        """Return the pieces of the next batch of blocks, starting at the offset."""
+        found: list[Piece] = []
+        while offset_bytes < end_bytes and len(found) < BLOCKS_PER_SLICE:
+            pieces = await self._next_pieces(offset_bytes, end_bytes)
+            found += pieces
+            offset_bytes += sum(piece.length_bytes for piece in pieces)
+        return found
+
+    async def _next_pieces(self, offset_bytes: int, end_bytes: int) -> list[Piece]:
+        """Return the pieces of the block at the offset, or one piece for an unallocated run."""
+        block, start = offset_bytes >> self._shift, offset_bytes & self._mask
+        if (count := self._run_without_space(block)) > 1:
+            length = min((block + count) << self._shift, end_bytes) - offset_bytes
+            return [Piece(length, Source.ZEROES if self.parent is None else Source.PARENT)]
+        stop = min(self.block_bytes, end_bytes - (block << self._shift))
+        return await self._known_pieces(block, start, stop)
+
+    async def own_runs(
+        self, start_bytes: int, end_bytes: int
+    ) -> AsyncIterator[tuple[int, int, Source]]:
+        """Yield (offset, length, FILE or ZEROES) for the runs that do not come from the parent."""
+        async for offset, piece in self.own_pieces(start_bytes, end_bytes):
+            yield offset, piece.length_bytes, piece.source
+
+    async def own_pieces(self, offset: int, end_bytes: int) -> AsyncIterator[tuple[int, Piece]]:
+        """Like `own_runs`, with the positions in the file. The image must not be in use."""
+        while offset < end_bytes:
+            for piece in await self._next_pieces(offset, end_bytes):
+                if piece.source is not Source.PARENT:
+                    yield offset, piece
+                offset += piece.length_bytes
