@@ -19,6 +19,7 @@ from ..storage.base import BackingStore, ImageKind, StorageError, StorageFault
 from ..storage.devices.writers import recent_writers
 from ..storage.file.allocation import room_to_grow, space_used
 from ..storage.file.drives import drive_of
+from ..storage.file.durability import sync_file
 from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks, open_locked
 from ..storage.formats import ImageFormat
@@ -89,6 +90,7 @@ class File(Backend):
         is_new = served is None and not os.path.lexists(self._path)
         store = self._open(served, opening)
         try:  # before an initiator can write data that looks like another format
+            self._sync_new_size(store, served)
             origin = self._origin(served, is_new=is_new, is_exchanged=opening.is_exchanged)
             self._remember(store.size_bytes, store, origin, must_save=opening.is_first)
             if opening.is_first:
@@ -101,6 +103,15 @@ class File(Backend):
             opening.locks.leave(store.locked_fd)
         self._file_id = file_id(self._path)
         return store
+
+    def _sync_new_size(self, store: BackingStore, served: DiskRecord | None) -> None:
+        """Make a raw image's size durable before it is recorded. Blocking. Raises OSError.
+
+        Otherwise a power cut could undo an extension, and the image would appear truncated.
+        """
+        is_new = served is None or served.size_bytes != store.size_bytes
+        if is_new and self.config.image_format is ImageFormat.RAW and store.locked_fd is not None:
+            sync_file(store.locked_fd, whole=True)
 
     def require_usable(self) -> None:
         self._open(self._last_served(), OpenOptions(), dry_run=True).close_blocking()

@@ -1,4 +1,4 @@
-"""The file of a dynamic image grows safely, and no further than its data requires."""
+"""The file of an image grows safely, and no further than its data requires."""
 
 import asyncio
 import os
@@ -13,8 +13,10 @@ from pyiscsi_target.storage.file.engine import blocking
 from tests.support.protocol.peer import Peer
 from tests.support.servers import live
 from tests.support.servers.server import Setup, serving
-from tests.support.storage.images import MIB, content_of
+from tests.support.storage.images import MIB, content_of, sparse_image
+from tests.support.system.power_cut import cut_power
 from tests.support.system.seccomp import denying
+from tests.support.system.small_file_system import remount, small_file_system
 
 SECTORS = MIB // 512
 SYNCHRONIZE_CACHE = b"\x35" + bytes(9)
@@ -50,6 +52,29 @@ async def test_a_flush_does_not_log_a_size_that_is_still_being_set(tmp_path, mon
             may_return.set()
         assert not (await peer.finish(growing)).status
     assert (await asyncio.to_thread(content_of, cut))[:512] == data_of(1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("was_served", [True, False])
+async def test_raw_image_that_another_program_extended_opens_after_a_power_cut(
+    tmp_path, was_served
+):
+    """The state directory is on another drive, so the recorded size survives."""
+    with small_file_system(tmp_path) as mounted:
+        image = sparse_image(mounted / "disk.img", MIB)
+        config = live.config_of(tmp_path, disks={"disk": {"path": image}})
+        if was_served:
+            async with live.serving(config, tmp_path):
+                pass
+        remount(mounted)
+        os.truncate(image, 2 * MIB)
+        async with live.serving(config, tmp_path) as server:
+            server.allowed_error = "disk_close_failed"
+            cut_power(mounted)
+        remount(mounted)
+        async with live.serving(config, tmp_path) as server:
+            peer = await server.log_in()
+            assert not (await peer.command(read_16(SECTORS, 1), read_bytes=512)).status
 
 
 async def rewrite(server, number):
