@@ -16,11 +16,9 @@ from ..blocks.image import BlockImage
 from ..blocks.layout import Source
 from ..blocks.table import UNKNOWN
 from .bat import offset_and_state
-from .batch import BLOCKS_PER_ENTRY, COPY_UNIT_BYTES, Batch, InheritedZeroes, Request
+from .batch import BLOCKS_PER_ENTRY, Batch, InheritedZeroes, Request
 from .format import BlockState
 from .tables import Tables
-
-_SEQUENTIAL_UNITS_MAX = 2  # more copy units than this in two batches mean scattered writes
 
 
 class Allocator:
@@ -32,7 +30,6 @@ class Allocator:
         self._zeroes = InheritedZeroes(disk)
         self._waiting: list[Request] = []
         self._logged: list[Request] = []  # durable writes that wait for the next flush
-        self._previous_units: set[tuple[int, int]] = set()
         self._working: asyncio.Task[None] | None = None
 
     async def prepare(self, block: int, start: int, end: int, *, becomes_zero: bool = False) -> int:
@@ -93,15 +90,12 @@ class Allocator:
 
     async def _allocate(self, requests: list[Request]) -> None:
         """Process the requests. Raises StorageError, after which some blocks may be allocated."""
-        units = {(request.block, request.start // COPY_UNIT_BYTES) for request in requests}
-        is_scattered = len(units | self._previous_units) > _SEQUENTIAL_UNITS_MAX
-        self._previous_units = units
         batch = Batch(self._disk, self._tables, self._zeroes)
         try:
             for request in requests:
                 if not await self._is_in_file(request.block, request.start, request.end):
                     await batch.add(request)
-            await batch.write(is_scattered=is_scattered)
+            await batch.write()
             if batch.must_flush:
                 await self._flush()
             await self._flush_logged()

@@ -5,8 +5,9 @@ reads as either the parent's data or the new data after any crash. A batch there
 steps: write the data, flush, and log the sectors' bits.
 
 Because each batch costs a flush, the parent's data around a write is normally copied too, up to the
-next 64 KiB boundaries, and later writes there need none. Scattered durable writes wait for a flush
-anyway and seldom have such neighbors, so for them only partial 4 KiB pages are completed.
+next 64 KiB boundaries, and later writes there need none. More is copied ahead of small sequential
+writes. Scattered durable writes wait for a flush anyway and seldom have such neighbors, so for them
+only partial 4 KiB pages are completed.
 
 Where the parent is known to be zeroes, nothing is copied or flushed. A block is FULLY_PRESENT, and
 needs no bitmap, if the child has all its sectors or the parent is all zeroes there.
@@ -29,9 +30,11 @@ from .format import BITMAP_BYTES, KIB, MIB, BlockState
 from .log_entry import SECTORS_PER_ENTRY_MAX
 from .tables import Tables
 
-COPY_UNIT_BYTES = 64 * KIB
 BLOCKS_PER_ENTRY = 64  # per log entry; each may change a different BAT sector
 _PAGE_BYTES = 4 * KIB  # libvhdi misreads a bitmap byte whose bits differ
+_COPY_UNIT_BYTES = 64 * KIB
+_SEQUENTIAL_UNIT_BYTES = 256 * KIB
+_SEQUENTIAL_RUN_BYTES = 32 * KIB  # a write that follows this much of the child's data is sequential
 _COPY_BYTES = MIB  # per read and write
 _COPY_BUFFER_BYTES = 4 * MIB
 _BLOCKS_PER_HOLE_SEARCH = 16
@@ -171,7 +174,7 @@ class Batch:
 
     # Data
 
-    async def write(self, *, is_scattered: bool) -> None:
+    async def write(self) -> None:
         """Write the requests' data to sectors that are not present yet, and fill in around it."""
         size, writes = self._sector_bytes, list[tuple[int, Sequence[Buffer]]]()
         for request in self._requests:
@@ -192,7 +195,7 @@ class Batch:
         buffered_bytes = 0
         for request in self._requests:
             block = self._partial[request.block]
-            unit = _PAGE_BYTES if is_scattered and request.durable else COPY_UNIT_BYTES
+            unit = self._copy_unit_bytes(request)
             if request.data and not (request.start | request.end) % unit:
                 continue
             for start, length in self._claim_missing(block, request, unit):
@@ -201,6 +204,22 @@ class Batch:
                     await self._copy(copies)
                     copies, buffered_bytes = [], 0
         await self._copy(copies)
+
+    def _copy_unit_bytes(self, request: Request) -> int:
+        """Return the alignment up to which the parent's data around the request is copied."""
+        if request.data and request.end - request.start < _COPY_UNIT_BYTES:
+            offset = request.block * self._block_bytes + request.start
+            length = min(offset, _SEQUENTIAL_RUN_BYTES)
+            before = self._disk.own_sectors(offset - length, length)
+            if before == mask(0, length // self._sector_bytes):
+                return _SEQUENTIAL_UNIT_BYTES
+        if not request.durable:
+            return _COPY_UNIT_BYTES
+        if len(self._requests) > 1:
+            return _PAGE_BYTES
+        start = request.start & -_COPY_UNIT_BYTES
+        has_neighbor = self._tables.own_sectors(request.block, start, start + _COPY_UNIT_BYTES)
+        return _COPY_UNIT_BYTES if has_neighbor else _PAGE_BYTES
 
     def _claim_missing(
         self, block: _PartialBlock, request: Request, unit_bytes: int

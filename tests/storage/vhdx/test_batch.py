@@ -11,6 +11,7 @@ from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
+from pyiscsi_target.storage.vhdx.bitmaps import mask
 from tests.support.storage.images import KIB, MIB, content_of
 from tests.support.storage.libvhdi import read_disk
 from tests.support.storage.recording_file import RecordingFile
@@ -41,12 +42,25 @@ async def test_scattered_durable_writes_need_two_flushes_one_log_entry_and_no_co
     assert len([one for one in written if one != data and len(one) > 4 * KIB]) == 1
 
 
-@pytest.mark.parametrize("step", ["write", "durable"])
-async def test_sequential_writes_allocate_once_for_64_kib(step):
+@pytest.mark.parametrize(
+    ("step", "writes_kib", "present_kib"),
+    [
+        ("write", [72], range(64, 128)),
+        ("write", [72, 128], range(256)),
+        ("durable", [72], range(72, 76)),
+        ("durable", [72, 80], range(64, 128)),
+        ("durable", [1020, 1016, 1024], range(960, 1280)),
+    ],
+)
+async def test_more_is_copied_around_writes_that_are_close_or_sequential(
+    step, writes_kib, present_kib
+):
     file, parent, model = await child_of_filled_parent()
     child = open_disk(file, parent)
-    await apply_step(child, model, step, 0, fill(1, 4 * KIB))
-    assert all(child.write_now(at, [fill(1, 4 * KIB)]) for at in range(0, 64 * KIB, 4 * KIB))
+    for at in writes_kib:
+        await apply_step(child, model, step, at * KIB, fill(1, 4 * KIB))
+    assert child.own_sectors(0, 2 * MIB) == mask(2 * present_kib.start, 2 * present_kib.stop)
+    assert await read(child, 0, 4 * MIB) == model.content
 
 
 @pytest.mark.slow(after=1)
