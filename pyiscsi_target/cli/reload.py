@@ -38,7 +38,7 @@ def reload(config: Path, dry_run: bool, force: bool, as_json: bool) -> None:
     this machine cannot serve everything in CONFIG.
     """
     loaded = load_config(config)
-    grants = for_change(config, loaded, loaded, partial(inform, logging.WARNING))
+    grants = for_change(config, loaded, loaded, partial(inform, logging.WARNING), named=None)
     with granted([] if dry_run else grants) as undo:
         answer = _ask(loaded.server.state_dir, config, dry_run=dry_run, force=force)
         if not (answer["applied"] or dry_run):

@@ -70,13 +70,25 @@ def give_to_owner(file: Path | int, reference: Path) -> None:
     """Give what root has created to the owner of `reference`, or of its nearest existing ancestor.
 
     Otherwise a server that runs as that user could not open it. `file` is a path or a descriptor.
-    Raises OSError.
+    On Windows, a file gets the services' entries of a `reference` next to it, because it inherits
+    none in the root of a drive. Raises OSError.
     """
-    if sys.platform != "win32" and os.geteuid() == 0:
+    if sys.platform == "win32":
+        if isinstance(file, Path) and file.parent == reference.parent and reference.is_file():
+            _copy_service_entries(reference, file)
+    elif os.geteuid() == 0:
         reference = reference.absolute()
         status = next(one for one in (reference, *reference.parents) if one.exists()).stat()
         with suppress(OSError):  # a file system without owners, or NFS with root_squash
             os.chown(file, status.st_uid, status.st_gid, follow_symlinks=isinstance(file, int))
+
+
+def _copy_service_entries(source: Path, copy: Path) -> None:
+    old, new = descriptor_of(source), descriptor_of(copy)
+    if sys.platform == "win32" and old is not None and new is not None and copy.is_file():
+        for sid in old.services.keys() - new.services.keys():
+            with suppress(OSError):  # the server reports a file that it cannot open
+                security.grant(copy, sid, old.services[sid])
 
 
 def make_directories_for(directory: Path, reference: Path) -> None:

@@ -20,6 +20,8 @@ class Access(IntFlag):
     WRITE_DAC = 0x40000
     WRITE_OWNER = 0x80000
     READ_AND_EXECUTE = 0x1200A9
+    CREATE = READ_AND_EXECUTE | WRITE_DATA | APPEND_DATA
+    """List a directory and add to it, but change nothing that is already there."""
     MODIFY = 0x1301BF
     ALL = 0x1F01FF
 
@@ -100,6 +102,11 @@ class Descriptor:
         """Return the unprivileged accounts that have any of `access`. An owner always has it."""
         sids = {self.owner, *(sid for sid, mask in self.rights.items() if mask & access)}
         return sorted(_NAMES.get(sid, sid) for sid in sids - _PRIVILEGED - {*trusted})
+
+    @property
+    def services(self) -> dict[str, int]:
+        """The rights of service accounts, by SID."""
+        return {sid: mask for sid, mask in self.rights.items() if _SERVICE.fullmatch(sid)}
 
     @property
     def is_readable_by_services(self) -> bool:

@@ -42,6 +42,7 @@ _P, _S = c_void_p, LPCWSTR
 _SECURITY = (_S, DWORD, DWORD, _P, _P, _P, _P)
 _get_security = bind("GetNamedSecurityInfoW", DWORD, *_SECURITY, _P, returns_code=True)
 _set_security = bind("SetNamedSecurityInfoW", DWORD, *_SECURITY, returns_code=True)
+_set_file_security = bind("SetFileSecurityW", BOOL, _S, DWORD, _P)
 _set_entries = bind("SetEntriesInAclW", DWORD, DWORD, _P, _P, _P, returns_code=True)
 _to_sddl = bind(
     "ConvertSecurityDescriptorToStringSecurityDescriptorW", BOOL, _P, DWORD, DWORD, _P, _P
@@ -93,10 +94,16 @@ def sddl_of(path: Path) -> str:
 
 
 def _set_sddl(path: Path, sddl: str) -> None:
-    """Replace the DACL, and the owner if `sddl` has one. Windows updates what inherits from it."""
+    """Replace the DACL, and the owner if `sddl` has one. Windows updates what inherits from it.
+
+    In the root of a drive, only the DACL of the directory itself is replaced.
+    """
     owner, dacl = c_void_p(), c_void_p()
     with allocated() as descriptor, _naming(path):
         _from_sddl(sddl, 1, byref(descriptor), None)
+        if path == path.parent:  # SetNamedSecurityInfo would visit every file on the drive
+            _set_file_security(str(path), _DACL_INFORMATION, descriptor)
+            return
         _get_owner(descriptor, byref(owner), byref(BOOL()))
         _get_dacl(descriptor, byref(BOOL()), byref(dacl), byref(BOOL()))
         parts = _dacl_part(sddl) | (_OWNER_INFORMATION if owner else 0)

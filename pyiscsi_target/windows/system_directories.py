@@ -1,8 +1,8 @@
 """The directories that a service must never be given access to. Does no I/O."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
-from pathlib import PurePath
+from pathlib import PurePath, PureWindowsPath
 from typing import Self
 
 # By environment variable, the paths below it
@@ -14,6 +14,15 @@ _CODE = {
     "PROGRAMDATA": "Microsoft/Windows/Start Menu",
     "APPDATA": "Microsoft",
 }
+_CODE_IN_A_PROFILE = (
+    "AppData/Roaming/Microsoft",
+    "AppData/Local/Microsoft",
+    "AppData/Local/Programs",
+)
+_SHARED_IN_A_PROFILE = ("", "AppData/Local/Temp")
+# PowerShell loads profiles and modules from these, in a Documents folder that can be anywhere.
+_POWERSHELL = frozenset({"windowspowershell", "powershell"})
+_PROGRAMS = (".exe", ".com", ".dll", ".bat", ".cmd")
 _SHARED = ("PROGRAMDATA", "USERPROFILE", "LOCALAPPDATA", "PUBLIC")
 
 
@@ -27,6 +36,8 @@ class SystemDirectories:
     """These may contain a dedicated directory."""
     profiles: PurePath | None
     r"""Usually `C:\Users`."""
+    windows: PurePath | None
+    r"""Usually `C:\Windows`."""
 
     @classmethod
     def find(
@@ -37,20 +48,53 @@ class SystemDirectories:
         libraries: Iterable[str] = (),
         programs: Iterable[str] = (),
     ) -> Self:
-        """Add this program's `libraries` and the directories of its `programs` to the system's."""
+        """Add more `libraries`, and more directories of `programs`, to those of the system."""
         code = [f"{environment[key]}/{below}" for key, below in _CODE.items() if key in environment]
         shared = [environment[key] for key in _SHARED if key in environment]
+        code += _search_path(environment, "PSMODULEPATH")
+        shared += _search_path(environment, "PATH")
         return cls(
             frozenset(map(resolve, (*code, *libraries))),
             frozenset(map(resolve, (*shared, *programs))),
             resolve(environment["PUBLIC"]).parent if "PUBLIC" in environment else None,
+            resolve(environment["SYSTEMROOT"]) if "SYSTEMROOT" in environment else None,
         )
 
     def includes(self, path: PurePath) -> bool:
         """Return whether a resolved path is a drive's root or overlaps with a system directory."""
+        code, shared = set(self.code), set(self.shared)
+        for profile in (one for one in (path, *path.parents) if one.parent == self.profiles):
+            code.update(profile / below for below in _CODE_IN_A_PROFILE)
+            shared.update(profile / below for below in _SHARED_IN_A_PROFILE)
+            if path.name.lower() == "documents":  # also in OneDrive
+                return True
         return (
             path == path.parent
-            or path.parent == self.profiles
-            or any(one.is_relative_to(path) for one in self.code | self.shared)
-            or any(path.is_relative_to(one) for one in self.code)
+            or not _POWERSHELL.isdisjoint(part.lower() for part in path.parts)
+            or any(one.is_relative_to(path) for one in code | shared)
+            or any(path.is_relative_to(one) for one in code)
         )
+
+    def is_unfit_root(self, root: PurePath, names: Collection[str]) -> bool:
+        r"""Return whether a new file in a drive's root, which has these entries, could be run.
+
+        For the unquoted command `E:\Program Files\a.exe`, Windows first tries `E:\Program.exe`.
+        """
+        return (
+            root in self.shared
+            or (self.windows is not None and self.windows.is_relative_to(root))
+            or has_programs(names)
+        )
+
+
+def has_programs(names: Collection[str]) -> bool:
+    """Return whether a directory with these entries holds programs or PowerShell's profiles."""
+    return any(
+        name.endswith(_PROGRAMS) or name.startswith("program files") or name in _POWERSHELL
+        for name in map(str.lower, names)
+    )
+
+
+def _search_path(environment: Mapping[str, str], key: str) -> list[str]:
+    entries = (entry.strip().strip('"') for entry in environment.get(key, "").split(";"))
+    return [entry for entry in entries if PureWindowsPath(entry).is_absolute()]

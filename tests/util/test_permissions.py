@@ -19,7 +19,15 @@ ENVIRONMENT = {
     "USERPROFILE": r"C:\Users\admin",
     "APPDATA": r"C:\Users\admin\AppData\Roaming",
     "PUBLIC": r"C:\Users\Public",
+    "PATH": r'C:\Windows;"D:\Tools\bin";.;;F:\\',
+    "PSMODULEPATH": r"D:\Modules",
 }
+SYSTEM = SystemDirectories.find(
+    ENVIRONMENT,
+    lambda text: PureWindowsPath(ntpath.normpath(text)),
+    libraries=[r"D:\Python\Lib"],
+    programs=[r"D:\Python"],
+)
 
 
 @pytest.mark.parametrize(
@@ -66,6 +74,19 @@ def test_private_directory_allows_the_administrators_and_the_server(parent, user
         (r"C:\Users", True),
         (r"C:\Users\other", True),
         (r"C:\Users\admin\AppData\Roaming\Microsoft\Windows", True),
+        (r"C:\Users\admin\Documents", True),
+        (r"C:\Users\other\OneDrive\Documents", True),
+        (r"C:\Users\other\Documents\WindowsPowerShell", True),
+        (r"D:\Dokumente\PowerShell\Modules\New", True),
+        (r"C:\Users\other\AppData", True),
+        (r"C:\Users\other\AppData\Roaming\Microsoft\Windows\Start Menu\Programs\Startup", True),
+        (r"C:\Users\other\AppData\Local\Temp", True),
+        (r"C:\Users\other\AppData\Local\Temp\lab", False),
+        (r"C:\Users\admin\Documents\lab", False),
+        (r"D:\Tools", True),
+        (r"D:\Tools\bin", True),
+        (r"D:\Tools\disks", False),
+        (r"D:\Modules\Lab", True),
         (r"D:\Python", True),
         (r"D:\Python\Lib\json", True),
         (r"D:\Python\data", False),
@@ -77,13 +98,21 @@ def test_private_directory_allows_the_administrators_and_the_server(parent, user
     ],
 )
 def test_only_dedicated_directories_can_be_granted(path, is_system):
-    system = SystemDirectories.find(
-        ENVIRONMENT,
-        lambda text: PureWindowsPath(ntpath.normpath(text)),
-        libraries=[r"D:\Python\Lib"],
-        programs=[r"D:\Python"],
-    )
-    assert system.includes(PureWindowsPath(path)) is is_system
+    assert SYSTEM.includes(PureWindowsPath(path)) is is_system
+
+
+@pytest.mark.parametrize(
+    ("root", "entries", "is_unfit"),
+    [
+        ("E:/", ["pagefile.sys", "System Volume Information", "a.vhdx", "Tools"], False),
+        ("c:/", [], True),
+        ("F:/", [], True),  # on PATH
+        ("E:/", ["Program Files (x86)"], True),
+        ("E:/", ["Start.CMD"], True),
+    ],
+)
+def test_root_takes_disks_unless_programs_run_from_it(root, entries, is_unfit):
+    assert SYSTEM.is_unfit_root(PureWindowsPath(root), entries) is is_unfit
 
 
 def test_only_unc_paths_are_on_a_share():

@@ -1,6 +1,6 @@
 """Grants and drive roots with Windows' own paths and calls.
 
-Wine does not store ACLs. `tests/admin/test_grants.py` checks who has access afterwards.
+Wine does not store ACLs. `tests/admin/hosting/test_grants.py` checks who has access afterwards.
 """
 
 import json
@@ -25,7 +25,7 @@ CONFIG = r"C:\lab\config.toml"
 
 
 @pytest.mark.exhaustive
-def test_service_is_granted_directories_but_only_backups_go_to_a_drives_root(
+def test_service_is_granted_dedicated_directories_and_single_images_in_a_root(
     fresh_windows, tmp_path
 ):
     windows, drive_e, lab = fresh_windows, tmp_path / "e", fresh_windows.drive_c / "lab"
@@ -59,8 +59,9 @@ def test_service_is_granted_directories_but_only_backups_go_to_a_drives_root(
         assert (drive_e / "config.disks/a.img").is_file()
 
         for image, directory in {
-            r"E:\q.vhdx": "E:\\",
-            r"\\?\E:\q.vhdx": "E:\\",
+            r"C:\q.vhdx": "C:\\",
+            r"\\?\C:\q.vhdx": "C:\\",
+            r"C:\users\other\Documents\WindowsPowerShell\q.vhdx": "WindowsPowerShell",
             r"c:\WINDOWS\system32\q.vhdx": r"C:\windows\system32",
             r"C:\PROG~FBU\q.vhdx": r"C:\Program Files",
             r"Q:\disks\q.vhdx": "Q:\\",
@@ -77,6 +78,11 @@ def test_service_is_granted_directories_but_only_backups_go_to_a_drives_root(
         assert "grants" not in result("target", "secret", CONFIG)
         (grant,) = result("schedule", "add", CONFIG, "nightly", r"E:\backups")["grants"]
         assert grant["path"] == r"E:\backups"
+
+        in_root = {one["path"]: one["access"] for one in create(r"E:\quorum.vhdx")["grants"]}
+        assert in_root == {"E:\\": "create", r"E:\quorum.vhdx": "modify"}
+        (drive_e / "setup.exe").touch()
+        assert "programs" in create(r"E:\data.vhdx", status=1)["errors"][0]
 
         run("report", CONFIG, "--output", r"C:\lab\report.zip")
     with zipfile.ZipFile(lab / "report.zip") as bundle:

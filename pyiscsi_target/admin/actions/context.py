@@ -18,7 +18,7 @@ from ..control import ControlError, Json, NotRunning, ask_for_change
 from ..control.dispatcher import NOTICE_DELAY_S
 from ..control.messages import without_override
 from ..handlers.offline import MAX_WAIT_S, change_disks
-from ..hosting.grants import Grant, awaits_grants, for_change, granted
+from ..hosting.grants import Grant, Needs, awaits_grants, for_change, granted
 from .locks import Lock, holding_locks
 from .secret_files import release_unused
 
@@ -26,6 +26,7 @@ Inform = Callable[[int, str], None]
 """Receives a `logging` level and a message for the user."""
 Progress = Callable[[str], AbstractContextManager[Callable[[int, int], None]]]
 """Opens a progress display with a title. The display is called with (done, total)."""
+_NO_PATHS: Needs = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,21 +160,27 @@ class ActionContext:
             yield edit
 
     def apply(
-        self, edit: ConfigEdit, result: str, *, force: bool = False, delete_secrets: bool = False
+        self,
+        edit: ConfigEdit,
+        result: str,
+        *,
+        force: bool = False,
+        delete_secrets: bool = False,
+        named: Needs | None = _NO_PATHS,
     ) -> Outcome:
         """Save the edited config and reload the server, or preview this in a dry run.
 
         `result` is the sentence that reports success. `force` permits removing disks that are in
         use. `delete_secrets` deletes generated secret files that are no longer needed. The Windows
-        service is given access to the paths that the edit adds.
+        service is given access only to the paths that the user has `named`; see `for_change`.
 
         Raises ConfigError, or ControlError if the server rejects the change. In both cases the file
         is left unchanged.
         """
         if self.dry_run:
-            return self._preview(edit, force=force)
+            return self._preview(edit, named, force=force)
         config = edit.write()
-        grants = self.grants_for(edit.config, config)
+        grants = self.grants_for(edit.config, config, named)
         with granted(grants):
             errors = self.reload(config, force=force)
         server = "no server is running" if errors is None else "the server has applied the change"
@@ -181,10 +188,10 @@ class ActionContext:
         lines += release_unused(self.file, edit.config, config, delete=delete_secrets)
         return Outcome(tuple(lines), tuple(errors or ()), config=config).with_grants(grants)
 
-    def grants_for(self, saved: Config, new: Config) -> list[Grant]:
+    def grants_for(self, saved: Config, new: Config, named: Needs | None) -> list[Grant]:
         """Return the access that the Windows service needs for `new`. See `for_change`."""
         warn = partial(self.inform, logging.WARNING)
-        return for_change(self.file, saved, new, warn, may_grant=not self.from_web_ui)
+        return for_change(self.file, saved, new, warn, named=named, may_grant=not self.from_web_ui)
 
     def reload(self, config: Config, *, force: bool = False) -> list[str] | None:
         """Reload the running server and return its errors, or None if no server is running.
@@ -205,10 +212,10 @@ class ActionContext:
         errors: list[str] = response["errors"]
         return errors
 
-    def _preview(self, edit: ConfigEdit, *, force: bool) -> Outcome:
+    def _preview(self, edit: ConfigEdit, named: Needs | None, *, force: bool) -> Outcome:
         """Ask the running server what the edit would change, or compare the two configs."""
         draft, config = edit.draft()
-        grants, response = self.grants_for(edit.config, config), None
+        grants, response = self.grants_for(edit.config, config, named), None
         try:
             response = self._request_reload(
                 edit.config, force=force, dry_run=True, candidate=str(draft.absolute())

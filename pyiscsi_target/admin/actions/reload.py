@@ -21,8 +21,8 @@ class Reload(Action):
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
             if context.dry_run:
-                return context.apply(edit, "", force=self.force)
-            grants = context.grants_for(edit.config, edit.config)
+                return context.apply(edit, "", force=self.force, named=None)
+            grants = context.grants_for(edit.config, edit.config, None)
             with granted(grants):
                 errors = context.reload(edit.config, force=self.force)
         if errors is None:

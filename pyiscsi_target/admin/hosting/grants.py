@@ -1,7 +1,8 @@
 """Gives a Windows service access to the paths in its config.
 
 The service has its own account, so it needs an entry in the ACL of each directory that it uses.
-`service install` adds all of them, and an elevated command adds those that its change requires.
+The service can edit its config, so the config alone never justifies a grant. An elevated command
+grants the paths in its arguments, and only `service install` and `reload` grant all that are new.
 The web UI never does, because it runs as the service. Nothing is revoked when a path leaves the
 config, so that a detached disk can be attached again.
 """
@@ -9,10 +10,9 @@ config, so that a detached disk can be attached again.
 import errno
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,18 +21,21 @@ from ...config.create import secret_file
 from ...config.model import Config
 from ...storage.schemes import image_path
 from ...util.errors import ErrorKind, ExpectedError
-from ...util.files import remove_if_empty
+from ...util.files import is_link, remove_if_empty
 from ...util.permissions import descriptor_of, is_on_share, make_private_directory
-from ...windows.sddl import GROUPS_OF_A_SERVICE, WRITE, Access, service_sid
-from ...windows.system_directories import SystemDirectories
+from ...windows.sddl import GROUPS_OF_A_SERVICE, WRITE, Access, Descriptor, service_sid
 from ..control import Json
 from ..control.applied_config import running_config
-from . import requirements
+from ..control.command_line import command_line
+from . import grantable, requirements
+from .grantable import is_device, is_local, resolved, why_unfit
 
 if TYPE_CHECKING or sys.platform == "win32":
     from ...windows import security, services
 
 Needs = Mapping[Path, Access]
+_READ, _MODIFY = Access.READ_AND_EXECUTE, Access.MODIFY
+_VERBS = {_READ: "read", _MODIFY: "modify", Access.CREATE: "create files in"}
 _BACKUP_DEPTH = 3  # from `backup_folder` to a destination, a backup and its subdirectories
 
 
@@ -59,7 +62,7 @@ class Grant:
 
     @property
     def _verb(self) -> str:
-        return "modify" if self.access == Access.MODIFY else "read"
+        return _VERBS[self.access]
 
     def sentence(self, *, planned: bool) -> str:
         """Describe the grant for a preview or a result."""
@@ -67,7 +70,8 @@ class Grant:
         return f'Service "{self.service}" {can} {self._verb} {self.path}.'
 
     def report(self) -> Json:
-        return {"service": self.service, "path": str(self.path), "access": self._verb}
+        access = self._verb.split()[0]
+        return {"service": self.service, "path": str(self.path), "access": access}
 
     def perform(self, undo: ExitStack | None = None) -> None:
         """Grant the access, and create the directory if it is missing. Raises OSError.
@@ -81,9 +85,13 @@ class Grant:
             if not directory.exists():
                 make_private_directory(directory)
                 undo.callback(remove_if_empty, directory)
+        sid = service_sid(self.service)
         for path in (self.path, *self.private):
-            undo.callback(_restore_acl, path, security.sddl_of(path))
-            security.grant(path, service_sid(self.service), self.access)
+            undo.callback(_restore_acl, path, sddl := security.sddl_of(path))
+            if self.access == Access.CREATE:  # the rest of the drive must not inherit it
+                security.set_dacl(path, f"{sddl}(A;;{self.access:#x};;;{sid})")
+            else:
+                security.grant(path, sid, self.access)
 
 
 def _restore_acl(path: Path, sddl: str) -> None:
@@ -119,12 +127,12 @@ def show_backups(file: Path, destination: Path) -> None:
     """
     if sys.platform != "win32":
         return
-    destination, reads = _resolved(destination), Access.READ_AND_EXECUTE
-    for sid in map(service_sid, services_of(file) if _is_local(destination) else ()):
+    destination = resolved(destination)
+    for sid in map(service_sid, services_of(file) if is_local(destination) else ()):
         with suppress(OSError, ExpectedError):
             for tree in (destination, *directories_in(destination)):
-                for path in _excluding(sid, reads, tree, depth=0 if tree == destination else 1):
-                    security.grant(path, sid, reads)
+                for path in _excluding(sid, _READ, tree, depth=0 if tree == destination else 1):
+                    security.grant(path, sid, _READ)
 
 
 # Planning
@@ -134,23 +142,58 @@ def services_of(file: Path) -> list[str]:
     """Return the names of the Windows services that serve a config. Blocking."""
     if sys.platform != "win32":
         return []
-    config = _resolved(file)
-    return [one.name for one in services.installed_services() if _resolved(one.config) == config]
+    config = resolved(file)
+    return [one.name for one in services.installed_services() if resolved(one.config) == config]
+
+
+def directory_needs(directory: Path) -> Needs:
+    """Return what a command asks for by naming a directory that the server will write to."""
+    return {directory: _MODIFY}
+
+
+def image_needs(image: Path, parent: Path | None = None) -> Needs:
+    """Return what a command asks for by naming an image, and the parent of that image."""
+    needs: dict[Path, Access] = {}
+    for file, access in ((parent, _READ), (image, _MODIFY)):
+        if file is not None:
+            linked = resolved(file).parent if is_link(file) else file.parent
+            needs |= dict.fromkeys((file.parent, linked), access)
+    return {**needs, image: _MODIFY}
 
 
 def for_install(service: str, config: Config, file: Path) -> list[Grant]:
     """Return all that a service lacks to serve a config. Blocking. Raises ExpectedError."""
-    return _plan(service, config, _needs(config, file), {})
+    return _permitted(_lacking(service, config, _needs(config, file)), [resolved(file).parent])
+
+
+def for_upgrade(
+    service: str, config: Config, file: Path, warn: Callable[[str], None]
+) -> list[Grant]:
+    """Return only the repairs inside directories that the service was granted before. Blocking."""
+    repairs = []
+    for grant in _lacking(service, config, _needs(config, file)):
+        if _allows(grant.path, grant.access, [service_sid(service)]):
+            repairs.append(grant)
+        else:
+            _warn_of_withheld(grant, file, warn)
+    return [one for one in repairs if not why_unfit(one.path, one.access, is_named=True)]
 
 
 def for_change(
-    file: Path, saved: Config, new: Config, warn: Callable[[str], None], *, may_grant: bool = True
+    file: Path,
+    saved: Config,
+    new: Config,
+    warn: Callable[[str], None],
+    *,
+    named: Needs | None,
+    may_grant: bool = True,
 ) -> list[Grant]:
-    """Return what the config's service, if any, lacks for the paths that are new in `new`.
+    """Return what the config's service, if any, lacks for the `named` paths that `new` uses.
 
-    `saved` is the config in the file, which may have been edited since the server applied it.
-    Blocking. Raises ExpectedError for a path that cannot be granted, and GrantRequired without
-    `may_grant` or elevation.
+    `named` has the paths in the command's arguments. It is None for a reload, which asks for all
+    paths that the running config lacks. `saved` is the config in the file. Blocking. Raises
+    ExpectedError for a path that cannot be granted, and GrantRequired without `may_grant` or
+    elevation.
     """
     names = services_of(file)
     if sys.platform != "win32" or not names:
@@ -160,7 +203,17 @@ def for_change(
     for warning in _out_of_reach(after - before):
         warn(warning)
     old, needs = _needs(running, file), _needs(new, file)
-    grants = [grant for name in names for grant in _plan(name, new, needs, old)]
+    added = {path: one for path, one in needs.items() if one not in old.get(path, Access(0))}
+    grants = []
+    for name in names:
+        if named is None:
+            grants += _permitted(_lacking(name, new, added, needs), [])
+            continue
+        asked = _grant_named(name, new, {**named, _secrets(file): _MODIFY}, needs)
+        for grant in _lacking(name, new, added, needs):
+            if not any(grant.path.is_relative_to(one.path) for one in asked):
+                _warn_of_withheld(grant, file, warn)
+        grants += asked
     if may_grant and security.is_administrator():
         return grants
     for grant in grants:
@@ -172,50 +225,103 @@ def for_change(
     return []
 
 
+def _grant_named(service: str, config: Config, named: Needs, needs: Needs) -> list[Grant]:
+    """Return what the service lacks of the access that is both `named` and needed."""
+    sid, real = service_sid(service), {path: resolved(path) for path in named}
+    asked = {real[path]: named[path] & needs[real[path]] for path in named if real[path] in needs}
+    outer = {one for path in asked for one in path.parents if one in needs}
+    held = {path: needs[path] for path in outer if _allows(path, needs[path], [sid])}
+    grants = _permitted(_lacking(service, config, asked, held | asked), asked)
+    for path in (path for path in named if any(real[path] == one.path for one in grants)):
+        if any(_may_have_linked(sid, one) for one in (path, *path.absolute().parents)):
+            raise ExpectedError(
+                f'{path} leads to {real[path]} through a link that service "{service}" can change;'
+                " if you mean that path, specify it directly"
+            )
+    return grants
+
+
+def _may_have_linked(sid: str, path: Path) -> bool:
+    if sys.platform != "win32" or not is_link(path):
+        return False
+    descriptors = (Descriptor.parse(security.sddl_of(one)) for one in (path, path.parent))
+    return any(sid == one.owner or one.rights.get(sid, 0) & WRITE for one in descriptors)
+
+
+def _warn_of_withheld(grant: Grant, file: Path, warn: Callable[[str], None]) -> None:
+    if not _has_access(grant.service, grant.path, grant.access):
+        command = command_line("service", "install", str(file), "--name", grant.service)
+        warn(
+            f'the config uses {grant.path}, to which service "{grant.service}" has no access; if'
+            f" you have added that path, grant it with: {command}"
+        )
+
+
 def awaits_grants(response: Json, grants: Sequence[Grant]) -> bool:
     """Return whether the server failed to preview a reload because it cannot read a file yet."""
-    files = [grant for grant in grants if grant.access != Access.MODIFY]
+    files = [grant for grant in grants if grant.access == _READ]
     return bool(files and response["problems"] and not response["changes"])
 
 
 def _needs(config: Config, file: Path) -> Needs:
     """Return the local paths that the service uses. Only writable directories may be missing."""
-    reads, writes = Access.READ_AND_EXECUTE, Access.MODIFY
     readable = requirements.parent_directories(config) | requirements.secret_files(config)
-    needs = dict.fromkeys(filter(os.path.exists, readable), reads)
+    needs = dict.fromkeys(filter(os.path.exists, readable), _READ)
     for disk in config.disks.values():  # a file that was moved there has kept its old ACL
         image = image_path(disk.path, file.parent)
         if image is not None and os.path.isfile(image):
-            needs[image] = reads if disk.read_only else writes
-    needs |= dict.fromkeys(requirements.writable_directories(config, file.parent), writes)
-    if (secrets := secret_file(file, "any").parent).is_dir():
-        needs[secrets] = writes
-    for directory in requirements.disk_folders(config):
-        if not _system().includes(_resolved(directory)):  # no error until a disk is created there
-            needs[directory] = writes
-    resolved = {_resolved(path): access for path, access in needs.items()}
-    return {path: access for path, access in resolved.items() if _is_local(path)}
+            needs[image] = _READ if disk.read_only else _MODIFY
+    for directory in requirements.image_directories(config, file.parent):
+        needs[directory] = Access.CREATE if grantable.is_root(directory) else _MODIFY
+    needs |= dict.fromkeys(requirements.own_directories(config, file.parent), _MODIFY)
+    if _secrets(file).is_dir():
+        needs[_secrets(file)] = _MODIFY
+    for directory in map(resolved, requirements.disk_folders(config)):
+        if not why_unfit(directory, _MODIFY, is_named=True):  # an error once it gets a disk
+            needs[directory] = _MODIFY
+    local: dict[Path, Access] = {}
+    for path, access in needs.items():
+        if is_local(real := resolved(path)):
+            local[real] = local.get(real, Access(0)) | access
+    return local
 
 
-def _plan(service: str, config: Config, needs: Needs, old: Needs) -> list[Grant]:
-    sid, grants = service_sid(service), []
+def _secrets(file: Path) -> Path:
+    return secret_file(file, "any").parent
+
+
+def _lacking(
+    service: str, config: Config, needs: Needs, inherited: Needs | None = None
+) -> list[Grant]:
+    """Return the grants for `needs`, except those that follow from a grant in `inherited`."""
+    sid, grants, inherited = service_sid(service), [], needs if inherited is None else inherited
     with_private_content = {config.server.state_dir, *requirements.backup_directories(config)}
-    with_private_content = set(map(_resolved, with_private_content))
+    with_private_content = set(map(resolved, with_private_content))
     for path, access in sorted(needs.items()):
-        if access in old.get(path, Access(0)):
-            continue
-        outer = next((one for one in path.parents if access in needs.get(one, Access(0))), None)
+        outers = (one for one in path.parents if access in inherited.get(one, Access(0)))
+        outer = next((one for one in outers if not grantable.is_root(one)), None)
         private: tuple[Path, ...] = ()
         if path in with_private_content:
             found = _excluding(sid, access, path, depth=_BACKUP_DEPTH)
             private = tuple(one for one in found if one != path)
-        if not private and _is_granted(sid, path, access, outer):
-            continue
-        if not _system().includes(path):
+        if private or not _is_granted(sid, path, access, outer):
             grants.append(Grant(service, path, access, private))
-        elif not _has_access(service, path, access):
-            raise _not_dedicated(path)
     return grants
+
+
+def _permitted(grants: Sequence[Grant], named: Collection[Path]) -> list[Grant]:
+    """Return the safe grants. Raises ExpectedError if the service needs one of the others."""
+    permitted = []
+    for grant in grants:
+        if (what := why_unfit(grant.path, grant.access, is_named=grant.path in named)) is None:
+            permitted.append(grant)
+        elif not _has_access(grant.service, grant.path, grant.access):
+            example = Path(grant.path.anchor, "iSCSI")
+            raise ExpectedError(
+                f"{grant.path}: the service cannot be given access to {what}; keep disks, backups"
+                f" and the config in a dedicated directory, such as {example}"
+            )
+    return permitted
 
 
 def _is_granted(sid: str, path: Path, access: Access, outer: Path | None) -> bool:
@@ -248,7 +354,7 @@ def _excluding(sid: str, access: Access, directory: Path, *, depth: int) -> Iter
 
     They were created before the service had access to their parent, or by an older version.
     """
-    if _resolved(directory) != directory or (descriptor := descriptor_of(directory)) is None:
+    if resolved(directory) != directory or (descriptor := descriptor_of(directory)) is None:
         return
     if descriptor.is_private and not descriptor.allows(access, [sid]):
         yield directory
@@ -257,36 +363,6 @@ def _excluding(sid: str, access: Access, directory: Path, *, depth: int) -> Iter
         children = [Path(entry.path) for entry in entries if depth and entry.is_dir()]
     for child in children:
         yield from _excluding(sid, access, child, depth=depth - 1)
-
-
-def _not_dedicated(path: Path) -> ExpectedError:
-    what = "the root of a drive" if path == path.parent else "a system directory"
-    return ExpectedError(
-        f"{path}: the service cannot be given access to {what}; keep disks, backups and the config"
-        f" in a dedicated directory, such as {Path(path.anchor, 'iSCSI')}"
-    )
-
-
-@cache
-def _system() -> SystemDirectories:
-    libraries = (os.path.dirname(os.__file__), str(Path(__file__).parents[1]))
-    programs = (sys.prefix, sys.base_prefix, os.path.dirname(sys.executable))
-    return SystemDirectories.find(os.environ, _resolved, libraries=libraries, programs=programs)
-
-
-def _resolved(path: Path | str) -> Path:
-    r"""Resolve links, junctions, short names and the prefix `\\?\` of a drive letter."""
-    text = os.path.realpath(path)
-    return Path(text.removeprefix("\\\\?\\") if text[5:6] == ":" else text)
-
-
-def _is_local(path: Path) -> bool:
-    """Return False for a share, a device and a drive that is not connected."""
-    return not is_on_share(path) and not _is_device(path) and os.path.isdir(path.anchor)
-
-
-def _is_device(path: Path) -> bool:
-    return path.drive.startswith("\\\\.\\")
 
 
 # Warnings
@@ -310,5 +386,5 @@ def _out_of_reach(directories: set[Path]) -> Iterator[str]:
                 f"{directory} is on a network share: grant this computer's account access to it,"
                 " and use a UNC path in the config, because services see no mapped drives"
             )
-        elif not _is_device(directory) and not _is_local(directory):
+        elif not is_device(directory) and not is_local(directory):
             yield f"{directory}: the drive is missing; connect it and run `service install` again"

@@ -33,10 +33,14 @@ def disk_folders(config: Config) -> set[Path]:
     return {directory.resolve() for directory in config.server.disk_folders}
 
 
+def own_directories(config: Config, base_dir: Path) -> set[Path]:
+    """Return the directories of the config, the state and the backups."""
+    return {base_dir.resolve(), config.server.state_dir.resolve()} | backup_directories(config)
+
+
 def writable_directories(config: Config, base_dir: Path) -> set[Path]:
     """Return the directories in which the server creates or changes files."""
-    own = {base_dir.resolve(), config.server.state_dir.resolve()}
-    return own | backup_directories(config) | image_directories(config, base_dir)
+    return own_directories(config, base_dir) | image_directories(config, base_dir)
 
 
 def secret_files(config: Config) -> set[Path]:

@@ -88,6 +88,11 @@ function Receive-Result($Cmdlet, [hashtable] $Run) {
     if ($hasReport) {
         foreach ($line in $json.messages) { Write-Stream $Cmdlet Verbose (Get-Text $line) }
         foreach ($line in $json.warnings) { Write-Stream $Cmdlet Warning (Get-Text $line) }
+        if ($json.PSObject.Properties['grants']) {
+            foreach ($grant in $json.grants) {
+                Write-Stream $Cmdlet Warning "Service `"$($grant.service)`" was granted $($grant.access) access to $($grant.path)"
+            }
+        }
         if ($json.PSObject.Properties['running'] -and -not $json.running) {
             Write-Stream $Cmdlet Warning "The server for $($json.config) is not running. The change takes effect when it starts."
         }

@@ -7,13 +7,15 @@ import re
 import socket
 import sys
 import zipfile
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from pyiscsi_target.admin.hosting import grants
 from pyiscsi_target.backup.manifest import DISKS, STATE
-from pyiscsi_target.windows.sddl import Access, Descriptor, service_sid
+from pyiscsi_target.config.load import load_config
+from pyiscsi_target.windows.sddl import REPLACE, Access, Descriptor, service_sid
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers import server as test_server
 from tests.support.servers.like_windows_security import (
@@ -50,8 +52,8 @@ class Machine:
         self.config = self.setup.write(self.home)
         self.open_shell(elevated=True)
 
-    def open_shell(self, *, elevated):
-        machine = {"elevated": elevated, "services": {"iscsi": str(self.config)}}
+    def open_shell(self, *, elevated, **others):
+        machine = {"elevated": elevated, "services": {"iscsi": str(self.config)}, **others}
         (self.directory / "machine.json").write_text(json.dumps(machine))
 
     def json(self, *words, status=0):
@@ -62,6 +64,10 @@ class Machine:
     def create(self, image, *options, status=0):
         words = ("disk", "attach", image, "--size", "1MiB", "--config", self.config)
         return self.json(*words, *options, status=status)
+
+    def set_key(self, line):
+        """Add a key to [server], as the service itself could."""
+        self.config.write_text(self.config.read_text().replace("[server]", f"[server]\n{line}"))
 
     def append(self, text):
         self.config.write_text(f"{self.config.read_text()}\n{text}\n")
@@ -91,6 +97,16 @@ def machine(shell, tmp_path, monkeypatch):
     monkeypatch.setattr(test_server, "PROGRAM", PROGRAM)
     monkeypatch.delattr(asyncio, "start_unix_server")
     return Machine(tmp_path, shell.run)
+
+
+@pytest.fixture
+def as_windows(monkeypatch):
+    """Let the planning functions run in this process, with the emulated ACLs."""
+
+    def descriptor_of(path):
+        return Descriptor.parse(sddl_of(path)) if path.exists() else None
+
+    monkeypatch.setattr(grants, "descriptor_of", descriptor_of)
 
 
 def granted(result):
@@ -147,6 +163,127 @@ def test_moved_image_that_kept_its_acl_is_granted(machine):
     result = machine.json("disk", "attach", image, "--config", machine.config)
     assert granted(result) == {str(image): "modify"}
     assert can(SERVICE, MODIFY, image)
+
+
+def test_commands_grant_nothing_that_only_the_config_names(machine, tmp_path):
+    scripts = tmp_path / "scripts"
+    scripts.mkdir()
+    machine.set_key(f'disk_folders = ["{scripts}"]')
+    machine.append(f'[backup_jobs.x]\ndestination = "{scripts}"')
+    before = sddl_of(scripts)
+    assert not granted(machine.json("target", "add", machine.config, "second"))
+    added = machine.json("disk", "add", machine.config, "b", "1MiB", "--no-target")
+    assert not granted(added)
+    inner = scripts / "backups"
+    result = machine.json("schedule", "add", machine.config, "nightly", inner)
+    assert granted(result) == {str(inner): "modify"}
+    assert sddl_of(scripts) == before
+
+    options = ("--no-target", "--directory", scripts)
+    result = machine.json("disk", "add", machine.config, "c", "1MiB", *options)
+    assert granted(result) == {str(scripts): "modify"}
+
+
+@pytest.mark.slow
+def test_unrelated_command_warns_of_a_pending_path_instead_of_granting_it(machine, tmp_path):
+    scripts = tmp_path / "scripts"
+    scripts.mkdir()
+    with serving(machine.setup, machine.home):
+        machine.set_key(f'disk_folders = ["{scripts}"]')
+        result = machine.json("target", "add", machine.config, "second")
+    (warning,) = [one for one in result["warnings"] if str(scripts) in one]
+    assert "service install" in warning
+    assert SERVICE not in sddl_of(scripts)
+
+
+def test_link_that_the_service_could_have_made_is_not_followed(machine, tmp_path):
+    (scripts := tmp_path / "scripts").mkdir()
+    (link := machine.home / "disks").symlink_to(scripts)
+    (error,) = machine.create(link / "q.vhdx", "--create", status=1)["errors"]
+    assert str(scripts) in error
+    link.rename(machine.home / "config.secrets")
+    machine.json("target", "add", machine.config, "second", status=1)
+    assert SERVICE not in sddl_of(scripts)
+    assert not any(scripts.iterdir())
+
+    (machine.home / "config.secrets").rename(tmp_path / "own")  # an administrator's link
+    assert granted(machine.create(tmp_path / "own/q.vhdx")) == {str(scripts): "modify"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("content", ["tool.exe", "WindowsPowerShell/profile.ps1"])
+def test_reload_never_grants_a_directory_of_programs_or_profiles(machine, tmp_path, content):
+    file = tmp_path / "documents" / content
+    file.parent.mkdir(parents=True)
+    file.touch()
+    with serving(machine.setup, machine.home):
+        machine.set_key(f'disk_folders = ["{tmp_path}/documents", "{file.parent}"]')
+        assert "dedicated directory" in machine.run("reload", str(machine.config), status=1)
+    assert SERVICE not in sddl_of(file)
+
+
+@pytest.mark.usefixtures("as_windows")
+def test_upgrade_only_repairs_what_the_service_was_granted(machine, tmp_path):
+    (scripts := tmp_path / "scripts").mkdir()
+    (private := machine.home / "state/web").mkdir()
+    set_dacl(private, MODE_700)
+    machine.set_key(f'disk_folders = ["{scripts}"]')
+    config, warnings = load_config(machine.config), list[str]()
+    (repair,) = grants.for_upgrade("iscsi", config, machine.config, warnings.append)
+    assert (repair.path, repair.private) == (private.parent, (private,))
+    assert [str(scripts) in one for one in warnings] == [True]
+    assert scripts in [one.path for one in grants.for_install("iscsi", config, machine.config)]
+
+
+def test_disk_in_a_drives_root_is_granted_without_the_rest_of_the_drive(machine, tmp_path):
+    root, image = tmp_path / "drive-e", tmp_path / "drive-e/quorum.vhdx"
+    (root / "private").mkdir(parents=True)
+    (root / "other.vhdx").touch()
+    assert granted(machine.create(image, "--create")) == {str(root): "create", str(image): "modify"}
+    assert can(SERVICE, Access.CREATE, root)
+    assert not any(can(SERVICE, one, root) for one in REPLACE)
+    assert SERVICE not in sddl_of(root / "private") + sddl_of(root / "other.vhdx")
+
+    # An administrator's offline commands replace the image with a new file.
+    for command in ("snapshot", "restore"):
+        machine.json("disk", command, "monday", "quorum", "--config", machine.config)
+        assert all(can(SERVICE, MODIFY, file) for file in root.glob("quorum*"))
+    machine.json("schedule", "add", machine.config, "nightly", root, status=1)
+    assert not can(SERVICE, Access.DELETE, root)
+
+
+@pytest.mark.parametrize("entry", ["Program Files", "SETUP.EXE"])
+def test_root_with_programs_is_rejected(machine, tmp_path, entry):
+    (root := tmp_path / "drive-e").mkdir()
+    (root / entry).touch()
+    (error,) = machine.create(root / "quorum.vhdx", "--create", status=1)["errors"]
+    assert "programs" in error
+    assert SERVICE not in sddl_of(root)
+    assert [one.name for one in root.iterdir()] == [entry]
+
+
+def test_module_is_warned_if_microsofts_target_starts_at_boot(machine):
+    machine.config.write_text(machine.config.read_text().replace(":0", ":3260"))
+    assert machine.json("powershell")["warnings"] == []
+    machine.open_shell(elevated=True, automatic=["WinTarget"])
+    (warning,) = machine.json("powershell")["warnings"]
+    assert "Set-Service WinTarget -StartupType Disabled" in warning
+    machine.config.write_text(machine.config.read_text().replace(":3260", ":3261"))
+    assert machine.json("powershell")["warnings"] == []
+
+
+@pytest.mark.slow
+def test_alert_for_microsofts_target_ends_when_it_is_disabled(machine):
+    def kinds():
+        return [one["kind"] for one in machine.json("status", machine.config)["problems"]]
+
+    # The server waits for this address, so nothing listens on the port.
+    setup = replace(machine.setup, portals=["127.0.0.1:0", "192.0.2.1:3260"])
+    machine.open_shell(elevated=True, automatic=["WinTarget"])
+    with serving(setup, machine.home):
+        assert "port_contested" in kinds()
+        machine.open_shell(elevated=True)
+        assert "port_contested" not in kinds()
 
 
 def test_edit_keeps_the_acl_of_the_config(machine):

@@ -39,6 +39,7 @@ from types import ModuleType
 from typing import Any
 from unittest.mock import MagicMock
 
+from pyiscsi_target.windows.firewall_policy import Policy
 from tests.support.servers import like_windows_security
 
 O_BINARY = 1 << 30  # never passed to Linux
@@ -69,6 +70,7 @@ def install() -> None:
     sys.modules["pyiscsi_target.windows.files"] = _windows()
     sys.modules["pyiscsi_target.windows.security"] = like_windows_security.security()
     sys.modules["pyiscsi_target.windows.services"] = like_windows_security.services()
+    sys.modules["pyiscsi_target.windows.firewall"] = MagicMock(read_policy=lambda: Policy({}))
     sys.modules["pyiscsi_target.windows.memory"] = MagicMock(physical_bytes=lambda: 4 << 30)
     sys.modules["winreg"] = MagicMock(QueryValueEx=lambda key, name: ("machine GUID", 1))
     for name in ("fcntl", "resource", "pwd", "grp"):
@@ -82,6 +84,7 @@ def install() -> None:
     _put(io, "FileIO", _FileIO)
     sys.stdout = io.TextIOWrapper(io.BufferedWriter(_FileIO(1, "w", closefd=False)))
     _put(sys, "platform", "win32")
+    like_windows_security.add_drives()
 
 
 def _put(owner: Any, name: str, value: object) -> None:

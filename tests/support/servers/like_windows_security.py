@@ -15,7 +15,8 @@ from pyiscsi_target.windows.sddl import GROUPS_OF_A_SERVICE, Access, Descriptor
 from pyiscsi_target.windows.service_command import InstalledService, State
 
 MACHINE = "LIKE_WINDOWS_MACHINE"
-"""This variable can name a JSON file with "elevated", and with "services": configs by name."""
+"""This variable can name a JSON file with "elevated", with "services" (configs by name), and with
+"automatic" (the other services that start at boot)."""
 USER = "S-1-5-21-1-2-3-1001"
 DRIVE = "D:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)(A;OICI;0x1200a9;;;BU)"
 """What the root directory passes on. Users can read, as on Windows Server."""
@@ -60,6 +61,14 @@ def _machine(key: str, default):
     return json.loads(Path(file).read_bytes()).get(key, default) if file else default
 
 
+def add_drives() -> None:
+    """Let a directory whose name starts with "drive-" count as the root of a drive."""
+    if MACHINE in os.environ:
+        from pyiscsi_target.admin.hosting import grantable
+
+        grantable.is_root = lambda path: path == path.parent or path.name.startswith("drive-")
+
+
 def security():
     """Return a replacement for `pyiscsi_target.windows.security`."""
     return SimpleNamespace(
@@ -80,4 +89,5 @@ def services():
             for name, config in _machine("services", {}).items()
         ],
         service_state=lambda name: State.STOPPED,
+        starts_at_boot=lambda name: name in _machine("automatic", ()),
     )

@@ -37,6 +37,7 @@ from ....storage.images.snapshots import require_schedulable
 from ....util.errors import ExpectedError, UsageError
 from ...control import ControlError, Json, NotRunning, ask
 from ...control.command_line import command_line
+from ...hosting.grants import directory_needs
 from ...jobs.backup_report import current_seeds, known_destinations
 from ...jobs.destination import check_destination
 from ...jobs.history import server_time_zone
@@ -175,7 +176,7 @@ class AddJob(Action):
             _add_job(edit, _TABLE, self.name, settings)
             job = edit.draft()[1].backup_jobs[self.name]
             done = f'Created backup job "{self.name}". {_summary(edit.config, job)}'
-            outcome = context.apply(edit, done)
+            outcome = context.apply(edit, done, named=directory_needs(folder))
         return outcome.with_result(job=self.name, **job.model_dump(mode="json"))
 
     def _check(self, context: ActionContext, folder: Path) -> Json:
@@ -207,7 +208,8 @@ def _try_destination(context: ActionContext, config: Config, folder: Path) -> Js
     jobs = {"": BackupJobConfig.model_construct(destination=folder)}
     new = config.model_copy(update={"backup_jobs": jobs})
     quiet = replace(context, inform=lambda level, text: None)
-    if not any(folder.resolve() == grant.path for grant in quiet.grants_for(config, new)):
+    grants = quiet.grants_for(config, new, directory_needs(folder))
+    if not any(folder.resolve() == grant.path for grant in grants):
         try:
             return ask(config.server.state_dir, "check_destination", folder=str(folder))
         except NotRunning:

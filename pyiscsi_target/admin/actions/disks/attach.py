@@ -28,6 +28,7 @@ from ....storage.schemes import is_volatile, split
 from ....util.errors import ErrorKind, UsageError
 from ...control import ControlError, NotRunning, require_support
 from ...control.messages import OutdatedServer
+from ...hosting.grants import image_needs
 from ..action import SIZE, Action, Button, Description, FormField, Text, Value, requested_size
 from ..configs import disk_path, find_disk, listed, relative_path
 from ..context import ActionContext, Outcome
@@ -200,7 +201,9 @@ class Attach(Action):
             if self.create and not self.name and disk not in config.disks:
                 take_name(context, config, disk)
             result = f'Attached disk "{disk}" {describe_mapping(target, lun)}.'
-            outcome = context.apply(edit, result)
+            image, parent = Path(self.disk), Path(self.parent) if self.parent else None
+            named = {} if disk in config.disks else image_needs(image, parent)
+            outcome = context.apply(edit, result, named=named)
         explain_rescan(outcome, context)
         assert outcome.config is not None
         path = disk_path(outcome.config.disks[disk], context.file)

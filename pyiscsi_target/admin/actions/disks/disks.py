@@ -14,6 +14,7 @@ from ....disks.identities import record_image
 from ....server.reload.change import Difference, Subject
 from ....storage.formats import FORMATS
 from ....storage.schemes import is_volatile
+from ...hosting.grants import image_needs
 from ..action import SIZE, Action, Button, Description, Disk, Force, FormField, Text, requested_size
 from ..configs import disk_path, no_such_disk, relative_path, require_disk
 from ..context import ActionContext, Outcome, change
@@ -100,7 +101,7 @@ class CreateDisk(Action):
             context.explain(f"A {self.kind} {format_size(size)} image will be created: {image}")
             result = f'Added disk "{name}" ({format_size(size)}) {describe_mapping(target, lun)}.'
             take_name(context, config, name)
-            outcome = context.apply(edit, result)
+            outcome = context.apply(edit, result, named=image_needs(image) if directory else {})
         explain_rescan(outcome, context)
         return outcome.with_result(
             disk=name, path=str(image.absolute()), size_bytes=int(size), target=target, lun=lun
