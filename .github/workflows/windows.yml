@@ -1,5 +1,6 @@
 # NEVER RUN YET. Runs tests/windows, and then tests the zip with Microsoft's initiator, a single-node
-# failover cluster, the installer, and a lab that the PowerShell module builds and tears down twice.
+# failover cluster, the installer and its firewall rules, a disk in the root of a drive, and a lab
+# that the PowerShell module builds and tears down twice.
 #
 # The first run finds out what these machines allow: look at the reports, not only at the colour.
 name: Windows

@@ -25,7 +25,7 @@ from ..admin.handlers.reload import answer_reload
 from ..admin.handlers.validator_access import allow_validator
 from ..admin.jobs.operations import LongOperations
 from ..admin.jobs.scheduler import Scheduler
-from ..admin.monitoring import network_problems
+from ..admin.monitoring import microsoft_target, network_problems
 from ..admin.monitoring.certificate_problems import CertificateProblems
 from ..admin.monitoring.destination_watch import DestinationWatch
 from ..admin.monitoring.host_problems import HostProblems
@@ -243,6 +243,7 @@ class Application:
             lambda _: certificate.find(),
             lambda _: network_problems.of_ceph(self._ownership.why_waiting()),
             lambda _: network_problems.of_portals(self._portals),
+            lambda _: microsoft_target.find(self.running.config),
             partial(network_problems.of_gateways, gateway),
             lambda _: initiators.find(),
             self._schedule.problems,

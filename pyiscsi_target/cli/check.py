@@ -9,8 +9,10 @@ from pathlib import Path
 
 import click
 
+from ..admin.hosting.grants import services_of
 from ..admin.hosting.preflight import host_problems
 from ..admin.monitoring.certificate_problems import inspect_certificate
+from ..admin.monitoring.microsoft_target import port_conflicts
 from ..config.load import ConfigError, Problem, load_config, warnings_of
 from ..config.messages import Message
 from ..config.model import Config
@@ -18,6 +20,7 @@ from ..config.pipe import base_dir_of
 from ..config.values import format_size
 from ..disks.file_checks import unstable_device_paths
 from ..server.identity.clone_detection import REMEDY, this_machine, why_copied
+from ..service.firewall import blocked_portals
 from ..state.store import DryRunStore
 from ..storage.formats import ImageFormat
 from ..storage.schemes import image_path
@@ -62,7 +65,8 @@ def check(config: Path, config_only: bool) -> None:
     expiring = partial(_certificate, is_usable=True)
     changing = partial(unstable_device_paths, base_dir=base_dir)
     incomplete = partial(_incomplete, base_dir=base_dir)
-    for find in (_copies, changing, incomplete, expiring) if not problems else ():
+    windows = partial(_windows, file=config)
+    for find in (_copies, changing, incomplete, expiring, windows) if not problems else ():
         for one in warnings_of(loaded, config, find):
             echo(f"{one.describe(config)} [warning]", err=True)
     wrong = {problem.key for problem in problems}
@@ -91,6 +95,12 @@ def _certificate(config: Config, *, is_usable: bool) -> Iterator[Message]:
     finding = inspect_certificate(config.server)
     if finding is not None and finding.is_usable == is_usable:
         yield ("server", "web_certificate"), f"{finding.text}; renew it"
+
+
+def _windows(config: Config, file: Path) -> Iterator[Message]:
+    """Warn of what keeps initiators from the portals of a Windows server."""
+    yield from blocked_portals(config, services_of(file))
+    yield from ((("server", "portals"), text) for text in port_conflicts(config))
 
 
 def _copies(config: Config) -> Iterator[Message]:

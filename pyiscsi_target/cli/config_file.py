@@ -8,7 +8,7 @@ The config is the first of these that is present:
 4. the only server config in the current directory;
 5. the config of the only Windows service, unless the command can do without a config.
 
-A config that is not on the command line is always reported on stderr before it is used.
+A config that is not on the command line is reported before it is used, if stderr is a terminal.
 """
 
 import os
@@ -77,9 +77,9 @@ def _local_candidates() -> list[Path]:
 
 def _report(config: Path) -> Path:
     if config == _from_environment():
-        notice(f"Using {config} from {CONFIG_VARIABLE}.")
+        notice(f"Using {config} from {CONFIG_VARIABLE}.", is_routine=True)
     elif not config.is_absolute():
-        notice(f"Using {config} in the current directory.")
+        notice(f"Using {config} in the current directory.", is_routine=True)
     else:
         name = _service_configs().get(config)
         if _is_denied(config):
@@ -87,7 +87,7 @@ def _report(config: Path) -> Path:
                 f'only administrators can access {config}, the config of service "{name}";'
                 " run this command from an elevated shell"
             )
-        notice(f'Using {config} from service "{name}".')
+        notice(f'Using {config} from service "{name}".', is_routine=True)
     return config
 
 

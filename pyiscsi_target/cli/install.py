@@ -56,6 +56,12 @@ def _absolute(context: click.Context, parameter: click.Parameter, path: str | No
     default=None,
     help="Open the ports of the portals and the web UI.  [default: except in an upgrade]",
 )
+@click.option(
+    "--autoload-module/--no-autoload-module",
+    default=None,
+    help="Make every PowerShell session load the module automatically, in place of Microsoft's"
+    " IscsiTarget.  [default: unchanged]",
+)
 @click.option("--allow-downgrade", is_flag=True, help="Replace a newer version.")
 @dry_run_option
 @json_result
@@ -63,13 +69,13 @@ def install(config: Path | None, dry_run: bool, **options: Any) -> None:
     """Install or upgrade the Windows package. Run it as an administrator, from the unpacked zip.
 
     Copies the program to Program Files, adds it to PATH, creates a data directory with an empty
-    config, starts the service, opens the firewall for domain and private networks, and prints the
-    web UI's setup link. --portal and --web apply to a new config only. To serve an existing config
-    instead, specify CONFIG.
+    config, starts the service, opens the firewall, and prints the web UI's setup link. On public
+    networks, only iSCSI is opened, and only to the local subnet. --portal and --web apply to a new
+    config only. To serve an existing config instead, specify CONFIG.
 
-    An existing service keeps its config and its settings. If it is running, it is restarted with
-    this version, or again with the previous one if this one fails to start. If the command is
-    interrupted, run it again.
+    An existing service keeps its config, its settings and its permissions. If it is running, it is
+    restarted with this version, or again with the previous one if this one fails to start. If the
+    command is interrupted, run it again.
 
     Exit status: 0 on success, 1 if the installation has failed, 2 if the config is invalid.
     """

@@ -107,9 +107,17 @@ def echo(line: object, *, err: bool = False) -> None:
     _echo(one_line(line), err=err)
 
 
-def notice(line: object) -> None:
-    """Print a line to stderr that is not a warning, such as the name of the config in use."""
-    _echo(one_line(line), err=True)
+def notice(line: object, *, is_routine: bool = False) -> None:
+    """Print a line to stderr that is not a warning. A routine one is only for a terminal.
+
+    On Windows every one is, because PowerShell remoting turns each line on stderr into an error.
+    """
+    if not (is_routine or sys.platform == "win32") or _is_watched():
+        _echo(one_line(line), err=True)
+
+
+def _is_watched() -> bool:
+    return sys.stderr is not None and sys.stderr.isatty()
 
 
 @contextmanager

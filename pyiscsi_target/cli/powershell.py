@@ -3,6 +3,7 @@
 import io
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -27,7 +28,7 @@ def powershell(as_json: bool) -> None:
     """
     path = str(stable_module_directory() or MODULE_DIRECTORY)
     if as_json:
-        echo_json({"path": path})
+        echo_json({"path": path, "warnings": _warnings()})
         return
     if (encoding := _pipe_encoding()) and isinstance(sys.stdout, io.TextIOWrapper):
         if path.encode(encoding, "replace").decode(encoding) != path:
@@ -37,6 +38,19 @@ def powershell(as_json: bool) -> None:
             )
         sys.stdout.reconfigure(encoding=encoding)
     echo(path)
+
+
+def _warnings() -> list[str]:
+    """Return the warnings that the module shows when it is imported."""
+    if sys.platform == "win32":
+        from ..admin.monitoring.microsoft_target import port_conflicts
+        from ..config.load import load_config
+        from .config_file import find_config
+
+        with suppress(ExpectedError):  # the first cmdlet reports a config that cannot be read
+            if (config := find_config()) is not None:
+                return [*port_conflicts(load_config(config))]
+    return []
 
 
 def _pipe_encoding() -> str | None:

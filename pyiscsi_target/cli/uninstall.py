@@ -15,7 +15,8 @@ def uninstall(dry_run: bool) -> None:
     """Remove the Windows package. Run it as an administrator.
 
     Stops and removes the services that run the installed program, and removes their firewall rules,
-    the PATH entry and the program's files. Configs, disks, state and backups are never changed.
+    the PATH entry, the PowerShell module and the program's files. Configs, disks, state and backups
+    are never changed.
     """
     system = windows()
     with system.installing():

@@ -22,6 +22,12 @@ POLL_S = 0.1
 START_S = 180.0  # a start that takes longer has hung
 RESPONSE_S = 30.0  # for a process to respond or exit, and for slow disks to become ready
 _PENDING = ".pending"
+_ERROR_LOGON_FAILED = 1069  # ERROR_SERVICE_LOGON_FAILED
+_LOGON_REMEDY = (
+    r'; a policy probably denies its account the right "Log on as a service"; give that right to'
+    r" NT SERVICE\ALL SERVICES under User Rights Assignment, in secpol.msc or in the Group Policy"
+    ' that sets it, and check "Deny log on as a service" there'
+)
 _FAILURE = re.compile(r"event=(?:start_failed error|internal_error exception)=(.+?)( traceback=|$)")
 
 
@@ -85,7 +91,8 @@ def start(system: System, service: InstalledService, config: Config) -> None:
     try:
         system.request_start(name)
     except OSError as error:
-        raise ExpectedError(f'service "{name}" did not start: {describe(error)}') from error
+        remedy = _LOGON_REMEDY if getattr(error, "winerror", 0) == _ERROR_LOGON_FAILED else ""
+        raise ExpectedError(f'service "{name}" did not start: {describe(error)}{remedy}') from error
     if not _wait(lambda: system.service_state(name) != State.START_PENDING, START_S):
         raise ExpectedError(f'service "{name}" did not start within {START_S:g} s; see {log}')
 

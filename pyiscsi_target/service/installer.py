@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from ..admin.monitoring.microsoft_target import SERVICE as MICROSOFT_TARGET
 from ..config.create import appliance_config_text, write_config
 from ..config.load import config_from_text, load_config
 from ..config.model import Config
@@ -18,15 +19,14 @@ from ..server.portal import bind
 from ..state.store import is_in_use
 from ..util.errors import ExpectedError, UsageError
 from ..windows.service_command import InstalledService, State
-from . import control, registration, search_path
+from . import control, firewall, registration, search_path
 from .control import Pending
 from .data_directory import plan_data_directory
 from .program import LAUNCHER, PRODUCT, PYTHON, Package, ProgramDirectory, version_of
 from .steps import Plan, Step
 from .system import System
 
-PROFILES = "domain,private"
-MICROSOFT_TARGET = "WinTarget"
+_REMOVE_PERMISSION = "remove that permission"
 _SPARE_BYTES = 32 << 20  # for partly filled clusters, and so that the server can save its state
 
 
@@ -40,7 +40,9 @@ class Request:
     portals: tuple[str, ...] = ()
     web: str | None = None
     firewall: bool | None = None
-    """None adds the rule, except in an upgrade: the administrator may have removed it."""
+    """None adds the rules, except in an upgrade: the administrator may have removed them."""
+    autoload_module: bool | None = None
+    """None keeps the current setting."""
     allow_downgrade: bool = False
 
     def matches(self, service: InstalledService) -> bool:
@@ -63,7 +65,7 @@ class Installation:
         if package.root == program.root:
             raise ExpectedError(f"{program.root} is the destination; unpack the zip elsewhere")
         protected = {program.root, program.versions, program.launcher, program.module}
-        registration.require_protected(system, protected, "remove that permission")
+        registration.require_protected(system, protected, _REMOVE_PERMISSION)
         installed = _select(system, program, request)
         self._plan_copy()
         if installed is None:
@@ -106,6 +108,7 @@ class Installation:
         if module is not None and not module.is_copied_to(program.module):
             set_module = partial(program.set_module, module)
             self._add(f"copy the PowerShell module to {program.module}", set_module)
+        self._plan_autoload()
 
         def extended_path() -> str:  # read again, in case another installer has changed it
             return search_path.with_directory(system.read_path(), program.root, system.expand)
@@ -117,6 +120,18 @@ class Installation:
             self._add(f"list version {version} under Installed apps", list_app)
         if others := [copy.name for copy in program.copies() if copy != self._copy]:
             self._add(f"remove version {', '.join(others)}, unless it is in use", self._prune)
+
+    def _plan_autoload(self) -> None:
+        program, files = self.program, self._package.autoload
+        requested, directory = self._request.autoload_module, program.autoload
+        if requested is False:
+            self.plan.steps += autoload_removal(program)
+        elif files and (requested or program.autoloads) and not files.is_copied_to(directory):
+            if not program.autoloads and any(directory.rglob("*.ps?1")):
+                raise ExpectedError(f"{directory} holds another module; remove it first")
+            registration.require_protected(self._system, {directory}, _REMOVE_PERMISSION)
+            description = f"make PowerShell load the module automatically, from {directory}"
+            self._add(description, partial(files.copy_to, directory))
 
     def _prune(self) -> None:
         """Remove the copies that are neither used nor needed for a rollback."""
@@ -211,12 +226,9 @@ class Installation:
                 registration.register_step(system, installed, config, exists=True)
             )
         self.plan.warnings += registration.warnings_about(system, installed, config)
-        try:
-            self.plan.steps += system.grant_steps(name, config, installed.config)
-        except ExpectedError as error:  # the service works with what it was granted by hand
-            self.plan.warnings.append(f"no permissions will be granted: {error}")
-        is_adopted = self.program.copy_of(installed.python) is None
-        self._plan_firewall(name, config, by_default=is_adopted or is_incomplete)
+        warn = self.plan.warnings.append
+        self.plan.steps += system.repair_steps(name, config, installed.config, warn)
+        self._plan_firewall(name, config, by_default=is_incomplete)
         self.will_run = self._plan_upgrade(installed, config)
 
     def _plan_upgrade(self, old: InstalledService, config: Config) -> bool:
@@ -252,9 +264,11 @@ class Installation:
         return state == State.RUNNING
 
     def _plan_firewall(self, name: str, config: Config, *, by_default: bool) -> None:
-        if self._request.firewall or (by_default and self._request.firewall is None):
-            ports = registration.public_ports(config)
-            self.plan.steps += registration.firewall_steps(self._system, name, ports, PROFILES)
+        requested = self._request.firewall
+        if requested or (by_default and requested is None):
+            self.plan.steps += firewall.package_steps(self._system, name, config)
+        elif requested is None:
+            self.plan.notes += firewall.upgrade_notes(self._system, name)
 
     def _load(self, file: Path) -> Config:
         """Load an existing config, which the options must not contradict."""
@@ -273,6 +287,12 @@ class Installation:
 def services_of(system: System, program: ProgramDirectory) -> list[InstalledService]:
     """Return the services that run an installed copy."""
     return [one for one in system.installed_services() if program.copy_of(one.python)]
+
+
+def autoload_removal(program: ProgramDirectory) -> list[Step]:
+    """Return the step that undoes --autoload-module, if it is in effect."""
+    step = Step(f"delete the PowerShell module {program.autoload}", program.remove_autoload)
+    return [step] if program.autoloads else []
 
 
 def stop_effects(system: System, name: str, config: Config) -> list[str]:

@@ -118,6 +118,12 @@ class Package:
         found = next((self.root / _LIBRARY).rglob(f"{MODULE}.psd1"), None)
         return Tree.of(found.parent) if found else None
 
+    @property
+    def autoload(self) -> Tree | None:
+        """A module with the name of Microsoft's, which only loads the real one."""
+        module = self.module
+        return module and Tree.of(module.root / "Autoload")
+
     def launcher_for(self, copy: Path) -> bytes:
         """Return a launcher that starts `copy` from the top of the program directory."""
         inner = f"{_VERSIONS}\\{copy.name}\\".encode()
@@ -136,6 +142,16 @@ class ProgramDirectory:
         self.launcher = self.root / LAUNCHER
         self.module = self.root / MODULE
         self.versions = self.root / _VERSIONS
+        # Windows PowerShell and PowerShell 7 search this directory before the one in System32.
+        self.autoload = program_files / "WindowsPowerShell" / "Modules" / "IscsiTarget"
+
+    @property
+    def autoloads(self) -> bool:
+        """Whether PowerShell loads the module automatically, or an installer has begun that."""
+        return any(self.autoload.glob(f"{MANIFEST}*"))
+
+    def remove_autoload(self) -> None:
+        self._remove(self.autoload)
 
     def copy_of(self, python: Path) -> Path | None:
         """Return the installed copy to which `python` belongs, or None."""

@@ -2,9 +2,7 @@
 
 import sys
 import sysconfig
-from collections.abc import Collection
 from functools import partial
-from ipaddress import ip_address
 from pathlib import Path
 
 from ..admin.hosting.requirements import FLUSH_S
@@ -14,6 +12,7 @@ from ..util.permissions import is_on_share
 from ..windows.sddl import REPLACE, WRITE, service_sid
 from ..windows.service_command import InstalledService, State
 from .control import stop
+from .firewall import public_rule_name, rule_name, service_steps
 from .steps import Plan, Step
 from .system import System, accounts_with
 
@@ -42,7 +41,7 @@ def plan_service_install(
     plan = Plan(system.grant_steps(name, config, file), warnings_about(system, service, config))
     plan.steps.append(register_step(system, service, config, exists=installed is not None))
     if firewall:
-        plan.steps += firewall_steps(system, name, portal_ports(config), "any")
+        plan.steps += service_steps(system, name, config)
     return plan
 
 
@@ -52,7 +51,7 @@ def plan_service_uninstall(system: System, name: str) -> Plan:
         raise ExpectedError(f'service "{name}" is not installed')
     steps = [
         Step(
-            f'remove service "{name}" and its firewall rule, if any', partial(remove, system, name)
+            f'remove service "{name}" and its firewall rules, if any', partial(remove, system, name)
         )
     ]
     if system.service_state(name) != State.STOPPED:
@@ -83,38 +82,16 @@ def register_step(
 
 
 def remove(system: System, name: str) -> None:
-    """Remove a stopped service. The rule goes first, because only the service leads to it."""
+    """Remove a stopped service. The rules go first, because only the service leads to them."""
     system.delete_rule(rule_name(name))
+    system.delete_rule(public_rule_name(name))
     system.delete_service(name)
-
-
-def firewall_steps(system: System, name: str, ports: Collection[int], profiles: str) -> list[Step]:
-    """Return the step that opens `ports`, if there are any. `profiles` is in netsh's syntax."""
-    if not (fixed := sorted({*ports} - {0})):
-        return []
-    description = f"allow inbound TCP port {','.join(map(str, fixed))} (profile: {profiles})"
-    return [Step(description, partial(system.allow_ports, rule_name(name), fixed, profiles))]
-
-
-def rule_name(service: str) -> str:
-    """Return the name of the firewall rule. netsh would take a bare "all" for every rule."""
-    return f"{service}-iSCSI-In"
-
-
-def portal_ports(config: Config) -> list[int]:
-    return sorted({portal.port for portal in config.server.portals})
-
-
-def public_ports(config: Config) -> list[int]:
-    """Return the ports of the portals, and of the web UI if other computers can connect to it."""
-    web = config.server.web
-    is_local = web is None or ip_address(web.host).is_loopback
-    return portal_ports(config) + ([] if web is None or is_local else [web.port])
 
 
 def warnings_about(system: System, service: InstalledService, config: Config) -> list[str]:
     """Return what the installation cannot arrange but the administrator should know."""
     warnings, directory = system.grant_warnings(config, service.config), service.config.parent
+    warnings += system.port_warnings(config)
     if is_on_share(directory) or not service.config.exists():
         return warnings
     if writers := accounts_with(system, WRITE, directory, service_sid(service.name)):

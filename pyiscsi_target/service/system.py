@@ -1,12 +1,13 @@
 """What an installation needs from Windows, apart from ordinary files."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Protocol
 
 from ..admin.control import Json
 from ..config.model import Config
+from ..windows.firewall_policy import Policy
 from ..windows.sddl import Access, Descriptor
 from ..windows.service_command import InstalledService
 from .steps import Step
@@ -66,12 +67,27 @@ class System(Protocol):
     def grant_steps(self, name: str, config: Config, file: Path) -> list[Step]:
         """Return the steps that give the service access to the directories of its config."""
 
+    def repair_steps(
+        self, name: str, config: Config, file: Path, warn: Callable[[str], None]
+    ) -> list[Step]:
+        """Return the steps that complete earlier grants, and warn of all that is still missing."""
+
     def grant_warnings(self, config: Config, file: Path) -> list[str]: ...
 
     # Settings
 
-    def allow_ports(self, rule: str, ports: Sequence[int], profiles: str) -> None:
-        """Add an inbound firewall rule. If it exists, change only its ports."""
+    def port_warnings(self, config: Config) -> list[str]:
+        """Return a warning if Microsoft's target would take a portal's port at the next boot."""
+
+    def firewall_policy(self) -> Policy: ...
+
+    def allow_ports(
+        self, rule: str, ports: Sequence[int], profiles: str, *, lan_only: bool
+    ) -> None:
+        """Add an inbound firewall rule. If it exists, change only its ports.
+
+        `lan_only` limits it to the local subnet, and excludes Wi-Fi and remote access interfaces.
+        """
 
     def delete_rule(self, rule: str) -> None: ...
 

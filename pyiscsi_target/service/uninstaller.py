@@ -9,7 +9,7 @@ from ..config.load import ConfigError, load_config
 from ..util.errors import ExpectedError
 from . import control, registration, search_path
 from .control import Pending
-from .installer import services_of, stop_effects
+from .installer import autoload_removal, services_of, stop_effects
 from .program import PRODUCT, ProgramDirectory
 from .steps import Plan, Step
 from .system import System
@@ -31,6 +31,7 @@ class Uninstallation:
             with suppress(ConfigError):  # a broken config must not prevent the removal
                 stop_effects(system, service.name, load_config(service.config))
             plan.steps += registration.plan_service_uninstall(system, service.name).steps
+        plan.steps += autoload_removal(program)
 
         def shortened_path() -> str:
             return search_path.without_directory(system.read_path(), program.root, system.expand)

@@ -3,15 +3,16 @@
 import os
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from ..admin.control import ControlError, Json, ask
 from ..admin.hosting import grants
+from ..admin.monitoring.microsoft_target import port_conflicts
 from ..config.model import Config
 from ..util.errors import ExpectedError
-from ..windows import security, services, setup
+from ..windows import firewall, security, services, setup
 from ..windows.sddl import Descriptor
 from ..windows.service_command import InstalledService
 from .program import PRODUCT
@@ -33,6 +34,7 @@ class Windows(System):
     delete_service = staticmethod(services.delete_service)
     current_user_sid = staticmethod(security.current_user_sid)
     restrict = staticmethod(security.restrict)
+    firewall_policy = staticmethod(firewall.read_policy)
     read_path = staticmethod(setup.read_path)
     write_path = staticmethod(setup.write_path)
     expand = staticmethod(setup.expand)
@@ -88,16 +90,28 @@ class Windows(System):
         needed = grants.for_install(name, config, file)
         return [Step(grant.description, grant.perform) for grant in needed]
 
+    def repair_steps(
+        self, name: str, config: Config, file: Path, warn: Callable[[str], None]
+    ) -> list[Step]:
+        needed = grants.for_upgrade(name, config, file, warn)
+        return [Step(grant.description, grant.perform) for grant in needed]
+
+    def port_warnings(self, config: Config) -> list[str]:
+        return [*port_conflicts(config)]
+
     def grant_warnings(self, config: Config, file: Path) -> list[str]:
         return [*grants.warnings_about(config, file)]
 
-    def allow_ports(self, rule: str, ports: Sequence[int], profiles: str) -> None:
+    def allow_ports(
+        self, rule: str, ports: Sequence[int], profiles: str, *, lan_only: bool
+    ) -> None:
         local = f"localport={','.join(map(str, ports))}"
         if not _netsh("set", rule, "new", "protocol=TCP", local).returncode:
             return
         self.delete_rule(rule)  # so that there are never two, whatever the reason for the failure
         inbound = ("dir=in", "action=allow", "protocol=TCP", local, f"profile={profiles}")
-        if (added := _netsh("add", rule, *inbound)).returncode:
+        scope = ("remoteip=localsubnet", "interfacetype=lan") if lan_only else ()
+        if (added := _netsh("add", rule, *inbound, *scope)).returncode:
             raise ExpectedError(
                 f"cannot add the firewall rule: {added.stdout.strip()}; to continue without it,"
                 " use --no-firewall"

@@ -137,6 +137,13 @@ def is_disabled(name: str) -> bool:
     return _setting(name, "Start") == _DISABLED
 
 
+def starts_at_boot(name: str) -> bool:
+    """Return False if there is no such service, or its settings cannot be read."""
+    with suppress(OSError):
+        return _setting(name, "Start") == _AUTO_START and service_command(name) is not None
+    return False
+
+
 def register_service(name: str, display_name: str, command: str, account: str) -> None:
     """Create a service that starts at boot, or update the existing one."""
     dependencies = "Tcpip\0Afd\0"

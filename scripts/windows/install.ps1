@@ -4,6 +4,8 @@
 $serviceName = 'pyiscsi-target-proof'
 $serviceSid = '^S-1-5-80-'
 $ruleName = "$serviceName-iSCSI-In"
+$publicRuleName = "$serviceName-iSCSI-Public-In"
+$autoloadDirectory = Join-Path $env:ProgramFiles 'WindowsPowerShell\Modules\IscsiTarget'
 $programDirectory = Join-Path $env:ProgramFiles 'pyiscsi-target'
 $dataDirectory = Join-Path $env:ProgramData $serviceName
 $installedProgram = Join-Path $programDirectory 'pyiscsi-target.exe'
@@ -38,6 +40,22 @@ function Get-ServedVersion($Lab) {
     (Invoke-Program $Lab $installedProgram @('status', '--json') $Lab.Folder | ConvertFrom-Json).server.version
 }
 
+function Assert-Rule([string] $Name, [string] $Expected) {
+    $rule = Get-NetFirewallRule -DisplayName $Name
+    $ports = $rule | Get-NetFirewallPortFilter
+    $scope = ($rule | Get-NetFirewallAddressFilter).RemoteAddress, ($rule | Get-NetFirewallInterfaceTypeFilter).InterfaceType
+    $found = "$($rule.Enabled) $($rule.Direction) $($rule.Action) $($ports.Protocol) $($ports.LocalPort) $($rule.Profile) $scope"
+    if ($found -ne "True Inbound Allow TCP $Expected") { throw "The rule $Name is: $found" }
+}
+
+function Test-Blocked($Lab, [int] $Port) {
+    # Return whether `check` reports that the firewall blocks this port on the machine's own address.
+    $config = Join-Path $Lab.Work 'firewall.toml'
+    Set-Content $config '[server]', "portals = ['$($Lab.Addresses[1]):$Port']", "state_dir = 'firewall'", 'web = false'
+    $null = Invoke-Program $Lab $installedProgram @('check', $config)
+    [bool] (Select-String 'Windows Firewall blocks' (Join-Path $Lab.Work 'err.txt'))
+}
+
 function New-Package($Lab, [string] $Version, [hashtable] $Modules = @{}) {
     # Copy the package, replace its version and the source of $Modules, and return its launcher.
     $copy = Join-Path $Lab.Work $Version
@@ -59,7 +77,7 @@ $installSteps = @(
             param($lab)
             # An existing installation would be upgraded, and removed at the end.
             if ((Test-Path $programDirectory) -or (Test-Path $dataDirectory)) { Stop-Step 'pyiscsi-target is already installed on this machine' }
-            Confirm-Change $lab "Install the program, the service '$serviceName' and a firewall rule, and remove them at the end?"
+            Confirm-Change $lab "Install the program, the service '$serviceName' and two firewall rules, and remove them at the end?"
             Add-Undo $lab 'the installation' {
                 param($lab)
                 if (Test-Path $programDirectory) { $null = Invoke-Target $lab @('uninstall') }
@@ -91,14 +109,35 @@ $installSteps = @(
         }
     }
     @{
-        Name = 'Check the firewall rule'
+        Name = 'Check the firewall rules'
         Needs = 'Install the package'
         Do = {
             param($lab)
-            $rule = Get-NetFirewallRule -DisplayName $ruleName
-            $ports = $rule | Get-NetFirewallPortFilter
-            $found = "$($rule.Enabled) $($rule.Direction) $($rule.Action) $($rule.Profile) $($ports.Protocol) $($ports.LocalPort)"
-            if ($found -ne "True Inbound Allow Domain, Private TCP $($lab.ServicePort)") { throw "The rule is: $found" }
+            Assert-Rule $ruleName "$($lab.ServicePort) Domain, Private Any Any"
+            Assert-Rule $publicRuleName "$($lab.ServicePort) Public LocalSubnet Wired"
+        }
+    }
+    @{
+        Name = 'Report a portal that the firewall blocks'
+        Needs = 'Install the package'
+        Do = {
+            param($lab)
+            $isOpen = Get-NetFirewallProfile -PolicyStore ActiveStore | Where-Object { "$($_.Enabled) $($_.DefaultInboundAction)" -ne 'True Block' }
+            if ($isOpen -or $lab.Addresses.Count -lt 2) { Stop-Step 'it needs a network on which the firewall is on' }
+            if (-not (Test-Blocked $lab (Get-FreePort))) { throw 'A port without a rule was not reported' }
+            if (Test-Blocked $lab $lab.ServicePort) { throw 'The port of the rules was reported; is this Wi-Fi?' }
+        }
+    }
+    @{
+        Name = 'Load the module automatically'
+        Needs = 'Install the package'
+        Do = {
+            param($lab)
+            if (Test-Path $autoloadDirectory) { throw "$autoloadDirectory exists without --autoload-module" }
+            $null = Invoke-Target $lab @('install', '--name', $serviceName, '--autoload-module')
+            $script = '$null = Get-IscsiServerTarget; (Get-Command Get-IscsiServerTarget).Source'
+            $source = Invoke-Program $lab 'powershell.exe' @('-NoProfile', '-ExecutionPolicy', 'Bypass', '-Command', $script) $lab.Folder
+            if ("$source".Trim() -ne 'PyIscsiTarget') { throw "A new session uses the module '$source'" }
         }
     }
     @{
@@ -199,7 +238,8 @@ $upgradeSteps = @(
                 $data = @(Get-ChildItem $dataDirectory -Recurse -File).FullName
                 $null = Invoke-Target $lab @('uninstall')
                 $null = Wait-For 'Windows to delete the service' 30 { -not (Get-ProofService) }
-                if (Get-NetFirewallRule -DisplayName $ruleName -ErrorAction SilentlyContinue) { throw 'The firewall rule remains' }
+                if (Get-NetFirewallRule -DisplayName "$serviceName-*" -ErrorAction SilentlyContinue) { throw 'A firewall rule remains' }
+                if (Test-Path $autoloadDirectory) { throw "$autoloadDirectory remains" }
                 if ((Get-MachinePath) -cne $lab.PathBefore) { throw 'PATH is not what it was before the installation' }
                 if (Test-Path $programDirectory) { throw "$programDirectory remains" }
                 $lost = $data | Where-Object { -not (Test-Path -LiteralPath $_) }

@@ -50,18 +50,38 @@ $serviceSteps = @(
         }
     }
     @{
-        Name = 'Never grant the root of a drive'
+        Name = 'Serve a disk in the root of a drive'
+        Needs = 'Serve a disk with the service', 'Format with NTFS'
+        Do = {
+            param($lab)
+            Open-Volume $lab
+            $other = (New-Item -ItemType Directory (Join-Path $lab.Drive 'unrelated')).FullName
+            Add-ServiceDisk $lab (Join-Path $lab.Drive 'quorum.vhdx') 4
+            # The service itself replaces the image with a new file in the root.
+            $null = Invoke-Service $lab @('disk', 'snapshot', 'root', 'quorum')
+            $null = Invoke-Initiator $lab 'verify' 4 -Service
+            $null = Invoke-Service $lab @('disk', 'delete-snapshot', 'root', 'quorum')
+            if (@(Get-Trustees $other) -match $serviceSid) { throw "The service has inherited access to $other" }
+        }
+    }
+    @{
+        Name = 'Never grant the system drive or a whole drive'
         Needs = 'Serve a disk with the service', 'Format with NTFS'
         Do = {
             param($lab)
             Open-Volume $lab
             $junction = Join-Path $lab.Drive 'junction'
             $null = New-Item -ItemType Junction $junction -Value $lab.Drive
-            foreach ($directory in $lab.Drive, $junction) {
-                $attach = 'disk', 'attach', (Join-Path $directory 'root.vhdx'), '--create', '--size', '64MiB', '--no-target'
-                Get-Failure { Invoke-Service $lab $attach }
+            $commands = @(
+                , ('disk', 'attach', "$env:SystemDrive\root.vhdx", '--create', '--size', '64MiB', '--no-target')
+                , ('schedule', 'add', 'root', $lab.Drive)
+                , ('schedule', 'add', 'root', $junction)
+            )
+            foreach ($command in $commands) {
+                # A desktop edition lets every account modify its drives, so the service may need no grant.
+                $result = try { Invoke-Service $lab ($command + '--dry-run') } catch { if ("$_" -notmatch 'dedicated directory') { throw } }
+                if ("$result" -match 'will be allowed') { throw "This command would grant access: $command" }
             }
-            if (@(Get-Trustees $lab.Drive) -match $serviceSid) { throw "The service was granted $($lab.Drive)" }
         }
     }
     @{

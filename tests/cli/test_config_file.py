@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.cli import config_file, main
+from pyiscsi_target.cli import config_file, main, output
 from pyiscsi_target.cli.group import _SUGGESTIONS
 from pyiscsi_target.config.load import load_config
 from tests.support.servers.live import MIB, config_of
@@ -22,12 +22,28 @@ def _in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.fixture(autouse=True)
+def _in_a_terminal(monkeypatch):
+    monkeypatch.setattr(output, "_is_watched", lambda: True)
+
+
 def run(words, *more):
     return CliRunner().invoke(main, [*words.split(), *more])
 
 
 def allowed(file="config.toml"):
     return [str(rule) for rule in load_config(Path(file)).targets[TARGET].initiators]
+
+
+def test_the_default_config_is_reported_only_to_a_terminal(tmp_path):
+    """PowerShell remoting turns each line on stderr into an error."""
+    config_of(tmp_path)
+    command = [sys.executable, "-m", "pyiscsi_target", "check", "--config-only"]
+    assert b"Using" not in subprocess.run(command, capture_output=True, check=True).stderr
+    screen, device = os.openpty()
+    with open(screen, "rb", buffering=0) as shown, open(device, "wb") as stderr:
+        subprocess.run(command, stdout=subprocess.DEVNULL, stderr=stderr, check=True)
+        assert b"Using config.toml" in shown.read(4096)
 
 
 def test_disk_commands_use_config_toml_unless_the_disk_is_a_file(tmp_path):

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.powershell import MODULE_DIRECTORY
+from pyiscsi_target.service.program import ProgramDirectory
 from tests.powershell.session import running_powershell
 
 # From docset/winserver2022-ps/iscsitarget in github.com/MicrosoftDocs/windows-powershell-docs.
@@ -211,6 +212,25 @@ def test_microsofts_module_is_hidden_only_while_this_one_is_imported(powershell)
     powershell.run("Remove-Module PyIscsiTarget")
     assert powershell.run("Get-IscsiServerTarget") == ["Microsoft"]
     assert powershell.run("Import-Module IscsiTarget; Get-IscsiServerTarget") == ["Microsoft"]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.usefixtures("microsoft")
+def test_autoloaded_module_takes_the_place_of_microsofts(powershell, tmp_path):
+    program = ProgramDirectory(tmp_path / "Program Files")
+    shutil.copytree(MODULE_DIRECTORY, program.module)
+    shutil.copytree(MODULE_DIRECTORY / "Autoload", program.autoload)
+    arguments = write_program(program.launcher, {"targets": []})
+    powershell.run(
+        '$env:PSModulePath = "${first}:$env:PSModulePath"', first=program.autoload.parent
+    )
+    assert powershell.run("Get-IscsiServerTarget") == []
+    assert arguments.read_text().startswith("target list")
+
+
+def test_every_cmdlet_triggers_the_autoload():
+    manifest = (MODULE_DIRECTORY / "Autoload/IscsiTarget.psd1").read_text()
+    assert [name for name in (*REFERENCE, *UNSUPPORTED) if f"'{name}'" not in manifest] == []
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@
 
 $global:service = $null
 $global:server = $null
-$global:rule = $null
+$global:rules = @{}
 $global:machinePath = '%SystemRoot%'
 $global:mounted = $false
 $library = 'python/Lib/site-packages/pyiscsi_target'
@@ -29,6 +29,7 @@ function Invoke-WindowsOnly([string] $Program, [string[]] $Words) {
     # Return the output of a command that is simulated even with the real program, or else $null.
     $isInstalled = $Program.StartsWith($global:installed)
     if ($Program -eq 'icacls.exe') { return '' }
+    if ($Program -eq 'powershell.exe') { if (Test-Broken 'the autoload') { return 'IscsiTarget' } else { return 'PyIscsiTarget' } }
     switch -Regex ("$Words") {
         'lab.ps1 ' { return Invoke-LabScript $Program $Words }
         '^install' { return Install-Package (Split-Path $Program) $Words }
@@ -38,7 +39,8 @@ function Invoke-WindowsOnly([string] $Program, [string[]] $Words) {
         '^backup \S+:/ ' { Fail-If 'the root' }
         '^disk snapshot busy' { Fail-If 'the snapshot' }
         '^disk attach \S+mounted.vhdx' { if ($global:mounted -and -not (Test-Broken 'the mount')) { throw 'in use' } }
-        '^disk attach \S+root.vhdx' { throw 'the root of a drive' }
+        '^disk attach \S+root.vhdx|^schedule add root' { if (Test-Broken 'the whole drive') { return 'will be allowed' }; throw 'use a dedicated directory' }
+        '^check \S+firewall.toml' { return '' }
         '^restore' { Fail-If 'the restore' }
     }
     if ($env:PYTHON -or -not $isInstalled) { return }
@@ -73,7 +75,11 @@ function Install-Package([string] $Package, [string[]] $Words) {
         $account = if (Test-Broken 'the account') { 'LocalSystem' } else { 'NT SERVICE\pyiscsi-target-proof' }
         $global:service = @{ StartName = $account; StartMode = 'Auto'; State = 'Running'; ProcessId = -1 }
         $profiles = if (Test-Broken 'the profiles') { 'Any' } else { 'Domain, Private' }
-        $global:rule = @{ Enabled = $true; Direction = 'Inbound'; Action = 'Allow'; Profile = $profiles; Port = $portal.Split(':')[1] }
+        $allow = @{ Enabled = $true; Direction = 'Inbound'; Action = 'Allow'; Port = $portal.Split(':')[1] }
+        $global:rules = @{
+            'pyiscsi-target-proof-iSCSI-In'        = $allow + @{ Profile = $profiles; From = 'Any'; Type = 'Any' }
+            'pyiscsi-target-proof-iSCSI-Public-In' = $allow + @{ Profile = 'Public'; From = 'LocalSubnet'; Type = 'Wired' }
+        }
         if (-not (Test-Broken 'the PATH')) { $global:machinePath += ";$global:installed" }
         Start-Installed
     }
@@ -88,7 +94,7 @@ function Uninstall-Package {
     Stop-Installed
     Remove-Item $global:installed -Recurse
     if (Test-Broken 'the removal') { Remove-Item (Get-ServiceConfig) }
-    $global:service, $global:rule, $global:machinePath = $null, $null, '%SystemRoot%'
+    $global:service, $global:rules, $global:machinePath = $null, @{}, '%SystemRoot%'
     ''
 }
 
@@ -114,13 +120,24 @@ function Connect-ModuleTarget([string] $Iqn, [string] $Secret) {
     $global:sessions += [pscustomobject] @{ TargetNodeAddress = $Iqn }
 }
 
-function Get-NetFirewallRule { param($DisplayName, $ErrorAction) $global:rule }
+function Get-NetFirewallRule { param($DisplayName, $ErrorAction) $global:rules.Keys -like $DisplayName | ForEach-Object { $global:rules[$_] } }
+function Get-NetFirewallAddressFilter { process { @{ RemoteAddress = $_.From } } }
+function Get-NetFirewallInterfaceTypeFilter { process { @{ InterfaceType = $_.Type } } }
+function Get-NetFirewallProfile { param($PolicyStore) @{ Enabled = $true; DefaultInboundAction = 'Block' } }
 function Get-NetFirewallPortFilter { process { @{ Protocol = 'TCP'; LocalPort = $_.Port } } }
+
+function Select-String {
+    if ($args[0] -eq 'Windows Firewall blocks') {
+        $config = Get-Content (Join-Path (Split-Path $args[1]) 'firewall.toml') -Raw
+        return -not (Test-Broken 'the warning') -and $config -notmatch ":$($global:rules['pyiscsi-target-proof-iSCSI-In'].Port)'"
+    }
+    $input | Microsoft.PowerShell.Utility\Select-String @args
+}
 
 function Get-Acl {
     param($Path)
     $isDenied = ($Path -match 'images$' -and (Test-Broken 'the grant')) -or ($Path -match 'backups' -and (Test-Broken "the backup's ACL"))
-    $isDenied = $isDenied -or ($Path -match ':/$' -and -not (Test-Broken "the root's ACL"))
+    $isDenied = $isDenied -or ($Path -match 'unrelated$' -and -not (Test-Broken "the root's ACL"))
     $isOpen = $Path -match 'proof$' -and (Test-Broken 'the ACL')
     $trustees = @('SY', 'BA'; if (-not $isDenied) { 'S-1-5-80-1-2' }; if ($isOpen) { 'BU' })
     $flags = if (Test-Broken "the config's ACL") { 'AI' } else { 'PAI' }

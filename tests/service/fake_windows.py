@@ -8,6 +8,7 @@ from pyiscsi_target.service.installer import Installation, Request
 from pyiscsi_target.service.program import LAUNCHER, PYTHON, Package, ProgramDirectory, version_of
 from pyiscsi_target.service.uninstaller import Uninstallation
 from pyiscsi_target.util.errors import ExpectedError
+from pyiscsi_target.windows.firewall_policy import Policy, parse_rule
 from pyiscsi_target.windows.sddl import Descriptor
 from pyiscsi_target.windows.service_command import InstalledService, State
 
@@ -60,6 +61,7 @@ class FakeWindows:
             LAUNCHER: "MZ#!<launcher_dir>\\python\\python.exe -I\r\nPK",
             PYTHON: version,
             MODULE: version,
+            Path(MODULE).with_name("Autoload") / "IscsiTarget.psd1": version,
             "python/Lib/__pycache__/os.pyc": "",
         }
         for name, text in files.items() if not root.exists() else ():
@@ -202,9 +204,23 @@ class FakeWindows:
     def grant_warnings(self, config, file):
         return []
 
-    def allow_ports(self, rule, ports, profiles):
+    def repair_steps(self, name, config, file, warn):
+        return []
+
+    def port_warnings(self, config):
+        return []
+
+    def firewall_policy(self):
+        def text(name, scope):
+            profiles = [] if scope == "any" else scope.split()[0].split(",")
+            return "|".join([f"Name={name}", *(f"Profile={one}" for one in profiles)])
+
+        return Policy({}, [parse_rule(text(name, rule[1])) for name, rule in self.rules.items()])
+
+    def allow_ports(self, rule, ports, profiles, *, lan_only):
         self.on_change()
-        self.rules[rule] = ([*ports], profiles)
+        _, scope = self.rules.get(rule, ([], f"{profiles} LAN" if lan_only else profiles))
+        self.rules[rule] = ([*ports], scope)
 
     def delete_rule(self, rule):
         self.on_change()

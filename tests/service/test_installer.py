@@ -22,6 +22,7 @@ from tests.service.fake_windows import NAME, PATH, PRIVATE, Service
 
 USER = "S-1-5-21-1-2-3-1001"
 USERS_CAN_WRITE = f"{PRIVATE}(A;CI;DCLC;;;BU)"
+RULE, PUBLIC_RULE = f"{NAME}-iSCSI-In", f"{NAME}-iSCSI-Public-In"
 
 
 def files_in(directory):
@@ -49,7 +50,10 @@ def test_a_first_installation_serves_an_empty_config_on_the_network(system):
     installation.plan.perform()
     assert load_config(system.config).server.web_https
     assert system.restricted == [system.config.parent]
-    assert system.rules == {f"{NAME}-iSCSI-In": ([3260, 9860], "domain,private")}
+    assert system.rules == {
+        RULE: ([3260, 9860], "domain,private"),
+        PUBLIC_RULE: ([3260], "public LAN"),
+    }
     assert system.path == f"{PATH}{system.program.root};"
     assert system.services[NAME].running == system.launched_version() == system.app == "1.0.0"
     assert not any(system.program.root.rglob("*.vhdx"))
@@ -88,7 +92,67 @@ def test_an_upgrade_adds_a_firewall_rule_only_on_request(system):
     system.install("1.0.1")
     assert system.rules == {}
     system.install("1.0.1", firewall=True)
-    assert system.rules[f"{NAME}-iSCSI-In"][0] == [3261]
+    assert system.rules[RULE][0] == system.rules[PUBLIC_RULE][0] == [3261]
+    system.uninstall()
+    assert system.rules == {}
+
+
+@pytest.mark.usefixtures("free_ports")
+def test_an_upgrade_prints_the_command_that_adds_the_rule_for_public_networks(system):
+    system.install("1.0.0", portals=("0.0.0.0:3260",))
+    assert system.install("1.0.1").plan.notes == []
+    del system.rules[PUBLIC_RULE]  # as earlier releases have left it
+    (note,) = system.install("1.0.2").plan.notes
+    assert note.endswith(f"install --name {NAME} --firewall")
+    assert [*system.rules] == [RULE]
+    system.rules[RULE] = ([3260], "any")
+    assert system.install("1.0.3").plan.notes == []
+
+
+def test_adopting_a_service_does_not_open_its_web_ui(system):
+    config = write_config(system.root / "lab")
+    config.write_text(f'{config.read_text()}web = "0.0.0.0:9860"\n')
+    system.add_pip_service(NAME, config)
+    system.rules[RULE] = ([3260], "any")
+    system.install("1.0.0")
+    assert system.rules == {RULE: ([3260], "any")}
+
+
+def test_a_denied_service_logon_names_the_missing_right(system, monkeypatch):
+    def deny(name):
+        error = OSError(errno.EINVAL, "The service did not start due to a logon failure")
+        vars(error)["winerror"] = 1069
+        raise error
+
+    monkeypatch.setattr(system, "request_start", deny)
+    with pytest.raises(ExpectedError, match=r"Log on as a service.*NT SERVICE.ALL SERVICES"):
+        system.install("1.0.0")
+
+
+def test_the_module_is_autoloaded_only_on_request_until_that_is_undone(system):
+    manifest = system.program.autoload / "IscsiTarget.psd1"
+    system.install("1.0.0")
+    assert not manifest.parent.exists()
+    system.install("1.0.0", autoload_module=True)
+    system.install("1.0.1")
+    assert manifest.read_text() == "1.0.1"
+    assert system.plan("1.0.1").plan.steps == []
+    system.install("1.0.1", autoload_module=False)
+    assert not manifest.parent.exists()
+    system.install("1.0.1", autoload_module=True)
+    system.uninstall()
+    assert not manifest.parent.exists()
+
+
+def test_another_module_named_like_microsofts_is_neither_replaced_nor_removed(system):
+    other = system.program.autoload / "1.0" / "IscsiTarget.psd1"
+    other.parent.mkdir(parents=True)
+    other.touch()
+    with pytest.raises(ExpectedError, match="another module"):
+        system.plan("1.0.0", autoload_module=True)
+    system.install("1.0.0", autoload_module=False)
+    system.uninstall()
+    assert other.exists()
 
 
 @pytest.mark.parametrize(

@@ -40,6 +40,7 @@ KINDS: dict[str, Kind] = {
     "writes_lost":       Kind(),
     "ceph_silent":       Kind(begins=True, ends=True),  # waiting_for_ceph, ceph_answers
     "portal_missing":    Kind(begins=True, ends=True),  # and listening
+    "port_contested":    Kind(),
     "gateways_differ":   Kind(begins=True),  # config_differs
     "gateway_silent":    Kind(settles_s=TRANSIENT_S),
     "gateway_cut_off":   Kind(),

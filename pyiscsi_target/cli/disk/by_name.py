@@ -86,7 +86,7 @@ def find_image(
         # Initiators can write anything to a raw disk, so it must never be opened as a VHD or VHDX.
         message = f"this command requires a file whose extension matches its format: {path}"
         raise config_error(file, ("disks", name), message)
-    notice(f'Disk "{name}" is {path}.')
+    notice(f'Disk "{name}" is {path}.', is_routine=True)
     folders = disk.parent_folders((*parent_folders, *config.server.parent_folders))
     return Image(path, folders, disk.format, disk=name, config=file)
 

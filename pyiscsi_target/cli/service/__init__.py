@@ -8,6 +8,7 @@ import click
 
 from ...config.load import load_config
 from ...service import registration
+from ...service.firewall import portal_ports, rule_name
 from ...service.program import PRODUCT
 from ...util.errors import UsageError
 from ..check import check_host
@@ -43,6 +44,7 @@ def install(config: Path, name: str, firewall: bool, dry_run: bool) -> None:
     The service starts at boot and restarts after a failure. It runs under a virtual account that
     is granted access to the directories of CONFIG, its state, its disks and its backups. Run this
     command again after you edit CONFIG to add a directory, or change a port or drain_timeout_s.
+    It lists each new grant. The service can edit CONFIG too, so review them with --dry-run.
 
     The service logs to a file next to CONFIG, with the extension .log.
 
@@ -56,10 +58,10 @@ def install(config: Path, name: str, firewall: bool, dry_run: bool) -> None:
         add_result(service=name)
         perform(plan, dry_run=dry_run)
     if not firewall:
-        ports = ",".join(map(str, registration.portal_ports(loaded)))
+        ports = ",".join(map(str, portal_ports(loaded)))
         echo("To let initiators connect, add --firewall or run:")
         echo(
-            f"  New-NetFirewallRule -DisplayName {registration.rule_name(name)} -Direction Inbound"
+            f"  New-NetFirewallRule -DisplayName {rule_name(name)} -Direction Inbound"
             f" -Protocol TCP -LocalPort {ports} -Action Allow"
         )
     if not dry_run:

@@ -14,6 +14,12 @@ foreach ($file in 'Objects', 'Program', 'Invoke', 'Targets', 'Disks', 'Snapshots
 
 $script:Program = Find-Program $PSScriptRoot
 
+# Starting the program takes a second, and it has no warnings unless Microsoft's role is installed.
+if (Test-Path 'HKLM:\SYSTEM\CurrentControlSet\Services\WinTarget') {
+    $run = Invoke-Program (@($Program) + 'powershell' + '--json') (Get-Location -PSProvider FileSystem).ProviderPath
+    if ($run.ExitCode -eq 0) { $run.Json.warnings | Write-Warning }
+}
+
 # Scripts refer to these types by Microsoft's names, for example in a catch clause.
 $script:Accelerators = [psobject].Assembly.GetType('System.Management.Automation.TypeAccelerators')
 $script:MicrosoftTypes = @{

@@ -1,0 +1,75 @@
+"""Evaluates the settings of Windows Firewall as the registry stores them. Does no I/O.
+
+MS-GPFAS 2.2.2.19 has the syntax of a rule. Unlike the output of netsh, it is not translated.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+Rule = Mapping[str, Sequence[str]]
+_PORTS = ("lport", "lport2_10", "lport2_20")
+_FOR_APPS = {"apppkgid", "pfn", "luown", "ttk", "ttk2_22", "ttk2_27", "ttk2_28"}  # never a service
+
+
+class Network(NamedTuple):
+    """How the firewall classifies an interface. An unidentified network is public."""
+
+    profile: str = "public"
+    interface_type: str = "lan"
+
+
+def parse_rule(text: str) -> Rule:
+    """Return the values of each key in `v2.10|Action=Allow|...`, all in lower case."""
+    rule: dict[str, list[str]] = {}
+    for field in text.lower().split("|"):
+        key, _, value = field.partition("=")
+        rule.setdefault(key, []).append(value)
+    return rule
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """The firewall's settings. Without any, it blocks nothing."""
+
+    settings: Mapping[str, Mapping[str, object]]
+    """The registry values of each profile, including those of Group Policy."""
+    local_rules: Sequence[Rule] = ()
+    managed_rules: Sequence[Rule] = ()
+
+    def has_rule(self, name: str, profile: str) -> bool:
+        """Return whether a local rule of this name covers the profile, even if it is disabled."""
+        return any(
+            rule.get("name") == [name.lower()] and profile in rule.get("profile", [profile])
+            for rule in self.local_rules
+        )
+
+    def blocks(self, network: Network, port: int, owner: Mapping[str, Sequence[str]]) -> bool:
+        """Return whether no peer on a network can connect to a TCP port.
+
+        `owner` has the values of "app" and "svc" that mean the server, in lower case.
+        """
+        settings = self.settings.get(network.profile, {})
+        if not settings.get("EnableFirewall"):
+            return False
+        wanted = {"active": ["true"], "dir": ["in"], "protocol": ["6"], **owner}
+        wanted |= {"profile": [network.profile], "iftype": [network.interface_type]}
+        local = self.local_rules if settings.get("AllowLocalPolicyMerge", 1) else ()
+        rules = [one for one in (*local, *self.managed_rules) if _applies(one, port, wanted)]
+        for rule in rules:
+            if rule.get("action") == ["block"] and {"ra4", "la4", "if"}.isdisjoint(rule):
+                return True
+        if settings.get("DefaultInboundAction") == 0:
+            return False
+        is_allowed = any(rule.get("action") == ["allow"] for rule in rules)
+        return bool(settings.get("DoNotAllowExceptions")) or not is_allowed
+
+
+def _applies(rule: Rule, port: int, wanted: Mapping[str, Sequence[str]]) -> bool:
+    ranges = [value.split("-") for key in _PORTS for value in rule.get(key, ())]
+    numeric = [one for one in ranges if all(map(str.isdecimal, one))]  # not keywords such as RPC
+    return (
+        _FOR_APPS.isdisjoint(rule)
+        and all({*rule.get(key, values)} & {*values} for key, values in wanted.items())
+        and (not ranges or any(int(one[0]) <= port <= int(one[-1]) for one in numeric))
+    )
