@@ -88,6 +88,7 @@ async def test_a_clone_inherits_the_tuning_settings_only(tmp_path):
         "read_only": False,
         "discard_on_exit": False,
         "ignore_children": True,
+        "close_when_unmapped": True,
     }
     keys = {field.alias or name for name, field in DiskConfig.model_fields.items()}
     assert keys == {*inherited, *own, "data_pool", "differencing_of"}, "is the new key inherited?"
