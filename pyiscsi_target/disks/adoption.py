@@ -3,10 +3,11 @@
 from collections.abc import Collection, Mapping
 
 from ..config.model import DiskConfig
-from ..state.store import Document, StateError, StateReader, StateStore
+from ..state.store import Document, StateError, StateReader
 from .identities import identity_of, regenerate_identities, seeds_of
 from .images import DOCUMENT
 from .renaming import release_name
+from .state_router import StateRouter
 
 
 def owner_of(
@@ -26,7 +27,7 @@ def owner_of(
 
 
 def adopt_identity(
-    state: StateStore,
+    state: StateRouter,
     name: str,
     taken: Collection[str],
     identity: Mapping[str, str],

@@ -1,10 +1,10 @@
 """A summary of the served targets, as text cells for the table that `serve` prints."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from ...config.model import Config, DiskConfig, InitiatorRule, TargetConfig
-from ...config.values import format_size
+from ...config.values import Endpoint, format_size
 from ...server.local_addresses import enabled_portals
 
 NOBODY = "none"
@@ -33,7 +33,7 @@ class Overview:
 def overview_of(
     config: Config,
     sizes_bytes: Mapping[str, int],
-    portals: Iterable[object],
+    portals: Sequence[Endpoint],
     *,
     not_ready: Collection[str] = (),
 ) -> Overview:
@@ -47,12 +47,8 @@ def overview_of(
         )
         for name, target in config.targets.items()
     )
-    addresses = tuple(map(str, portals))
-    return Overview(
-        tuple(rows),
-        addresses,
-        tuple(_urls(config, str(enabled_portals(config.server, portals)[0]))),
-    )
+    urls = _urls(config, str(enabled_portals(config.server, portals)[0]))
+    return Overview(tuple(rows), tuple(map(str, portals)), tuple(urls))
 
 
 def _urls(config: Config, portal: str) -> Iterable[str]:
