@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.cli import config_file, main, output
+from pyiscsi_target.cli import config_file, main
 from pyiscsi_target.cli.group import _SUGGESTIONS
 from pyiscsi_target.config.load import load_config
 from tests.support.servers.live import MIB, config_of
@@ -20,11 +20,6 @@ NODE = "iqn.2026-11.example.test:node"
 @pytest.fixture(autouse=True)
 def _in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-@pytest.fixture(autouse=True)
-def _in_a_terminal(monkeypatch):
-    monkeypatch.setattr(output, "_is_watched", lambda: True)
 
 
 def run(words, *more):

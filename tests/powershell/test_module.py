@@ -144,7 +144,8 @@ def write_program(path, prints):
 def test_command_prints_the_directory_of_the_manifest():
     path = CliRunner().invoke(main, ["powershell"]).stdout.strip()
     assert Path(path, "PyIscsiTarget.psd1").is_file()
-    assert json.loads(CliRunner().invoke(main, ["powershell", "--json"]).stdout) == {"path": path}
+    result = json.loads(CliRunner().invoke(main, ["powershell", "--json"]).stdout)
+    assert result == {"path": path, "warnings": []}
 
 
 @pytest.mark.parametrize(("name", "status"), [("José", 0), ("日本", 1)])
