@@ -1,8 +1,9 @@
-"""Make `CliRunner` behave the same in all versions of click."""
+"""Make `CliRunner` behave the same in all versions of click, and like a terminal."""
 
 from functools import partialmethod
 from inspect import signature
 
+import pytest
 from click.testing import CliRunner, Result
 
 if "mix_stderr" in signature(CliRunner).parameters:  # before click 8.2
