@@ -84,7 +84,9 @@ class View:
 
     def summary(self) -> set[object]:
         """Return the facts that a dry run or a rejected command must not change."""
-        files = (file for file in self.files if file.name != "verified.json")  # records damage
+        # One records damage. The other is a killed command's draft, which any edit removes.
+        ignored = ("verified.json", ".config.toml.tmp")
+        files = (file for file in self.files if file.name not in ignored)
         facts: set[object] = {self.config_text, *map(str, files)}
         for name, disk in self.disks.items():
             facts.add((name, disk["size_bytes"], self.served.get(name, {}).get("ready")))
