@@ -25,6 +25,11 @@ from tests.support.system.small_file_system import remount, small_file_system
 
 SIZE = 4 * MIB
 RECORD_BYTES = 4096
+POSITIONS = pytest.mark.parametrize(
+    ("name", "newer"),
+    [("two", ()), ("one", ()), ("two", ("three",))],
+    ids=["newest", "oldest", "middle"],
+)
 SUFFIXES = pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
 
 
@@ -99,15 +104,15 @@ def content_with(records):
 
 
 @asynccontextmanager
-async def lab_with_two_snapshots(directory, image):
+async def lab_with_snapshots(directory, image, *more):
     for path in (directory, image.parent):
         path.mkdir(exist_ok=True)
     config = config_of(directory, disks={"data": {"path": str(image), "size": SIZE}})
     async with serving(config, directory) as live:
         lab = Lab(live, await live.log_in(), image)
         await lab.write()
-        await lab.take("one")
-        await lab.take("two")
+        for name in ("one", "two", *more):
+            await lab.take(name)
         yield lab
 
 
@@ -131,7 +136,7 @@ def write_after_each_batch(lab, monkeypatch):
 @SUFFIXES
 async def test_host_writes_during_a_merge_are_served_and_kept(tmp_path, suffix, monkeypatch):
     """The chain is at its limit, so no temporary snapshot could be taken."""
-    async with lab_with_two_snapshots(tmp_path, tmp_path / f"data{suffix}") as lab:
+    async with lab_with_snapshots(tmp_path, tmp_path / f"data{suffix}") as lab:
         monkeypatch.setattr(snapshots, "MAX_DEPTH", 3)
         write_after_each_batch(lab, monkeypatch)
         for name in ("one", "two"):
@@ -152,7 +157,7 @@ async def test_deletion_ends_although_the_host_writes_faster_than_the_merge(tmp_
     monkeypatch.setattr(merge, "_BATCH_EXTENTS", 1)
     monkeypatch.setattr(merge.Merge, "_copy_batch", slowly)
     monkeypatch.setattr(live_deletion, "PAUSE_S", 0.05)
-    async with lab_with_two_snapshots(tmp_path, tmp_path / "data.vhdx") as lab:
+    async with lab_with_snapshots(tmp_path, tmp_path / "data.vhdx") as lab:
         lab._random.randrange = lambda *_: random.randrange(0, SIZE // 8, 9 * RECORD_BYTES)
         await lab.delete_under_load("two")
     assert await asyncio.to_thread(content_of, lab.image) == content_with(lab.acknowledged)
@@ -168,7 +173,7 @@ async def test_cancelled_deletion_can_be_resumed_but_not_restored(tmp_path, suff
         while True:
             await after_batch()
 
-    async with lab_with_two_snapshots(tmp_path, tmp_path / f"data{suffix}") as lab:
+    async with lab_with_snapshots(tmp_path, tmp_path / f"data{suffix}") as lab:
         before = [one.taken_s for one in list_snapshots(lab.image)]
         with monkeypatch.context() as slow:
             slow.setattr(merge.Merge, "copy_all", endless)
@@ -185,7 +190,7 @@ async def test_cancelled_deletion_can_be_resumed_but_not_restored(tmp_path, suff
 
 
 async def test_snapshot_that_is_in_use_is_left_intact(tmp_path):
-    async with lab_with_two_snapshots(tmp_path, tmp_path / "data.vhdx") as lab:
+    async with lab_with_snapshots(tmp_path, tmp_path / "data.vhdx") as lab:
         async with open_image(snapshot_path(lab.image, "two"), read_only=True):
             for name in ("one", "two"):
                 with pytest.raises(ControlError, match=r"in use by another process$"):
@@ -198,7 +203,7 @@ async def test_snapshot_that_is_in_use_is_left_intact(tmp_path):
 @SUFFIXES
 async def test_deletion_that_would_fill_the_drive_changes_nothing(tmp_path, suffix):
     with small_file_system(tmp_path) as mounted:
-        async with lab_with_two_snapshots(tmp_path, mounted / f"data{suffix}") as lab:
+        async with lab_with_snapshots(tmp_path, mounted / f"data{suffix}") as lab:
             for lba in range(0, SIZE // 512, 512):
                 assert not (
                     await lab.peer.command(write_16(lba, 512), data=b"x" * (1 << 18))
@@ -218,12 +223,12 @@ async def test_deletion_that_would_fill_the_drive_changes_nothing(tmp_path, suff
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1200)
 @SUFFIXES
-@pytest.mark.parametrize("name", ["two", "one"])
+@POSITIONS
 async def test_kill_at_any_step_of_a_deletion_under_load_loses_nothing(
-    tmp_path, suffix, name, monkeypatch
+    tmp_path, suffix, name, newer, monkeypatch
 ):
     image = tmp_path / "images" / f"data{suffix}"
-    async with lab_with_two_snapshots(tmp_path, image) as lab:
+    async with lab_with_snapshots(tmp_path, image, *newer) as lab:
         before, states_at_write, write = len(lab.acknowledged), list[int](), lab.write
 
         async def noted():
@@ -244,14 +249,14 @@ async def test_kill_at_any_step_of_a_deletion_under_load_loses_nothing(
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1200)
 @SUFFIXES
-@pytest.mark.parametrize("name", ["two", "one"])
+@POSITIONS
 async def test_power_cut_at_any_flush_of_a_deletion_under_load_loses_nothing(
-    tmp_path, suffix, name, monkeypatch
+    tmp_path, suffix, name, newer, monkeypatch
 ):
     with small_file_system(tmp_path, size_bytes=128 * MIB) as mounted:
         for at_flush in count(1):
             image = mounted / str(at_flush) / f"data{suffix}"
-            async with lab_with_two_snapshots(tmp_path / str(at_flush), image) as lab:
+            async with lab_with_snapshots(tmp_path / str(at_flush), image, *newer) as lab:
                 lab.live.allowed_error = ""
                 writes, write = len(lab.acknowledged), lab.write
 

@@ -1,14 +1,25 @@
 """Free space in a VHDX file: allocation, growth and truncation."""
 
 import asyncio
+import copy
 
 import pytest
 
 from pyiscsi_target.storage.base import StorageError, StorageFault
+from pyiscsi_target.storage.vhdx.disk import open_vhdx
 from pyiscsi_target.storage.vhdx.format import MIB
 from pyiscsi_target.storage.vhdx.space import GROWTH_BYTES_MAX, Space, SpaceMap
 from tests.support.storage.recording_file import JitteryFile, RecordingFile
-from tests.support.storage.vhdx_disks import fill, new_file, open_disk, read, reopened, write
+from tests.support.storage.vhdx_disks import (
+    Model,
+    apply_step,
+    fill,
+    new_file,
+    open_disk,
+    read,
+    reopened,
+    write,
+)
 
 
 class SizedFile(RecordingFile):
@@ -124,3 +135,34 @@ async def test_space_that_cannot_be_punched_is_punched_again_before_it_is_reused
     assert [await space.take(MIB) for _ in range(3)] == [*offsets[1:], 3 * MIB]
     assert await space.take(MIB) == offsets[0]
     assert not any(file.durable)
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("is_reopened", [False, True])
+async def test_reused_space_exposes_no_old_data_after_a_power_cut_without_holes(is_reopened):
+    file, model, moments = new_file(4 * MIB), Model(bytearray(4 * MIB)), []
+    disk = open_vhdx(file, punches=False)
+    await apply_step(disk, model, "write", 0, fill(1, 2 * MIB))
+    await apply_step(disk, model, "deallocate", 0, bytes(MIB))
+    await disk.flush()
+    model.flush()
+    if is_reopened:
+        await disk.close()
+        file = RecordingFile(file.killed())
+        disk = open_vhdx(file, punches=False)
+
+    async def recording_flush():
+        moments.append(copy.deepcopy((file.durable, file.changes)))
+        await flush()
+
+    assert fill(1, 2 * MIB) in file.content  # the trim has left the old data in the file
+    flush, file.flush, size_bytes = file.flush, recording_flush, file.size_bytes
+    await apply_step(disk, model, "write", 3 * MIB, fill(2, 512))
+    await disk.flush()
+    assert file.size_bytes == size_bytes
+    moments.append((file.durable, file.changes))
+    for seed, (durable, changes) in enumerate(moments):
+        crashed = RecordingFile()
+        crashed.durable, crashed.changes = durable, changes
+        for state in crashed.random_states(8, seed):
+            assert model.wrong_after_power_loss(await read(reopened(state), 0, 4 * MIB)) == []

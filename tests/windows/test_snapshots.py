@@ -1,32 +1,74 @@
-"""Killing a server on Windows' Python while it deletes a snapshot under load."""
+"""Killing a server on Windows' Python while it writes to a child or deletes a snapshot."""
 
 import asyncio
+import random
 
 import pytest
 
 from pyiscsi_target.client import Session
 from tests.support.servers.server import TARGET, Setup, toml_document
-from tests.support.storage.images import KIB, MIB
+from tests.support.storage.images import KIB, MIB, content_of
+from tests.support.storage.vhdx_disks import child_of_full_image
 from tests.windows.server import START_S, serving
 
 SIZE, RECORD_BYTES = 64 * MIB, 256 * KIB
 
 
-@pytest.mark.exhaustive
-@pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(1200)]
+
+
 def test_deletion_can_be_resumed_after_a_kill(windows, run, tmp_path):
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # as the program does
         runner.run(kill_and_resume(windows, run, tmp_path))
 
 
-async def kill_and_resume(windows, run, directory):
+def test_first_writes_to_a_child_survive_a_kill(windows, tmp_path):
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        runner.run(kill_during_first_writes(windows, tmp_path))
+
+
+async def kill_during_first_writes(windows, directory):
+    image, config = directory / "data.vhdx", write_config(windows, directory)
+    await asyncio.to_thread(child_of_full_image, image, SIZE)
+    old = (await asyncio.to_thread(content_of, image))[:512]
+    slots, started, acknowledged = [*range(0, SIZE, 72 * KIB)][:-1], set(), set()
+    random.Random(1).shuffle(slots)
+
+    async def host(session, server, kill_at):
+        while len(acknowledged) < kill_at:
+            started.add(at := slots.pop())
+            await session.write(0, at // 512 + 1, at.to_bytes(8) * 512, fua=at % 5 > 0)
+            acknowledged.add(at)
+        server.kill()
+
+    for kill_at in (10, 100, 300):
+        with serving(windows, config) as (server, portal):
+            session = await Session.connect(portal, TARGET)
+            await session.ready(0)
+            hosts = (host(session, server, kill_at) for _ in range(16))
+            await asyncio.gather(*hosts, return_exceptions=True)
+            await session.close()
+        assert len(acknowledged) >= kill_at
+    content = await asyncio.to_thread(content_of, image)
+    for offset in range(0, SIZE, 512):
+        at = offset - offset % (72 * KIB)
+        is_written, new = at in started and at < offset <= at + 4 * KIB, at.to_bytes(8) * 64
+        allowed = [old] if not is_written else [new] if at in acknowledged else [old, new]
+        assert content[offset : offset + 512] in allowed, offset
+
+
+def write_config(windows, directory):
     tables = {
         "server": {"portals": Setup.portals, "web": False},
         "disks.data": {"path": "data.vhdx", "size": SIZE},
         f'targets."{TARGET}"': {"luns": {0: "data"}, "initiators": ["*"]},
     }
     (directory / "config.toml").write_text(toml_document(tables), encoding="utf-8")
-    config, mark = windows.path(directory / "config.toml"), directory / "data@one.vhdx.deleting"
+    return windows.path(directory / "config.toml")
+
+
+async def kill_and_resume(windows, run, directory):
+    config, mark = write_config(windows, directory), directory / "data@one.vhdx.deleting"
     delete = "disk", "delete-snapshot", "one", "data", "--config", config
     records: dict[int, int] = {}
 
