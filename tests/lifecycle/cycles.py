@@ -20,7 +20,8 @@ async def snapshots(lab: Simulation, number: int) -> None:
 
 
 async def backups(lab: Simulation, number: int) -> None:
-    await lab.write("data", 0, 700)
+    for disk in ("data", "quorum"):
+        await lab.write(disk, 0, 700)
     await lab.succeed("backup", folder=DESTINATIONS[0], keep=2, format="vhdx")
 
 

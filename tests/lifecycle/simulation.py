@@ -216,12 +216,12 @@ class Simulation:
         is_done = False
 
         async def use(unit: Unit, image: Image) -> None:
-            for number in range(12):
+            for number in range(12):  # within the first 700 blocks, or timing would affect sizes
                 if is_done:
                     break
                 if free_bytes > 48 * MIB:
-                    await self._write(unit, image, number * 83, 1)
-                await unit.read(number * 83, 1)
+                    await self._write(unit, image, number * 59, 1)
+                await unit.read(number * 59, 1)
                 await asyncio.sleep(0.01 * number)
 
         async def watch() -> None:

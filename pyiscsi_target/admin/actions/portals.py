@@ -54,7 +54,7 @@ class DisablePortal(Action):
         assert outcome.config is not None
         addresses = list_addresses(outcome.config, None)
         if not any(one["enabled"] and not one["wildcard"] for one in addresses):
-            context.inform(logging.WARNING, "No other address is enabled, so nobody can connect.")
+            context.inform(logging.WARNING, "No address is enabled, so no host can connect.")
         return outcome.with_result(address=host)
 
 
