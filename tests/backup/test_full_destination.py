@@ -154,8 +154,8 @@ def test_a_restore_changes_only_blocks_that_differ_or_cannot_be_read(tmp_path, m
 
 
 def test_a_restore_that_does_not_fit_leaves_the_reserve_and_a_way_out(tmp_path, monkeypatch):
-    old, new = (random.Random(seed).randbytes(22 * MIB) for seed in (1, 2))
-    with small_file_system(tmp_path) as mounted:
+    old, new = (random.Random(seed).randbytes(32 * MIB) for seed in (1, 2))
+    with small_file_system(tmp_path, size_bytes=88 * MIB) as mounted:  # a revert fits the reserve
         lab = lab_with_vhdx(mounted, tmp_path, old)
         lab.back_up()
         with lab.serving():
@@ -163,7 +163,7 @@ def test_a_restore_that_does_not_fit_leaves_the_reserve_and_a_way_out(tmp_path, 
                 lab.write("a", at, new[at : at + 2 * MIB])
             run("disk", "snapshot", "before", "a", "--config", lab.config)
             for options in (["--dry-run"], []):
-                assert "it needs 22 MiB" in restore(lab, *options, status=1)
+                assert "it needs 32 MiB" in restore(lab, *options, status=1)
             lab.write("a", 0, new[:4096])  # the disk is still online
 
             # The drive may also fill up after the estimate.

@@ -13,7 +13,7 @@ import tempfile
 import time
 import traceback
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -60,7 +60,9 @@ class Runner:
             owner = next(one for one in (Simulation, rebuilds, cycles) if hasattr(one, step.kind))
             await getattr(owner, step.kind)(simulation, *step.arguments)
 
-        layout = Layout.choose(random)
+        layout, cycle = Layout.choose(random), [*CYCLES][seed // 8 % len(CYCLES)]
+        if seed % 8 == 0 and (cycle, layout.data) == ("snapshots", "exfat"):
+            layout = replace(layout, data="ext4")  # snapshots need hard links
         log(f"# {layout}")
         async with new_lab(self.launcher, self.root, layout) as lab:
             simulation, chooser = Simulation(lab, seed, log), Chooser(random, lab)
@@ -70,7 +72,7 @@ class Runner:
                     for step in replayed:
                         await perform(step)
                 elif seed % 8 == 0:
-                    await perform(Step("repeat", ([*CYCLES][seed // 8 % len(CYCLES)],)))
+                    await perform(Step("repeat", (cycle,)))
                 else:
                     for _ in range(self.options.steps):
                         await perform(chooser.step(simulation.view))
