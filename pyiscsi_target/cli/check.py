@@ -65,8 +65,8 @@ def check(config: Path, config_only: bool) -> None:
     expiring = partial(_certificate, is_usable=True)
     changing = partial(unstable_device_paths, base_dir=base_dir)
     incomplete = partial(_incomplete, base_dir=base_dir)
-    windows = partial(_windows, file=config)
-    for find in (_copies, changing, incomplete, expiring, windows) if not problems else ():
+    of_servable = () if problems else (_copies, changing, incomplete, expiring)
+    for find in (*of_servable, partial(_windows, file=config)):
         for one in warnings_of(loaded, config, find):
             echo(f"{one.describe(config)} [warning]", err=True)
     wrong = {problem.key for problem in problems}

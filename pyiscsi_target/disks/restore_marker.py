@@ -9,7 +9,7 @@ import json
 import os
 import secrets
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from socket import gethostname
 from typing import Any
@@ -38,9 +38,12 @@ class RestoreMarker:
         self._file = _marker_file(backend.records.store.directory, backend.name)
 
     def set(self) -> None:
-        """Mark the disk."""
-        with self._errors():
+        """Mark the disk. If that fails, a disk that had no marker is left without one."""
+        with self._errors(), ExitStack() as undo:
+            if not os.path.exists(self._file):
+                undo.callback(_delete, self._file)
             self._create(_read(self._file).get("id") or secrets.token_hex(8))
+            undo.pop_all()
 
     def clear(self) -> None:
         """Remove the marker, because all of the disk's content has been replaced."""

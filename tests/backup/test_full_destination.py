@@ -1,6 +1,7 @@
 """Backups and restores on drives that have little room."""
 
 import asyncio
+import errno
 import os
 import random
 import shutil
@@ -9,6 +10,7 @@ import pytest
 
 from pyiscsi_target.admin.actions.backups.restore import RestoreDisk
 from pyiscsi_target.backup.restore import in_place
+from pyiscsi_target.disks import restore_marker
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.backups import Lab, read_image, run
@@ -174,6 +176,17 @@ def test_a_restore_that_does_not_fit_leaves_the_reserve_and_a_way_out(tmp_path, 
             run("disk", "restore", "before", "a", "--config", lab.config)
             lab.write("a", 0, new[:4096])
         assert read_image(lab.directory / "a.vhdx") == new
+
+
+def test_a_restore_that_cannot_write_its_marker_leaves_the_disk_online(lab, monkeypatch):
+    def no_space(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    lab.back_up()
+    monkeypatch.setattr(restore_marker, "give_to_owner", no_space)  # once the file exists
+    assert "a.restoring: No space left" in restore(lab, status=1)
+    with lab.serving():
+        lab.write("a", 0, bytes(4096))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can create files for another user")

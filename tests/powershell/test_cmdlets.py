@@ -351,7 +351,8 @@ def test_sizes_are_rounded_up_to_whole_sectors(powershell):
         "(New-IscsiVirtualDisk ramdisk:rounded 8.1MB).Size"
     )
     assert sizes == [*map(parse_disk_size, ("1.1 GiB", "1.2 GiB", "8.1 MiB", "8.1 MiB"))]
-    powershell.fails("New-IscsiVirtualDisk T:/tiny.vhdx 100", "InvalidArgument")
+    error = powershell.fails("New-IscsiVirtualDisk T:/tiny.vhdx 100", "InvalidOperation")
+    assert "has no unit" in error
 
 
 @pytest.mark.exhaustive

@@ -4,6 +4,7 @@ Wine has no firewall and no WinTarget, so these tests write their settings to th
 """
 
 import os
+from functools import partial
 from pathlib import PureWindowsPath
 
 import pytest
@@ -24,6 +25,7 @@ FIREWALL = rf"{SERVICES}\SharedAccess\Parameters\FirewallPolicy"
 MODULES = r"C:\Program Files\WindowsPowerShell\Modules"
 SCRIPT = r"""
 $ErrorActionPreference = 'Stop'
+$null = New-PSDrive E FileSystem E:\  # Wine does not list a drive that is added while it runs
 New-IscsiVirtualDisk E:\quorum.vhdx -Size 64MB | ForEach-Object Path
 $null = Checkpoint-IscsiVirtualDisk E:\quorum.vhdx
 """
@@ -69,16 +71,18 @@ def test_check_reports_the_firewall_and_microsofts_service(fresh_windows):
     windows, lab = fresh_windows, fresh_windows.drive_c / "lab"
     lab.mkdir()
     # The server would wait for this address, so nothing listens on the port.
-    config = windows.path(Setup({}, portals=["127.0.0.1:0", "192.0.2.1:3260"]).write(lab))
+    setup = Setup({"a": {"path": "ram:", "size": "1MiB"}}, portals=["192.0.2.1:3260"])
+    config = windows.path(setup.write(lab))
     with commands(windows) as run:
-        assert "[warning]" not in run("check", config)
+        check = partial(run, "check", config, status=1)
+        assert "[warning]" not in check()
         set_value(windows, rf"{FIREWALL}\PublicProfile", "EnableFirewall", 1)
         wine(windows, "sc", "create", "WinTarget", "binpath=", r"C:\a.exe", "start=", "auto")
-        output = run("check", config)
+        output = check()
         assert "blocks port 3260 on 192.0.2.1 (public network)" in output
         assert "Set-Service WinTarget" in output
 
         rule = "v2.30|Action=Allow|Active=TRUE|Dir=In|Protocol=6|Profile=Public|LPort=3260|"
         set_value(windows, rf"{FIREWALL}\FirewallRules", "{1}", rule)
         set_value(windows, rf"{SERVICES}\WinTarget", "Start", 4)
-        assert "[warning]" not in run("check", config)
+        assert "[warning]" not in check()
