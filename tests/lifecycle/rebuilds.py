@@ -110,8 +110,9 @@ async def rebuild(life: Simulation) -> None:
     require(not left and not [*_removals(life)], "there is always a way out", left[:6])
     await life.build()
     for directory in {path.parent for path in life.lab.leftovers()}:
-        folder = directory if directory.name == "backups" else directory / "backups"
-        await life.run(Command("backup", {"folder": str(folder)}))
+        folder = directory if directory.name == "backups" else directory / "new"
+        arguments = ["backup", str(life.lab.config), str(folder)]
+        await life.lab.finish(await life.lab.start(arguments, user=life.lab.layout.user))
     require(not (left := life.lab.leftovers()), "temporary files are removed", left)
 
 

@@ -98,6 +98,15 @@ def list_snapshots(image: Path, *, entries: Iterable[Path] | None = None) -> lis
     return sorted(found, key=lambda snapshot: (snapshot.taken_s, snapshot.name))
 
 
+def remove_orphaned_marks(image: Path) -> None:
+    """Delete the labels and deletion marks of snapshots that do not exist. Raises OSError."""
+    names = (name.removeprefix(".").rpartition(".")[0] for name in os.listdir(image.parent))
+    for snapshot in _candidates(image, [image.parent / name for name in names if name]).values():
+        if not os.path.lexists(snapshot):
+            for mark in (label_file(snapshot), deletion_mark(snapshot)):
+                remove(mark, missing_ok=True)
+
+
 def _require_unused(image: Path, name: str) -> Path:
     """Return the path for a new snapshot. Raises StorageError (INVALID) if the name is taken."""
     snapshot = snapshot_path(image, name)

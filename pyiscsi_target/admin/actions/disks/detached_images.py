@@ -24,8 +24,7 @@ from ....storage.file.new_file import remove_leftovers
 from ....storage.formats import format_of
 from ....storage.images import orphans
 from ....storage.images.neighbors import Neighbors
-from ....storage.images.snapshot_marks import deletion_mark, label_file
-from ....storage.images.snapshots import list_snapshots
+from ....storage.images.snapshots import list_snapshots, remove_orphaned_marks
 from ....storage.schemes import image_path
 from ....util.errors import UsageError
 from ....util.files import remove
@@ -191,8 +190,8 @@ class DeleteImage(Action):
                     if context.dry_run:
                         return self._preview(path, used_bytes).with_result(**facts)
                     for snapshot in reversed(snapshots):  # first, so that this can be repeated
-                        for one in (snapshot, deletion_mark(snapshot), label_file(snapshot)):
-                            remove(one, missing_ok=True)
+                        remove(snapshot, missing_ok=True)
+                    remove_orphaned_marks(path)
                     remove(path)
                 remove_leftovers(path.parent)
                 sync_directory(path.parent)

@@ -11,6 +11,8 @@ from click.testing import CliRunner
 from pyiscsi_target.cli import main
 from pyiscsi_target.storage.file.locks import Locks
 from pyiscsi_target.storage.images.children import create_child
+from pyiscsi_target.storage.images.snapshot_marks import label_file
+from pyiscsi_target.storage.images.snapshots import snapshot_path
 from tests.support.frontends.web_api import PATH, serving_web_api
 from tests.support.servers.live import MIB
 from tests.support.servers.server import TARGET
@@ -111,6 +113,8 @@ async def test_image_with_snapshots_is_deletable_once_they_are_deleted(tmp_path)
         await act(page, "attach", image=DATA["path"])
         await act(page, "delete-snapshot", disk="data", snapshot="monday")
         await act(page, "detach", disk="data")
+        snapshot = snapshot_path(tmp_path / DATA["path"], "killed")  # it was never taken
+        label_file(snapshot).touch()
         await act(page, "delete-image", **DELETE)
     assert not [*(tmp_path / "disks").iterdir()]
 
