@@ -124,7 +124,11 @@ class BuildahContainer(Container):
 
     def _first_process(self, pid):
         """Return the descendant of `pid` that is process 1 in the container, or None."""
-        if re.search(r"^NSpid:.*\t1$", Path(f"/proc/{pid}/status").read_text(), re.MULTILINE):
+        try:
+            status = Path(f"/proc/{pid}/status").read_text()
+        except (FileNotFoundError, ProcessLookupError):  # a short-lived helper of the engine
+            return None
+        if re.search(r"^NSpid:.*\t1$", status, re.MULTILINE):
             return pid
         children = run_tool(["pgrep", "--parent", str(pid)], check=False).stdout.split()
         return next(filter(None, (self._first_process(int(one)) for one in children)), None)

@@ -34,7 +34,7 @@ def test_images_are_served_without_a_config(tmp_path):
     use(program, tmp_path, ("data.vhdx", "quorum.vhdx"), READ)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)  # it downloads and installs every dependency
 def test_installed_wheel_serves_a_disk(tmp_path):
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]

@@ -103,6 +103,7 @@ def connected(server, target):
         yield
 
 
+@pytest.mark.exhaustive
 def test_microsoft_style_script_creates_storage_for_exactly_two_nodes(
     powershell, server, config, tmp_path
 ):
@@ -254,6 +255,7 @@ def test_ram_disk_is_found_by_its_path(powershell, config):
     assert cli(config, "disk", "list", "--disk=scratch.vhdx")["disks"][0]["luns"] == []
 
 
+@pytest.mark.exhaustive
 def test_snapshot_is_restored_only_while_the_disk_is_not_in_use(
     powershell, server, config, tmp_path
 ):

@@ -86,6 +86,7 @@ async def copy_at_random(paths, contents, seed):
             assert into == content
 
 
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("file_system", [None, "xfs", "btrfs", "ext4"])
 def test_any_range_can_be_copied_between_disks_of_all_kinds(tmp_path, file_system):

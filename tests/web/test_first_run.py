@@ -53,6 +53,7 @@ async def continue_after(event, route):
     await route.continue_()
 
 
+@pytest.mark.exhaustive
 async def test_an_empty_server_becomes_a_cluster(tmp_path, browser):
     with serving_in_a_terminal(tmp_path) as url:
         async with open_page(browser, url, permissions=["clipboard-read"]) as page:

@@ -26,6 +26,7 @@ async def fill(page, button, **fields):
     await press(page, button)
 
 
+@pytest.mark.exhaustive
 async def test_a_remote_administrator_sets_uses_and_changes_the_password(tmp_path, browser):
     setup = Setup(DISKS, server={"web": "127.0.0.1:0", "web_https": True})
     with serving(setup, tmp_path) as server:

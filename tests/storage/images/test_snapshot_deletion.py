@@ -112,7 +112,7 @@ def no_sync(monkeypatch):
         monkeypatch.setattr(os, name, lambda descriptor: None)
 
 
-@pytest.fixture(params=[".vhd", ".vhdx"])
+@pytest.fixture(params=[".vhdx", ".vhd"])
 def suffix(request):
     return str(request.param)
 
@@ -150,6 +150,7 @@ MIXED = (5 * MIB, 2 * MIB + 512, SIZE, 4 * MIB + 64 * KIB)
 ALTERNATING = (2 * MIB, 5 * MIB, 2 * MIB + 512, 5 * MIB + 512)
 
 
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "sizes"),
@@ -184,6 +185,7 @@ def test_snapshots_can_be_deleted_in_any_order(tmp_path, suffix, kind, sizes):
         shutil.rmtree(directory)
 
 
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "name", "sizes"),
@@ -241,6 +243,7 @@ def assert_restore_is_rejected(disk, name):
             restore_snapshot(disk.image, name)
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("deleted_next", [("two",), ("three", "two")])
 def test_other_snapshots_can_be_deleted_after_an_interrupted_deletion(
@@ -260,6 +263,7 @@ def test_other_snapshots_can_be_deleted_after_an_interrupted_deletion(
         left.check_files()
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.slow
 def test_deletion_never_exposes_data_of_a_larger_ancestor(tmp_path, suffix):
     disk = new_disk(tmp_path / "disk", suffix)

@@ -331,6 +331,7 @@ async def test_failed_directory_sync_keeps_the_snapshot(dynamic_image, monkeypat
     assert await content(dynamic_image) == b"first"
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.slow
 async def test_snapshot_beyond_the_maximum_chain_depth_is_rejected(dynamic_image):
     await change(dynamic_image, b"first")

@@ -62,6 +62,7 @@ async def test_backups_are_scheduled_cancelled_verified_and_deleted(lab, browser
         assert not load_config(lab.config).backup_jobs
 
 
+@pytest.mark.exhaustive
 async def test_restore_survives_a_closed_tab_and_can_be_cancelled_in_another(lab, browser):
     async def start_restore(page):
         await go_to(page, "Backups")

@@ -97,7 +97,7 @@ async def test_only_a_job_with_retention_deletes_backups(tmp_path):
             assert len(backups_in(tmp_path / name)) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_job_fails_and_raises_one_alert_if_verification_finds_damage(tmp_path):
     config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
     async with serving(config, tmp_path):
@@ -108,7 +108,7 @@ async def test_job_fails_and_raises_one_alert_if_verification_finds_damage(tmp_p
         assert [alert["kind"] for alert in await alerts_of(config)] == ["backup_failed"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_unusable_destination_needs_force_and_then_fails_its_job(tmp_path):
     config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
     add = "schedule", "add", file, "nightly", tmp_path / "no/such/directory"
