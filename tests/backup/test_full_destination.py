@@ -178,6 +178,22 @@ def test_a_restore_that_does_not_fit_leaves_the_reserve_and_a_way_out(tmp_path, 
         assert read_image(lab.directory / "a.vhdx") == new
 
 
+def test_a_restore_counts_the_blocks_that_a_raw_disk_shares_with_a_snapshot(tmp_path):
+    old, new = (random.Random(seed).randbytes(16 * MIB) for seed in (1, 2))
+    with small_file_system(tmp_path, "xfs") as mounted:
+        lab = Lab(mounted, {"a": {"path": "a.img"}})
+        lab.destination, image = tmp_path / "backups", lab.directory / "a.img"
+        image.write_bytes(old)
+        lab.back_up()
+        image.write_bytes(new)
+        run("disk", "snapshot", "before", "a", "--config", lab.config)
+        usage = shutil.disk_usage(mounted)
+        (mounted / "filler").write_bytes(bytes(usage.free - usage.total // 10 - 4 * MIB))
+        for options in (["--dry-run"], []):
+            assert "it needs 16 MiB" in restore(lab, *options, status=1)
+        assert image.read_bytes() == new
+
+
 def test_a_restore_that_cannot_write_its_marker_leaves_the_disk_online(lab, monkeypatch):
     def no_space(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -133,8 +133,12 @@ class Model:
             raise Violation("images can be read", error) from error
         except ClientError as error:
             raise Violation("hosts can read", error) from error
-        for image in self.images.values():
+        has_deleted = any(run.action.startswith(("delete-snapshot", "run-")) for run in runs)
+        for path, image in self.images.items():
             image.history = set(image.possible)
+            for name in [*image.snapshots] if has_deleted else ():  # also of a disk just detached
+                if snapshot_path(path, name) not in after.files:
+                    del image.snapshots[name]
 
     def _apply_restores(self, before: View, runs: Sequence[Run]) -> None:
         restored: dict[Image, set[Content]] = {}

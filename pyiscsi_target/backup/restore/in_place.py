@@ -6,6 +6,7 @@ range that cannot be read counts as different.
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from functools import partial
 
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
@@ -14,6 +15,8 @@ from ...storage.blocks.content import data_chunks, read_into
 from ...storage.blocks.image import BlockImage
 from ...storage.blocks.layout import Source
 from ...storage.dirty_bitmap import BLOCK_BYTES
+from ...storage.file.allocation import shared_bytes
+from ...storage.raw import RawStore
 from ...storage.space import SpacePlan
 from ...util.threads import run_in_thread
 
@@ -32,7 +35,7 @@ class Room:
 class Estimate:
     """Adds up the space that `write` and `zero` would take, if called in ascending order.
 
-    The result is a lower bound: it omits metadata, and blocks that a file system shares.
+    The result is a lower bound: it omits metadata, and blocks that a VHD or VHDX shares.
     Methods raise StorageError.
     """
 
@@ -41,6 +44,7 @@ class Estimate:
         self.need_bytes = 0  # the peak, because space is also freed on the way
         self._store, self._net_bytes, self._last_unit = store, 0, -1
         image = next((one for one in layers(store) if isinstance(one, BlockImage)), None)
+        self._raw = next((one for one in layers(store) if isinstance(one, RawStore)), None)
         self._child = image if image and image.parent else None
         self._image = image if image and not image.has_holes else None  # allocates whole blocks
         self.unit_bytes = max(BLOCK_BYTES, self._image.block_bytes if self._image else 0)
@@ -51,7 +55,8 @@ class Estimate:
         inside = max(0, min(len(data), self._store.size_bytes - offset))
         self._add(len(data) - inside)
         for start, end in await _differences(self._store, offset, data[:inside]) if inside else ():
-            self._add(await self._growth(offset + start, offset + end))
+            first, last = offset + start, offset + end
+            self._add(await self._growth(first, last) + await self._shared(first, last))
 
     async def zero(self, start: int, end: int) -> None:
         """Account for a range in which the backup has no data."""
@@ -61,6 +66,12 @@ class Estimate:
     def _add(self, growth_bytes: int) -> None:
         self._net_bytes += growth_bytes
         self.need_bytes = max(self.need_bytes, self._net_bytes)
+
+    async def _shared(self, start: int, end: int) -> int:
+        """Return how much of a range a raw image shares with its snapshots."""
+        if self._raw is None or (fd := self._raw.locked_fd) is None:
+            return 0
+        return await run_in_thread(partial(shared_bytes, fd, start, end))
 
     async def _growth(self, start: int, end: int) -> int:
         if self._is_allocated:

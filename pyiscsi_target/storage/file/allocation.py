@@ -297,7 +297,9 @@ def unwritten_runs(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tuple[
     Data that is only in the page cache counts as unwritten, so use SEEK_DATA first. Raises OSError.
     """
     pending: tuple[int, int] | None = None
-    for start, end in _unwritten_extents(fd, start_bytes, end_bytes):
+    for start, end, flags in _extents(fd, start_bytes, end_bytes):
+        if flags & _KIND != EXTENT_UNWRITTEN:
+            continue
         if pending is not None and pending[1] == start:
             pending = pending[0], end
             continue
@@ -308,8 +310,17 @@ def unwritten_runs(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tuple[
         yield pending
 
 
-def _unwritten_extents(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tuple[int, int]]:
-    """Like `unwritten_runs`, but without merging adjacent runs."""
+def shared_bytes(fd: int, start_bytes: int, end_bytes: int) -> int:
+    """Return how much of the range is shared with another file, or 0 if that is unknown."""
+    with suppress(OSError):
+        if fcntl is not None:
+            extents = _extents(fd, start_bytes, end_bytes)
+            return sum(end - start for start, end, flags in extents if flags & EXTENT_SHARED)
+    return 0
+
+
+def _extents(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tuple[int, int, int]]:
+    """Yield (start, end, flags) of the parts of the range that have space. Raises OSError."""
     position = start_bytes
     while position < end_bytes:
         before = position
@@ -317,8 +328,7 @@ def _unwritten_extents(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tu
             start, end = max(first, position), min(first + length, end_bytes)
             if start >= end:
                 continue
-            if flags & _KIND == EXTENT_UNWRITTEN:
-                yield start, end
+            yield start, end, flags
             position = end_bytes if flags & EXTENT_LAST else end
         if position == before:  # no more extents
             return
