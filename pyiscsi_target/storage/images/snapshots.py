@@ -98,13 +98,17 @@ def list_snapshots(image: Path, *, entries: Iterable[Path] | None = None) -> lis
     return sorted(found, key=lambda snapshot: (snapshot.taken_s, snapshot.name))
 
 
-def remove_orphaned_marks(image: Path) -> None:
-    """Delete the labels and deletion marks of snapshots that do not exist. Raises OSError."""
-    names = (name.removeprefix(".").rpartition(".")[0] for name in os.listdir(image.parent))
-    for snapshot in _candidates(image, [image.parent / name for name in names if name]).values():
+def remove_snapshot_leftovers(image: Path) -> None:
+    """Delete the labels, marks and partial copies of snapshots that do not exist.
+
+    The caller has locked the image. Raises OSError.
+    """
+    endings = "|".join(map(re.escape, (".json", ".deleting", f".tmp{image.suffix}")))
+    found = (re.fullmatch(rf"\.?(.+)(?:{endings})", name) for name in os.listdir(image.parent))
+    for snapshot in _candidates(image, (image.parent / one[1] for one in found if one)).values():
         if not os.path.lexists(snapshot):
-            for mark in (label_file(snapshot), deletion_mark(snapshot)):
-                remove(mark, missing_ok=True)
+            for path in (label_file(snapshot), deletion_mark(snapshot), replacement_for(snapshot)):
+                remove(path, missing_ok=True)
 
 
 def _require_unused(image: Path, name: str) -> Path:
@@ -194,6 +198,8 @@ def take_snapshot(
         _lock_for_snapshot(image, locks)
         snapshot = _require_unused(image, name)
         drop_unfinished(image)
+        with contextlib.suppress(OSError):  # a later snapshot will try again
+            remove_snapshot_leftovers(image)
         cleanup.callback(discard, label_file(snapshot))
         write_label(snapshot, label or Label(), image)  # first, so that no crash can lose it
         if supports_differencing(image):

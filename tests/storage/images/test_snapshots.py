@@ -294,6 +294,16 @@ async def test_snapshot_can_be_retaken_after_a_crash_before_the_child_was_create
     assert len(list(dynamic_image.parent.iterdir())) == 2
 
 
+def test_partial_copy_left_by_a_crash_is_removed_by_any_later_snapshot(tmp_path):
+    image = tmp_path / "data.img"
+    image.write_bytes(bytes(512))
+    (tmp_path / ".data@killed.img.tmp.img").touch()
+    (tmp_path / ".other@running.img.tmp.img").touch()
+    take_snapshot(image, "next")
+    names = {path.name for path in tmp_path.iterdir()}
+    assert names == {"data.img", "data@next.img", ".other@running.img.tmp.img"}
+
+
 async def test_hard_link_left_by_a_crash_never_becomes_a_snapshot(dynamic_image):
     """It would look like one as soon as another file replaces the image."""
     await change(dynamic_image, b"first")

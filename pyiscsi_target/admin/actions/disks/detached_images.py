@@ -20,11 +20,11 @@ from ....storage.file.allocation import space_used
 from ....storage.file.durability import sync_directory
 from ....storage.file.file_mark import file_mark
 from ....storage.file.locks import Locks
-from ....storage.file.new_file import remove_leftovers
+from ....storage.file.new_file import remove_leftovers, replacement_for
 from ....storage.formats import format_of
 from ....storage.images import orphans
 from ....storage.images.neighbors import Neighbors
-from ....storage.images.snapshots import list_snapshots, remove_orphaned_marks
+from ....storage.images.snapshots import list_snapshots, remove_snapshot_leftovers
 from ....storage.schemes import image_path
 from ....util.errors import UsageError
 from ....util.files import remove
@@ -191,7 +191,8 @@ class DeleteImage(Action):
                         return self._preview(path, used_bytes).with_result(**facts)
                     for snapshot in reversed(snapshots):  # first, so that this can be repeated
                         remove(snapshot, missing_ok=True)
-                    remove_orphaned_marks(path)
+                    remove_snapshot_leftovers(path)
+                    remove(replacement_for(path), missing_ok=True)
                     remove(path)
                 remove_leftovers(path.parent)
                 sync_directory(path.parent)
