@@ -127,8 +127,11 @@ def fork(request, inherited):
         run_child(request)
     except SystemExit as error:
         status = error.code or 0
-    except BaseException:
-        traceback.print_exc()
+    except BaseException as error:
+        files = (frame.filename for frame in traceback.extract_tb(error.__traceback__))
+        has_started = any("/pyiscsi_target/" in file for file in files)
+        if has_started or not isinstance(error, KeyboardInterrupt):
+            traceback.print_exc()
     finally:
         sys.stdout.flush()
         sys.stderr.flush()
