@@ -194,6 +194,14 @@ def test_a_restore_counts_the_blocks_that_a_raw_disk_shares_with_a_snapshot(tmp_
         assert image.read_bytes() == new
 
 
+def test_forgetting_a_destination_removes_what_a_killed_backup_has_left(lab):
+    lab.back_up()
+    (lab.destination / ".unfinished").mkdir()
+    run("backups", "forget", lab.config, lab.destination)
+    assert not (lab.destination / ".unfinished").exists()
+    assert len(lab.backups()) == 1
+
+
 def test_a_restore_that_cannot_write_its_marker_leaves_the_disk_online(lab, monkeypatch):
     def no_space(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

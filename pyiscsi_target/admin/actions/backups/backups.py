@@ -10,6 +10,7 @@ from typing import Annotated, Literal, Self
 from pydantic import Field
 
 from ....backup.destination import (
+    UNFINISHED,
     VERIFY_LOCK,
     Backup,
     backups_in,
@@ -17,11 +18,12 @@ from ....backup.destination import (
     images_by_disk,
     is_backup,
     local_directory,
+    locked,
 )
 from ....backup.offline_lock import holding
 from ....backup.verification import changed_files, problems_of, verify_images
 from ....config.model import Config
-from ....util.errors import UsageError
+from ....util.errors import ExpectedError, UsageError
 from ...control import NotRunning, ask
 from ...control.events import report_event
 from ...jobs.backup_report import known_destinations
@@ -153,7 +155,8 @@ class AcceptDestination(Action):
 class ForgetDestination(Action):
     """Forget the destination FOLDER: clear its alerts and stop tracking changes for it.
 
-    No backup is deleted. A later backup to FOLDER reads the disks completely.
+    No backup is deleted, except an unfinished one. A later backup to FOLDER reads the disks
+    completely.
 
     With --disk, only a removed disk is forgotten. The next backup with --keep then begins by
     deleting the backups that were kept for that disk alone.
@@ -192,6 +195,10 @@ class ForgetDestination(Action):
         report(config.server.state_dir, folder, forget=True)
         with suppress(NotRunning):
             ask(config.server.state_dir, "forget_changes", destination=known[folder].id)
+        is_allowed = not context.from_web_ui or is_permitted(config, folder)
+        if is_allowed and os.path.lexists(folder / UNFINISHED):  # no later backup will remove it
+            with suppress(ExpectedError), locked(folder):
+                pass
         line = f"Forgot the destination {folder}. Its backups were not deleted."
         return Outcome((line,)).with_result(folder=str(folder))
 
