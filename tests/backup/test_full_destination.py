@@ -194,11 +194,12 @@ def test_a_restore_counts_the_blocks_that_a_raw_disk_shares_with_a_snapshot(tmp_
         assert image.read_bytes() == new
 
 
-def test_forgetting_a_destination_removes_what_a_killed_backup_has_left(lab):
+@pytest.mark.parametrize("leftover", [".unfinished", ".removed"])
+def test_forgetting_a_destination_removes_what_a_killed_command_has_left(lab, leftover):
     lab.back_up()
-    (lab.destination / ".unfinished").mkdir()
+    (lab.destination / leftover).mkdir()
     run("backups", "forget", lab.config, lab.destination)
-    assert not (lab.destination / ".unfinished").exists()
+    assert not (lab.destination / leftover).exists()
     assert len(lab.backups()) == 1
 
 

@@ -5,7 +5,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from pyiscsi_target.backup.destination import UNFINISHED
+from pyiscsi_target.backup.destination import REMOVED, UNFINISHED
 from tests.lifecycle.lab import DESTINATIONS, DISKS
 from tests.lifecycle.processes import require
 from tests.lifecycle.simulation import Simulation
@@ -137,7 +137,7 @@ def _removals(life: Simulation) -> Iterator[Command]:
     for path in sorted(view.backups, reverse=life.seed % 2 == 0):
         yield Command("delete-backup", {"folder": str(path)})
     for folder in DESTINATIONS:
-        if any(file.is_relative_to(life.lab.root / folder / UNFINISHED) for file in view.files):
+        if any((life.lab.root / folder / one).exists() for one in (UNFINISHED, REMOVED)):
             yield Command("forget-destination", {"folder": folder})
     for one in view.listing["detached"]:
         fields = {"name": one["name"], "confirm": one["name"]}

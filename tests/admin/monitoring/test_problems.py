@@ -79,6 +79,7 @@ async def test_full_file_system_raises_an_alert_until_space_is_freed(tmp_path):
         disks = {"data": data}
         async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
             disk = live.app._disks.by_name["data"]
+            await live.until(lambda: disk.available_bytes is not None)  # the first probe
             fill_up(mounted)
             await asyncio.to_thread(disk.check_file)
             found = await report(live)
@@ -341,6 +342,7 @@ async def test_suggested_command_recovers_a_deleted_image(live, tmp_path):
     peer, disk = await live.log_in(), live.app._disks.by_name["disk"]
     assert not (await peer.command(write_16(7, 1), data=b"z" * 512)).status
     await peer.log_out()
+    await live.until(lambda: disk.available_bytes is not None)  # the first probe must not race
     (tmp_path / "disk.img").unlink()
     await asyncio.to_thread(disk.check_file)
     (problem,) = await problems(live)

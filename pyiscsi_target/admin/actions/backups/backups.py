@@ -10,6 +10,7 @@ from typing import Annotated, Literal, Self
 from pydantic import Field
 
 from ....backup.destination import (
+    REMOVED,
     UNFINISHED,
     VERIFY_LOCK,
     Backup,
@@ -196,8 +197,8 @@ class ForgetDestination(Action):
         with suppress(NotRunning):
             ask(config.server.state_dir, "forget_changes", destination=known[folder].id)
         is_allowed = not context.from_web_ui or is_permitted(config, folder)
-        if is_allowed and os.path.lexists(folder / UNFINISHED):  # no later backup will remove it
-            with suppress(ExpectedError), locked(folder):
+        if is_allowed and any(os.path.lexists(folder / one) for one in (UNFINISHED, REMOVED)):
+            with suppress(ExpectedError), locked(folder):  # this removes them
                 pass
         line = f"Forgot the destination {folder}. Its backups were not deleted."
         return Outcome((line,)).with_result(folder=str(folder))
