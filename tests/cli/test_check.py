@@ -184,9 +184,11 @@ async def test_check_accepts_a_running_server_and_uses_its_state(tmp_path):
 async def test_check_includes_the_alerts_of_the_running_server(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         live.allowed_error = "disk_file_lost"
+        disk = live.app._disks.by_name["disk"]
+        await live.until(lambda: disk.available_bytes is not None)  # the first probe must not race
         (tmp_path / "disk.img").rename(tmp_path / "moved.img")
         (tmp_path / "disk.img").write_bytes(bytes(64 * MIB))
-        live.app._disks.by_name["disk"].check_file()
+        disk.check_file()
         found = await asyncio.to_thread(problems, tmp_path)
         assert found == {
             "disks.disk": "the running server reports: its file was moved, replaced or deleted"
