@@ -1,7 +1,8 @@
 """Keeps the config editable on a full file system, because freeing space begins with an edit.
 
 A file in the state directory occupies a little space. An edit or a server start that would
-otherwise fail deletes it, and takes the space back afterwards, before a disk can grow into it.
+otherwise fail borrows a part of it, and returns that afterwards. The rest stays set aside, because
+a host's writes may take the borrowed part first, or the process may be killed.
 Everything here blocks, and ignores errors.
 """
 
@@ -11,11 +12,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from .files import open_private, remove
+from .files import open_private
 from .permissions import give_to_owner
 
-SPARE_BYTES = 1 << 20  # XFS needs about a quarter of this to create any file
-_PLENTY_BYTES = 16 * SPARE_BYTES
+_BORROWED_BYTES = 1 << 20  # XFS needs about a quarter of this to create any file
+SPARE_BYTES = 4 * _BORROWED_BYTES
+_PLENTY_BYTES = 4 * SPARE_BYTES
 _PIECE_BYTES = 1 << 14
 _FILE = "spare-space"
 
@@ -24,28 +26,36 @@ def keep_spare_space(state_dir: Path) -> None:
     """Set the space aside, unless the disks may need it soon."""
     with suppress(OSError):
         if shutil.disk_usage(state_dir).free >= _PLENTY_BYTES:
-            _fill(state_dir)
+            _resize(state_dir, SPARE_BYTES)
 
 
 @contextmanager
 def using_spare_space(state_dir: Path, directory: Path) -> Iterator[None]:
-    """Free the space during the block if `directory` is on its file system, and that is full."""
-    file, is_freed = state_dir / _FILE, False
+    """Free some space during the block if `directory` is on its file system, and that is full."""
+    size_bytes, is_borrowed = SPARE_BYTES, False
     with suppress(OSError):
-        is_full = shutil.disk_usage(directory).free < SPARE_BYTES
-        if is_full and file.stat().st_dev == directory.stat().st_dev:
-            remove(file)
-            is_freed = True
+        status = (state_dir / _FILE).stat()
+        size_bytes, is_full = status.st_size, shutil.disk_usage(directory).free < _BORROWED_BYTES
+        if is_full and status.st_dev == directory.stat().st_dev:
+            _resize(state_dir, max(0, size_bytes - _BORROWED_BYTES))
+            is_borrowed = True
     try:
         yield
     finally:
-        if is_freed:
+        if is_borrowed:
             with suppress(OSError):
-                _fill(state_dir)
+                _resize(state_dir, size_bytes)
+        if size_bytes < SPARE_BYTES:
+            keep_spare_space(state_dir)
 
 
-def _fill(state_dir: Path) -> None:
-    with open(state_dir / _FILE, "ab", buffering=0, opener=open_private) as file:
-        give_to_owner(state_dir / _FILE, state_dir)
-        for _ in range(file.tell(), SPARE_BYTES, _PIECE_BYTES):
+def _resize(state_dir: Path, size_bytes: int) -> None:
+    def opener(path: str, flags: int) -> int:  # root must not follow a link of the server's user
+        return open_private(path, flags | getattr(os, "O_NOFOLLOW", 0))
+
+    with open(state_dir / _FILE, "ab", buffering=0, opener=opener) as file:
+        give_to_owner(file.fileno(), state_dir)
+        if file.tell() > size_bytes:
+            file.truncate(size_bytes)
+        for _ in range(file.tell(), size_bytes, _PIECE_BYTES):
             file.write(os.urandom(_PIECE_BYTES))  # zeros could be compressed

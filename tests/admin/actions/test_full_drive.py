@@ -5,7 +5,8 @@ import shutil
 
 import pytest
 
-from pyiscsi_target.util.spare_space import SPARE_BYTES
+from pyiscsi_target.config.edit import edit_config
+from pyiscsi_target.util.spare_space import SPARE_BYTES, keep_spare_space
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.servers.live import config_of
 from tests.support.servers.server import Setup, serving
@@ -28,6 +29,22 @@ async def test_disks_can_be_removed_although_all_freed_space_is_taken_again(tmp_
             fill_up(directory)
             await succeeds("disk", *command.split(), "--config", drive / "config.toml")
         assert not (drive / "data.vhdx").exists()
+
+
+@pytest.mark.slow
+async def test_the_config_can_be_edited_after_hosts_took_the_space_of_an_edit(tmp_path):
+    with small_file_system(tmp_path) as drive:
+        config_of(drive, disks={"data": {"path": "data.img", "size": MIB}})
+        for name in ("state", "other", "hosts"):
+            (drive / name).mkdir(exist_ok=True)
+        keep_spare_space(drive / "state")
+        fill_up(drive / "other")
+        with edit_config(drive / "config.toml"):
+            fill_up(drive / "hosts")
+        await succeeds("disk", "describe", drive / "config.toml", "data", "while full")
+        shutil.rmtree(drive / "other")
+        await succeeds("disk", "describe", drive / "config.toml", "data", "with room")
+        assert (drive / "state/spare-space").stat().st_size >= SPARE_BYTES
 
 
 @pytest.mark.slow
