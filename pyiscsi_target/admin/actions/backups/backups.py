@@ -10,8 +10,6 @@ from typing import Annotated, Literal, Self
 from pydantic import Field
 
 from ....backup.destination import (
-    REMOVED,
-    UNFINISHED,
     VERIFY_LOCK,
     Backup,
     backups_in,
@@ -19,12 +17,12 @@ from ....backup.destination import (
     images_by_disk,
     is_backup,
     local_directory,
-    locked,
+    remove_unfinished,
 )
 from ....backup.offline_lock import holding
 from ....backup.verification import changed_files, problems_of, verify_images
 from ....config.model import Config
-from ....util.errors import ExpectedError, UsageError
+from ....util.errors import UsageError
 from ...control import NotRunning, ask
 from ...control.events import report_event
 from ...jobs.backup_report import known_destinations
@@ -196,10 +194,8 @@ class ForgetDestination(Action):
         report(config.server.state_dir, folder, forget=True)
         with suppress(NotRunning):
             ask(config.server.state_dir, "forget_changes", destination=known[folder].id)
-        is_allowed = not context.from_web_ui or is_permitted(config, folder)
-        if is_allowed and any(os.path.lexists(folder / one) for one in (UNFINISHED, REMOVED)):
-            with suppress(ExpectedError), locked(folder):  # this removes them
-                pass
+        if not context.from_web_ui or is_permitted(config, folder):
+            remove_unfinished(folder)
         line = f"Forgot the destination {folder}. Its backups were not deleted."
         return Outcome((line,)).with_result(folder=str(folder))
 
