@@ -14,7 +14,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "9dd97130"
+PREVIOUS = "4f41412f"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -66,11 +66,16 @@ COMMANDS = {
         "disk list config.toml --disk raw",
         f"target change config.toml {TARGET} --alias lab",
     ],
-    PREVIOUS: [
+    "9dd97130": [
         "disk snapshot three vhdx --description text --config config.toml",
         "schedule add-snapshots config.toml hourly vhdx --every 1",
         "schedule remove config.toml hourly",
         "notification list config.toml",
+    ],
+    PREVIOUS: [
+        "portal list config.toml",
+        "backup config.toml copies",
+        "backups restore config.toml copies vhdx --as-copy --name copy",
     ],
 }
 # One process runs them all, because starting each release's program takes seconds.
