@@ -17,6 +17,8 @@ from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file.os_lock import lock_image
 from pyiscsi_target.storage.formats import ImageFormat, format_of
 from pyiscsi_target.storage.images.check import check_image
+from pyiscsi_target.storage.images.snapshot_marks import deletion_mark
+from pyiscsi_target.storage.images.snapshots import snapshot_path
 from pyiscsi_target.storage.open import open_image
 from tests.support.frontends.disk_commands import done
 from tests.support.servers.live import MIB, config_of, run_on_server_loop, serving
@@ -249,6 +251,18 @@ def test_snapshot_commands_work_on_image_files(tmp_path):
     assert f"{images[0]}  one       20" in disk("snapshots", *images).stdout
     assert disk("delete-snapshot", "one", *images).exit_code == 0
     assert disk("snapshots", images[0]).stdout == f"{images[0]}: no snapshots\n"
+
+
+def test_an_interrupted_deletion_on_several_disks_can_be_repeated(tmp_path):
+    images = [tmp_path / f"{name}.vhdx" for name in ("finished", "interrupted", "waiting")]
+    for image in images:
+        create_image(image, NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, 8 * MIB))
+    assert disk("snapshot", "one", *images[1:]).exit_code == 0
+    assert "no such snapshot" in disk("delete-snapshot", "one", *images).stderr
+    deletion_mark(snapshot_path(images[1], "one")).touch()
+    result = disk("delete-snapshot", "one", *images)
+    assert (result.exit_code, result.stdout.count("Deleted")) == (0, 2), result.output
+    assert {*tmp_path.iterdir()} == {*images}
 
 
 async def test_snapshot_replays_the_log_of_an_unclean_image(tmp_path):

@@ -15,7 +15,7 @@ from ....config.values import format_size
 from ....server.reload.change import Fact, Predicate, Subject
 from ....storage.base import StorageError, StorageFault
 from ....storage.formats import ImageFormat
-from ....storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
+from ....storage.images.snapshots import Snapshot, existing_snapshot, list_snapshots, snapshot_size
 from ....storage.schemes import image_path, is_in_ceph
 from ....util.errors import UsageError
 from ....util.times import local_datetime
@@ -53,7 +53,7 @@ class _SnapshotAction(Action):
 
     def run(self, context: ActionContext) -> Outcome:
         config = context.load()
-        images = images_with_snapshots(config, context.file, self.disks)
+        images = self.remaining(images_with_snapshots(config, context.file, self.disks))
         sizes_bytes = self.new_sizes(config, images)
         facts = {"snapshot": self.snapshot, "disks": [*images]}
         if not context.dry_run:
@@ -68,13 +68,18 @@ class _SnapshotAction(Action):
         check_sizes_in_config(context.file, config, sizes_bytes)
         if self.advice:
             context.explain(self.advice)
-        taken_s = {disk: self._taken_s(image) for disk, image in images.items()}
+        found = {disk: self._find(image) for disk, image in images.items()}
+        taken_s = {disk: one.taken_s if one else None for disk, one in found.items()}
         changes = tuple(
             self.preview(disk, config, _format_time(taken_s[disk]), response) for disk in images
         )
         return Outcome(
             changes=changes, harmful=tuple(response["harmful"]), based_on=str(taken_s), result=facts
         )
+
+    def remaining(self, images: dict[str, Path]) -> dict[str, Path]:
+        """Omit the disks that an interrupted command has finished. Raises StorageError."""
+        return images
 
     def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
         """Return the sizes to write to the config. Blocking. Raises StorageError."""
@@ -87,9 +92,8 @@ class _SnapshotAction(Action):
     def _subject(self, disk: str) -> Subject:
         return Subject("snapshot", self.snapshot, Subject("disk", disk))
 
-    def _taken_s(self, image: Path) -> float | None:
-        found = (one.taken_s for one in list_snapshots(image) if one.name == self.snapshot)
-        return next(found, None)
+    def _find(self, image: Path) -> Snapshot | None:
+        return next((one for one in list_snapshots(image) if one.name == self.snapshot), None)
 
     def _ask(
         self, context: ActionContext, config: Config, disks: list[str], **options: object
@@ -208,6 +212,11 @@ class DeleteSnapshot(_SnapshotAction):
                 return super().run(context)
             finally:
                 on_progress.reset(token)
+
+    def remaining(self, images: dict[str, Path]) -> dict[str, Path]:
+        found = {disk: one for disk, image in images.items() if (one := self._find(image))}
+        is_interrupted = not all(one.is_intact for one in found.values())
+        return {disk: images[disk] for disk in found} if is_interrupted else images
 
     def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
         age = Fact(f"created {taken}", f"It was created on {taken}")
