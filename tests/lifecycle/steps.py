@@ -37,7 +37,7 @@ class Command:
 
 @dataclass(frozen=True)
 class Step:
-    """A call of the method `kind` of `Simulation`. It can be replayed in any state."""
+    """A call of `kind` in `Simulation`, `rebuilds` or `cycles`. It can be replayed in any state."""
 
     kind: str
     arguments: tuple[Any, ...] = ()
@@ -87,6 +87,9 @@ class Chooser:
             (3, lambda: Step("restart", (random.choice(("SIGTERM", "SIGKILL")),))),
             (2, lambda: Step("stop")),
             (0.6, lambda: Step("lose_volume")),
+            (0.6, lambda: Step("lose_disk", (self._disk,))),
+            (0.6, lambda: Step("lose_state")),
+            (0.6, lambda: Step("lose_server", (random.random() < 0.5,))),
         ]
         return random.choices([make for _, make in steps], [weight for weight, _ in steps])[0]()
 
