@@ -84,8 +84,8 @@ class View:
 
     def summary(self) -> set[object]:
         """Return the facts that a dry run or a rejected command must not change."""
-        # One records damage. The other is a killed command's draft, which any edit removes.
-        ignored = ("verified.json", ".config.toml.tmp")
+        # One records damage. The others are from a killed command, and any edit removes them.
+        ignored = ("verified.json", ".config.toml.tmp", ".config.toml.old")
         files = (file for file in self.files if file.name not in ignored)
         facts: set[object] = {self.config_text, *map(str, files)}
         for name, disk in self.disks.items():
