@@ -87,13 +87,15 @@ def write_image(
     """
     written = Written()
     old = Records(iter(()) if base is None else read_records(base.path, disk.size_bytes))
+    is_vhdx = format_of(path) is ImageFormat.VHDX
+    is_sparse = file_system.allows_sparse_vhdx if is_vhdx else file_system.may_have_holes
     with (
-        OutputFile(path, space) as file,
+        OutputFile(path, space, is_sparse=is_sparse) as file,
         OutputFile(checksum_file(path), space) as sums,
     ):
         writer = (
-            _VhdxWriter(file, disk, base, is_sparse=file_system.allows_sparse_vhdx)
-            if format_of(path) is ImageFormat.VHDX
+            _VhdxWriter(file, disk, base, is_sparse=is_sparse)
+            if is_vhdx
             else _RawWriter(file, disk, base)
         )
         records = bytearray()

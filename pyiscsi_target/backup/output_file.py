@@ -33,13 +33,14 @@ class OutputFile:
     """A new file whose writes are synced and read back from the medium, in a second thread.
 
     This also keeps a backup from filling the page cache that hosts depend on. No range may be
-    written twice. Raises StorageError and OSError.
+    written twice. Unless the file `is_sparse`, the gaps between writes take space as well. Raises
+    StorageError and OSError.
     """
 
-    def __init__(self, path: Path, space: SpacePlan) -> None:
+    def __init__(self, path: Path, space: SpacePlan, *, is_sparse: bool = True) -> None:
         self.path = path
         self.written_bytes = 0
-        self._space = space
+        self._space, self._is_sparse = space, is_sparse
         self._file = FileIO(path, "x+", opener=private)
         self.fd = self._file.fileno()
         self._checker = ThreadPoolExecutor(1, "read back")
@@ -55,7 +56,7 @@ class OutputFile:
         self._file.close()
 
     def write(self, offset_bytes: int, data: Buffer) -> None:
-        self._space.take(len(data))
+        self._space.take(len(data) if self._is_sparse else self._gap(offset_bytes + len(data)))
         self._file.seek(offset_bytes)
         _write_all(self._file, data)
         self._ranges.append((offset_bytes, len(data)))
@@ -67,8 +68,13 @@ class OutputFile:
 
     def extend(self, size_bytes: int) -> None:
         """Append zeroes until the file has this size."""
-        if self._file.seek(0, os.SEEK_END) < size_bytes:
+        if gap_bytes := self._gap(size_bytes):
+            if not self._is_sparse:
+                self._space.take(gap_bytes)
             set_length(self.fd, size_bytes)
+
+    def _gap(self, end_bytes: int) -> int:
+        return max(0, end_bytes - self._file.seek(0, os.SEEK_END))
 
     def finish(self) -> None:
         """Return when everything is durable and has been read back."""
@@ -195,6 +201,11 @@ class FileSystem:
         return cls(existing, device, has_holes, has_reflinks, has_permissions, is_ntfs, remote)
 
     @property
+    def may_have_holes(self) -> bool:
+        """Some network file systems have holes but do not report them."""
+        return self.has_holes or self.is_remote
+
+    @property
     def allows_sparse_vhdx(self) -> bool:
         """Whether holes in a VHDX file are free. Windows refuses to mount a sparse one on NTFS."""
         return self.has_holes and not self.is_ntfs and os.name != "nt"
@@ -204,8 +215,7 @@ class FileSystem:
         if not self.has_holes:
             space = SpacePlan(self.directory, "a raw image", {self.device: reserve_bytes})
             fits = size_bytes <= space.spare_bytes()
-            # Some network file systems have holes but do not report them, so try those.
-            if fits or reserve_bytes or not self.is_remote:
+            if fits or reserve_bytes or not self.may_have_holes:
                 return fits
         with _temporary(self.directory) as file:
             try:

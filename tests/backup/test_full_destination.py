@@ -78,6 +78,21 @@ def test_a_backup_leaves_room_for_its_merge(tmp_path):
         assert len(lab.backups()) == 1
 
 
+def test_a_backup_counts_the_gaps_on_a_drive_without_holes(tmp_path):
+    lab = lab_with_data(tmp_path, 0)
+    change(lab, 0, b"data".ljust(MIB, b"\0") * 64)
+    with small_file_system(tmp_path, "exfat") as mounted:
+        lab.destination = mounted / "backups"
+        assert "not enough space" in lab.back_up("--format", "vhdx", status=1)
+
+
+def test_a_copy_counts_whole_blocks_on_a_drive_without_holes(tmp_path):
+    (tmp_path / "a.img").write_bytes(b"data".ljust(32 * MIB, b"\0") * 2)
+    with small_file_system(tmp_path, "exfat") as mounted:
+        error = run("disk", "convert", tmp_path / "a.img", mounted / "a.vhdx", status=1)
+        assert "not enough space" in error
+
+
 def test_the_dry_run_of_an_incremental_backup_counts_only_the_changes(tmp_path):
     lab = lab_with_data(tmp_path, 24 * MIB)
     with small_file_system(tmp_path) as mounted, lab.serving():
@@ -176,6 +191,22 @@ def test_a_restore_that_does_not_fit_leaves_the_reserve_and_a_way_out(tmp_path, 
             run("disk", "restore", "before", "a", "--config", lab.config)
             lab.write("a", 0, new[:4096])
         assert read_image(lab.directory / "a.vhdx") == new
+
+
+def test_a_restore_counts_the_ranges_that_were_zeroed_after_a_snapshot(tmp_path):
+    async def trim(path):
+        async with open_image(path, read_only=False, parent_folders=None) as image:
+            for at in range(0, 8 * MIB, MIB):  # parts of blocks, which the child keeps as holes
+                await image.deallocate(at, MIB // 2)
+
+    with small_file_system(tmp_path) as mounted:
+        lab = lab_with_vhdx(mounted, tmp_path, random.Random(1).randbytes(8 * MIB))
+        lab.back_up()
+        run("disk", "snapshot", "before", "a", "--config", lab.config)
+        asyncio.run(trim(lab.directory / "a.vhdx"))
+        usage = shutil.disk_usage(mounted)
+        (mounted / "filler").write_bytes(bytes(usage.free - usage.total // 10 - MIB))
+        assert "it needs 4 MiB" in restore(lab, "--dry-run", status=1)
 
 
 def test_a_restore_counts_the_blocks_that_a_raw_disk_shares_with_a_snapshot(tmp_path):

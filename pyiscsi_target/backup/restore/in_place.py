@@ -87,9 +87,15 @@ class Estimate:
     async def _allocated(self, start: int, end: int) -> int:
         """Return how much of a range has space in the file that receives the writes."""
         end, total = min(end, self._store.size_bytes), 0
-        if (image := self._child or self._image) is not None:
-            runs = image.own_runs(start, end)
-            return sum([length async for _, length, source in runs if source is Source.FILE])
+        if (image := self._child or self._image) is None:
+            return await self._mapped(start, end)
+        async for first, length, source in image.own_runs(start, end):
+            if source is Source.FILE:  # with holes, a zeroed range belongs to it but has no space
+                total += length if self._image else await self._mapped(first, first + length)
+        return total
+
+    async def _mapped(self, start: int, end: int) -> int:
+        total = 0
         while start < end:
             for extent in await self._store.extents(start, end - start, _EXTENTS):
                 total += extent.length_bytes * (extent.state is not Provisioning.DEALLOCATED)

@@ -8,6 +8,7 @@ from ...util.memory import page_aligned
 from ..base import BackingStore, ImageKind, StorageError, StorageFault
 from ..blocks.buffers import all_zero, same
 from ..blocks.content import CHUNK_BYTES, data_chunks, read_into
+from ..blocks.image import BlockImage
 from ..create import NewImage
 from ..dirty_bitmap import CHUNK_BYTES as _GRAIN_BYTES  # the shortest run that becomes a hole
 from ..open import open_image
@@ -38,12 +39,11 @@ class ImageWriter:
     async def _take_space(self, position: int, length_bytes: int) -> None:
         if self._space is None:
             return
+        if isinstance(store := self.store, BlockImage) and not store.has_holes:
+            # The first write to a block allocates all of it.
+            previous, self._block = self._block, position // store.block_bytes
+            length_bytes = store.block_bytes if self._block != previous else 0
         await self._space.take_async(length_bytes)
-        block_bytes = getattr(self.store, "block_bytes", 0)
-        if block_bytes and position // block_bytes != self._block:
-            # On a file system without holes, the first write to a block allocates all of it.
-            self._block = position // block_bytes
-            self._space.check()
 
 
 @asynccontextmanager

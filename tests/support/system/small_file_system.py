@@ -17,8 +17,9 @@ _MAKE = {
     "xfs": ("mkfs.xfs", "-q"),
     "btrfs": ("mkfs.btrfs", "-q"),
     "ntfs": ("mkfs.ntfs", "--quick", "--force"),  # with ntfs-3g, it keeps no permissions
+    "exfat": ("mkfs.exfat",),  # has no holes
 }
-_LEAST_BYTES = {"ext4": 48 * MIB, "xfs": 300 * MIB, "btrfs": 120 * MIB, "ntfs": 64 * MIB}
+_LEAST_MIB = {"ext4": 48, "xfs": 300, "btrfs": 120, "ntfs": 64, "exfat": 48}
 
 
 @contextlib.contextmanager
@@ -32,12 +33,13 @@ def small_file_system(
     if not hasattr(os, "geteuid") or os.geteuid():
         pytest.skip("needs root")
     command = [tool(_MAKE[kind][0]), *_MAKE[kind][1:]]
-    image = sparse_image(directory / f"{kind}.fs", size_bytes or _LEAST_BYTES[kind])
+    image = sparse_image(directory / f"{kind}.fs", size_bytes or _LEAST_MIB[kind] * MIB)
     mounted = directory / f"mounted-{kind}"
     mounted.mkdir()
     subprocess.run([*command, str(image)], check=True, capture_output=True)
+    driver = ["-t", "exfat-fuse"] if kind == "exfat" and tool("mount.exfat-fuse") else []
     done = subprocess.run(
-        ["mount", "-o", "loop", str(image), str(mounted)], capture_output=True, text=True
+        ["mount", *driver, "-o", "loop", str(image), str(mounted)], capture_output=True, text=True
     )
     if done.returncode:
         pytest.skip(f"needs loop devices and a kernel with {kind}")
