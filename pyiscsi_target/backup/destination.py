@@ -346,13 +346,6 @@ def locked(directory: Path) -> Iterator[None]:
         raise open_error(error, str(error.filename or directory)) from error
 
 
-def remove_unfinished(destination: Path) -> None:
-    """Remove what a killed command has left, unless the destination is in use or unreachable."""
-    if any(os.path.lexists(destination / one) for one in (UNFINISHED, REMOVED)):
-        with suppress(ExpectedError), locked(destination):
-            pass
-
-
 @contextmanager
 def new_backup(destination: Path, time_s: float) -> Iterator[tuple[Path, Path]]:
     """Yield a temporary directory to fill, and the name that it gets if the block succeeds.

@@ -4,6 +4,7 @@ A VHDX image that a later backup depends on is not deleted, but merged (see `mer
 is first marked as being removed, so that the next command finishes an interrupted removal.
 """
 
+import errno
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -24,6 +25,7 @@ from .destination import (
     LOCK,
     REMOVED,
     REMOVING,
+    UNFINISHED,
     Backup,
     Image,
     directories_in,
@@ -64,6 +66,19 @@ def changing(destination: Path) -> Iterator[None]:
             with suppress(OSError):  # some file systems have no links
                 if any(destination.glob(f"*/{DISKS}/*.vhdx")):
                     (destination / REMOVED).symlink_to(LOCK)
+
+
+def has_unfinished(destination: Path) -> bool:
+    """Return whether a killed command has left files that `remove_unfinished` would remove."""
+    is_destination = os.path.exists(destination / LOCK)
+    return is_destination and any(os.path.isdir(destination / one) for one in (UNFINISHED, REMOVED))
+
+
+def remove_unfinished(destination: Path) -> None:
+    """Remove what a killed command has left, unless the destination is in use or unreachable."""
+    if has_unfinished(destination):
+        with suppress(ExpectedError), changing(destination):  # taking the lock removes them
+            pass
 
 
 def interrupted_removals(destination: Path) -> list[Path]:
@@ -206,19 +221,30 @@ class Pruner:
             space = self.require_space(path, merges)
             write_private(path / REMOVING, b"")
             sync_directory(path)
-            self._forget(path)
-            for name in MANIFESTS:  # older versions do not know the marker
-                remove(path / name, missing_ok=True)
-            for file in [*path.rglob("*")]:  # on a full drive, this makes room for the VHDX log
-                if file.is_file() and file not in merges and file.name != REMOVING:
-                    with suppress(OSError):
-                        remove(file)
+            self._remove_files(path, merges)  # on a full drive, this makes room for the VHDX log
             self._merge(merges, space)
-        # A partly deleted backup must not look like one.
-        rename(path, path.parent / REMOVED, LONG_RETRY_S)
+        removed = path.parent / REMOVED  # a partly deleted backup must not look like one
+        try:
+            rename(path, removed, LONG_RETRY_S)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:  # XFS may need a block for the new name
+                raise
+            if not path.is_symlink():
+                self._remove_files(path, {})
+            removed = path
         self._forget(path)
-        remove_tree(path.parent / REMOVED)
+        remove_tree(removed)
         return merges
+
+    def _remove_files(self, path: Path, merges: Merges) -> None:
+        """Delete a backup's files in place, except for the images that will be merged."""
+        self._forget(path)
+        for name in MANIFESTS:  # first, because older versions do not know the marker
+            remove(path / name, missing_ok=True)
+        for file in [*path.rglob("*")]:
+            if file.is_file() and file not in merges and file.name != REMOVING:
+                with suppress(OSError):
+                    remove(file)
 
     def _forget(self, path: Path) -> None:
         for backup in [one for one in self._backups if one.path == path]:

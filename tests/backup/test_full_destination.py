@@ -9,6 +9,7 @@ import shutil
 import pytest
 
 from pyiscsi_target.admin.actions.backups.restore import RestoreDisk
+from pyiscsi_target.backup import pruning
 from pyiscsi_target.backup.restore import in_place
 from pyiscsi_target.disks import restore_marker
 from pyiscsi_target.storage.base import StorageError, StorageFault
@@ -227,17 +228,32 @@ def test_a_restore_counts_the_blocks_that_a_raw_disk_shares_with_a_snapshot(tmp_
 
 @pytest.mark.parametrize("leftover", [".unfinished", ".removed"])
 def test_forgetting_a_destination_removes_what_a_killed_command_has_left(lab, leftover):
-    lab.back_up()
-    (lab.destination / leftover).mkdir()
-    run("backups", "forget", lab.config, lab.destination)
-    assert not (lab.destination / leftover).exists()
+    lab.back_up("--format", "vhdx")
+    for _ in ("known", "forgotten"):
+        (lab.destination / leftover).unlink(missing_ok=True)
+        (lab.destination / leftover).mkdir()
+        run("backups", "forget", lab.config, lab.destination)
+        assert not (lab.destination / leftover).is_dir()
+        assert (lab.destination / ".removed").is_symlink()  # keeps old versions from pruning
     assert len(lab.backups()) == 1
 
 
-def test_a_restore_that_cannot_write_its_marker_leaves_the_disk_online(lab, monkeypatch):
-    def no_space(*_):
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+def no_space(*_):
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
+
+def test_a_backup_can_be_deleted_although_there_is_no_space_to_rename_it(lab, monkeypatch):
+    for _ in range(3):
+        lab.back_up("--format", "vhdx")
+    monkeypatch.setattr(pruning, "rename", no_space)  # on XFS, if the directory would have to grow
+    oldest, middle, newest = lab.backups()
+    for backup in (newest, oldest):
+        run("backups", "delete", lab.config, backup)
+    assert lab.backups() == [middle]
+    assert lab.restored() == lab.disks
+
+
+def test_a_restore_that_cannot_write_its_marker_leaves_the_disk_online(lab, monkeypatch):
     lab.back_up()
     monkeypatch.setattr(restore_marker, "give_to_owner", no_space)  # once the file exists
     assert "a.restoring: No space left" in restore(lab, status=1)

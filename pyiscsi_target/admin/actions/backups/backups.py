@@ -17,9 +17,9 @@ from ....backup.destination import (
     images_by_disk,
     is_backup,
     local_directory,
-    remove_unfinished,
 )
 from ....backup.offline_lock import holding
+from ....backup.pruning import has_unfinished, remove_unfinished
 from ....backup.verification import changed_files, problems_of, verify_images
 from ....config.model import Config
 from ....util.errors import UsageError
@@ -184,7 +184,8 @@ class ForgetDestination(Action):
         known, folder = known_destinations(config), Path(os.path.abspath(self.folder))
         if folder not in known:  # older versions accepted paths that are now rejected
             folder = local_directory(self.folder)
-        if folder not in known:
+        is_allowed = not context.from_web_ui or is_permitted(config, folder)
+        if folder not in known and not (is_allowed and has_unfinished(folder)):
             others = ", ".join(map(str, known)) or "none"
             raise UsageError(f"{folder}: is not a known destination; the server knows: {others}")
         if context.dry_run:
@@ -192,9 +193,10 @@ class ForgetDestination(Action):
             changes = (change("removed", f"destination {folder}", details),)
             return Outcome(changes=changes).with_result(folder=str(folder))
         report(config.server.state_dir, folder, forget=True)
-        with suppress(NotRunning):
-            ask(config.server.state_dir, "forget_changes", destination=known[folder].id)
-        if not context.from_web_ui or is_permitted(config, folder):
+        if folder in known:  # a recovered server does not know it yet
+            with suppress(NotRunning):
+                ask(config.server.state_dir, "forget_changes", destination=known[folder].id)
+        if is_allowed:
             remove_unfinished(folder)
         line = f"Forgot the destination {folder}. Its backups were not deleted."
         return Outcome((line,)).with_result(folder=str(folder))
