@@ -99,10 +99,11 @@ def list_snapshots(image: Path, *, entries: Iterable[Path] | None = None) -> lis
 
 
 def remove_snapshot_leftovers(image: Path) -> None:
-    """Delete the labels, marks and partial copies of snapshots that do not exist.
+    """Delete what killed commands have left: partial copies, and marks of missing snapshots.
 
     The caller has locked the image. Raises OSError.
     """
+    remove(replacement_for(image), missing_ok=True)
     endings = "|".join(map(re.escape, (".json", ".deleting", f".tmp{image.suffix}")))
     found = (re.fullmatch(rf"\.?(.+)(?:{endings})", name) for name in os.listdir(image.parent))
     for snapshot in _candidates(image, (image.parent / one[1] for one in found if one)).values():

@@ -20,7 +20,7 @@ from ....storage.file.allocation import space_used
 from ....storage.file.durability import sync_directory
 from ....storage.file.file_mark import file_mark
 from ....storage.file.locks import Locks
-from ....storage.file.new_file import remove_leftovers, replacement_for
+from ....storage.file.new_file import remove_leftovers
 from ....storage.formats import format_of
 from ....storage.images import orphans
 from ....storage.images.neighbors import Neighbors
@@ -192,7 +192,6 @@ class DeleteImage(Action):
                     for snapshot in reversed(snapshots):  # first, so that this can be repeated
                         remove(snapshot, missing_ok=True)
                     remove_snapshot_leftovers(path)
-                    remove(replacement_for(path), missing_ok=True)
                     remove(path)
                 remove_leftovers(path.parent)
                 sync_directory(path.parent)
