@@ -129,7 +129,7 @@ def fork(request, inherited):
         status = error.code or 0
     except BaseException as error:
         files = (frame.filename for frame in traceback.extract_tb(error.__traceback__))
-        has_started = any("/pyiscsi_target/" in file for file in files)
+        has_started = sum("/pyiscsi_target/" in file for file in files) > 1  # beyond `main`
         if has_started or not isinstance(error, KeyboardInterrupt):
             traceback.print_exc()
     finally:

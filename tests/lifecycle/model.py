@@ -240,7 +240,8 @@ class Model:
     def _recovered(self, run: Run, path: Path) -> set[Content]:
         """Return what a new image may contain if this command has created it."""
         name = run.command.fields.get("disk") if run.action == "restore-disk" else path.stem
-        return self._contents_in_backup(run, re.sub(r"-\d+$", "", name), None)
+        names = {name, re.sub(r"-\d+$", "", name)}  # a name that is taken gets a number
+        return set().union(*(self._contents_in_backup(run, one, None) for one in names))
 
     def _check_identity(self, name: str, disk: Json, image: Image, before: View) -> None:
         stayed = any(one["path"] == disk["path"] for one in before.disks.values())

@@ -122,7 +122,8 @@ async def _delete_foreign_images(life: Simulation) -> None:
     for path, image in [*life.model.images.items()]:
         if image.is_foreign and path.exists():
             life.log(f"# {path} is deleted by hand")
-            for file in [*path.parent.glob(f"{path.stem}@*{path.suffix}*"), path]:
+            snapshots = path.parent.glob(f"{path.stem}@*{path.suffix}*")
+            for file in [*snapshots, *path.parent.glob(f".{path.stem}[.@]*"), path]:
                 file.unlink(missing_ok=True)
             del life.model.images[path]
     life.view = await life.lab.view()
