@@ -94,6 +94,17 @@ def test_a_copy_counts_whole_blocks_on_a_drive_without_holes(tmp_path):
         assert "not enough space" in error
 
 
+def test_a_restored_raw_disk_leaves_the_reserve_on_a_drive_without_holes(tmp_path):
+    with small_file_system(tmp_path, "exfat") as mounted:
+        lab = Lab(tmp_path, {"a": {"path": str(mounted / "a.img")}})
+        lab.setup.server["disk_folders"] = [str(mounted)]
+        size_bytes = (shutil.disk_usage(mounted).free // MIB - 2) // 2 * MIB  # fits twice
+        (mounted / "a.img").write_bytes(bytes(size_bytes))
+        lab.back_up()
+        assert "becomes a dynamic VHDX" in restore(lab, "--as-copy")
+        assert shutil.disk_usage(mounted).free > 8 * MIB
+
+
 def test_the_dry_run_of_an_incremental_backup_counts_only_the_changes(tmp_path):
     lab = lab_with_data(tmp_path, 24 * MIB)
     with small_file_system(tmp_path) as mounted, lab.serving():

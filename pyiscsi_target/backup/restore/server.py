@@ -270,13 +270,14 @@ class ImageRestore:
         self, images: Sequence[Image], inform: Inform
     ) -> Iterator[tuple[str, NewImage]]:
         """Yield the image to create for each disk: a dynamic VHDX if a raw one does not fit."""
-        raw_bytes = 0  # without sparse files, each raw image takes space from the next
+        # Without sparse files, each raw image takes space from the next.
+        taken_bytes = self._space.reserves.get(self._file_system.device, 0)
         for image in images:
             size_bytes, image_format = image.entry.size_bytes, self._usual_format(image)
             kind = ImageKind.FIXED if image.entry.fixed else ImageKind.DYNAMIC
             if image_format is ImageFormat.RAW:
-                if self._file_system.fits_raw(size_bytes, raw_bytes):
-                    raw_bytes += size_bytes
+                if self._file_system.fits_raw(size_bytes, taken_bytes):
+                    taken_bytes += size_bytes
                 else:
                     inform(logging.WARNING, self._explain_vhdx(image))
                     image_format, kind = ImageFormat.VHDX, ImageKind.DYNAMIC

@@ -212,14 +212,15 @@ class RestoreDisk(Action):
             raise UsageError(f"{new_file}: is missing; create it with `disk create`, then restore")
         require_creatable(new_file, base_dir_of(context.file))
         require_possible(new_file, wanted := self._new_image(config, image, entry.size_bytes))
+        space = _restore_space(config, new_file)
         if disk.image_format is ImageFormat.RAW:
-            directory = next(one for one in new_file.parents if one.is_dir())
-            if not FileSystem.probe(directory).fits_raw(entry.size_bytes, 0):
+            drive = FileSystem.probe(next(one for one in new_file.parents if one.is_dir()))
+            if not drive.fits_raw(entry.size_bytes, space.reserves.get(drive.device, 0)):
                 raise ExpectedError(
                     f"{new_file}: a raw image of {format_size(entry.size_bytes)} does not fit"
                     ' there; in the config, give the disk a .vhdx path and format = "vhdx"'
                 )
-        require_space(_restore_space(config, new_file), [(image, wanted)])
+        require_space(space, [(image, wanted)])
         response: Json = {"users": [], "harmful": None, "size_bytes": 0, "is_open": False}
         with suppress(NotRunning):
             response = ask(config.server.state_dir, "restore_disk", file_is_missing=True, **request)
