@@ -221,6 +221,20 @@ def test_a_restore_counts_the_ranges_that_were_zeroed_after_a_snapshot(tmp_path)
         assert "it needs 4 MiB" in restore(lab, "--dry-run", status=1)
 
 
+def test_a_restore_does_not_mistake_metadata_for_allocated_blocks(tmp_path):
+    with small_file_system(tmp_path) as mounted:
+        lab = lab_with_vhdx(mounted, tmp_path, random.Random(1).randbytes(2 * MIB))
+        lab.back_up()
+        with lab.serving():
+            lab.write("a", 0, b"x" * 2 * MIB)
+            run("disk", "snapshot", "before", "a", "--config", lab.config)
+            lab.write("a", 0, b"y" * MIB)
+            assert (lab.directory / "a.vhdx").stat().st_blocks * 512 > 2 * MIB
+            fill_up(mounted)
+            assert "it needs 1 MiB" in restore(lab, "--force", status=1)
+        assert read_image(lab.directory / "a.vhdx") == b"y" * MIB + b"x" * MIB
+
+
 def test_a_restore_counts_the_blocks_that_a_raw_disk_shares_with_a_snapshot(tmp_path):
     old, new = (random.Random(seed).randbytes(16 * MIB) for seed in (1, 2))
     with small_file_system(tmp_path, "xfs") as mounted:

@@ -18,6 +18,7 @@ from ...storage.dirty_bitmap import BLOCK_BYTES
 from ...storage.file.allocation import shared_bytes
 from ...storage.raw import RawStore
 from ...storage.space import SpacePlan
+from ...storage.vhdx.disk import VhdxDisk
 from ...util.threads import run_in_thread
 
 _COMPARED_BYTES = 4096  # a multiple of every block size
@@ -40,10 +41,12 @@ class Estimate:
     """
 
     def __init__(self, store: BackingStore, room: Room | None) -> None:
-        self._is_allocated = room is not None and room.is_allocated
         self.need_bytes = 0  # the peak, because space is also freed on the way
         self._store, self._net_bytes, self._last_unit = store, 0, -1
         image = next((one for one in layers(store) if isinstance(one, BlockImage)), None)
+        # The metadata of a dynamic image can make its file as large as the disk.
+        is_fixed = isinstance(image, VhdxDisk) and image.metadata.leave_block_allocated
+        self._is_allocated = room is not None and room.is_allocated and (image is None or is_fixed)
         self._raw = next((one for one in layers(store) if isinstance(one, RawStore)), None)
         self._child = image if image and image.parent else None
         self._image = image if image and not image.has_holes else None  # allocates whole blocks
