@@ -10,6 +10,7 @@ import pytest
 
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.storage.file.engine import blocking
+from pyiscsi_target.util.spare_space import keep_spare_space
 from tests.support.protocol.peer import Peer
 from tests.support.servers import live
 from tests.support.servers.server import Setup, serving
@@ -109,6 +110,8 @@ async def rewrite(server, number):
 @pytest.mark.parametrize("name", ["disk.vhdx", "disk.vhd"])
 def test_trimmed_space_is_reused_on_a_file_system_without_holes(tmp_path, name):
     setup, sizes = Setup({"disk": {"path": name, "size": "128MiB"}}), []
+    (tmp_path / "state").mkdir(mode=0o700)
+    keep_spare_space(tmp_path / "state")  # or the server would write it during the first trim
     for number in range(3):
         with serving(setup, tmp_path, command=denying(["fallocate"], "EOPNOTSUPP")) as server:
             assert asyncio.run(rewrite(server, number)) < MIB
