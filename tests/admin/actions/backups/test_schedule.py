@@ -168,7 +168,7 @@ async def test_api_starts_a_job_in_a_backup_folder_that_does_not_exist_yet(tmp_p
     async with serving_web_api(tmp_path, disks=DISKS, server={"backup_folder": "backups"}) as page:
         await page.do(await page.preview("add-backup-job", name="a", folder=str(folder)))
         await page.do(await page.preview("run-backup-job", name="a"))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(10 * PATIENCE_S):  # the job's process has a low priority
             while (await jobs_of(page.config))[0]["running"]:  # noqa: ASYNC110
                 await asyncio.sleep(0.2)
     assert len(backups_in(folder)) == 1
