@@ -14,7 +14,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "4f41412f"
+PREVIOUS = "79b5e216"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -55,24 +55,20 @@ COMMANDS = {
         f"target disable config.toml {TARGET}",
         f"target enable config.toml {TARGET}",
     ],
-    "0da55953": [
+    "756d7015": [
         "health config.toml",
         "schedule add config.toml nightly nightly --time 03:00",
         "schedule list config.toml",
         "schedule remove config.toml nightly",
-    ],
-    "756d7015": [
         "disk describe config.toml raw scratch",
         "disk list config.toml --disk raw",
         f"target change config.toml {TARGET} --alias lab",
     ],
-    "9dd97130": [
+    PREVIOUS: [
         "disk snapshot three vhdx --description text --config config.toml",
         "schedule add-snapshots config.toml hourly vhdx --every 1",
         "schedule remove config.toml hourly",
         "notification list config.toml",
-    ],
-    PREVIOUS: [
         "portal list config.toml",
         "backup config.toml copies",
         "backups restore config.toml copies vhdx --as-copy --name copy",
