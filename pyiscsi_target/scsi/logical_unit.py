@@ -112,7 +112,7 @@ class LogicalUnit:
         self.maximum_transfer_blocks = limits.MAXIMUM_TRANSFER_LENGTH_BYTES // self.block_size
         self.inline_read_blocks = limits.INLINE_READ_MAX_BYTES // self.block_size
         self.read_only = settings.read_only or store.capabilities.read_only
-        self.thin = settings.thin and store.capabilities.deallocate_granularity_bytes > 0
+        self.thin = settings.thin and store.capabilities.is_thin
         self.anchors = self.thin and store.capabilities.anchors
         self._update_readiness()
 
@@ -123,7 +123,7 @@ class LogicalUnit:
         to it meanwhile, so every nexus is notified that the medium may have changed.
         """
         returns = store.is_ready and not self.store.is_ready
-        before = self.settings
+        before, was_thin = self.settings, self.thin
         if store is not self.store:
             self.last_failure = None
         self._use_store(store, settings)
@@ -133,7 +133,7 @@ class LogicalUnit:
         self._update_size()
         if settings != before and self.mode.apply_settings(settings):
             self.attentions.establish_for_others(Asc.MODE_PARAMETERS_CHANGED)
-        elif settings != before and not returns:
+        elif (settings != before or self.thin != was_thin) and not returns:
             self.attentions.establish_for_others(Asc.INQUIRY_DATA_HAS_CHANGED)
 
     def content_replaced(self) -> None:

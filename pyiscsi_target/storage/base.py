@@ -80,6 +80,12 @@ class Capabilities:
     anchors: bool = False  # the medium can reserve space without data, and report where it has
     physical_block_bytes: int = 512  # the medium's preferred unit
     logical_block_bytes: int = 512  # the smallest unit of a block device
+    stays_thick: bool = False  # it has replaced a fully provisioned image, as after a snapshot
+
+    @property
+    def is_thin(self) -> bool:
+        """Whether initiators may unmap its blocks."""
+        return self.deallocate_granularity_bytes > 0 and not self.stays_thick
 
 
 # Extents

@@ -40,6 +40,8 @@ class NewImage:
     size_bytes: int
     block_bytes: int = 0
     sector_bytes: int = 0
+    physical_sector_bytes: int = 0  # only a VHDX records it; a child always has its parent's
+    stays_thick: bool = False  # of a child; see `Capabilities`
 
 
 def require_possible(path: Path, image: NewImage) -> None:
@@ -132,7 +134,7 @@ def _fill_vhd(file: ImageFile, path: Path, image: NewImage, parent: BackingStore
     is_fixed = image.kind is ImageKind.FIXED
     if is_fixed and image.block_bytes:
         raise _invalid(path, "a fixed VHD has no block size")
-    record = _vhd_parent(path, parent) if image.kind is ImageKind.DIFFERENCING else None
+    record = _vhd_parent(path, image, parent) if image.kind is ImageKind.DIFFERENCING else None
     try:
         if is_fixed:
             new = new_fixed(image.size_bytes)
@@ -149,20 +151,24 @@ def _fill_vhd(file: ImageFile, path: Path, image: NewImage, parent: BackingStore
         file.write_blocking(offset, data)
 
 
-def _vhd_parent(path: Path, parent: BackingStore | None) -> ParentOfNew:
+def _vhd_parent(path: Path, image: NewImage, parent: BackingStore | None) -> ParentOfNew:
     if not isinstance(parent, FixedVhd | VhdDisk):
         raise _invalid(path, "the parent of a VHD must be a VHD")
     parent_path = Path(parent.file.name)
-    return ParentOfNew(parent_path.name, parent.footer, paths_between(path, parent_path))
+    paths = paths_between(path, parent_path)
+    return ParentOfNew(parent_path.name, parent.footer, paths, image.stays_thick)
 
 
 def _fill_vhdx(file: ImageFile, path: Path, image: NewImage, parent: BackingStore | None) -> None:
     link, disk_id, block_bytes, sector_bytes = None, None, image.block_bytes, image.sector_bytes
+    is_512n = image.physical_sector_bytes == SECTOR_BYTES >= sector_bytes
+    physical_bytes = SECTOR_BYTES if is_512n else 4096
     if image.kind is ImageKind.DIFFERENCING:
         if not isinstance(parent, VhdxDisk):
             raise _invalid(path, "the parent of a VHDX must be a VHDX")
         link = ParentLink(parent.data_write_guid, paths_between(path, Path(parent.file.name)))
-        disk_id = parent.metadata.disk_id
+        # [MS-VHDX] 2.6.1.2: A child copies the items that describe the virtual disk.
+        disk_id, physical_bytes = parent.metadata.disk_id, parent.metadata.physical_sector_bytes
         block_bytes = block_bytes or child_block_bytes(image.size_bytes, parent.block_bytes)
         sector_bytes = sector_bytes or parent.capabilities.logical_block_bytes
     disk = NewDisk(
@@ -170,8 +176,10 @@ def _fill_vhdx(file: ImageFile, path: Path, image: NewImage, parent: BackingStor
         image.kind,
         block_bytes,
         sector_bytes or SECTOR_BYTES,
+        physical_bytes,
         parent=link,
         disk_id=disk_id,
+        stays_thick=image.stays_thick,
     )
     create_vhdx(file, disk)
 

@@ -32,6 +32,7 @@ class OverlayStore(BlockImage):
             read_only=False,
             volatile=True,
             deallocate_granularity_bytes=_ALIGNMENT_BYTES,
+            stays_thick=False,
             anchors=file.anchors,
         )
         block_count = -(-image.size_bytes // BLOCK_BYTES)

@@ -269,7 +269,8 @@ def _sized(wanted: NewImage, disk: BackingStore) -> NewImage:
     if sector <= 0:
         raise StorageError(StorageFault.INVALID, "the sector size must be greater than 0")
     size = -(-disk.size_bytes // sector) * sector
-    return NewImage(wanted.format, wanted.kind, size, wanted.block_bytes, sector)
+    physical = disk.capabilities.physical_block_bytes
+    return NewImage(wanted.format, wanted.kind, size, wanted.block_bytes, sector, physical)
 
 
 async def _copy(disk: BackingStore, copy: ImageWriter) -> None:

@@ -31,8 +31,9 @@ def create_child(
     """Create a differencing image of `parent` at `path`, atomically and durably.
 
     The child has the parent's format and, by default, its size. The parent's own
-    ancestors may be in its directory or in `parent_folders`. Pass `is_new=False` to suppress the
-    log event when the file will replace another one. See `new_image` for the rest.
+    ancestors may be in its directory or in `parent_folders`. Pass `is_new=False` if the file will
+    replace a disk's image: it is then not logged, and is thin only if the parent is. See
+    `new_image` for the rest.
     """
     folders = None if parent_folders is None else (*folders_of(parent), *parent_folders)
     with open_image(parent, read_only=True, parent_folders=parent_folders, locks=locks) as disk:
@@ -41,6 +42,7 @@ def create_child(
             ImageKind.DIFFERENCING,
             disk.size_bytes if size_bytes is None else size_bytes,
             block_bytes,
+            stays_thick=not (is_new or disk.capabilities.is_thin),
         )
         with new_image(path, image, disk, overwrite=overwrite, owner=owner) as temporary:
             try:  # verify that it finds its parent and that the chain is not too long

@@ -13,6 +13,7 @@ from .format import (
     HEADER_BYTES,
     NO_OFFSET,
     SECTOR,
+    STAYS_THICK_VERSION,
     DiskType,
     Footer,
     Header,
@@ -45,6 +46,7 @@ class ParentOfNew:
     name: str
     footer: Footer
     paths: ParentPaths
+    stays_thick: bool = False
 
 
 def new_fixed(size_bytes: int) -> NewVhd:
@@ -65,11 +67,13 @@ def new_dynamic(
     (INVALID).
     """
     disk_type = DiskType.DIFFERENCING if parent else DiskType.DYNAMIC
-    footer = _new_footer(disk_type, size_bytes, VHD_DYNAMIC_MAX_BYTES).pack()
+    footer = _new_footer(disk_type, size_bytes, VHD_DYNAMIC_MAX_BYTES)
+    if parent and parent.stays_thick:
+        footer = replace(footer, creator_version=STAYS_THICK_VERSION)
     entries = -(-size_bytes // block_bytes)
     _require_blocks(block_bytes, entries)
     table = b"\xff" * _whole_sectors(entries * 4)
-    pieces = [(0, footer), (_TABLE_OFFSET, table)]
+    pieces = [(0, footer.pack()), (_TABLE_OFFSET, table)]
     end = _TABLE_OFFSET + len(table)
     header = Header(table_offset=_TABLE_OFFSET, max_table_entries=entries, block_size=block_bytes)
     if parent:
@@ -84,7 +88,7 @@ def new_dynamic(
             parent_unicode_name=unicode_name(parent.name),
             parent_locators=locator_table(locators),
         )
-    pieces += [(FOOTER_BYTES, header.pack()), (end, footer)]
+    pieces += [(FOOTER_BYTES, header.pack()), (end, footer.pack())]
     return NewVhd(end + FOOTER_BYTES, tuple(pieces))
 
 

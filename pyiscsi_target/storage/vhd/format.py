@@ -33,6 +33,7 @@ EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 # New disks use the creator "win ", for which every reader takes the size from `current_size`. For
 # unknown creators, QEMU takes it from the geometry.
 CREATOR_APPLICATION = b"win "
+STAYS_THICK_VERSION = 0x000A7F01  # as a child's creator version; see `Capabilities.stays_thick`
 XEN_CREATOR = b"tap\0"
 GEOMETRY_CREATORS = frozenset({b"vpc ", b"vs  ", b"qemu"})  # see `Footer.geometry_bytes`
 

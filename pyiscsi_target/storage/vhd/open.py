@@ -17,6 +17,7 @@ from .format import (
     CREATOR_APPLICATION,
     FOOTER_BYTES,
     SECTOR,
+    STAYS_THICK_VERSION,
     DiskType,
     Footer,
     Header,
@@ -62,16 +63,20 @@ def open_vhd(
         parent = _open_parent(file, layout, find_parent, accepts=accepts_parent)
     choose_size(file, layout, parent, served_bytes)
     granularity = ALIGNMENT_BYTES if punches else layout.header.block_size
-    return VhdDisk(Tables(file, layout), _capabilities(file, granularity), parent)
+    stays_thick = parent is not None and layout.footer.creator_version == STAYS_THICK_VERSION
+    return VhdDisk(Tables(file, layout), _capabilities(file, granularity, stays_thick), parent)
 
 
-def _capabilities(file: ImageFile, granularity_bytes: int) -> Capabilities:
+def _capabilities(
+    file: ImageFile, granularity_bytes: int, stays_thick: bool = False
+) -> Capabilities:
     return Capabilities(
         read_only=file.read_only,
         deallocate_granularity_bytes=granularity_bytes,
         anchors=file.anchors,
         physical_block_bytes=ALIGNMENT_BYTES,
         logical_block_bytes=SECTOR,
+        stays_thick=stays_thick,
     )
 
 

@@ -29,6 +29,7 @@ from .format import (
     HEADER_SECTION_BYTES,
     HEADER_VERSION,
     IS_REQUIRED,
+    IS_USER,
     IS_VIRTUAL_DISK,
     LEAVE_BLOCK_ALLOCATED,
     LOG_VERSION,
@@ -44,6 +45,7 @@ from .format import (
     REGION_TABLE_OFFSETS,
     RELATIVE_PATH,
     SECTOR_SIZES,
+    STAYS_THICK_ITEM,
     VHDX_PARENT_LOCATOR,
     BlockState,
     FileIdentifier,
@@ -107,6 +109,7 @@ class NewDisk:
     parent: ParentLink | None = None
     disk_id: UUID | None = None  # a child inherits its parent's ID
     log_bytes: int = 0  # 0 selects a size that suits the block size
+    stays_thick: bool = False  # of a child; see `Capabilities`
 
     @property
     def blocks_of_bytes(self) -> int:
@@ -235,6 +238,8 @@ def _write_metadata(file: ImageFile, disk: NewDisk) -> None:
         (LOGICAL_SECTOR_ITEM, virtual, disk.logical_sector_bytes.to_bytes(4, "little")),
         (PHYSICAL_SECTOR_ITEM, virtual, disk.physical_sector_bytes.to_bytes(4, "little")),
     ]
+    if disk.stays_thick:
+        items.append((STAYS_THICK_ITEM, IS_USER, (1).to_bytes(4, "little")))
     if disk.parent is not None:
         items.append((PARENT_LOCATOR_ITEM, IS_REQUIRED, build_locator(disk.parent)))
     table, content = [MetadataTableHeader(len(items)).pack()], b""

@@ -221,6 +221,7 @@ def _capabilities(tables: Tables) -> Capabilities:
         anchors=file.anchors,
         physical_block_bytes=max(metadata.physical_sector_bytes, metadata.logical_sector_bytes),
         logical_block_bytes=metadata.logical_sector_bytes,
+        stays_thick=metadata.stays_thick,
     )
 
 

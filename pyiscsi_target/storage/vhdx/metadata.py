@@ -37,6 +37,7 @@ from .format import (
     REGION_TABLE_OFFSETS,
     RELATIVE_PATH,
     SECTOR_SIZES,
+    STAYS_THICK_ITEM,
     VHDX_PARENT_LOCATOR,
     VOLUME_PATH,
     FileParameters,
@@ -94,6 +95,7 @@ class Metadata:
     block_bytes: int
     leave_block_allocated: bool
     has_parent: bool
+    stays_thick: bool
     logical_sector_bytes: int
     physical_sector_bytes: int
     disk_id: UUID
@@ -214,6 +216,7 @@ class _Items:
                 message = f"{item.item_id} is required but not supported"
                 raise damaged(file.name, "metadata item", item.offset, message)
         self.system = {item.item_id: item for item in found if not item.flags & IS_USER}
+        self.user = {item.item_id for item in found if item.flags & IS_USER}
 
     def read(self, item_id: UUID) -> bytes:
         """Read a mandatory item."""
@@ -256,6 +259,7 @@ def read_metadata(file: ImageFile, region: Span) -> Metadata:
         block_bytes=size,
         leave_block_allocated=bool(parameters.flags & LEAVE_BLOCK_ALLOCATED) and not has_parent,
         has_parent=has_parent,
+        stays_thick=has_parent and STAYS_THICK_ITEM in items.user,
         logical_sector_bytes=logical,
         physical_sector_bytes=physical,
         disk_id=UUID(bytes_le=items.read(DISK_ID_ITEM)),

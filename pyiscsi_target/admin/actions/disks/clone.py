@@ -200,7 +200,9 @@ def _copy_disk(
         if source in instant.not_ready:
             raise ControlError(f'disk "{source}" is unavailable: {instant.not_ready[source]}')
         disk, pieces = next(instant.read())
-        image = _dynamic_image(space.path, disk.size_bytes, disk.block_size)
+        image = _dynamic_image(
+            space.path, disk.size_bytes, disk.block_size, disk.physical_block_size
+        )
         with new_image(space.path, image, owner=config.server.state_dir) as temporary:
             asyncio.run(write(temporary))
 
@@ -225,10 +227,11 @@ def _copy_snapshot(
     with open_image(
         snapshot, read_only=True, image_format=disk.image_format, parent_folders=directories
     ) as store:
-        image = _dynamic_image(space.path, max(size_bytes, store.size_bytes), disk.block_size)
+        sectors = disk.block_size, store.capabilities.physical_block_bytes
+        image = _dynamic_image(space.path, max(size_bytes, store.size_bytes), *sectors)
         with new_image(space.path, image, owner=config.server.state_dir) as temporary:
             asyncio.run(write(temporary))
 
 
-def _dynamic_image(path: Path, size_bytes: int, block_size: int) -> NewImage:
-    return NewImage(format_of(path), ImageKind.DYNAMIC, size_bytes, sector_bytes=block_size)
+def _dynamic_image(path: Path, size_bytes: int, logical: int, physical: int) -> NewImage:
+    return NewImage(format_of(path), ImageKind.DYNAMIC, size_bytes, 0, logical, physical)
