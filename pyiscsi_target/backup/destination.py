@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from ..disks.images import DOCUMENT
-from ..state.state_file import Document, StateError, decode
+from ..disks.identity_record import DOCUMENT, Records, records_in, seeds_in
+from ..state.state_file import StateError, decode
 from ..storage.file.durability import sync_directory
 from ..storage.file.errors import open_error
 from ..storage.file.os_lock import try_lock
@@ -43,7 +43,6 @@ from .manifest import (
     read_verification,
 )
 from .offline_lock import is_locked
-from .point_in_time import seeds_in
 
 UNFINISHED, REMOVED = ".unfinished", ".removed"
 REMOVING = ".removing"  # in a backup whose images are being merged into later ones
@@ -91,16 +90,17 @@ class Backup:
     @cached_property
     def seeds(self) -> dict[str, str]:
         """The values from which each disk's serial number and WWN are derived, if known."""
-        return seeds_in(self.identities())
+        return seeds_in(self.records)
 
-    def identities(self) -> Document | None:
-        """Return its document of `disks.identities`, or None if that cannot be read."""
+    @cached_property
+    def records(self) -> Records:
+        """The identity records of its server, as far as they can be read."""
         manifest, name = self.manifest, f"{STATE}/{DOCUMENT}.json"
         with suppress(OSError, StateError):
             if manifest is not None and name in manifest.files:
-                return decode(manifest.content_of(name), name).document
-            return decode(read_small(self.path / name), name).document
-        return None
+                return records_in(decode(manifest.content_of(name), name).document)
+            return records_in(decode(read_small(self.path / name), name).document)
+        return {}
 
     def why_denied(self) -> str | None:
         """Return the error if this process may not read the backup, which is not damage."""

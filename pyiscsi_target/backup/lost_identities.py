@@ -12,9 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..config.model import Config
-from ..disks.detached import CREATED
-from ..disks.identities import IDENTITY_KEYS, UNCONFIRMED, identity_of
-from ..disks.images import DOCUMENT
+from ..disks.identities import identity_of
+from ..disks.identity_record import load_records
 from ..scsi.identifiers import Identity
 from ..state.store import StateError, StateReader
 from ..storage.base import StorageError
@@ -33,11 +32,11 @@ class LostIdentity:
 
 def unconfirmed_disks(config: Config, state: StateReader) -> set[str]:
     """Return the disks whose image existed before their identity. Blocking. Raises StateError."""
-    stored = (state.load(DOCUMENT) or {}).get("disks", {})
+    stored = load_records(state)
     return config.disks.keys() & {
         name
         for name, entry in stored.items()
-        if entry.get(UNCONFIRMED) and entry.get("format") and CREATED not in entry
+        if entry.unconfirmed and entry.format and entry.created is None
     }
 
 
@@ -45,22 +44,21 @@ def lost_identities(
     config: Config, state: StateReader, destinations: Iterable[Path], disks: Collection[str]
 ) -> dict[str, LostIdentity]:
     """Return the identities that these disks have lost. Blocking. Raises StateError."""
-    stored = (state.load(DOCUMENT) or {}).get("disks", {})
-    seeds, wanted = {entry.get("seed") for entry in stored.values()}, stored.keys() & disks
+    stored = load_records(state)
+    seeds, wanted = {entry.seed for entry in stored.values()}, stored.keys() & disks
     backups: list[Backup] = []
     for destination in destinations if wanted else ():
         with suppress(StorageError):
             backups += backups_in(destination)
     lost = {}
     for backup in sorted(backups, key=lambda backup: backup.path.name):
-        entries = (backup.identities() or {}).get("disks", {})
         for name, image in backup.images.items():
             if name not in wanted or image.seed is None or image.seed in seeds:
                 continue
             disk = config.disks[name]
             if os.path.normcase(image.entry.was) == os.path.normcase(disk.path):
-                entry = {key: str(entries[name].get(key, "")) for key in IDENTITY_KEYS}
+                entry = backup.records[name]
                 with suppress(StateError):
                     both = (identity_of(name, one, disk) for one in (entry, stored[name]))
-                    lost[name] = LostIdentity(backup.path, entry, *both)
+                    lost[name] = LostIdentity(backup.path, entry.identity_keys, *both)
     return {name: one for name, one in lost.items() if one.former != one.current}

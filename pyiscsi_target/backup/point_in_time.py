@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from ..disks.images import DOCUMENT
+from ..disks.identity_record import DOCUMENT, records_in, seeds_in
 from ..state.store import Document
 from ..storage.copy_before_write import Piece
 from ..storage.dirty_bitmap import DirtyBitmap
@@ -62,10 +62,4 @@ class PointInTime:
     @property
     def seeds(self) -> dict[str, str]:
         """The identity of each disk, by name."""
-        return seeds_in(self.state.get(DOCUMENT))
-
-
-def seeds_in(identities: Document | None) -> dict[str, str]:
-    """Return the identity seeds in the document of `disks.identities`, by disk name."""
-    entries = (identities or {}).get("disks", {})
-    return {name: str(entry["seed"]) for name, entry in entries.items() if "seed" in entry}
+        return seeds_in(records_in(self.state.get(DOCUMENT)))

@@ -14,8 +14,8 @@ from ..config.edit import set_portals
 from ..config.model import Config
 from ..config.pipe import base_dir_of
 from ..config.toml_layout import dump_toml, parse_toml
+from ..disks.identity_record import document_of, records_in
 from ..disks.records import DiskRecord
-from ..disks.restore_marker import RECORD_KEY
 from ..state.store import Document
 from ..storage.formats import ImageFormat
 from ..storage.schemes import is_volatile, without_filters
@@ -44,7 +44,7 @@ _SERVER_KEYS = (
     "web_private_key",
 )
 
-_OLD_FILE_KEYS = ("image", "parent_folders", "served_bytes", RECORD_KEY)  # in a disk's record
+_OLD_FILE_KEYS = ("image", "parent_folders", "served_bytes", "restore")  # in a disk's record
 # Documents about the old server itself. With "place", a restored server would warn of a clone.
 LOCAL_DOCUMENTS = ("hosts", "backups", "backup-jobs", "place")
 
@@ -128,8 +128,7 @@ def portable_state(state: Mapping[str, Document]) -> dict[str, Document]:
 
 def with_new_images(identities: Document, records: Mapping[str, DiskRecord]) -> Document:
     """Return the identities document with these records in place of the old files' records."""
-    entries = dict(identities.get("disks", {}))
+    entries = records_in(identities)
     for name in entries.keys() & records.keys():
-        kept = {key: one for key, one in entries[name].items() if key not in _OLD_FILE_KEYS}
-        entries[name] = {**kept, **records[name].entry}
-    return {**identities, "disks": entries}
+        entries[name] = entries[name].without(*_OLD_FILE_KEYS) | records[name].entry
+    return document_of(entries)

@@ -4,8 +4,8 @@ from collections.abc import Collection, Mapping
 
 from ..config.model import DiskConfig
 from ..state.store import Document, StateError, StateReader
-from .identities import identity_of, regenerate_identities, seeds_of
-from .images import DOCUMENT
+from .identities import identity_of, regenerate_identities
+from .identity_record import IdentityRecord, changing_records, load_records, parse_record, seeds_of
 from .renaming import release_name
 from .state_router import StateRouter
 
@@ -17,11 +17,11 @@ def owner_of(
     state: StateReader,
 ) -> str | None:
     """Return the one of `disks` that initiators would mistake for `disk` with this identity."""
-    entries: dict[str, Document] = (state.load(DOCUMENT) or {}).get("disks", {})
-    wwn = identity_of("", identity, disk).naa
+    entries, record = load_records(state), parse_record("", identity)
+    wwn = identity_of("", record, disk).naa
     for name in disks.keys() & entries.keys():
         other = identity_of(name, entries[name], disks[name])
-        if entries[name]["seed"] == identity["seed"] or (wwn and other.naa == wwn):
+        if entries[name].seed == record.seed or (wwn and other.naa == wwn):
             return name
     return None
 
@@ -44,8 +44,7 @@ def adopt_identity(
         if other in taken:
             raise StateError(f'disk "{other}" has this WWN, and is still being served')
         regenerate_identities({other: DiskConfig.model_construct(path="")}, state)
-    with state.locked(DOCUMENT):
-        entries = (state.load(DOCUMENT) or {}).get("disks", {})
-        state.save(DOCUMENT, {"disks": {**entries, name: {**identity, "format": None}}})
+    with changing_records(state) as records:
+        records[name] = parse_record(name, identity) | IdentityRecord(format=None)
     for key, document in documents.items():
         state.save(key, document)

@@ -15,6 +15,7 @@ from ..storage.schemes import split, without_filters
 from ..util.threads import run_in_thread
 from .backend import Backend, OpenOptions, ProbeResult
 from .file_checks import require_configured_size, require_not_truncated
+from .identity_record import ImageRecord
 from .records import DiskRecord, last_served, state_errors
 
 _log = logging.getLogger(__name__)
@@ -168,6 +169,8 @@ class Ceph(Backend):
         await run_in_thread(partial(self._remember, size_bytes))
 
     def _remember(self, size_bytes: int) -> None:
-        served = DiskRecord(self.config.image_format, size_bytes, {"path": self.config.path})
+        served = DiskRecord(
+            self.config.image_format, size_bytes, ImageRecord(path=self.config.path)
+        )
         with state_errors():
             self.records.change(self.name, served.entry)

@@ -1,6 +1,6 @@
 """Records which images this server has created, and which of them it has detached.
 
-Both facts are keys in a disk's entry in the identities document, and together they decide whether
+Both facts are in a disk's `IdentityRecord` (`created` and `detached`), and together they decide if
 an image may be deleted. In case of doubt they are dropped, which only prevents the deletion.
 """
 
@@ -16,10 +16,9 @@ from ..state.store import StateReader
 from ..storage.file.file_mark import file_mark
 from ..util.files import remove
 from ..util.permissions import give_to_owner
-from .images import DOCUMENT, Image, has_same_path
+from .identity_record import Detachment, ImageRecord, load_records
+from .images import has_same_path
 
-CREATED = "created"  # true if this server created the image, and has served no other file since
-DETACHED = "detached"  # when the disk was removed from the config; null once it is served again
 # The keys by which initiators recognize a disk and read its data. `disk attach` restores them.
 _KEPT_KEYS = {
     *("serial", "naa", "eui64", "t10_id", "vendor", "product", "revision"),
@@ -43,13 +42,13 @@ class DetachedImage:
     """The config keys that determined its identity and layout."""
 
 
-def detachment_of(image: Path, disk: DiskConfig) -> dict[str, Any] | None:
-    """Return the value of `DETACHED` for a closed image, or None if it is missing. Blocking."""
+def detachment_of(image: Path, disk: DiskConfig) -> Detachment | None:
+    """Describe the detachment of a closed image, or None if it is missing. Blocking."""
     if (modified_ns := _modified_ns(image)) is None:
         return None
-    record = {"time_s": time.time(), "modified_ns": modified_ns, "read_only": disk.read_only}
+    record = Detachment(time_s=time.time(), modified_ns=modified_ns, read_only=disk.read_only)
     settings = disk.model_dump(mode="json", include=_KEPT_KEYS, exclude_defaults=True)
-    return {**record, "settings": settings} if settings else record
+    return record | Detachment(settings=settings) if settings else record
 
 
 def _modified_ns(image: Path) -> int | None:
@@ -59,11 +58,11 @@ def _modified_ns(image: Path) -> int | None:
         return None
 
 
-def is_same_file(stored: Image | None, now: Image) -> bool:
+def is_same_file(stored: ImageRecord | None, now: ImageRecord) -> bool:
     """Return whether both describe the same file at the same path, and not a copy of it."""
-    if stored is None or not stored.get("file"):
+    if stored is None or not stored.file:
         return False
-    return stored["file"] == now.get("file") and has_same_path(stored, now)
+    return stored.file == now.file and has_same_path(stored, now)
 
 
 def recorded_images(state_dir: Path) -> Iterator[DetachedImage]:
@@ -71,28 +70,29 @@ def recorded_images(state_dir: Path) -> Iterator[DetachedImage]:
 
     Blocking. Raises StateError.
     """
-    disks: Mapping[str, Any] = (StateReader(state_dir).load(DOCUMENT) or {}).get("disks", {})
-    for name, entry in disks.items():
-        image, detached = entry.get("image") or {}, entry.get(DETACHED) or {}
-        if not image.get("file") or (path := _locate(image, state_dir)) is None:
+    for name, record in load_records(StateReader(state_dir)).items():
+        if (path := _locate(record.last_image, state_dir)) is None:
             continue
+        detached = record.detached or Detachment()
         yield DetachedImage(
             name,
             path,
-            detached.get("time_s"),
-            is_created=entry.get(CREATED) is True,
-            is_modified=detached.get("modified_ns") != _modified_ns(path),
-            was_read_only=bool(detached.get("read_only")),
-            settings=detached.get("settings") or {},
+            detached.time_s,
+            is_created=record.created is True,
+            is_modified=detached.modified_ns != _modified_ns(path),
+            was_read_only=detached.read_only,
+            settings=detached.settings,
         )
 
 
-def _locate(image: Image, state_dir: Path) -> Path | None:
+def _locate(image: ImageRecord, state_dir: Path) -> Path | None:
     """Return the path of the recorded file, which may have moved with the state directory."""
-    paths = [Path(image["path"])]
-    if image.get("relative"):
-        paths.append((state_dir / image["relative"]).resolve())
-    return next((path for path in paths if file_mark(path) == image["file"]), None)
+    if not (image.file and image.path):
+        return None
+    paths = [Path(image.path)]
+    if image.relative:
+        paths.append((state_dir / image.relative).resolve())
+    return next((path for path in paths if file_mark(path) == image.file), None)
 
 
 # Images that a command creates for the server, which has locked the document

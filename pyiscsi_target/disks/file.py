@@ -33,7 +33,7 @@ from ..storage.unavailable import AbsentStore
 from ..util.permissions import make_directories_for
 from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult
-from .detached import CREATED, DETACHED, detachment_of, is_same_file, take_announcement
+from .detached import detachment_of, is_same_file, take_announcement
 from .file_checks import (
     file_for_snapshots,
     require_configured_size,
@@ -43,11 +43,10 @@ from .file_checks import (
     require_right_file,
     require_same_device,
 )
-from .images import Image, describe_image, device_of, has_same_path, mark_image
+from .identity_record import IdentityRecord, ImageRecord
+from .images import describe_image, has_same_path, mark_image
 from .legacy import LegacySettings, image_chain, legacy_keys, legacy_settings
-from .records import DiskRecord, DiskRecords, Entry, last_served, state_errors
-
-_READ_ONLY = "read_only"  # in the entry of a VHD or VHDX: it was not writable when last served
+from .records import DiskRecord, DiskRecords, last_served, state_errors
 
 _log = logging.getLogger(__name__)
 
@@ -192,7 +191,7 @@ class File(Backend):
         """
         if self.config.image_format is ImageFormat.RAW:
             return False
-        if served is None or (self._entry() or {}).get(_READ_ONLY):
+        if served is None or (self._entry() or IdentityRecord()).read_only:
             return True
         now = describe_image(str(self._path), self.records.store.directory)
         return served.image is not None and not has_same_path(served.image, now)
@@ -211,7 +210,7 @@ class File(Backend):
                     mark(snapshot.path)
 
     def _require_same_device(self, served: DiskRecord | None) -> None:
-        if served is not None and served.image is not None and served.image.get("device"):
+        if served is not None and served.image is not None and served.image.device:
             require_same_device(self.name, self._path, served.image)
 
     def _require_child(self, parent: Path, *, is_new: bool, locks: Locks | None) -> None:
@@ -268,7 +267,7 @@ class File(Backend):
             else legacy_settings(self._entry())
         )
 
-    def _entry(self) -> Entry | None:
+    def _entry(self) -> IdentityRecord | None:
         with state_errors():
             return self.records.of(self.name)
 
@@ -280,21 +279,25 @@ class File(Backend):
             self._knows_served = True
         return self._served
 
-    def _origin(self, served: DiskRecord | None, *, is_new: bool, is_exchanged: bool) -> Entry:
-        """Return the changes to `CREATED` and `DETACHED` for the file that was just opened."""
+    def _origin(
+        self, served: DiskRecord | None, *, is_new: bool, is_exchanged: bool
+    ) -> IdentityRecord:
+        """Return the changes to `created` and `detached` for the file that was just opened."""
         if served is not None and is_exchanged:  # a snapshot must not depend on the state files
-            return {}
-        entry = self._entry() or {}
+            return IdentityRecord()
+        entry, changes = self._entry() or IdentityRecord(), IdentityRecord()
         if served is None:
             is_created = is_new or take_announcement(self._path, self.records.store.directory)
         else:
-            is_created = bool(entry.get(CREATED)) and is_same_file(served.image, self._image())
-        changes = {CREATED: is_created} if is_created != entry.get(CREATED, False) else {}
-        return {**changes, DETACHED: None} if entry.get(DETACHED) else changes
+            is_created = bool(entry.created) and is_same_file(served.image, self._image())
+        if is_created != bool(entry.created):
+            changes = IdentityRecord(created=is_created)
+        return changes | IdentityRecord(detached=None) if entry.detached else changes
 
     def record_detachment(self) -> None:
         with suppress(StateError):  # without the record, the image only cannot be deleted
-            self.records.change(self.name, {DETACHED: detachment_of(self._path, self.config)})
+            detached = detachment_of(self._path, self.config)
+            self.records.change(self.name, IdentityRecord(detached=detached))
 
     async def remember_size(self, size_bytes: int) -> None:
         await run_in_thread(partial(self._remember, size_bytes))
@@ -303,7 +306,7 @@ class File(Backend):
         self,
         size_bytes: int,
         opened: BackingStore | None = None,
-        origin: Entry | None = None,
+        origin: IdentityRecord | None = None,
         *,
         must_save: bool = False,
     ) -> None:
@@ -317,17 +320,17 @@ class File(Backend):
         if opened is not None or image is None:  # later, the path may lead to another file
             image = _with_known_serials(self._image(), image)
         served = DiskRecord(image_format, size, image)
-        more: dict[str, object] = dict(origin or {})
+        more = origin or IdentityRecord()
         if opened is not None and image_format is not ImageFormat.RAW:
             entry = self._entry()
             more |= legacy_keys(opened, legacy_settings(entry))
-            if (entry or {}).get(_READ_ONLY, False) == self._is_writable:
-                more[_READ_ONLY] = not self._is_writable
-        if served == self._served and not more:
+            if (entry or IdentityRecord()).read_only == self._is_writable:
+                more |= IdentityRecord(read_only=not self._is_writable)
+        if served == self._served and not more.stored():
             return
         try:
             with state_errors():
-                self.records.change(self.name, {**served.entry, **more})
+                self.records.change(self.name, served.entry | more)
         except StorageError as error:
             if must_save:
                 raise
@@ -337,20 +340,20 @@ class File(Backend):
             )
         self._served = served
 
-    def _image(self) -> Image:
+    def _image(self) -> ImageRecord:
         """Describe the file at the path. Disks that discard their changes may share one file."""
         image = mark_image(str(self._path), self.records.store.directory)
-        return {**image, "file": None} if self.config.discard_on_exit else image
+        return image | ImageRecord(file=None) if self.config.discard_on_exit else image
 
     def check_device(self, *, is_open: bool, must_open: bool) -> NewDevice:
         image, served = self._image(), self._last_served()
-        if "device" not in image:
+        if not image.is_block_device:
             return super().check_device(is_open=is_open, must_open=must_open)
         replaces_open = is_open and file_id(self._path) != self._file_id
         if replaces_open or (must_open and not is_open):
             accepted = served and replace(served, image=image)
             self._open(accepted, OpenOptions(), dry_run=True).close_blocking()
-        device = device_of(image)
+        device = image.device_identity
         with state_errors():
             owners = self.records.owners_of(device)
         owner = None if self.name in owners else next(iter(owners), None)
@@ -360,7 +363,7 @@ class File(Backend):
         if (served := self._last_served()) is not None:
             image = self._image()
             with state_errors():
-                self.records.change(self.name, {"image": image})
+                self.records.change(self.name, IdentityRecord(image=image))
             self._served = replace(served, image=image)
 
     # While it is open
@@ -418,11 +421,11 @@ def _parent_bytes(store: BackingStore) -> int:
     return total
 
 
-def _with_known_serials(image: Image, before: Image | None) -> Image:
+def _with_known_serials(image: ImageRecord, before: ImageRecord | None) -> ImageRecord:
     """Do not record additional serial numbers: they may be shared with an unplugged device."""
-    known = device_of(before or {}).serials
-    serials = [one for one in device_of(image).serials if one in known]
-    return {**image, "device_serials": serials} if serials else image
+    known = before.device_serials if before else []
+    serials = [one for one in image.device_serials if one in known]
+    return image | ImageRecord(device_serials=serials) if serials else image
 
 
 def file_id(path: Path) -> tuple[int, int] | None:

@@ -41,7 +41,7 @@ from ..storage.vhdx.disk import VhdxDisk
 from ..util import shell
 from ..util.similar_names import SimilarNames
 from ..util.threads import run_in_thread
-from .images import Image, device_of
+from .identity_record import ImageRecord
 from .legacy import image_chain
 from .records import DiskRecord
 
@@ -134,13 +134,13 @@ def parent_warning(image: Path, children: Sequence[Path]) -> str:
     )
 
 
-def require_same_device(name: str, path: Path, served: Image) -> None:
+def require_same_device(name: str, path: Path, served: ImageRecord) -> None:
     """Raise StorageError if `path` now refers to a different device than the one last `served`.
 
     If the path in the config has changed, the operator has chosen the new device. Blocking.
     """
-    own, device = device_of(served), device_at(path)
-    if served.get("path") != str(path) or (device is not None and is_device(own, device)):
+    own, device = served.device_identity, device_at(path)
+    if served.path != str(path) or (device is not None and is_device(own, device)):
         return
     new = DeviceIdentity(None) if device is None else identity_of(device)
     message = f"{path}: is not the same device as before: found {new} instead of {own}"

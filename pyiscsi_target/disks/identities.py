@@ -4,11 +4,12 @@ The serial number and designators of a disk are derived from a random seed. The 
 the disk's name, so its file can be moved, resized or converted. `vendor`, `product` and `serial` in
 the config override the stored values.
 
-The same document records how each disk was last served (`records`) and from which image (`images`).
+`identity_record` describes the stored form.
 """
 
 import secrets
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
 from pathlib import Path
 
 from ..config.model import DiskConfig
@@ -21,14 +22,10 @@ from ..scsi.identifiers import (
     parse_naa,
     seed_of_new_disk,
 )
-from ..state.store import StateError, StateReader, StateStore, is_in_use
-from .detached import CREATED, DETACHED, detachment_of, is_same_file
-from .images import DOCUMENT, assign_images, describe_image, mark_image
-
-UNCONFIRMED = "unconfirmed"  # true if the identity was generated only because none was stored
-IDENTITY_KEYS = ("seed", "serial", "vendor", "product")
-
-_NEVER_SERVED: Mapping[str, str | None] = {"format": None}
+from ..state.store import StateError, StateStore, is_in_use
+from .detached import detachment_of, is_same_file
+from .identity_record import DOCUMENT, IdentityRecord, changing_records, parse_record
+from .images import assign_images, describe_image, mark_image
 
 
 def identities_of(
@@ -41,14 +38,10 @@ def identities_of(
     A disk that is removed from the config keeps its identity, in case it returns. Raises
     StateError, including when a configured `naa` equals the WWN of another disk.
     """
-    with store.locked(DOCUMENT):  # several disks may be opened concurrently
-        stored = dict((store.load(DOCUMENT) or {}).get("disks", {}))
-        new = [name for name in disks if name not in stored]
-        for name in new:
+    with changing_records(store) as stored:
+        for name in [name for name in disks if name not in stored]:
             image = describe_image(disks[name].path, store.directory)
-            stored[name] = {**_new_entry(random_bits), "image": image, UNCONFIRMED: True}
-        if new:
-            store.save(DOCUMENT, {"disks": stored})
+            stored[name] = _new_record(random_bits) | IdentityRecord(image=image, unconfirmed=True)
     identities = {name: identity_of(name, stored[name], disk) for name, disk in disks.items()}
     _require_unique_wwns(disks, identities)
     return identities
@@ -82,48 +75,31 @@ def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
     """
     if not directory.is_dir() or is_in_use(directory):
         return
-    store = StateStore(directory)
-    try:
-        disks = (store.load(DOCUMENT) or {}).get("disks", {})
-        image = mark_image(disk.path, directory)
-        recorded = disks.get(name, {}).get("image") or {}
-        if recorded.get("device") and recorded.get("path") == image.get("path"):
-            return  # the path may lead to another device by now
-        if name not in disks:
+    with closing(StateStore(directory)) as store, changing_records(store) as records:
+        if name not in records:
             return
+        image, recorded = mark_image(disk.path, directory), records[name].last_image
+        if recorded.device and recorded.path == image.path:
+            return  # the path may lead to another device by now
         if recorded != image:
-            if "image" not in disks[name]:  # last served by an older version: see `legacy_settings`
-                disks[name].setdefault("served_bytes", 0)
+            # Last served by an older version: see `legacy_settings`
+            if records[name].image is None and records[name].served_bytes is None:
+                records[name] |= IdentityRecord(served_bytes=0)
             if not is_same_file(recorded, image):
-                disks[name].pop(CREATED, None)
-            assign_images(disks, {name: image})
-        if image.get("file"):
-            disks[name][DETACHED] = detachment_of(Path(image["path"]), disk)
-        store.save(DOCUMENT, {"disks": disks})
-    finally:
-        store.close()
+                records[name] = records[name].without("created")
+            assign_images(records, {name: image})
+        if image.file and image.path:
+            records[name] |= IdentityRecord(detached=detachment_of(Path(image.path), disk))
 
 
 def forget_sizes(names: Iterable[str], directory: Path) -> None:
     """Accept any size for these disks at the next start. Raises StateError."""
     if not directory.is_dir():
         return
-    store = StateStore(directory)
-    try:
-        disks = (store.load(DOCUMENT) or {}).get("disks", {})
-        known = [name for name in names if disks.get(name, {}).get("size_bytes") is not None]
-        for name in known:
-            disks[name]["size_bytes"] = None
-        if known:
-            store.save(DOCUMENT, {"disks": disks})
-    finally:
-        store.close()
-
-
-def seeds_of(store: StateReader) -> dict[str, str]:
-    """Return the identity seed of each disk, by name. Raises StateError."""
-    disks = (store.load(DOCUMENT) or {}).get("disks", {})
-    return {name: entry["seed"] for name, entry in disks.items() if "seed" in entry}
+    with closing(StateStore(directory)) as store, changing_records(store) as records:
+        for name in records.keys() & names:
+            if records[name].size_bytes is not None:
+                records[name] |= IdentityRecord(size_bytes=None)
 
 
 def regenerate_identities(
@@ -135,16 +111,13 @@ def regenerate_identities(
 
     `vendor` and `product` are kept, because initiators select settings by them. Raises StateError.
     """
-    with store.locked(DOCUMENT):
-        stored = (store.load(DOCUMENT) or {}).get("disks", {})
-        changed = {}
+    changed = {}
+    with changing_records(store) as stored:
         for name in [name for name in disks if name in stored]:
-            new = _new_entry(random_bits)
-            before = identity_of(name, stored[name], disks[name])
-            stored[name] = {**stored[name], "seed": new["seed"], "serial": new["serial"]}
-            stored[name].pop(UNCONFIRMED, None)
+            new, before = _new_record(random_bits), identity_of(name, stored[name], disks[name])
+            stored[name] |= IdentityRecord(seed=new.seed, serial=new.serial)
+            stored[name] = stored[name].without("unconfirmed")
             changed[name] = before, identity_of(name, stored[name], disks[name])
-        store.save(DOCUMENT, {"disks": stored})
     return changed
 
 
@@ -155,44 +128,46 @@ def confirm_identities(
 
     Returns the identities of all `disks`. Raises StateError, and then changes nothing.
     """
-    with store.locked(DOCUMENT):
-        stored = (store.load(DOCUMENT) or {}).get("disks", {})
-        for name, entry in former.items():
-            for other in stored.keys() - {name}:
-                if "seed" in entry and stored[other].get("seed") == entry["seed"]:
-                    raise StateError(f'disk "{other}" has the former identity of disk "{name}"')
-            stored[name] |= {key: entry[key] for key in IDENTITY_KEYS if key in entry}
-            stored[name].pop(UNCONFIRMED, None)
+    with changing_records(store) as stored:
+        for name, keys in former.items():
+            if keys:
+                record = parse_record(name, parse_record(name, keys).identity_keys)
+                for other in stored.keys() - {name}:
+                    if stored[other].seed == record.seed:
+                        raise StateError(f'disk "{other}" has the former identity of disk "{name}"')
+                stored[name] |= record
+            stored[name] = stored[name].without("unconfirmed")
         identities = {name: identity_of(name, stored[name], disk) for name, disk in disks.items()}
         _require_unique_wwns(disks, identities)
-        store.save(DOCUMENT, {"disks": stored})
     return identities
 
 
-def _new_entry(random_bits: Callable[[int], int]) -> dict[str, str | None]:
+def _new_record(random_bits: Callable[[int], int]) -> IdentityRecord:
     seed = seed_of_new_disk(random_bits(SEED_BITS))
     identity = Identity.from_seed(seed, vendor=DEFAULT_VENDOR, product=DEFAULT_PRODUCT)
-    return {
-        "seed": f"{seed:016x}",
-        "vendor": identity.vendor,
-        "product": identity.product,
-        "serial": identity.serial,
-        **_NEVER_SERVED,
-    }
+    return IdentityRecord(
+        seed=f"{seed:016x}",
+        vendor=identity.vendor,
+        product=identity.product,
+        serial=identity.serial,
+        format=None,
+    )
 
 
-def identity_of(name: str, stored: Mapping[str, str], disk: DiskConfig) -> Identity:
-    """Return the identity that a disk has with a stored entry. Raises StateError."""
+def identity_of(name: str, stored: IdentityRecord, disk: DiskConfig) -> Identity:
+    """Return the identity that a disk has with a record. Raises StateError."""
     try:
+        if not (stored.vendor and stored.product and stored.serial):
+            raise ValueError("the vendor, product or serial number is missing")
         return Identity.from_seed(
-            int(stored["seed"], 16),
-            vendor=disk.vendor or stored["vendor"],
-            product=disk.product or stored["product"],
+            int(stored.seed, 16),
+            vendor=disk.vendor or stored.vendor,
+            product=disk.product or stored.product,
             revision=disk.revision or DEFAULT_REVISION,
-            serial=disk.serial or stored["serial"],
+            serial=disk.serial or stored.serial,
             naa=parse_naa(disk.naa) if disk.naa else None,
             eui64=bytes.fromhex(disk.eui64.removeprefix("eui.")) if disk.eui64 else None,
             t10_id=disk.t10_id,
         )
-    except (KeyError, TypeError, ValueError) as error:
+    except ValueError as error:
         raise StateError(f'{DOCUMENT}: disk "{name}" has an invalid entry: {error}') from error

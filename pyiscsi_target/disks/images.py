@@ -14,68 +14,50 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from ..config.edit import disk_name
 from ..state.store import StateReader
 from ..storage.devices.device import device_at
-from ..storage.devices.identity import DeviceIdentity, identity_of
+from ..storage.devices.identity import identity_of
 from ..storage.file.file_mark import file_mark
 from ..storage.formats import format_of
 from ..storage.schemes import image_path, resolve_path
 from ..util.files import open_file
-
-DOCUMENT = "identities"
-
-Image = Mapping[str, Any]
-"""The stored description of an image.
-
-- `path`, `relative`: its absolute path, and its path relative to the state directory
-- `file`, `state`: the file marks of the image and of the state directory
-- `device`, `device_serials`: the identity of a block device
-- `now`: the disk that has since taken over the image
-"""
+from .identity_record import IdentityRecord, ImageRecord, Records, load_records
 
 
-def device_of(image: Image) -> DeviceIdentity:
-    """Return the device identity in an image description."""
-    return DeviceIdentity(image.get("device"), tuple(image.get("device_serials", ())))
-
-
-def describe_image(path: str, state_dir: Path) -> Image:
+def describe_image(path: str, state_dir: Path) -> ImageRecord:
     """Describe the image at an absolute configured `path`, without accessing it."""
     image = image_path(path, Path())
     if image is None:
-        return {"path": path}
-    return {"path": str(image), "relative": _relative(image, state_dir)}
+        return ImageRecord(path=path)
+    return ImageRecord(path=str(image), relative=_relative(image, state_dir))
 
 
-def mark_image(path: str, state_dir: Path) -> Image:
+def mark_image(path: str, state_dir: Path) -> ImageRecord:
     """Describe an existing image, including its file marks or device identity. Blocking."""
-    image = image_path(path, Path())
-    marks: dict[str, Any] = {}
+    record, image = describe_image(path, state_dir), image_path(path, Path())
     if image is not None:
-        marks = {"file": file_mark(image), "state": file_mark(state_dir)}
+        record |= ImageRecord(file=file_mark(image), state=file_mark(state_dir))
         if (device := device_at(image)) is not None:
             identity = identity_of(device)
-            marks["device"] = identity.primary
+            record |= ImageRecord(device=identity.primary)
             if identity.serials:
-                marks["device_serials"] = list(identity.serials)
-    return {**describe_image(path, state_dir), **marks}
+                record |= ImageRecord(device_serials=list(identity.serials))
+    return record
 
 
-def assign_images(disks: dict[str, dict[str, Any]], images: Mapping[str, Image]) -> None:
+def assign_images(records: Records, images: Mapping[str, ImageRecord]) -> None:
     """Assign images to disks, taking each away from any disk that had it before."""
-    owners = {image["file"]: name for name, image in images.items() if image.get("file")}
-    for other, entry in disks.items():
-        its = entry.get("image") or {}
-        if owners.get(its.get("file"), other) != other:
-            owner = owners[its["file"]]
-            entry["image"] = {"path": its.get("path"), "now": owner}
-            if entry.get("created") and has_same_path(its, images[owner]):  # see `detached`
-                disks[owner]["created"] = True
+    owners = {image.file: name for name, image in images.items() if image.file}
+    for other, record in records.items():
+        its = record.image
+        if its and its.file and (owner := owners.get(its.file, other)) != other:
+            records[other] |= IdentityRecord(image=ImageRecord(path=its.path, now=owner))
+            if record.created and has_same_path(its, images[owner]):  # see `detached`
+                records[owner] |= IdentityRecord(created=True)
     for name, image in images.items():
-        disks[name]["image"] = image
+        records[name] |= IdentityRecord(image=image)
 
 
 class KnownDisks:
@@ -84,22 +66,19 @@ class KnownDisks:
     def __init__(self, state_dir: Path) -> None:
         """Blocking. Raises StateError."""
         self._state_dir = state_dir
-        document = StateReader(state_dir).load(DOCUMENT) or {}
-        self._disks: Mapping[str, Mapping[str, Any]] = document.get("disks", {})
+        self._disks = load_records(StateReader(state_dir))
 
     def __contains__(self, name: object) -> bool:
         return name in self._disks
 
     def image_of(self, name: str) -> str | None:
         """Return the path of a disk's last image, or None if an older version did not record it."""
-        return (self._disks[name].get("image") or {}).get("path")
+        return self._disks[name].last_image.path
 
     def names_of(self, image: Path) -> list[str]:
         """Return the names of the disks that were served from this image. Blocking."""
         now = mark_image(resolve_path(str(image), Path.cwd()), self._state_dir)
-        names = [
-            name for name, entry in self._disks.items() if _is_same(entry.get("image") or {}, now)
-        ]
+        names = [name for name, one in self._disks.items() if _is_same(one.last_image, now)]
         return names or self._name_without_image(image)
 
     def _name_without_image(self, image: Path) -> list[str]:
@@ -112,34 +91,30 @@ class KnownDisks:
             return []
         name = re.compile(re.escape(disk_name(image)) + r"(-\d+)?")
         known = {
-            other: entry.get("size_bytes")
+            other: entry.size_bytes
             for other, entry in self._disks.items()
-            if "image" not in entry
-            and entry.get("format") == format_of(image).name.lower()
+            if entry.image is None
+            and entry.format == format_of(image).name.lower()
             and name.fullmatch(other)
         }
         found = [other for other, size in known.items() if size in (None, _size_of(image))]
         return found if len(found) == 1 else []
 
 
-def has_same_path(stored: Image, now: Image) -> bool:
+def has_same_path(stored: ImageRecord, now: ImageRecord) -> bool:
     """Return whether two descriptions have the same absolute or relative path."""
     return any(
-        stored.get(key) and os.path.normcase(stored[key]) == os.path.normcase(now.get(key) or "")
-        for key in ("relative", "path")
+        old and os.path.normcase(old) == os.path.normcase(new or "")
+        for old, new in ((stored.relative, now.relative), (stored.path, now.path))
     )
 
 
-def _is_same(stored: Image, now: Image) -> bool:
-    if "now" in stored:
+def _is_same(stored: ImageRecord, now: ImageRecord) -> bool:
+    if stored.has_new_owner or not has_same_path(stored, now):
         return False
-    if not has_same_path(stored, now):
+    if stored.device and not stored.device_identity.matches(now.device_identity):
         return False
-    if stored.get("device") and not device_of(stored).matches(device_of(now)):
-        return False
-    if not stored.get("file") or stored.get("state") != now.get("state"):
-        return True
-    return bool(stored["file"] == now["file"])
+    return not stored.file or stored.state != now.state or stored.file == now.file
 
 
 def _size_of(image: Path) -> int | None:

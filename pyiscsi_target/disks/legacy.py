@@ -14,7 +14,7 @@ from ..storage.filters import FilterStore
 from ..storage.vhd.disk import VhdDisk
 from ..storage.vhd.fixed import FixedVhd
 from ..storage.vhdx.disk import VhdxDisk
-from .records import Entry
+from .identity_record import IdentityRecord
 
 _Image = VhdDisk | FixedVhd | VhdxDisk
 
@@ -27,29 +27,32 @@ class LegacySettings:
     served_bytes: int | None = None  # see `storage.vhd.sizes`
 
 
-def legacy_settings(entry: Entry | None) -> LegacySettings:
-    """Return the inherited settings in a disk's entry."""
-    if entry is None or entry.get("format", "") is None:  # never served
+def legacy_settings(record: IdentityRecord | None) -> LegacySettings:
+    """Return the inherited settings in a disk's record."""
+    if record is None or not record.was_served:
         return LegacySettings()
-    folders = entry.get("parent_folders", [] if "format" in entry else None)
+    is_anywhere = record.is_from_first_version and not record.parent_folders
+    served_bytes = record.served_bytes
     # Versions that record the image also record an ambiguous size, so this is a different file.
-    served_bytes = entry.get("served_bytes", None if "image" in entry else 0)
-    return LegacySettings(None if folders is None else tuple(map(Path, folders)), served_bytes)
+    if served_bytes is None and record.image is None:
+        served_bytes = 0
+    folders = None if is_anywhere else tuple(map(Path, record.parent_folders))
+    return LegacySettings(folders, served_bytes)
 
 
-def legacy_keys(disk: BackingStore, legacy: LegacySettings) -> Entry:
-    """Return the keys to add to an open disk's entry when it gets a `format`.
+def legacy_keys(disk: BackingStore, legacy: LegacySettings) -> IdentityRecord:
+    """Return the keys to add to an open disk's record when it gets a `format`.
 
     From then on, parents are allowed only in the directories that they are in now.
     """
-    more: dict[str, object] = {}
+    more = IdentityRecord()
     images = list(image_chain(disk))
     if legacy.parent_folders is None:
         folders = {str(Path(parent.file.name).resolve().parent) for parent in images[1:]}
-        more["parent_folders"] = sorted(folders)
+        more |= IdentityRecord(parent_folders=sorted(folders))
     if images and not isinstance(images[0], VhdxDisk):
         # Even if it is unambiguous: an older version may merge it into a parent with two sizes.
-        more["served_bytes"] = images[0].size_bytes
+        more |= IdentityRecord(served_bytes=images[0].size_bytes)
     return more
 
 

@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from threading import Lock
-from typing import Any
 
 from ..config.model import DiskConfig
 from ..state.store import StateError, StateStore
@@ -17,9 +16,15 @@ from ..storage.devices.identity import DeviceIdentity
 from ..storage.formats import ImageFormat
 from ..storage.images.neighbors import Neighbors
 from ..util.similar_names import SimilarNames
-from .images import DOCUMENT, Image, assign_images, device_of
-
-Entry = Mapping[str, Any]
+from .identity_record import (
+    DOCUMENT,
+    IdentityRecord,
+    ImageRecord,
+    Records,
+    changing_records,
+    load_records,
+)
+from .images import assign_images
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,29 +33,23 @@ class DiskRecord:
 
     image_format: ImageFormat
     size_bytes: int | None = None  # of a raw disk; None accepts any size
-    image: Image | None = None  # None if it was served by an older version
+    image: ImageRecord | None = None  # None if it was served by an older version
 
     @property
-    def entry(self) -> Entry:
-        """The stored form of this record."""
-        return {
-            "format": self.image_format.name.lower(),
-            "size_bytes": self.size_bytes,
-            **({} if self.image is None else {"image": self.image}),
-        }
+    def entry(self) -> IdentityRecord:
+        """The changes that store this record."""
+        entry = IdentityRecord(format=self.image_format.name.lower(), size_bytes=self.size_bytes)
+        return entry if self.image is None else entry | IdentityRecord(image=self.image)
 
 
-def last_served(name: str, disk: DiskConfig, entry: Entry | None) -> DiskRecord | None:
-    """Parse a disk's entry. Return None if it has never been served. Raises StateError."""
-    if entry is None:
+def last_served(name: str, disk: DiskConfig, entry: IdentityRecord | None) -> DiskRecord | None:
+    """Return how a disk was last served, or None if it never was. Raises StateError."""
+    if entry is None or not entry.was_served:
         return None
-    # Older versions recorded no size. The oldest recorded no format and used the file name.
-    served = entry.get("format", disk.image_format.name.lower())
-    if served is None:
-        return None
+    served = entry.format or disk.image_format.name  # the first version used the file name
     try:
-        return DiskRecord(ImageFormat[served.upper()], entry.get("size_bytes"), entry.get("image"))
-    except (AttributeError, KeyError):
+        return DiskRecord(ImageFormat[served.upper()], entry.size_bytes, entry.image)
+    except KeyError:
         message = f'{DOCUMENT}: disk "{name}" is recorded with the unknown format {served!r}'
         raise StateError(message) from None
 
@@ -72,10 +71,10 @@ class DiskRecords:
         self._lock = Lock()
         self._is_together = False
         self._deferred: frozenset[str] | None = None  # the disks of `together`; None for all
-        self._read: Mapping[str, Entry] | None = None  # cached during `together`
+        self._read: Records | None = None  # cached during `together`
         self._names: SimilarNames | None = None  # during `together`
         self._neighbors: Neighbors | None = None  # during `together`
-        self._changes: dict[str, dict[str, Any]] = {}  # not saved yet
+        self._changes: Records = {}  # not saved yet
 
     @contextmanager
     def together(self, disks: Collection[str] | None = None) -> Iterator[None]:
@@ -96,30 +95,29 @@ class DiskRecords:
                 changes, self._changes = self._changes, {}
                 self._save(changes)
 
-    def of(self, disk: str) -> Entry | None:
+    def of(self, disk: str) -> IdentityRecord | None:
         """Return a disk's entry, or None if it is unknown. Blocking. Raises StateError."""
         with self._lock:
-            entries = self._load() if self._read is None else self._read
+            entries = load_records(self.store) if self._read is None else self._read
             if self._is_together:
                 self._read = entries
-            if disk not in entries and disk not in self._changes:
-                return None
-            return {**entries.get(disk, {}), **self._changes.get(disk, {})}
+            entry, changes = entries.get(disk), self._changes.get(disk)
+            return entry | changes if entry and changes else entry or changes
 
     def owners_of(self, device: DeviceIdentity) -> list[str]:
         """Return the disks that were last served from this device. Blocking. Raises StateError."""
         with self._lock:
-            entries = self._load().items()
-        return [name for name, one in entries if device.matches(device_of(one.get("image") or {}))]
+            entries = load_records(self.store).items()
+        return [name for name, one in entries if device.matches(one.last_image.device_identity)]
 
-    def change(self, disk: str, changes: Entry) -> None:
+    def change(self, disk: str, changes: IdentityRecord) -> None:
         """Update a disk's entry, deferred during `together`. Blocking. Raises StateError."""
         with self._lock:
             if self._is_together and (self._deferred is None or disk in self._deferred):
-                self._changes.setdefault(disk, {}).update(changes)
+                self._changes[disk] = self._changes.get(disk, changes) | changes
             else:
                 self._read = None
-                self._save({disk: dict(changes)})
+                self._save({disk: changes})
 
     @property
     def names(self) -> SimilarNames:
@@ -131,24 +129,15 @@ class DiskRecords:
         """An index of the children and snapshots of images, cached during `together`."""
         return self._neighbors or Neighbors()
 
-    def _load(self) -> dict[str, Any]:
-        disks: dict[str, Any] = (self.store.load(DOCUMENT) or {}).get("disks", {})
-        return disks
-
-    def _save(self, changes: Mapping[str, dict[str, Any]]) -> None:
+    def _save(self, changes: Mapping[str, IdentityRecord]) -> None:
         if not changes:
             return
-        with self.store.locked(DOCUMENT):
-            disks = self._load()
+        with changing_records(self.store) as disks:
             if missing := [name for name in changes if name not in disks]:
                 message = (
                     f'{self.store.directory}/{DOCUMENT}.json: the entry of disk "{missing[0]}"'
                 )
                 raise StateError(f"{message} is missing; restore the file from a backup")
-            images = {name: one.pop("image") for name, one in changes.items() if "image" in one}
-            before = {name: dict(disks[name]) for name in changes}
             for name, one in changes.items():
-                disks[name].update(one)
-            assign_images(disks, images)
-            if any(disks[name] != entry for name, entry in before.items()):
-                self.store.save(DOCUMENT, {"disks": disks})
+                disks[name] |= one.without("image")
+            assign_images(disks, {name: one.image for name, one in changes.items() if one.image})

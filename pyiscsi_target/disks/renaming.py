@@ -6,17 +6,24 @@ the old name. Whenever the power fails, the name under which the disk is known h
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from ..config.create import numbers
 from ..config.model import Config
 from ..state.store import StateReader, StateStore
 from ..storage.schemes import is_in_ceph
 from .detached import recorded_images
-from .identities import regenerate_identities, seeds_of
-from .images import DOCUMENT
+from .identities import regenerate_identities
+from .identity_record import (
+    DOCUMENT,
+    IdentityRecord,
+    ImageRecord,
+    changing_records,
+    load_records,
+    save_records,
+    seeds_of,
+)
 from .reservations import document_name
-from .restore_marker import RECORD_KEY, delete_marker, marker_renamed
+from .restore_marker import delete_marker, marker_renamed
 from .state_router import StateRouter, state_to_change
 
 
@@ -25,19 +32,19 @@ def successor_name(state: StateReader, name: str, taken: Collection[str]) -> str
 
     Returns None if no disk of that name was ever served. Blocking. Raises ExpectedError.
     """
-    entries = (state.load(DOCUMENT) or {}).get("disks", {})
-    if name not in entries or entries[name].get("format", "unknown") is None:
+    entries = load_records(state)
+    if name not in entries or not entries[name].was_served:
         return None
-    path = (entries[name].get("image") or {}).get("path", "")
+    path = entries[name].last_image.path or ""
     existing = {image.name for image in recorded_images(state.directory)}
 
     def is_free(other: str) -> bool:
         """A deleted predecessor at the same path is forgotten, so that rebuilds leave no trail."""
         if other not in entries:
             return True
-        image = entries[other].get("image") or {}
-        is_deleted = other not in existing and not image.get("device")
-        return is_deleted and image.get("path") == path and not is_in_ceph(path)
+        image = entries[other].last_image
+        is_deleted = other not in existing and not image.device
+        return is_deleted and image.path == path and not is_in_ceph(path)
 
     names = (f"{name}-old{suffix}" for suffix in numbers())
     return next(other for other in names if other not in taken and is_free(other))
@@ -50,28 +57,30 @@ def release_name(router: StateRouter, name: str, taken: Collection[str]) -> None
     """
     with router.locked(DOCUMENT):
         successor = successor_name(router, name, taken)
-        former = (router.load(DOCUMENT) or {}).get("disks", {}).get(name, {}).get("image") or {}
-        state = router.take_former(former.get("path", ""), [name, successor or name])
-        entries = dict((state.load(DOCUMENT) or {}).get("disks", {}))
+        former = load_records(router).get(name, IdentityRecord()).last_image
+        state = router.take_former(former.path or "", [name, successor or name])
+        entries = load_records(state)
         entry = entries.pop(name, None)
-        if successor is not None:
-            with _moved(state, name, successor, entry):
-                state.save(DOCUMENT, {"disks": {**entries, successor: entry}})
+        if entry is not None and successor is not None:
+            with _moved(state, name, successor, entry) as moved:
+                save_records(state, {**entries, successor: moved})
         elif entry is not None:
-            state.save(DOCUMENT, {"disks": entries})
+            save_records(state, entries)
         _clear_reservations(state.local, name)
         delete_marker(state.directory, name)
 
 
 @contextmanager
-def _moved(state: StateStore, old: str, new: str, entry: dict[str, Any]) -> Iterator[None]:
+def _moved(
+    state: StateStore, old: str, new: str, entry: IdentityRecord
+) -> Iterator[IdentityRecord]:
     """Move the reservations and the restore marker around a block that commits the new name."""
-    with marker_renamed(state.directory, old, new, entry):
+    with marker_renamed(state.directory, old, new, entry) as moved:
         if (reservations := state.load(document_name(old))) is None:
             _clear_reservations(state, new)
         else:
             state.save(document_name(new), {**reservations, "disk": new})
-        yield
+        yield moved
     _clear_reservations(state, old)
 
 
@@ -98,17 +107,15 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
         if old not in seeds or seeds.get(new) != seeds[old]:  # else this rename was interrupted
             release_name(state, new, config.disks)
         state.locate_disks(config.model_copy(update={"disks": disks}))
-        entries = (state.load(DOCUMENT) or {}).get("disks", {})
-        entry = dict(entries.get(old, {}))
-        with _moved(state, old, new, entry):
-            if entry:
-                state.save(DOCUMENT, {"disks": {**entries, new: entry}})
+        entries = load_records(state)
+        with _moved(state, old, new, entries.get(old, IdentityRecord())) as moved:
+            if old in entries:
+                save_records(state, {**entries, new: moved})
             yield state
         if old in entries:  # the old name may be reused for another disk
             regenerate_identities({old: config.disks[old]}, state)
-            entries = (state.load(DOCUMENT) or {})["disks"]
-            entries[old].update(format=None, size_bytes=None, image={"now": new})
-            entries[old].pop(RECORD_KEY, None)
-            state.save(DOCUMENT, {"disks": entries})
+            with changing_records(state) as entries:
+                unused = IdentityRecord(format=None, size_bytes=None, image=ImageRecord(now=new))
+                entries[old] = entries[old].without("restore") | unused
             del entries[old]  # Ceph state objects keep the entry saved above
-            state.save(DOCUMENT, {"disks": entries})
+            save_records(state, entries)

@@ -24,10 +24,8 @@ from ..util.files import open_private, remove
 from ..util.permissions import give_to_owner
 from ..util.threads import run_in_thread
 from .backend import Backend
+from .identity_record import IdentityRecord, RestoreRecord
 from .records import state_errors
-
-RECORD_KEY = "restore"
-"""In a disk's record: the `id` of its last restore, and where its `marker` is, if it has one."""
 
 
 class RestoreMarker:
@@ -58,20 +56,20 @@ class RestoreMarker:
         with self._errors():
             record = None
             with suppress(DamagedState):  # a disk that is being served must stay online
-                record = (self._records.of(self._disk) or {}).get(RECORD_KEY)
+                record = (self._records.of(self._disk) or IdentityRecord()).restore
             has_file = os.path.exists(self._file)
             if not record:
                 return has_file
-            if record["marker"] is None:
-                if has_file and record["id"] and record["id"] == _read(self._file).get("id"):
+            if record.marker is None:
+                if has_file and record.id and record.id == _read(self._file).get("id"):
                     _delete(self._file)  # another gateway has completed the restore
                     return False
                 return has_file
-            if record["marker"] != _location(self._file):
-                self._create(record["id"])
+            if record.marker != _location(self._file):
+                self._create(record.id)
                 return True
             if not has_file:  # the operator has deleted it
-                self._record(record["id"], None)
+                self._record(record.id, None)
             return has_file
 
     async def open_store(
@@ -105,12 +103,13 @@ class RestoreMarker:
         marked = _read(self._file).get("file")
         return bool(marked and self._image and file_mark(self._image) not in (None, marked))
 
-    def _create(self, restore_id: str) -> None:
+    def _create(self, restore_id: str | None) -> None:
         _write(self._file, {"id": restore_id, "file": self._image and file_mark(self._image)})
         self._record(restore_id, _location(self._file))
 
     def _record(self, restore_id: str | None, location: str | None) -> None:
-        self._records.change(self._disk, {RECORD_KEY: {"id": restore_id, "marker": location}})
+        record = RestoreRecord(id=restore_id, marker=location)
+        self._records.change(self._disk, IdentityRecord(restore=record))
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -131,8 +130,10 @@ def delete_marker(state_dir: Path, disk: str) -> None:
 
 
 @contextmanager
-def marker_renamed(state_dir: Path, old: str, new: str, entry: dict[str, Any]) -> Iterator[None]:
-    """Move a marker around a block that renames its disk and saves the new `entry`.
+def marker_renamed(
+    state_dir: Path, old: str, new: str, entry: IdentityRecord
+) -> Iterator[IdentityRecord]:
+    """Move a marker around a block that renames its disk and saves the yielded `entry`.
 
     Raises StorageError.
     """
@@ -144,9 +145,9 @@ def marker_renamed(state_dir: Path, old: str, new: str, entry: dict[str, Any]) -
             raise open_error(error, str(target)) from error
     else:
         delete_marker(state_dir, new)  # an older version may have left it
-    if (record := entry.get(RECORD_KEY)) and record["marker"] == _location(source):
-        entry[RECORD_KEY] = {**record, "marker": _location(target)}
-    yield
+    if entry.restore and entry.restore.marker == _location(source):
+        entry |= IdentityRecord(restore=entry.restore | RestoreRecord(marker=_location(target)))
+    yield entry
     if not (os.path.exists(source) and source.samefile(target)):  # names may differ only in case
         delete_marker(state_dir, old)
 

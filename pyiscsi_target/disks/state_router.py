@@ -24,7 +24,7 @@ from ..state.store import DamagedState, Document, DryRunStore, StateError, State
 from ..storage.ceph.image_name import ImageName
 from ..storage.images.in_ceph import name_in_ceph
 from ..storage.schemes import pool_of, without_filters
-from .images import DOCUMENT
+from .identity_record import DOCUMENT, entries_in
 from .reservations import document_name, is_per_disk, read_boot_id
 
 
@@ -159,14 +159,14 @@ class StateRouter(StateStore):
         document = self.local.load(DOCUMENT)
         shared: dict[str, Any] = {}
         for one in self._objects():
-            entries = _disks_in(one.load(DOCUMENT))
+            entries = entries_in(one.load(DOCUMENT))
             shared.update((name, entries[name]) for name in self._disks_at(one) & entries.keys())
-        return {"disks": {**_disks_in(document), **shared}} if shared else document
+        return {"disks": {**entries_in(document), **shared}} if shared else document
 
     def _save_identities(self, document: Document) -> None:
-        disks = _disks_in(document)
+        disks = entries_in(document)
         for one in self._objects():
-            known = _disks_in(one.load(DOCUMENT))  # includes disks from earlier configs
+            known = entries_in(one.load(DOCUMENT))  # includes disks from earlier configs
             known = {name: entry for name, entry in known.items() if name not in self._former}
             own = {name: disks[name] for name in self._disks_at(one) & disks.keys()}
             _save_changed(one, DOCUMENT, {"disks": {**known, **own}})
@@ -219,10 +219,6 @@ def _writable_images(config: Config) -> Iterator[ImageName]:
 def _with_current_boot_id(document: Document) -> Document:
     """Adopt this machine's boot ID, because a failover is a target restart, not a power loss."""
     return {**document, "boot_id": read_boot_id()}
-
-
-def _disks_in(document: Document | None) -> dict[str, Any]:
-    return dict((document or {}).get("disks", {}))
 
 
 def _save_changed(location: StateStore | ObjectReader, name: str, document: Document) -> None:

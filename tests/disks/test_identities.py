@@ -3,7 +3,8 @@
 import pytest
 
 from pyiscsi_target.config.model import DiskConfig
-from pyiscsi_target.disks.identities import DOCUMENT, identities_of
+from pyiscsi_target.disks.identities import identities_of
+from pyiscsi_target.disks.identity_record import DOCUMENT, IdentityRecord
 from pyiscsi_target.disks.images import KnownDisks, describe_image, mark_image
 from pyiscsi_target.disks.records import DiskRecord, DiskRecords, last_served
 from pyiscsi_target.scsi.identifiers import DEFAULT_VENDOR
@@ -106,17 +107,17 @@ def test_disks_that_are_opened_together_are_saved_together(store, monkeypatch):
     monkeypatch.setattr(store, "save", lambda *it: (saved.append(it), save(*it)))
     with records.together():
         for name in "ab":
-            records.change(name, {"format": "raw"})
-            records.change(name, {"size_bytes": 512})
+            records.change(name, IdentityRecord(format="raw"))
+            records.change(name, IdentityRecord(size_bytes=512))
             entry = records.of(name)
             assert entry is not None
-            assert (entry["format"], entry["size_bytes"]) == ("raw", 512)
+            assert (entry.format, entry.size_bytes) == ("raw", 512)
         assert not saved
     assert len(saved) == 1
     assert [last_served(name, disk(), records.of(name)) for name in "ab"] == [
         DiskRecord(ImageFormat.RAW, 512, describe_image("/x", store.directory))
     ] * 2
-    records.change("a", {"size_bytes": 512})  # unchanged
+    records.change("a", IdentityRecord(size_bytes=512))  # unchanged
     assert len(saved) == 1
 
 
@@ -126,5 +127,5 @@ def test_image_belongs_only_to_the_disk_that_used_it_last(store, tmp_path):
     identities_of({"a": disk(), "b": disk()}, store)
     records = DiskRecords(store)
     for name in "ab":
-        records.change(name, {"image": mark_image(str(image), store.directory)})
+        records.change(name, IdentityRecord(image=mark_image(str(image), store.directory)))
     assert list(KnownDisks(store.directory).names_of(image)) == ["b"]

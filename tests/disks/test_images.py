@@ -5,14 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.disks.images import DOCUMENT, KnownDisks, describe_image
+from pyiscsi_target.disks.identity_record import DOCUMENT
+from pyiscsi_target.disks.images import KnownDisks, describe_image
 from pyiscsi_target.state.store import StateStore
 
 
 def test_ceph_image_is_recognized_from_any_directory(tmp_path):
     with closing(StateStore(tmp_path)) as state:
         image = describe_image("rbd:rbd/data", tmp_path)
-        state.save(DOCUMENT, {"disks": {"mine": {"image": image}}})
+        state.save(DOCUMENT, {"disks": {"mine": {"image": image.stored()}}})
     assert list(KnownDisks(tmp_path).names_of(Path("rbd:rbd/data"))) == ["mine"]
 
 

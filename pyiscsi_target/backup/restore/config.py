@@ -12,7 +12,7 @@ from ...config.model import Config
 from ...config.own_addresses import has_address
 from ...config.toml_layout import dump_toml, parse_toml
 from ...config.values import Endpoint
-from ...disks.images import DOCUMENT
+from ...disks.identity_record import DOCUMENT
 from ...disks.records import DiskRecord
 from ...state.state_file import decode, encode
 from ...storage.formats import ImageFormat

@@ -17,7 +17,7 @@ from pydantic import BaseModel, Field, ValidationError
 from ...config.load import ConfigError, config_from_text
 from ...config.messages import KeyPath, spell
 from ...config.model import Config
-from ...disks.images import DOCUMENT
+from ...disks.identity_record import DOCUMENT, records_in
 from ...state.state_file import Document, decode
 from ...storage.schemes import is_volatile
 from ...util.errors import ExpectedError
@@ -90,9 +90,9 @@ class SavedConfig:
                 if left_out.get(("server", "moves")):  # it changes this default
                     table.setdefault("write_cache", False)
             config, identities = config_from_text(file, tomlkit.dumps(tables)), {}
-            for name, entry in (state_document(backup, DOCUMENT) or {}).get("disks", {}).items():
+            for name, entry in records_in(state_document(backup, DOCUMENT)).items():
                 with suppress(ValidationError):
-                    identities[name] = _Identity.model_validate(entry).model_dump()
+                    identities[name] = _Identity(**entry.identity_keys).model_dump()
         except ConfigError as error:  # its line numbers are those of the permitted tables
             problems = "; ".join(f"{one.key}: {one.message}" for one in error.problems)
             raise ExpectedError(f"{file}: {problems}") from error

@@ -15,7 +15,8 @@ from pyiscsi_target.admin.actions.disks.attach import Attach
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identities import identities_of
-from pyiscsi_target.disks.images import DOCUMENT, mark_image
+from pyiscsi_target.disks.identity_record import DOCUMENT
+from pyiscsi_target.disks.images import mark_image
 from pyiscsi_target.disks.records import DiskRecord, DiskRecords
 from pyiscsi_target.state.store import StateStore
 from tests.support.servers.live import MIB, config_of, serving

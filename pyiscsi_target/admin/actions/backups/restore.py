@@ -24,8 +24,7 @@ from ....backup.verification import Progress, problems_of
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
-from ....disks.identities import seeds_of
-from ....disks.images import DOCUMENT
+from ....disks.identity_record import load_records, seeds_of
 from ....disks.restore_marker import delete_marker
 from ....server.reload.change import Detail, Difference, Predicate
 from ....state.store import StateError, StateReader, StateStore, require_state_dir
@@ -224,8 +223,8 @@ class RestoreDisk(Action):
         response: Json = {"users": [], "harmful": None, "size_bytes": 0, "is_open": False}
         with suppress(NotRunning):
             response = ask(config.server.state_dir, "restore_disk", file_is_missing=True, **request)
-        records = (StateReader(config.server.state_dir).load(DOCUMENT) or {}).get("disks", {})
-        served_bytes = records.get(self.disk, {}).get("size_bytes") or 0
+        record = load_records(StateReader(config.server.state_dir)).get(self.disk)
+        served_bytes = (record and record.size_bytes) or 0
         return {**response, "size_bytes": max(response["size_bytes"], served_bytes)}
 
     def _require_space(

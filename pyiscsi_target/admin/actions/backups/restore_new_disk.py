@@ -10,7 +10,7 @@ from ....config.edit import add_lun
 from ....config.load import config_error
 from ....disks.adoption import owner_of
 from ....disks.detached import recorded_images
-from ....disks.identities import seeds_of
+from ....disks.identity_record import seeds_of
 from ....state.store import StateReader
 from ....util.errors import ErrorKind
 from ..context import ActionContext, Outcome

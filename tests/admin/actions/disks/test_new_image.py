@@ -9,6 +9,7 @@ import pytest
 from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks.identity_record import ImageRecord
 from pyiscsi_target.disks.images import has_same_path
 from tests.support.frontends.commands import change, error_kind, listed, result_of
 from tests.support.frontends.disk_commands import image_info
@@ -103,10 +104,10 @@ async def test_attached_image_gets_its_identity_and_parent_back(tmp_path):
 
 
 def test_recorded_path_matches_in_any_case_on_windows(monkeypatch):
-    stored, now = {"path": r"C:\Disks\Data.vhdx"}, {"path": r"c:\disks\data.VHDX"}
+    stored, now = ImageRecord(path=r"C:\Disks\Data.vhdx"), ImageRecord(path=r"c:\disks\data.VHDX")
     monkeypatch.setattr(os.path, "normcase", ntpath.normcase)
     assert has_same_path(stored, now)
-    assert not has_same_path(stored, {"path": r"c:\disks\logs.vhdx"})
+    assert not has_same_path(stored, ImageRecord(path=r"c:\disks\logs.vhdx"))
 
 
 @pytest.mark.slow

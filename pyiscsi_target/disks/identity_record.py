@@ -1,0 +1,187 @@
+"""The identities document: one `IdentityRecord` for each disk that a state directory has known.
+
+Every release reads and writes this document, so the stored form never changes: a key that was not
+stored stays absent, and keys that this version does not know are kept. Where an absent key and a
+null value mean different things, a property gives the difference a name.
+
+A record also serves as a set of changes: `record | IdentityRecord(size_bytes=512)`.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, Self
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+from ..state.store import Document, StateError, StateReader, StateStore
+from ..storage.devices.identity import DeviceIdentity
+
+DOCUMENT = "identities"
+
+
+class _Stored(BaseModel):
+    model_config = ConfigDict(extra="allow", frozen=True, defer_build=True)
+
+    def stored(self) -> dict[str, Any]:
+        """Return the stored form, which has only the keys that were loaded or set."""
+        return self.model_dump(exclude_unset=True)
+
+    def __or__(self, changes: Self) -> Self:
+        return self.model_validate(self.stored() | changes.stored())
+
+    def without(self, *keys: str) -> Self:
+        """Return a copy in which these keys are absent."""
+        return self.model_validate({k: v for k, v in self.stored().items() if k not in keys})
+
+
+class ImageRecord(_Stored):
+    """The image from which a disk was last served. See `images`."""
+
+    path: str | None = None  # absolute
+    relative: str | None = None  # to the state directory
+    file: str | None = None  # the image's file mark
+    state: str | None = None  # the state directory's file mark
+    device: str | None = None  # the primary identifier of a block device
+    device_serials: list[str] = []
+    now: str | None = None  # the disk that has taken over the image since
+
+    @property
+    def is_block_device(self) -> bool:
+        """Whether it is a block device, even one that has no identifier."""
+        return "device" in self.model_fields_set
+
+    @property
+    def has_new_owner(self) -> bool:
+        """Whether the image now belongs to another disk, or to this one under another name."""
+        return self.now is not None
+
+    @property
+    def device_identity(self) -> DeviceIdentity:
+        return DeviceIdentity(self.device, tuple(self.device_serials))
+
+
+class Detachment(_Stored):
+    """The moment at which a disk was removed from the config. See `detached`."""
+
+    time_s: float | None = None
+    modified_ns: int | None = None  # of the image
+    read_only: bool = False
+    settings: dict[str, Any] = {}  # the config keys that determined its identity and layout
+
+
+class RestoreRecord(_Stored):
+    """A disk's last restore in place. See `restore_marker`."""
+
+    id: str | None = None
+    marker: str | None = None  # the host and path of the marker file; None once it has completed
+
+
+class IdentityRecord(_Stored):
+    """What initiators recognize a disk by, and how it was last served."""
+
+    seed: str = ""  # hexadecimal. The WWN and the other designators are derived from it.
+    vendor: str = ""
+    product: str = ""
+    serial: str = ""
+    unconfirmed: bool = False  # it was generated only because no identity was stored
+
+    format: str | None = None  # see `was_served` and `is_from_first_version`
+    size_bytes: int | None = None  # of a raw disk; None accepts any size
+    image: ImageRecord | None = None  # None if an older version served it
+    read_only: bool = False  # a VHD or VHDX was not writable
+    created: bool | None = None  # true if this server created the image, and served no other since
+    detached: Detachment | None = None  # None once it is served again
+    restore: RestoreRecord | None = None
+
+    parent_folders: list[str] = []  # see `legacy`
+    served_bytes: int | None = None  # see `legacy`
+
+    @property
+    def is_from_first_version(self) -> bool:
+        """Whether it was last served by the first version, which stored no `format` key."""
+        return "format" not in self.model_fields_set
+
+    @property
+    def was_served(self) -> bool:
+        """Whether the disk has ever been served. Until then, `format` is null."""
+        return self.format is not None or self.is_from_first_version
+
+    @property
+    def last_image(self) -> ImageRecord:
+        """The `image`, or an empty record."""
+        return self.image or ImageRecord()
+
+    @property
+    def identity_keys(self) -> dict[str, str]:
+        """The keys by which initiators recognize the disk, as control requests carry them."""
+        return self.model_dump(include={"seed", "serial", "vendor", "product"})
+
+
+Records = dict[str, IdentityRecord]
+
+
+def load_records(state: StateReader) -> Records:
+    """Return the records by disk name, including former disks. Blocking. Raises StateError."""
+    entries = entries_in(state.load(DOCUMENT))
+    return {name: parse_record(name, entry) for name, entry in entries.items()}
+
+
+def save_records(state: StateStore, records: Mapping[str, IdentityRecord]) -> None:
+    """Replace all records durably. Blocking. Raises StateError."""
+    state.save(DOCUMENT, document_of(records))
+
+
+@contextmanager
+def changing_records(state: StateStore) -> Iterator[Records]:
+    """Yield the records, and save them if the block changes any and does not raise.
+
+    Other threads cannot load or save them meanwhile. Blocking. Raises StateError.
+    """
+    with state.locked(DOCUMENT):
+        before = load_records(state)
+        yield (records := dict(before))
+        if records.keys() != before.keys() or any(
+            one is not before[name] and one.stored() != before[name].stored()
+            for name, one in records.items()
+        ):
+            save_records(state, records)
+
+
+def seeds_of(state: StateReader) -> dict[str, str]:
+    """Return the identity seed of each disk, by name. Blocking. Raises StateError."""
+    return seeds_in(load_records(state))
+
+
+def seeds_in(records: Mapping[str, IdentityRecord]) -> dict[str, str]:
+    """Return the identity seed of each record that has one."""
+    return {name: one.seed for name, one in records.items() if one.seed}
+
+
+def records_in(document: Document | None) -> Records:
+    """Return the valid records in a document that may be anything, such as one from a backup."""
+    records = {}
+    for name, entry in entries_in(document).items():
+        with suppress(StateError):
+            records[name] = parse_record(name, entry)
+    return records
+
+
+def parse_record(name: str, entry: object) -> IdentityRecord:
+    """Return the record of the disk `name` from its stored form. Raises StateError."""
+    try:
+        return IdentityRecord.model_validate(entry)
+    except ValidationError as error:
+        first = error.errors()[0]
+        why = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+        raise StateError(f'{DOCUMENT}: disk "{name}" has an invalid entry: {why}') from None
+
+
+def entries_in(document: Document | None) -> dict[str, Any]:
+    """Return the stored form of each record, for code that moves them without reading them."""
+    entries = (document or {}).get("disks")
+    return dict(entries) if isinstance(entries, dict) else {}
+
+
+def document_of(records: Mapping[str, IdentityRecord]) -> Document:
+    """Return the stored form of the document."""
+    return {"disks": {name: one.stored() for name, one in records.items()}}
