@@ -108,19 +108,21 @@ class ChapAuthenticator:
     def _check_response(self, pairs: dict[str, str]) -> Pairs:
         name = pairs["CHAP_N"].encode()
         response = _binary(pairs, "CHAP_R", _digest_length(self._algorithm))
-        matching = None
+        matching = []
         for credentials in self._credentials:  # always check all, to avoid a timing leak
             expected = chap_response(
                 self._algorithm, self._identifier, credentials.secret, self._challenge
             )
             name_matches = hmac.compare_digest(name, credentials.name.encode())
             if hmac.compare_digest(response, expected) and name_matches:
-                matching = credentials
-        if matching is None:
+                matching.append(credentials)
+        if not matching:
             doubts = {f"; {one.doubt}" for one in self._credentials if one.doubt is not None}
             raise AuthenticationFailure("wrong CHAP name or secret" + "".join(sorted(doubts)))
-        answer = self._answer_challenge(pairs, matching)
-        self.user = matching.name
+        # In discovery, several targets may share a secret, and only some may have mutual CHAP.
+        chosen = min(matching, key=lambda one: one.mutual_secret is None)
+        answer = self._answer_challenge(pairs, chosen)
+        self.user = chosen.name
         self._step = Step.DONE
         return answer
 

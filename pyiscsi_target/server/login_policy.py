@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from ..config import iscsi_names
 from ..config.advertising import all_on_loopback
 from ..config.values import Endpoint
+from ..iscsi.chap import Credentials
 from ..iscsi.constants import LoginStatus
 from ..iscsi.keys import Limits
 from ..iscsi.target.login import NO_TARGET, LoginError, LoginOptions
@@ -23,6 +24,7 @@ from .running_config import RunningConfig
 DISCOVERY_LIMITS = Limits()
 REPLACED = "iqn.2026-11.org.pyiscsi-target:replaced"  # no target: see `pair.takeover_notice`
 
+_NOT_ALLOWED = "the initiator is not allowed on any target"
 _ADVERTISE_HINT = (
     "initiators outside this container's network cannot reach these addresses; set advertise in"
     " [server] to addresses that they can reach"
@@ -46,7 +48,19 @@ class PeerPolicy:
             limits=DISCOVERY_LIMITS,
             portal_group_tag=self._peer.portal.group_tag,
             credentials=credentials(self._running.config.server.discovery),
+            fallback_credentials=lambda: self._target_credentials(initiator_name),
         )
+
+    def _target_credentials(self, initiator_name: str) -> tuple[Credentials, ...]:
+        """Return the credentials of the initiator's targets, for a discovery that insists on CHAP.
+
+        ESXi uses its adapter's CHAP settings for discovery too. Raises LoginError.
+        """
+        targets, address = self._running.targets, self._peer.address
+        found = targets.visible_authentications(initiator_name, address)
+        if not found and not targets.visible_targets(initiator_name, address):
+            raise LoginError(LoginStatus.AUTHORIZATION_FAILURE, _NOT_ALLOWED)
+        return tuple(dict.fromkeys(each for one in found for each in credentials(one)))
 
     def target_options(self, initiator_name: str, target_name: str) -> LoginOptions:
         """Return the options of a target that allows the initiator. Raises LoginError."""
@@ -91,17 +105,16 @@ class PeerPolicy:
 
     def _report_empty(self, initiator_name: str) -> None:
         """Log an empty discovery. No login follows it, so nothing else would show the denial."""
-        reason = "the initiator is not allowed on any target"
         log_event(
             _log,
             logging.WARNING,
             "discovery_empty",
             initiator=initiator_name,
             peer=self._peer,
-            reason=reason,
+            reason=_NOT_ALLOWED,
             hint=ALLOW_HINT,
         )
-        self._running.denied_logins.add(initiator_name, self._peer.address, NO_TARGET, reason)
+        self._running.denied_logins.add(initiator_name, self._peer.address, NO_TARGET, _NOT_ALLOWED)
 
     def _report_found(self, initiator_name: str, targets: int, addresses: Sequence[str]) -> None:
         """Log a discovery. If no login follows, these addresses may be unreachable for it."""

@@ -6,9 +6,8 @@ from collections.abc import Iterator, Sequence
 from ...config.iscsi_names import check_form, normalise
 from ...config.model import Config
 from ...iscsi.constants import LoginStatus
-from ...iscsi.target.login import CHAP_NOT_CONFIGURED, CHAP_REQUIRED
+from ...iscsi.target.login import CHAP_NOT_CONFIGURED, CHAP_REQUIRED, NO_TARGET
 from ...log import iso_time
-from ...server.access.acl import ConfiguredTargets
 from ...server.access.denied_logins import DeniedLogin
 from ...server.connection import Connection
 from ...server.connections import Connections
@@ -144,7 +143,7 @@ class HostProblems:
             is_full = self._sessions.why_full(target, login.initiator, login.address) is not None
             return _MORE_SESSIONS if is_full else None, None
         if login.status == LoginStatus.AUTHENTICATION_FAILURE.name.lower():
-            return _chap_remedy(login, self._running.targets), None
+            return _chap_remedy(login, self._running), None
         if login.status == LoginStatus.NOT_FOUND.name.lower():
             if not config.targets:
                 return "This server has no targets yet. Create one first.", None
@@ -164,14 +163,21 @@ class HostProblems:
         return "To allow it:", self._command("allow", name, *_target(config, login))
 
 
-def _chap_remedy(login: DeniedLogin, targets: ConfiguredTargets) -> str | None:
+def _chap_remedy(login: DeniedLogin, running: RunningConfig) -> str | None:
     """Return the remedy for a CHAP failure, or None if a config change has resolved it."""
-    needed = targets.authentication(login.target, login.initiator, login.address)
+    targets, is_discovery = running.targets, login.target == NO_TARGET
+    if not is_discovery:
+        needed = targets.authentication(login.target, login.initiator, login.address)
+    elif running.config.server.discovery.chap:
+        return "Enter the CHAP user name and secret for discovery on the initiator."
+    elif login.reason == CHAP_REQUIRED:
+        return None
+    else:
+        needed = next(iter(targets.visible_authentications(login.initiator, login.address)), None)
     chap = needed.chap[-1] if needed is not None and needed.chap else None  # the newest one
     if login.reason == CHAP_NOT_CONFIGURED:
-        return "Turn off CHAP for this target on the initiator." if chap is None else None
-    if needed is None:
-        return "Enter the CHAP user name and secret for discovery on the initiator."
+        what = "discovery" if is_discovery else "this target"
+        return f"Turn off CHAP for {what} on the initiator." if chap is None else None
     if chap is None:
         return None
     return (

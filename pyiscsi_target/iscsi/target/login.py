@@ -84,6 +84,11 @@ class LoginOptions:
     queue_depth: int = 16
     credentials: tuple[Credentials, ...] = ()  # any of them is accepted; empty disables CHAP
     held: bool = False  # defer the login until it is known which server has the target
+    # Returns the credentials for an initiator that offers only CHAP although `credentials` is
+    # empty. May raise LoginError.
+    fallback_credentials: Callable[[], tuple[Credentials, ...]] = field(
+        default=tuple, compare=False
+    )
 
 
 class LoginPolicy(Protocol):
@@ -318,6 +323,8 @@ class TargetLogin:
             raise ProtocolError("AuthMethod must be sent only once in a login")
         offered = methods[0].split(",")
         credentials = self._options.credentials
+        if not credentials and "CHAP" in offered and "None" not in offered:
+            credentials = self._options.fallback_credentials()
         wanted = "CHAP" if credentials else "None"
         if wanted not in offered:
             raise AuthenticationFailure(CHAP_REQUIRED if credentials else CHAP_NOT_CONFIGURED)

@@ -87,6 +87,12 @@ class ConfiguredTargets:
         rule = self.rule_for(target_name, initiator_name, address)
         return rule if rule is not None and rule.chap else self.get(target_name)
 
+    def visible_authentications(self, initiator_name: str, address: str) -> list[Authentication]:
+        """Return the initiator's CHAP settings at each visible target that requires CHAP."""
+        visible = self.visible_targets(initiator_name, address)
+        found = (self.authentication(name, initiator_name, address) for name in visible)
+        return [one for one in found if one is not None and one.chap]
+
     def may_use(self, initiator_name: str, disk: str) -> bool:
         """Return whether any rule gives the initiator access to the disk, from any address."""
         name = iscsi_names.normalise(initiator_name)
