@@ -82,8 +82,8 @@ class SubmittedTask(Task):
         self.slots.taken[self] = monotonic()
         lu.ranges.take(self, lba, lba + blocks)
 
-    def fail(self, error: StorageError) -> Result:
-        """Record the store's error, and return the result for the initiator."""
+    def fail(self, error: Exception) -> Result:
+        """Record the error, and return the result for the initiator."""
         return failure(self.lu, self, error)
 
     def finish(self) -> None:

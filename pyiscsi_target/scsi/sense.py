@@ -46,6 +46,7 @@ class SenseKey(IntEnum):
 # 05h 20, 21, 24, 26 | the request is invalid      | fails everywhere      | fails
 # 05h others         | the request is invalid      | fails                 | fails
 # 06h all            | something has changed       | retries (see below)   | retries (see below)
+# 06h 04/01          | `retry_command`             | retries               | retries
 # 07h 27/00, 27/02   | writes are forbidden, or    | fails everywhere      | fails
 #                    | meant for replaced content  |                       |
 # 07h 27/07          | no space is left            | fails everywhere      | takes the disk offline
@@ -56,6 +57,8 @@ class SenseKey(IntEnum):
 # Unit attentions (06h): if the disk is removable, Linux fails the command, and Windows first checks
 # whether the file system is still the same. 2A/09: both detect the new size, but only Windows uses
 # it immediately. 3F/03, 3F/0E: Windows rescans, and Linux notifies udev. 38/07: both log it.
+#
+# VirtualBox retries a READ or WRITE after any sense data, and takes any status without it for GOOD.
 #
 # During a scan, Linux waits 100 s for a disk that is not ready, except with 04/03.
 
@@ -227,6 +230,15 @@ def parameter_list_length_error() -> ScsiError:
 def medium_not_present() -> ScsiError:
     """NOT READY, MEDIUM NOT PRESENT: the medium is ejected."""
     return ScsiError(SenseKey.NOT_READY, Asc.MEDIUM_NOT_PRESENT)
+
+
+def retry_command() -> ScsiError:
+    """Return the error for a command that the initiator must repeat, in place of BUSY.
+
+    VirtualBox takes BUSY for success, and QEMU does not retry ABORTED COMMAND, but every initiator
+    retries after a unit attention. Linux retries this one even if the disk is removable.
+    """
+    return ScsiError(SenseKey.UNIT_ATTENTION, Asc.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY)
 
 
 def no_sense() -> ScsiError:

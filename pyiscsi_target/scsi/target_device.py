@@ -11,7 +11,7 @@ from .commands import inquiry, primary, report_luns
 from .device_server import data_out_length, execute
 from .logical_unit import LogicalUnit, MappedNexus
 from .scheduling.queue_slots import stop_waiting
-from .sense import Asc, ScsiError, SenseKey, encode_sense, no_sense
+from .sense import Asc, ScsiError, SenseKey, encode_sense, no_sense, retry_command
 from .task import Nexus, Outcome, Result, Status, Task, TaskState
 from .task_management import (
     ACTIONS,
@@ -135,13 +135,13 @@ class TargetDevice:
     def set_in_doubt(self, nexus: Nexus, is_doubtful: bool) -> None:
         """Set whether the initiator may have abandoned the nexus and retried on another path.
 
-        While it is in doubt, it gets BUSY except for reads, and its running writes are stale.
+        While it is in doubt, its running writes are stale, and it must retry new ones.
         """
         nexus.in_doubt = is_doubtful
         if is_doubtful:
             for lu in self._attached.get(nexus, ()):
                 tasks = lu.tasks.select(lambda task: task.nexus is nexus)
-                lu.tasks.mark_stale(tasks, rest=Status.BUSY)
+                lu.tasks.mark_stale(tasks, rest=retry_command)
 
     def luns_changed(self, nexus: MappedNexus) -> set[LogicalUnit]:
         """Apply a changed LUN map of a nexus, with a unit attention on each unit (3Fh/0Eh).

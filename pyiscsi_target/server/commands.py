@@ -14,6 +14,7 @@ from ..iscsi.target.data_out import Command
 from ..iscsi.target.events import TaskManagementRequested
 from ..scsi.fast_path import FastPath, SubmittedTask
 from ..scsi.logical_unit import MappedNexus
+from ..scsi.sense import Asc, ScsiError, SenseKey, encode_sense, retry_command
 from ..scsi.target_device import TargetDevice
 from ..scsi.task import Result, Status, Task
 from ..scsi.task_management import TaskManagementFunction, TaskManagementResponse
@@ -26,6 +27,10 @@ from .limits.connection_memory import ConnectionMemory
 _IGNORED_FLAGS = FINAL | 1
 _SIMPLE_READ = _IGNORED_FLAGS | int(CommandFlag.READ)
 _SIMPLE_WRITE = _IGNORED_FLAGS | int(CommandFlag.WRITE)
+# Any host can set TAS for all of them, and VirtualBox takes a status without sense data for GOOD.
+_ABORTED_SENSE = encode_sense(
+    ScsiError(SenseKey.ABORTED_COMMAND, Asc.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR), descriptor=False
+)
 
 
 class CommandOwner(Protocol):
@@ -133,7 +138,7 @@ class Commands:
             elif failed is not None:
                 self._respond(command, failed)
             elif task.is_overtaken:
-                self._respond(command, Result(Status.BUSY))
+                self._respond(command, task.fail(retry_command()))
             elif command.transfer is not None:
                 engine.respond(command, Status.GOOD)
             elif result is None:
@@ -297,6 +302,6 @@ class Commands:
         if not self._engine.session.is_outstanding(command):
             return
         if task.answer_aborted:
-            self._engine.respond(command, Status.TASK_ABORTED)
+            self._engine.respond(command, Status.TASK_ABORTED, None, _ABORTED_SENSE)
         else:
             self._engine.drop(command)

@@ -89,7 +89,7 @@ async def begin(peer, store, lba, letter):
     return tag
 
 
-async def test_queued_writes_of_a_dead_path_fail_with_busy(tmp_path, monkeypatch):
+async def test_queued_writes_of_a_dead_path_must_be_retried(tmp_path, monkeypatch):
     """Some of its writes have started, and later writes to those blocks wait for them. The live
     path answers pings, so its writes wait instead of failing.
     """
@@ -121,7 +121,7 @@ async def test_queued_writes_of_a_dead_path_fail_with_busy(tmp_path, monkeypatch
         assert {(await alive.finish(tag)).status for tag, _ in repeated} == {Status.GOOD}
         assert {await write(alive, lba, b"2") for lba in (0, 100)} == {Status.GOOD}
         assert {(await dead.finish(tag)).status for tag in begun} == {Status.GOOD}
-        assert {(await dead.finish(tag)).status for tag, _ in waiting} == {Status.BUSY}
+        assert {(await dead.finish(tag)).must_retry for tag, _ in waiting} == {True}
         assert {await content(alive, lba) for lba in (0, 100)} == {b"2"}
         assert await write(dead, 100, b"3") == Status.GOOD, "it has answered"
 
@@ -141,7 +141,7 @@ async def pause(live, monkeypatch, peer, pdu, first):
 
 @pytest.mark.parametrize("first", ["readable", "timer", "writable"])
 @pytest.mark.parametrize("answers_pings", [True, False])
-async def test_write_that_arrives_during_a_pause_fails_with_busy(
+async def test_write_that_arrives_during_a_pause_must_be_retried(
     tmp_path, monkeypatch, first, answers_pings
 ):
     """Its age is unknown. The initiator's retry succeeds, even if it ignores pings."""
@@ -152,10 +152,30 @@ async def test_write_that_arrives_during_a_pause_fails_with_busy(
             peer.scsi(write_16(n, 1), data=b"o" * BLOCK, immediate_bytes=BLOCK) for n in (0, 1)
         ]
         await pause(live, monkeypatch, peer, b"".join(pdu for _, pdu in stale), first)
-        assert [(await peer.finish(tag)).status for tag, _ in stale] == [Status.BUSY] * 2
+        assert [(await peer.finish(tag)).must_retry for tag, _ in stale] == [True] * 2
         assert len(peer.pings) == 1
         assert await write(peer, 0, b"n") == Status.GOOD
         assert [await content(peer, lba) for lba in (0, 1)] == [b"n", b"\0"]
+
+
+async def test_virtualbox_loses_no_write_or_flush_during_a_pause(tmp_path, monkeypatch):
+    """It ignores the status. After sense data, it repeats a write, but not a flush."""
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        peer = await live.log_in()
+        writes = [
+            partial(peer.scsi, write_16(n, 1), data=b"v" * BLOCK, immediate_bytes=BLOCK)
+            for n in range(8)
+        ]
+        sent = [one() for one in writes]
+        flush_tag, flush = peer.scsi(bytes([0x35]) + bytes(9))
+        await pause(live, monkeypatch, peer, b"".join(pdu for _, pdu in sent) + flush, "readable")
+        for again, (tag, _) in zip(writes, sent, strict=True):
+            if (await peer.finish(tag)).data:  # sense data
+                tag, pdu = again()
+                await peer.send(pdu)
+                assert not (await peer.finish(tag)).data
+        assert (await peer.finish(flush_tag)).status == Status.GOOD
+        assert [await content(peer, lba) for lba in range(8)] == [b"v"] * 8
 
 
 @pytest.mark.parametrize("first", ["readable", "timer"])

@@ -167,7 +167,7 @@ async def test_a_hung_read_of_the_old_owner_does_not_block_a_write(rig, how, is_
         if not is_submitted:
             held.gate.set()
     if how == "preempt":  # it must not return the new owner's data, or a torn block
-        assert (await rig.one.finish(tag)).status == Status.BUSY
+        assert (await rig.one.finish(tag)).must_retry
 
 
 async def test_a_read_of_a_preempted_node_succeeds_unless_a_write_overtakes_it(rig):

@@ -176,7 +176,9 @@ async def test_with_tas_a_command_without_r2t_is_answered(tmp_path):
         for _ in range(16):
             await other.r2t()
         cleared = asyncio.create_task(peer.manage(TaskManagement.CLEAR_TASK_SET))
-        assert (await other.finish(writes[16][0])).status == TASK_ABORTED
+        aborted = await other.finish(writes[16][0])
+        assert aborted.status == TASK_ABORTED
+        assert aborted.asc == (0x2F, 0x00), "VirtualBox takes a status without sense for GOOD"
         assert await cleared == COMPLETE
 
 

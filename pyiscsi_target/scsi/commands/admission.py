@@ -9,25 +9,24 @@ from typing import Any
 from ..logical_unit import LogicalUnit
 from ..reservations import Access
 from ..scheduling.fault_injection import Fault
-from ..sense import Asc, ReservationConflict, ScsiError, SenseKey, StatusError
-from ..task import Result, Status, Task
+from ..sense import Asc, ReservationConflict, ScsiError, SenseKey, retry_command
+from ..task import Result, Task
+from .cache import synchronize_cache
 from .read_write import decode_extent
-from .row import BEFORE_ATTENTION, IN_PARTS, WHILE_LOST, WITHOUT_MEDIUM, CommandRow
+from .row import ANY_TIME, BEFORE_ATTENTION, IN_PARTS, WHILE_LOST, WITHOUT_MEDIUM, CommandRow
 
 
 def check_state(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
     """Raise the reason why the command may not run, in the order of SAM-6 clause 5.3.3.
 
     An outdated write fails first, because initiators would retry it after a unit attention. A nexus
-    in doubt gets BUSY before anything else, so that no unit attention is lost on a dead path. It
-    may still read, because a late read does no harm.
+    in doubt is told to retry before anything else, so that no unit attention is lost on a dead
+    path.
     """
     if row.writes and lu.tasks.is_outdated(task):
         raise ScsiError(SenseKey.DATA_PROTECT, Asc.WRITE_PROTECTED)
-    if task.nexus.in_doubt and (
-        row.access is not Access.READS or task.nexus in lu.attentions.pending
-    ):
-        raise StatusError(Status.BUSY)
+    if task.nexus.in_doubt and (not _may_run_late(row) or task.nexus in lu.attentions.pending):
+        raise retry_command()
     if not row.flags & BEFORE_ATTENTION:
         report_attention(lu, task)
     if lu.unrestricted is not None:
@@ -39,6 +38,14 @@ def check_state(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
             raise ScsiError(SenseKey.DATA_PROTECT, Asc.WRITE_PROTECTED)
         if lu.mode.software_write_protect:
             raise ScsiError(SenseKey.DATA_PROTECT, Asc.LOGICAL_UNIT_SOFTWARE_WRITE_PROTECTED)
+
+
+def _may_run_late(row: CommandRow) -> bool:
+    """Return whether a command is harmless after its initiator has abandoned it.
+
+    This includes SYNCHRONIZE CACHE, which VirtualBox never retries.
+    """
+    return row.access is Access.READS or row.handler is synchronize_cache or row.flags == ANY_TIME
 
 
 def report_attention(lu: LogicalUnit, task: Task) -> None:

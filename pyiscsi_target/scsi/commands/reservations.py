@@ -10,8 +10,8 @@ import struct
 from .. import transport_ids
 from ..logical_unit import LogicalUnit
 from ..reservations import Access, NexusKey, Request, ReservationType, ServiceAction, State
-from ..sense import StatusError, invalid_parameter_field, parameter_list_length_error
-from ..task import Outcome, Result, Status, Task
+from ..sense import invalid_parameter_field, parameter_list_length_error, retry_command
+from ..task import Outcome, Result, Task
 
 # RESERVE and RELEASE (SPC-2 clauses 7.20 to 7.23). Third-party and extent reservations are
 # obsolete, so the command table rejects them.
@@ -20,7 +20,7 @@ from ..task import Outcome, Result, Status, Task
 def reserve(lu: LogicalUnit, task: Task) -> Result:
     """RESERVE(6) and (10). The holder may repeat the command.
 
-    Returns BUSY while a PERSISTENT RESERVE OUT is being persisted, so that both kinds of
+    It must be retried while a PERSISTENT RESERVE OUT is being persisted, so that both kinds of
     reservation never coexist. If any nexus is registered, this handler is reached only by nexuses
     for which the command is a no-op (SPC-5 clause 5.14.3). Later commands wait for other
     initiators' in-flight writes.
@@ -28,7 +28,7 @@ def reserve(lu: LogicalUnit, task: Task) -> Result:
     if lu.reservations.registrations:
         return Result()
     if lu.reservations_changing.locked():
-        raise StatusError(Status.BUSY)
+        raise retry_command()
     assert lu.reserved_by in (None, task.nexus)
     lu.reserved_by = task.nexus
     lu.tasks.mark_stale(

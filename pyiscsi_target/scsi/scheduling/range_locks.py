@@ -8,15 +8,15 @@ Commands that write lock their blocks exclusively, and those that only read shar
 locks are granted in the order in which they were requested.
 
 A write overtakes a stale read (see `task_set`), so that a read that hangs does not block the node
-that has taken over. The data of that read may then be torn, so it ends with BUSY if it is answered
-at all. That happens after a PREEMPT without AND ABORT.
+that has taken over. The data of that read may then be torn, so it must be retried if it is
+answered at all. That happens after a PREEMPT without AND ABORT.
 """
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from ..sense import ScsiError, StatusError
-from ..task import Status, Task
+from ..sense import ScsiError, retry_command
+from ..task import Task
 from .task_set import TaskSet, Waiters
 
 
@@ -57,7 +57,7 @@ class RangeLocks:
     async def hold(self, task: Task, first: int, end: int) -> AsyncIterator[None]:
         """Hold a lock during the block. A task holds one at a time.
 
-        Raises TaskAborted, or StatusError if the task is a stale write or an overtaken read.
+        Raises TaskAborted, or the command's error if it is a stale write or an overtaken read.
         """
         must_wait = self.conflicts(first, end, task.row.writes)
         self.take(task, first, end)
@@ -76,7 +76,7 @@ class RangeLocks:
         finally:
             self.release(task)
         if task.is_overtaken:
-            raise StatusError(Status.BUSY)
+            raise retry_command()
 
     def _blocker_of(self, task: Task) -> Task | None:
         """Return the newest older task with a conflicting lock, and overtake stale reads.

@@ -17,8 +17,8 @@ from asyncio import Future, get_running_loop, sleep, timeout
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
-from ..sense import StatusError
-from ..task import PART_OF_COPY, Nexus, Status, Task, TaskAborted, TaskAttribute, TaskState
+from ..sense import ReservationConflict
+from ..task import PART_OF_COPY, Nexus, Task, TaskAborted, TaskAttribute, TaskState
 from .queue_slots import Slots, SlotsByKind, stop_waiting
 from .slow_path import Reason, SlowPath
 
@@ -93,8 +93,8 @@ class TaskSet:
         # by events that may unblock them, not by every task that arrives or ends.
         self._blocked: dict[Task, Future[None]] = {}
         self._watchers = Waiters()  # for tasks to end or to stop running
-        # The blocks that each stale write may change, and the status for the rest of a long one
-        self._stale: dict[Task, tuple[int, int, Status]] = {}
+        # The blocks that each stale write may change, and the error for the rest of a long one
+        self._stale: dict[Task, tuple[int, int, Callable[[], Exception]]] = {}
 
     # The life of a task
 
@@ -211,7 +211,7 @@ class TaskSet:
     async def part(self, task: Task) -> AsyncIterator[None]:
         """Run one part of a long command, excluding the parts of others of its direction.
 
-        Raises TaskAborted, or StatusError if the command has become stale.
+        Raises TaskAborted, or the command's error if it has become stale.
         """
         slot = self._parts[task.row.writes]
         await slot.acquire(task)
@@ -229,12 +229,12 @@ class TaskSet:
     # Stale and outdated writes
 
     def mark_stale(
-        self, tasks: Iterable[Task], *, rest: Status = Status.RESERVATION_CONFLICT
+        self, tasks: Iterable[Task], *, rest: Callable[[], Exception] = ReservationConflict
     ) -> None:
         """Mark those of `tasks` that are running as stale. Commands that overlap a write wait.
 
         A long write runs no further parts, and a write that is waiting for its range lock does
-        not start. Both end with the status `rest`.
+        not start. Both end with the error that `rest` returns.
         """
         for task in tasks:
             if task.state is not TaskState.RUNNING or task in self._stale:
@@ -254,11 +254,11 @@ class TaskSet:
             self.lock_waiters.pop(task).wake()
 
     def check_may_continue(self, task: Task) -> None:
-        """Raise TaskAborted if a running task is aborted, or StatusError if it is stale."""
+        """Raise TaskAborted if a running task is aborted, or its error if it is stale."""
         if task.aborted:
             raise TaskAborted
         if task in self._stale:
-            raise StatusError(self._stale[task][2])
+            raise self._stale[task][2]()
 
     def _clear_stale(self, task: Task) -> None:
         if self._stale.pop(task, None) is not None:

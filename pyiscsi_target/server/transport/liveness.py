@@ -7,9 +7,9 @@ initiator was on this path less than 5 s ago; no common initiator abandons a pat
 Three things put a path in doubt: silence while commands are waiting, data that the server has left
 unread for lack of memory, and a pause of the server itself. The reply to a ping ends the doubt,
 because it arrives after everything that was sent before. So does a command that acknowledges a
-response sent after the ping, which covers initiators that ignore pings. Until then, commands other
-than reads get BUSY: a live initiator retries them immediately, and nothing has to be kept for a
-dead one.
+response sent after the ping, which covers initiators that ignore pings. Until then, commands that
+change something get a unit attention: a live initiator retries them immediately, and nothing has to
+be kept for a dead one.
 
 The TCP acknowledgement of the ping would arrive sooner, but it only proves that the host's kernel
 is running, not that the initiator still wants its commands.

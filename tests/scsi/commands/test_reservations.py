@@ -23,6 +23,7 @@ from tests.support.storage.logical_unit import (
     make_disk,
     make_nexus,
     make_slow_disk,
+    must_retry,
     run,
     sense_of,
     settle,
@@ -555,14 +556,14 @@ async def test_queued_request_that_is_aborted_is_not_executed():
     assert lu.reservations.is_holder(TWO.key)
 
 
-async def test_reserve_6_gets_busy_while_a_registration_is_being_saved():
+async def test_reserve_6_must_be_retried_while_a_registration_is_being_saved():
     store = Store()
     lu = disk(store=store)
     pending = start(execute(lu, task_for(ONE, out_cdb(REGISTER), [keys(0, KEY_1)])))
     await settle()
     busy = execute(lu, task_for(TWO, "16"))
     assert isinstance(busy, Result)
-    assert busy.status == Status.BUSY
+    assert must_retry(busy)
     store.gate.set()
     assert (await pending).status == Status.GOOD
 

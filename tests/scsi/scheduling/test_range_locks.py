@@ -14,6 +14,7 @@ from tests.support.storage.logical_unit import (
     make_disk_and_store,
     make_nexus,
     make_slow_disk,
+    must_retry,
     settle,
     start,
     task_for,
@@ -146,7 +147,7 @@ async def test_an_overtaken_verify_reports_no_miscompare():
     lu.tasks.mark_stale([task])
     assert (await write(lu, 4)).status == Status.GOOD
     store.gate.set()
-    assert (await verifying).status == Status.BUSY
+    assert must_retry(await verifying)
 
 
 async def test_each_command_in_a_chain_of_writes_is_woken_once(monkeypatch):

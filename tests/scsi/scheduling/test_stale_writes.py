@@ -14,7 +14,7 @@ from pyiscsi_target.scsi.scheduling.queue_slots import SLOTS_MAX, SLOTS_MIN
 from pyiscsi_target.scsi.scheduling.task_set import TaskSet
 from pyiscsi_target.scsi.target_device import TargetDevice
 from pyiscsi_target.scsi.task import Result, Status
-from tests.support.storage.logical_unit import make_nexus, make_slow_disk, settle, start
+from tests.support.storage.logical_unit import make_nexus, make_slow_disk, must_retry, settle, start
 from tests.support.storage.logical_unit import task_for as command
 
 OLD, NEW = make_nexus("iqn.2026-11.lab.example:old"), make_nexus("iqn.2026-11.lab.example:new")
@@ -175,8 +175,8 @@ async def test_nexus_in_doubt_starts_no_new_writes():
     device.set_in_doubt(OLD, True)
     rejected = execute(lu, write(OLD, b"x"))
     assert isinstance(rejected, Result)
-    assert rejected.status == Status.BUSY
-    assert device.data_out_length(write(OLD, b"x")).status == Status.BUSY
+    assert must_retry(rejected)
+    assert must_retry(device.data_out_length(write(OLD, b"x")))
     new_write = start(execute(lu, write(NEW, b"n")))
     await settle()
     started = len(store.requests("write"))
@@ -184,7 +184,8 @@ async def test_nexus_in_doubt_starts_no_new_writes():
     assert (await old).status == (await new_write).status == Status.GOOD
     assert store.requests("write")[-1] == (0, 512)
     assert len(store.requests("write")) == started + 1
-    assert [(await one).status for one in long] == [Status.GOOD, Status.BUSY]
+    assert (await long[0]).status == Status.GOOD
+    assert must_retry(await long[1])
     device.set_in_doubt(OLD, False)
     assert (await start(execute(lu, write(OLD, b"a")))).status == Status.GOOD
     assert not lu.slow_path

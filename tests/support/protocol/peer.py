@@ -89,6 +89,11 @@ class Completion:
         """The additional sense code and qualifier, from sense data in fixed format."""
         return self.data[2 + 12], self.data[2 + 13]
 
+    @property
+    def must_retry(self) -> bool:
+        """Whether the response is the unit attention that the server sends in place of BUSY."""
+        return self.status == 2 and (self.data[2 + 2] & 0x0F, *self.asc) == (0x06, 0x04, 0x01)
+
 
 class Peer:
     """One connection, with at most one session."""

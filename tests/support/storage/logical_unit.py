@@ -113,6 +113,12 @@ def sense_of(result: Result) -> tuple[SenseKey, Asc]:
     return SenseKey(result.sense[2] & 0x0F), Asc((result.sense[12], result.sense[13]))
 
 
+def must_retry(result: Result) -> bool:
+    """Return whether the result is the unit attention that the server sends in place of BUSY."""
+    becoming_ready = Asc.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY
+    return sense_of(result) == (SenseKey.UNIT_ATTENTION, becoming_ready)
+
+
 def field_of(result: Result) -> tuple[int, int | None, bool]:
     """Return the field pointer in fixed format sense data: byte, bit, and whether in the CDB."""
     flags = result.sense[15]
