@@ -99,6 +99,9 @@ def portable_jobs(config: Config, destination: Path) -> dict[str, dict[str, Any]
     `destination` is stored as an empty string, because its drive may be mounted elsewhere then.
     """
     jobs = {name: job.model_dump(mode="json") for name, job in config.jobs.items()}
+    for name in config.snapshot_jobs:
+        if jobs[name]["target"] is None:  # earlier releases reject the key
+            del jobs[name]["target"]
     for name, job in config.backup_jobs.items():
         if job.destination == destination:
             jobs[name]["destination"] = ""

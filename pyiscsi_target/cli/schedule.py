@@ -70,7 +70,9 @@ def _backup_row(job: BackupJobReport, zone: str) -> list[str | list[str]]:
 
 def _snapshot_row(job: SnapshotJobReport, zone: str) -> list[str | list[str]]:
     times = SnapshotJobConfig.model_construct(time=job["time"], every_hours=job["every_hours"])
-    disks = f"snapshots of {', '.join(job['disks'])}"
+    disks = f"snapshots of {', '.join(job['disks']) or 'no disks'}"
+    if target := job.get("target"):  # an older server does not report it
+        disks += f" (target {target})"
     return _row(job, [disks, f"{times.schedule} {zone}", f"keep {job['keep']}"])
 
 

@@ -53,6 +53,7 @@ def advise(config: Config) -> Iterator[Message]:
     if config.jobs and (problem := time_zone_problem()):
         yield (), f"has jobs that would run at the wrong time, because {problem}"
     yield from _unused_disks(config)
+    yield from _stale_jobs(config)
     yield from _large_vhds(config)
     yield from _cached_despite_failover(config)
 
@@ -160,6 +161,15 @@ def _large_vhds(config: Config) -> Iterator[Message]:
                 f"exceeds the VHD limit of Hyper-V and QEMU ({VHD_DYNAMIC_MAX_BYTES >> 30} GiB);"
                 " use a .vhdx image",
             )
+
+
+def _stale_jobs(config: Config) -> Iterator[Message]:
+    remedy = "so its runs will fail; correct the job with `schedule change`"
+    for name, job in config.snapshot_jobs.items():
+        for disk in (one for one in job.disks if one not in config.disks):
+            yield ("snapshot_jobs", name, "disks"), f'lists the unknown disk "{disk}", {remedy}'
+        if job.target is not None and job.target not in config.targets:
+            yield ("snapshot_jobs", name, "target"), f"is an unknown target, {remedy}"
 
 
 def _unused_disks(config: Config) -> Iterator[Message]:

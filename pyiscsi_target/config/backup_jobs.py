@@ -4,11 +4,11 @@ import datetime
 import os
 import re
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Literal, get_args
+from typing import Annotated, Literal, Self, get_args
 
-from pydantic import BeforeValidator, Field
+from pydantic import BeforeValidator, Field, model_validator
 
-from .fields import Destination
+from .fields import Destination, TargetName
 from .section import Section
 
 DEFAULT_TIME = "03:00"
@@ -94,7 +94,13 @@ class SnapshotJobConfig(Section):
     """[snapshot_jobs.NAME]: a snapshot that the server takes every day, or every few hours."""
 
     disks: tuple[str, ...] = Field(
-        min_length=1, description="The disks, which are captured at the same point in time."
+        default=(), description="The disks, which are captured at the same point in time."
+    )
+    target: TargetName | None = Field(
+        default=None,
+        examples=["iqn.2026-11.lab.example:sql"],
+        description="Instead of `disks`: all disks that this target has at the time of a run,"
+        " except read-only disks and those that keep no data.",
     )
     time: Annotated[str, BeforeValidator(parse_time_of_day)] = Field(
         default=DEFAULT_TIME,
@@ -109,6 +115,12 @@ class SnapshotJobConfig(Section):
         le=MAX_SNAPSHOTS,
         description="The number of its snapshots that the job keeps of each disk.",
     )
+
+    @model_validator(mode="after")
+    def _disks_or_target(self) -> Self:
+        if bool(self.disks) == (self.target is not None):
+            raise ValueError("needs either `disks` or `target`, but not both")
+        return self
 
     @property
     def schedule(self) -> str:

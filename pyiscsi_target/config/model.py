@@ -20,6 +20,7 @@ from pydantic import (
 )
 
 from ..iscsi.constants import ISCSI_PORT
+from ..storage.schemes import is_volatile
 from . import iscsi_names
 from .authentication import Authentication as Authentication
 from .authentication import ChapConfig as ChapConfig
@@ -486,6 +487,17 @@ class Config(Section):
     def jobs(self) -> dict[str, JobConfig]:
         """The backup jobs and the snapshot jobs, by name."""
         return {**self.snapshot_jobs, **self.backup_jobs}
+
+    def disks_of_job(self, job: SnapshotJobConfig) -> tuple[str, ...]:
+        """Return the disks that a job covers. After a manual edit, some may be unknown."""
+        if job.target is None or job.target not in self.targets:
+            return tuple(dict.fromkeys(job.disks))
+        disks = {name: self.disks[name] for _, name in self.targets[job.target].all_luns}
+        return tuple(
+            name
+            for name, disk in disks.items()
+            if not (disk.read_only or disk.discard_on_exit or is_volatile(disk.path))
+        )
 
     @property
     def source(self) -> Source:

@@ -335,6 +335,8 @@ class SnapshotJobReport(TypedDict):
 
     name: str
     disks: list[str]
+    target: str | None
+    """the target whose disks it covers; null if it has a fixed list"""
     time: str
     every_hours: int
     keep: int

@@ -11,7 +11,6 @@ from ...config.backup_jobs import (
     WEEKDAYS,
     BackupJobConfig,
     JobConfig,
-    SnapshotJobConfig,
     VerifyInterval,
 )
 from ...config.model import Config
@@ -149,16 +148,18 @@ def stored_reports(config: Config) -> list[BackupJobReport]:
 
 def snapshot_job_report(
     name: str,
-    job: SnapshotJobConfig,
+    config: Config,
     history: JobHistory,
     *,
     running: bool = False,
     next_run_s: float | None = None,
 ) -> SnapshotJobReport:
     """Describe a snapshot job for `status` and `schedule list`."""
+    job = config.snapshot_jobs[name]
     return {
         "name": name,
-        "disks": [*job.disks],
+        "disks": [*config.disks_of_job(job)],
+        "target": job.target,
         "time": job.time,
         "every_hours": job.every_hours,
         "keep": job.keep,
@@ -174,7 +175,7 @@ def stored_snapshot_reports(config: Config) -> list[SnapshotJobReport]:
     """Describe the snapshot jobs of a server that is not running. Blocking."""
     stored, now_s = load_histories(StateReader(config.server.state_dir)), time.time()
     return [
-        snapshot_job_report(name, job, history_for(job, stored.get(name), now_s))
+        snapshot_job_report(name, config, history_for(job, stored.get(name), now_s))
         for name, job in config.snapshot_jobs.items()
     ]
 

@@ -123,7 +123,7 @@ class Scheduler:
             return
         job = jobs.get(running.name)
         # The run must not continue and delete backups that the new settings would keep.
-        kept = {"destination", "disks", "keep"}
+        kept = {"destination", "disks", "target", "keep"}
         if job is None or job.model_dump(include=kept) != running.job.model_dump(include=kept):
             running.task.cancel()
             self._finish(RunResult(errors=["it was stopped, because the job was changed"]))
@@ -318,7 +318,7 @@ class Scheduler:
         running, due_s = self._running and self._running.name, self._due_s()
         return [
             snapshot_job_report(
-                name, job, past, running=name == running, next_run_s=due_s.get(name)
+                name, self._config(), past, running=name == running, next_run_s=due_s.get(name)
             )
             for name, job, past in self._jobs()
             if isinstance(job, SnapshotJobConfig)

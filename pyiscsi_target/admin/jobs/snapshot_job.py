@@ -4,6 +4,8 @@ It sends the same control requests as the commands do, so it waits for a busy di
 """
 
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -36,9 +38,9 @@ def _run(name: str, config: Config, file: Path, stopped: Event) -> RunResult:
         if stopped.is_set():
             raise ControlError("the job was stopped")
 
-    def request(request: str, disks: list[str], snapshot: str) -> None:
+    def request(request: str, disks: list[str], snapshot: str, **options: bool) -> None:
         require_running()
-        ask(config.server.state_dir, request, disks=disks, snapshot=snapshot, job=name)
+        ask(config.server.state_dir, request, disks=disks, snapshot=snapshot, job=name, **options)
 
     def snapshots_of(disk: str) -> list[Snapshot]:
         image = disk in config.disks and image_path(config.disks[disk].path, base_dir_of(file))
@@ -46,13 +48,15 @@ def _run(name: str, config: Config, file: Path, stopped: Event) -> RunResult:
 
     on_progress.set(require_running)
     job, result = config.snapshot_jobs[name], RunResult(errors=[], output=[])
-    disks = [*dict.fromkeys(job.disks)]
-    try:
-        used = {one.name for disk in disks for one in snapshots_of(disk)}
-        request("snapshot", disks, new := _new_name(name, used))
+    if job.target is not None and job.target not in config.targets:
+        result.errors.append(f"its target {job.target} is not in the config")
+    disks, used = config.disks_of_job(job), set[str]()
+    for disk in disks:
+        with suppress(StorageError):  # reported below
+            used.update(one.name for one in snapshots_of(disk))
+    new = _new_name(name, used)
+    if _take([*disks], partial(request, "snapshot", snapshot=new), result.errors):
         result.output.append(f'Created snapshot "{new}".')
-    except ExpectedError as error:
-        result.errors.append(f"the snapshot was skipped: {error}")
     for disk in disks:  # even after an error, because this may be what makes room
         try:
             expired = _expired(name, job, snapshots_of(disk))
@@ -70,6 +74,30 @@ def _run(name: str, config: Config, file: Path, stopped: Event) -> RunResult:
                 else:
                     result.errors.append(f"{what} was not deleted: {error}")
     return result
+
+
+def _take(disks: list[str], request: Callable[..., None], errors: list[str]) -> bool:
+    """Take one snapshot of all the disks that can have one, and return whether there were any."""
+
+    def why_not(some: list[str], **options: bool) -> str | None:
+        try:
+            request(some, **options)
+        except ExpectedError as error:
+            return str(error)
+        return None
+
+    why = why_not(disks) if disks else None
+    if why and len(disks) > 1:  # one disk must not cost the others their snapshots
+        failed = {disk: its for disk in disks if (its := why_not([disk], dry_run=True))}
+        for disk, its in failed.items():
+            reason = its.removeprefix(f'disk "{disk}": ')
+            errors.append(f'disk "{disk}" was skipped: {reason}')
+        if failed:
+            disks = [disk for disk in disks if disk not in failed]
+            why = why_not(disks) if disks else None
+    if why:
+        errors.append(f"the snapshot was skipped: {why}")
+    return bool(disks) and not why
 
 
 def _new_name(job: str, used: set[str]) -> str:
