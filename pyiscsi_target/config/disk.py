@@ -137,6 +137,11 @@ class DiskConfig(Section):
         description="Allow initiators to offload copies within this disk and between the disks of a"
         " session (EXTENDED COPY, VAAI).",
     )
+    odx: bool = Field(
+        default=False,
+        description="Allow Windows to offload copies within this disk and to other such disks of a"
+        " target (Offloaded Data Transfer). Windows notices a change only when it next connects.",
+    )
     space_limit: Reopens[Size | None] = Field(
         default=None,
         examples=["20 GiB"],
@@ -261,6 +266,13 @@ class DiskConfig(Section):
         if discards:
             _require_file(info)
         return discards
+
+    @field_validator("odx")
+    @classmethod
+    def _with_copy_offload(cls, odx: bool, info: ValidationInfo) -> bool:
+        if odx and not info.data.get("copy_offload", True):
+            raise ValueError("has no effect with copy_offload = false; remove one of them")
+        return odx
 
     @field_validator("space_limit")
     @classmethod

@@ -362,6 +362,7 @@ def settings_of(config: DiskConfig, store: BackingStore) -> DiskSettings:
         thin=config.thin,
         removable=config.removable,
         copy_offload=config.copy_offload,
+        odx=config.odx,
         space_warning_bytes=warning_bytes(config, store.size_bytes),
         multi_writer=config.multi_writer,
     )

@@ -27,6 +27,14 @@ MAXIMUM_CSCD_COUNT = 8
 MAXIMUM_SEGMENT_COUNT = 16
 MAXIMUM_SEGMENT_LENGTH_BYTES = 64 << 20
 CONCURRENT_COPIES = 64
+COPY_RESULTS_PER_NEXUS = 128  # robocopy /MT runs up to 128 copies at a time
+
+# ODX. Windows sends further commands for a file that has more fragments than fit in one.
+MAXIMUM_TOKEN_RANGE_COUNT = 16
+MAXIMUM_TOKEN_TIMEOUT_S = 600
+DEFAULT_TOKEN_TIMEOUT_S = 60
+TOKENS_PER_DISK = 128
+TOKEN_COPY_TIME_S = 3.0  # Windows expects each command to end within four seconds
 
 # The unit in which logical block provisioning counts space (SBC-4 clause 4.7.3.7). THRESHOLD
 # EXPONENT in page B2h gives its size; log page 0Ch and mode page 1Ch/02h contain counts.

@@ -126,6 +126,8 @@ class LogicalUnit:
         before, was_thin = self.settings, self.thin
         if store is not self.store:
             self.last_failure = None
+        if store is not self.store or settings != before:
+            self.ranges.tokens.revoke_all()
         self._use_store(store, settings)
         if returns:
             asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
@@ -143,6 +145,7 @@ class LogicalUnit:
         with an error that initiators do not retry.
         """
         self.tasks.outdate()
+        self.ranges.tokens.revoke_all()
         asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
         self.attentions.establish_for_others(asc)
 
@@ -171,6 +174,7 @@ class LogicalUnit:
     def _update_size(self) -> None:
         before, self.block_count = self.block_count, self.store.size_bytes // self.block_size
         if self.block_count != before:
+            self.ranges.tokens.revoke_all()
             self.attentions.establish_for_others(Asc.CAPACITY_DATA_HAS_CHANGED)
 
     def notice_space(self, available_bytes: int | None) -> None:

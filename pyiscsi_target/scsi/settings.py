@@ -18,5 +18,6 @@ class DiskSettings:
     thin: bool = True
     removable: bool = False
     copy_offload: bool = True
+    odx: bool = False
     space_warning_bytes: int = 0  # no threshold
     multi_writer: bool = field(default=False, compare=False)

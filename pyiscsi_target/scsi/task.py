@@ -86,11 +86,13 @@ class CommandInfo(Protocol):
 
 @dataclass(slots=True)
 class CopyResult:
-    """The progress of a copy, as reported by RECEIVE COPY STATUS."""
+    """The progress of a copy, as reported by RECEIVE COPY STATUS or ROD TOKEN INFORMATION."""
 
     status: int
     segments: int = 0
     copied_bytes: int = 0
+    service_action: int = 0
+    token: bytes = b""  # from POPULATE TOKEN
 
     def count(self, length: int) -> None:
         self.copied_bytes += length
@@ -131,7 +133,7 @@ class Nexus:
         self.limit: Throttle | None = None  # the initiator's own
         self.in_doubt = False  # the initiator may have abandoned it (`TargetDevice.set_in_doubt`)
         self.waited_s = 0.0  # as in `Statistics`
-        self.copies: dict[int, CopyResult] = {}  # by list identifier
+        self.copies: dict[bytes, CopyResult] = {}  # by list identifier
 
 
 def fresh_buffer(length_bytes: int) -> memoryview:

@@ -46,7 +46,8 @@ _ONLY_IF_NAMED = "PERSISTENT RESERVE OUT"
 _WITHOUT_STORE = ("TEST UNIT READY", "READ CAPACITY(10)", "READ CAPACITY(16)")
 _FREEZE_OPTIONS = {"freeze", "initiator", "duration"}
 _FORMER_COMMANDS = ("write atomic", "write atomic(16)")  # still accepted, but match nothing
-_OTHER_LAYOUT = ("UNMAP", "GET LBA STATUS")  # their CDBs contain no block range
+# Their CDBs contain no block range.
+_OTHER_LAYOUT = ("UNMAP", "GET LBA STATUS", "POPULATE TOKEN", "WRITE USING TOKEN")
 
 _log = logging.getLogger(__name__)
 

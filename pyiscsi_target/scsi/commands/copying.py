@@ -1,4 +1,4 @@
-"""The copy engine behind EXTENDED COPY.
+"""The copy engine behind EXTENDED COPY and ODX.
 
 A copy proceeds in pieces, each of which is a read of one disk followed by a write of the other.
 Both are subject to everything that applies to the requesting initiator's own reads and writes:
@@ -19,15 +19,16 @@ from asyncio import sleep
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from time import time
+from math import inf
+from time import monotonic, time
 
 from ...storage.base import StorageError
 from ...storage.filters import FilterStore
 from .. import limits
-from ..logical_unit import LogicalUnit
+from ..logical_unit import LogicalUnit, units_of
 from ..reservations import Access
 from ..sense import Asc, ScsiError, SenseKey, StatusError
-from ..task import PART_OF_COPY, Outcome, Result, Task, TaskAborted, fresh_buffer
+from ..task import PART_OF_COPY, CopyResult, Nexus, Outcome, Result, Task, TaskAborted, fresh_buffer
 from .admission import run_later
 from .read_write import decode_extent, flush
 from .row import BEFORE_ATTENTION, CommandRow
@@ -69,48 +70,115 @@ class Range:
         return self.source is self.destination and distance_bytes < self.length_bytes
 
 
-async def copy(task: Task, what: Range, count: Callable[[int], None]) -> None:
+def remember(nexus: Nexus, identifier: bytes, result: CopyResult) -> None:
+    """Retain the result of a copy, by its list identifier of one or four bytes.
+
+    QEMU runs concurrent copies with the same identifier, so the newest replaces the others.
+    """
+    results = nexus.copies
+    results.pop(identifier, None)
+    results[identifier] = result
+    if len(results) > limits.COPY_RESULTS_PER_NEXUS:
+        del results[next(iter(results))]
+
+
+async def copy(
+    task: Task,
+    what: Range,
+    count: Callable[[int], None] = lambda length: None,
+    *,
+    before_read: Callable[[], None] = lambda: None,
+    deadline_s: float = inf,
+) -> int:
     """Copy a range for a command, calling `count` with the length of each piece.
+
+    `before_read` is called once a piece of the source is locked, and may raise ScsiError. Returns
+    the number of bytes copied, which is less than requested only after `deadline_s`.
 
     Raises CopyFailed, and TaskAborted if the command, or its part on one of the disks, is aborted.
     """
     reader = _Side(task, what.source, what.from_bytes, _READ)
     writer = _Side(task, what.destination, what.to_bytes, _WRITE)
     pieces = what.destination.tasks.copied_pieces
+    backwards = what.overlaps and what.from_bytes < what.to_bytes
+
+    async def piece(done: int) -> int:
+        by_store = not (what.overlaps or reader.accesses_blocks or writer.accesses_blocks)
+        length = min(what.length_bytes - done, STORE_PIECE_BYTES if by_store else PIECE_BYTES)
+        offset = what.length_bytes - done - length if backwards else done
+        await pieces.acquire(writer)
+        try:
+            copied = await _copy_piece(reader, writer, offset, length, before_read, by_store)
+        finally:
+            pieces.release(writer)
+        count(copied)
+        return copied
+
+    return await _in_pieces(task, [reader, writer], what.length_bytes, piece, deadline_s)
+
+
+async def zero(
+    task: Task, lu: LogicalUnit, to_bytes: int, length_bytes: int, *, deadline_s: float
+) -> int:
+    """Like `copy`, but write zeroes. A thin disk deallocates the blocks."""
+    writer = _Side(task, lu, to_bytes, _WRITE)
+
+    async def piece(done: int) -> int:
+        limit_bytes = PIECE_BYTES if writer.accesses_blocks else STORE_PIECE_BYTES
+        length = min(length_bytes - done, limit_bytes)
+
+        async def work() -> None:
+            await (lu.store.deallocate if lu.thin else lu.store.write_zeroes)(
+                to_bytes + done, length
+            )
+
+        await writer.do(done, length, work)
+        return length
+
+    return await _in_pieces(task, [writer], length_bytes, piece, deadline_s)
+
+
+async def _in_pieces(
+    task: Task,
+    sides: list["_Side"],
+    length_bytes: int,
+    piece: Callable[[int], Awaitable[int]],
+    deadline_s: float,
+) -> int:
+    """Call `piece` with the number of bytes done, and return that number. The last side writes."""
+    writer, done = sides[-1], 0
 
     def abort() -> None:
-        what.source.abort([reader])
-        what.destination.abort([writer])
-        pieces.release(writer)  # a source that hangs must not delay copies from other disks
+        for side in sides:
+            side.lu.abort([side])
+        # A source that hangs must not delay copies from other disks.
+        writer.lu.tasks.copied_pieces.release(writer)
 
     task.on_abort = abort
-    backwards = what.overlaps and what.from_bytes < what.to_bytes
-    done = 0
     try:
-        while done < what.length_bytes:
+        while done < length_bytes:
             if task.aborted:
                 raise TaskAborted
-            by_store = not (what.overlaps or reader.accesses_blocks or writer.accesses_blocks)
-            length = min(what.length_bytes - done, STORE_PIECE_BYTES if by_store else PIECE_BYTES)
-            await pieces.acquire(writer)
-            try:
-                offset = what.length_bytes - done - length if backwards else done
-                copied = await _copy_piece(reader, writer, offset, length, by_store=by_store)
-            finally:
-                pieces.release(writer)
-            done += copied
-            count(copied)
+            done += await piece(done)
             await sleep(0)
-        if not what.destination.mode.write_cache_enabled:
-            await writer.do(0, 0, lambda: flush(what.destination))
+            if monotonic() >= deadline_s:
+                break
+        if not writer.lu.mode.write_cache_enabled:
+            await writer.do(0, 0, lambda: flush(writer.lu))
     finally:
         task.on_abort = None
-        what.source.tasks.finish(reader)
-        what.destination.tasks.finish(writer)
+        for side in sides:
+            side.lu.tasks.finish(side)
+    return done
 
 
 async def _copy_piece(
-    reader: "_Side", writer: "_Side", offset: int, length: int, *, by_store: bool
+    reader: "_Side",
+    writer: "_Side",
+    offset: int,
+    length: int,
+    before_read: Callable[[], None],
+    by_store: bool,
 ) -> int:
     """Copy from `offset` of the range. Returns how many bytes were copied, at most `length`."""
     copied = 0
@@ -120,6 +188,7 @@ async def _copy_piece(
 
     async def read() -> None:
         nonlocal copied, data
+        before_read()
         if by_store:
             # The fallback hits the same errors, and attributes them to the right disk.
             with suppress(_NotByStore, StorageError, CopyFailed, TaskAborted):
@@ -185,6 +254,7 @@ class _Side(Task):
             lu.tasks.is_outdated(self)
             or Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED in attentions
             or lba + blocks > lu.block_count
+            or lu not in units_of(self.nexus)  # it was unmapped before this range began
         ):
             raise copy_aborted(Asc.COPY_TARGET_DEVICE_NOT_REACHABLE)
         if self.row.writes:

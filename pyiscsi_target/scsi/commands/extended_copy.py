@@ -22,7 +22,7 @@ from ..sense import (
     parameter_list_length_error,
 )
 from ..task import CopyResult, Nexus, Outcome, Result, Task, TaskAborted
-from .copying import CopyFailed, Range, copy, copy_aborted
+from .copying import CopyFailed, Range, copy, copy_aborted, remember
 from .vpd import COPY_DESCRIPTOR_TYPES, DESIGNATOR_EUI64, DESIGNATOR_NAA
 
 # LIST IDENTIFIER, LIST ID USAGE (bits 4 and 3), and the lengths of the CSCDs, the segments and the
@@ -58,11 +58,10 @@ _OPERATING_PARAMETERS = struct.Struct(">4xHHII14xHBBxx3xB")
 
 # COPY MANAGER STATUS
 IN_PROGRESS, COMPLETED, FAILED = 0, 1, 2
-_RESULTS_MAXIMUM = 16  # results retained per nexus
 
 
 def parameter_list_length(lu: LogicalUnit, cdb: bytes) -> int:
-    """Return the length of an EXTENDED COPY's data-out. Raises ScsiError."""
+    """Return the length of a copy command's data-out. Raises ScsiError."""
     length = int.from_bytes(cdb[10:14], "big")
     if length > limits.MAXIMUM_COPY_LIST_LENGTH_BYTES:
         raise parameter_list_length_error()
@@ -78,12 +77,7 @@ def extended_copy(lu: LogicalUnit, task: Task) -> Outcome:
     ranges = parse_list(task.nexus, data)
     result = CopyResult(IN_PROGRESS)
     if data[1] & _NO_IDENTIFIER != _NO_IDENTIFIER:
-        # QEMU runs concurrent copies with the same identifier. Report the most recent one.
-        results = task.nexus.copies
-        results.pop(data[0], None)
-        results[data[0]] = result
-        if len(results) > _RESULTS_MAXIMUM:
-            del results[next(iter(results))]
+        remember(task.nexus, data[:1], result)
     return _copy(lu, task, ranges, result)
 
 
@@ -193,7 +187,7 @@ def _find_disk(nexus: Nexus, cscds: Sequence[_Cscd], index: int) -> LogicalUnit:
 
 def receive_copy_status(lu: LogicalUnit, task: Task) -> Result:
     """RECEIVE COPY STATUS(LID1): the progress of the copy with the given list identifier."""
-    result: CopyResult | None = task.nexus.copies.get(task.cdb[2])
+    result: CopyResult | None = task.nexus.copies.get(task.cdb[2:3])
     if result is None:
         raise invalid_cdb_field(2, 7)
     data = _COPY_STATUS.pack(8, result.status, result.segments, _IN_BYTES, result.copied_bytes)

@@ -28,6 +28,7 @@ EXACT_DATA_OUT = 0x08  # it is rejected unless the initiator announces exactly t
 IN_PARTS = 0x20  # it is a long command, which runs in parts (`TaskSet.part`)
 THIN_ONLY = 0x10  # only disks with logical block provisioning management (LBPME=1) have it
 COPY_ONLY = 0x40  # only disks with copy offload have it
+ODX_ONLY = 0x80  # only disks with ODX have it
 
 _OPERATIONS = {Access.READS: "read", Access.WRITES: "write"}
 

@@ -30,6 +30,7 @@ from . import (
     report_luns,
     report_supported,
     reservations,
+    token_copy,
     verify,
     write_same,
 )
@@ -39,6 +40,7 @@ from .row import (
     COPY_ONLY,
     EXACT_DATA_OUT,
     IN_PARTS,
+    ODX_ONLY,
     THIN_ONLY,
     WHILE_LOST,
     WITHOUT_MEDIUM,
@@ -188,6 +190,14 @@ _SBC: tuple[CommandRow, ...] = (
                ignored="00 00 00000000 0000 08 00"),  # iSCSIConsole sends an allocation length
     CommandRow("9E 10 0000000000000000 FFFFFFFF 00 00", "READ CAPACITY(16)",
                capacity.read_capacity_16, _ALWAYS),
+    CommandRow("83 10 00000000 FFFFFFFF FFFFFFFF 3F 00", "POPULATE TOKEN",
+               token_copy.populate_token, _READS, ODX_ONLY | IN_PARTS,
+               extended_copy.parameter_list_length),
+    CommandRow("83 11 00000000 FFFFFFFF FFFFFFFF 3F 00", "WRITE USING TOKEN",
+               token_copy.write_using_token, _WRITES, ODX_ONLY | IN_PARTS,
+               extended_copy.parameter_list_length),
+    CommandRow("84 07 FFFFFFFF 00000000 FFFFFFFF 00 00", "RECEIVE ROD TOKEN INFORMATION",
+               token_copy.receive_rod_token_information, _ALWAYS, ODX_ONLY | WITHOUT_MEDIUM),
     CommandRow("9E 12 FFFFFFFFFFFFFFFF FFFFFFFF 00 00", "GET LBA STATUS",
                provisioning.get_lba_status, _READS, IN_PARTS),
 )
@@ -204,13 +214,17 @@ def commands_of(lu: LogicalUnit) -> Mapping[tuple[int, int], CommandRow]:
 
     The set depends on whether the disk can deallocate, anchor (SBC-4 clause 4.7) and copy blocks.
     """
-    return _commands(lu.thin, lu.anchors, lu.settings.copy_offload)
+    settings = lu.settings
+    return _commands(lu.thin, lu.anchors, settings.copy_offload, settings.odx)
 
 
 @cache
-def _commands(thin: bool, anchors: bool, copies: bool) -> Mapping[tuple[int, int], CommandRow]:
+def _commands(
+    thin: bool, anchors: bool, copies: bool, odx: bool
+) -> Mapping[tuple[int, int], CommandRow]:
+    absent = (0 if thin else THIN_ONLY) | (0 if copies else COPY_ONLY) | (0 if odx else ODX_ONLY)
     return {
         row.key: row.without((0 if thin else row.thin_bits) | (0 if anchors else row.anchor_bits))
         for row in COMMANDS
-        if (thin or not row.flags & THIN_ONLY) and (copies or not row.flags & COPY_ONLY)
+        if not row.flags & absent
     }

@@ -302,16 +302,27 @@ def _logical_block_provisioning(lu: LogicalUnit, nexus: Nexus) -> bytes:
     return content
 
 
+# With no limit on the size of a token and no optimal size, Windows writes 64 MiB per command.
+_ROD_LIMITS = struct.pack(
+    ">6xHII16x",
+    limits.MAXIMUM_TOKEN_RANGE_COUNT,
+    limits.MAXIMUM_TOKEN_TIMEOUT_S,
+    limits.DEFAULT_TOKEN_TIMEOUT_S,
+)
+
+
 def _third_party_copy(lu: LogicalUnit, nexus: Nexus) -> bytes:
     """Third-Party Copy (SPC-4): the supported commands and descriptors, and their limits.
 
     Windows uses ODX if the page starts with descriptor 0000h, Block Device ROD Limits.
     """
     copies, segment_length = limits.CONCURRENT_COPIES, limits.MAXIMUM_SEGMENT_LENGTH_BYTES
-    granularity = lu.block_size.bit_length() - 1
+    granularity, odx = lu.block_size.bit_length() - 1, lu.settings.odx
+    # The length, then each operation code with its number of service actions and those actions
+    commands = "0A  83 03 00 10 11  84 03 00 03 07  00" if odx else "07  83 01 00  84 02 00 03"
     descriptors = (
-        # Operation code, number of service actions, service actions
-        (0x0001, b"\x07" + bytes.fromhex("83 01 00  84 02 00 03")),
+        *([(0x0000, _ROD_LIMITS)] if odx else []),
+        (0x0001, bytes.fromhex(commands)),
         (
             0x0004,
             struct.pack(

@@ -10,6 +10,9 @@ locks are granted in the order in which they were requested.
 A write overtakes a stale read (see `task_set`), so that a read that hangs does not block the node
 that has taken over. The data of that read may then be torn, so it must be retried if it is
 answered at all. That happens after a PREEMPT without AND ABORT.
+
+The blocks of an ODX token conflict with writes too, so every write to them passes through `hold`,
+which revokes the token.
 """
 
 from collections.abc import AsyncIterator
@@ -17,6 +20,7 @@ from contextlib import asynccontextmanager
 
 from ..sense import ScsiError, retry_command
 from ..task import Task
+from ..tokens import Tokens
 from .task_set import TaskSet, Waiters
 
 
@@ -26,19 +30,29 @@ class RangeLocks:
     A command that finishes without waiting takes no lock. It only checks `conflicts`.
     """
 
-    __slots__ = ("_exclusive_count", "_tasks", "locks")
+    __slots__ = ("_exclusive_count", "_tasks", "locks", "tokens")
 
     def __init__(self, tasks: TaskSet) -> None:
         self._tasks = tasks
-        self.locks: dict[Task, tuple[int, int, bool]] = {}  # held or requested, oldest first
+        self.locks: dict[Task | None, tuple[int, int, bool]] = {}  # held or requested, oldest first
         self._exclusive_count = 0
+        self.tokens = Tokens(self._tokens_changed)
+
+    def _tokens_changed(self) -> None:
+        """Keep an empty lock while there are tokens, because the fast path only tests `locks`."""
+        if self.tokens.starts:
+            self.locks[None] = 0, 0, False
+        else:
+            self.locks.pop(None, None)
 
     def conflicts(self, first: int, end: int, writes: bool) -> bool:
-        """Return whether a command for this range would have to wait."""
+        """Return whether a command for this range would have to wait, or to revoke a token."""
         if writes or self._exclusive_count:
             for its_first, its_end, its_writes in self.locks.values():
                 if its_first < end and first < its_end and (writes or its_writes):
                     return True
+            if self.tokens.starts and writes:
+                return self.tokens.overlap(first, end)
         return False
 
     def take(self, task: Task, first: int, end: int) -> None:
@@ -69,6 +83,8 @@ class RangeLocks:
                 await waiters.wait()
                 task.on_abort = None
                 self._tasks.check_may_continue(task)
+            if self.tokens.starts and task.row.writes:
+                self.tokens.revoke(first, end)
             yield
         except ScsiError:  # such as a miscompare
             if not task.is_overtaken:
@@ -88,7 +104,7 @@ class RangeLocks:
         for other, (its_first, its_end, its_writes) in self.locks.items():
             if other is task:
                 break
-            if its_first < end and first < its_end and (writes or its_writes):
+            if its_first < end and first < its_end and (writes or its_writes) and other:
                 if other.is_stale_read:
                     other.is_overtaken = True
                 else:

@@ -40,7 +40,7 @@ def test_usage_maps_and_flags_are_consistent():
 
 @pytest.mark.parametrize("row", COMMANDS, ids=lambda row: row.name)
 def test_reserved_bits_are_rejected_with_a_field_pointer(row):
-    lu = make_disk(capabilities=ANCHORING)
+    lu = make_disk(DiskSettings(odx=True), capabilities=ANCHORING)
     base = bytearray(row.length)
     base[0] = row.opcode
     if row.service_action is not None:

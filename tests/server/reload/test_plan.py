@@ -171,6 +171,7 @@ def test_only_known_disk_keys_can_change_without_reopening():
         "max_iops",
         "max_throughput",
         "copy_offload",
+        "odx",
         "ignore_children",
         "description",
     }
