@@ -5,6 +5,7 @@ larger. To survive a power failure between the two steps, the config is updated 
 expands and after it shrinks.
 """
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -20,7 +21,7 @@ from ....server.reload.change import Difference, Subject
 from ....storage.base import StorageError
 from ....storage.create import SECTOR_BYTES
 from ....storage.formats import ImageFormat
-from ....storage.images.orphans import unlocked
+from ....storage.images.orphans import parent_of, unlocked
 from ....storage.schemes import image_path, is_volatile
 from ....storage.vhdx.metadata import read_header_and_metadata
 from ....util.errors import ExpectedError
@@ -70,6 +71,7 @@ class Resize(Action):
         if context.dry_run:
             checked = request(dry_run=True)
             check_sizes_in_config(context.file, config, {self.disk: size})
+            self._warn_of_parent(context, config, checked["before_bytes"], size)
             preview = self._preview(context, checked["before_bytes"], size, checked["initiators"])
             return preview.with_result(**facts, before_bytes=checked["before_bytes"])
         checked = {"initiators": []}
@@ -77,10 +79,30 @@ class Resize(Action):
             checked = request(dry_run=True)
         with sizes_in_config(context.file, config, {self.disk: size}):
             response = request()
+        self._warn_of_parent(context, config, response["before_bytes"], size)
         lines = [f'Resized disk "{self.disk}" to {format_size(size)}.']
         if checked["initiators"] and size > response["before_bytes"]:
             lines.append(_next_steps(checked["initiators"]))
         return Outcome(tuple(lines)).with_result(**facts, before_bytes=response["before_bytes"])
+
+    def _warn_of_parent(
+        self, context: ActionContext, config: Config, old_bytes: int, new_bytes: int
+    ) -> None:
+        disk = config.disks[self.disk]
+        image = image_path(disk.path, base_dir_of(context.file))
+        is_vhd = disk.image_format is ImageFormat.VHD
+        if (
+            is_vhd
+            and new_bytes > old_bytes
+            and image
+            and parent_of(image.resolve(), ImageFormat.VHD)
+        ):
+            context.inform(
+                logging.WARNING,
+                "Hyper-V rejects a VHD that differs in size from its snapshot or parent. Initiators"
+                " are not affected, but before you open the file in Hyper-V, delete the snapshots"
+                " or clone the disk.",
+            )
 
     def _preview(
         self, context: ActionContext, old_bytes: int, new_bytes: int, initiators: list[str]
