@@ -10,13 +10,12 @@ from pathlib import Path
 
 from ..storage.directories import nearest_existing
 from ..storage.file.allocation import space_used
-from ..storage.space import Reserves
+from ..storage.space import Reserves, least_reserve_bytes
 from ..util.threads import run_in_thread
 from .disk import ServedDisk
 from .free_space import warning_bytes
 from .served import ServedDisks
 
-RESERVE_BYTES = 1 << 30  # stay free next to the state and the disks, but at most a tenth
 _TIMEOUT_S = 3.0
 
 
@@ -24,12 +23,8 @@ def least_reserves(path: Path) -> Reserves:
     """Return the reserve of one file system, without considering its disks. Blocking."""
     with suppress(OSError):
         directory = nearest_existing(path.parent)
-        return {directory.stat().st_dev: _least_bytes(shutil.disk_usage(directory).total)}
+        return {directory.stat().st_dev: least_reserve_bytes(shutil.disk_usage(directory).total)}
     return {}
-
-
-def _least_bytes(total_bytes: int) -> int:
-    return min(RESERVE_BYTES, total_bytes // 10)
 
 
 async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk]]:
@@ -68,7 +63,7 @@ async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk
     for task in (await asyncio.wait(tasks, timeout=_TIMEOUT_S))[1] if tasks else ():
         task.cancel()
     reserves = {
-        device: max(_least_bytes(total), min(wanted.get(device, 0), total // 4))
+        device: max(least_reserve_bytes(total), min(wanted.get(device, 0), total // 4))
         for device, total in dict(totals).items()
     }
     return reserves, allocated

@@ -23,8 +23,14 @@ from .file.file_system import may_compress
 Reserves = Mapping[int, int]
 """The bytes that must stay free for the server's disks, by the `st_dev` of their file system."""
 
+RESERVE_BYTES = 1 << 30  # stay free next to the state and the disks, but at most a tenth
 _UNCHECKED_BYTES = 8 << 20  # at most between two checks, which are slow on a network file system
 _MIN_WRITE_BYTES = 64 << 10  # a smaller write may still allocate this much
+
+
+def least_reserve_bytes(total_bytes: int) -> int:
+    """Return the reserve of a file system whose disks ask for none with `space_warning`."""
+    return min(RESERVE_BYTES, total_bytes // 10)
 
 
 @dataclass(slots=True)
@@ -50,7 +56,7 @@ class SpacePlan:
 
     def spare_bytes(self) -> int:
         """Return how much can be written now. It is negative below the reserve. Blocking."""
-        free_bytes, reserve_bytes = self._measure()
+        free_bytes, reserve_bytes, _ = self._measure()
         return free_bytes - reserve_bytes
 
     def require(self, need_bytes: int, *, is_data: bool = True) -> None:
@@ -83,7 +89,7 @@ class SpacePlan:
 
     def check(self, need_bytes: int = 0, *, is_total: bool = True) -> None:
         """Raise OUT_OF_SPACE unless this much is free now, besides the reserve. Blocking."""
-        free_bytes, reserve_bytes = self._measure()
+        free_bytes, reserve_bytes, total_bytes = self._measure()
         left_bytes = free_bytes - reserve_bytes - need_bytes
         self._credit_bytes = min(left_bytes // 4, _UNCHECKED_BYTES)
         if left_bytes < 0:
@@ -92,6 +98,8 @@ class SpacePlan:
                 facts = f"it needs {format_size(need_bytes)}, but {facts}"
             if reserve_bytes:
                 facts += f", and {format_size(reserve_bytes)} must stay free for the server's disks"
+            if reserve_bytes > least_reserve_bytes(total_bytes):
+                facts += ", which their setting space_warning decides"
             message = f"{self.path}: not enough space for {self.purpose}: {facts}; {self.advice}"
             raise StorageError(StorageFault.OUT_OF_SPACE, message)
 
@@ -103,13 +111,14 @@ class SpacePlan:
         real = Path(os.path.realpath(self.path))
         return real if os.path.isdir(real) else nearest_existing(real.parent)
 
-    def _measure(self) -> tuple[int, int]:
+    def _measure(self) -> tuple[int, int, int]:
+        """Return the free, reserved and total bytes."""
         with self._errors():
             directory = self._directory()
             reserve_bytes = self.reserves.get(directory.stat().st_dev, 0)
             usage = shutil.disk_usage(directory)
         # Some FUSE and WebDAV file systems report a size of 0. Only a write can tell there.
-        return usage.free if usage.total else 1 << 62, reserve_bytes
+        return usage.free if usage.total else 1 << 62, reserve_bytes, usage.total
 
     @contextmanager
     def _errors(self) -> Iterator[None]:

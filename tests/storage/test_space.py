@@ -31,6 +31,14 @@ def test_an_estimate_that_does_not_fit_is_rejected_with_the_figures(drive):
     assert error.value.fault is StorageFault.OUT_OF_SPACE
 
 
+@pytest.mark.parametrize(("share", "is_named"), [(4, True), (10, False)])
+def test_refusal_names_space_warning_if_lowering_it_would_help(drive, share, is_named):
+    total_bytes = shutil.disk_usage(drive).total
+    with pytest.raises(StorageError, match="must stay free") as error:
+        plan_with(drive, total_bytes // share).require(total_bytes)
+    assert ("space_warning" in str(error.value)) == is_named
+
+
 def test_writing_stops_at_the_reserve_while_another_writer_takes_space(drive):
     plan = plan_with(drive, 8 * MIB)
 

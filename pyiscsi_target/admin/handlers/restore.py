@@ -17,13 +17,13 @@ from ...backup.output_file import drop_cache
 from ...backup.restore.in_place import Estimate, Overwriter, Room
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
-from ...disks.reserves import RESERVE_BYTES, measure_reserves
+from ...disks.reserves import measure_reserves
 from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...storage.base import BackingStore, Buffer, StorageError, StorageFault
 from ...storage.dirty_bitmap import BLOCK_BYTES
-from ...storage.space import SpacePlan
+from ...storage.space import RESERVE_BYTES, SpacePlan
 from ...storage.unavailable import AbsentStore
 from ...util.threads import run_in_thread
 from ..control import OR_FORCE, ControlError, Json
