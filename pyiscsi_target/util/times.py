@@ -30,6 +30,15 @@ def local_datetime(time_s: float) -> datetime:
     return time.astimezone(max(first, min(time, last)).astimezone().tzinfo)
 
 
+def time_in_message(time_s: float) -> str:
+    """Return a local time as in "2026-12-25 21:02:26 UTC+1". The web UI converts it to its zone."""
+    time = local_datetime(time_s)
+    minutes = int((time.utcoffset() or timedelta()) / timedelta(minutes=1))
+    hours, rest = divmod(abs(minutes), 60)
+    offset = f"{'+' if minutes > 0 else '-'}{hours}{f':{rest:02}' if rest else ''}"
+    return f"{time:%Y-%m-%d %H:%M:%S} UTC{offset if minutes else ''}"
+
+
 def time_zone_name() -> str:
     """Return the current name of the local time zone, such as "CET"."""
     return f"{local_datetime(datetime.now(UTC).timestamp()):%Z}"

@@ -1,11 +1,12 @@
 """Times from files can have any value. The tests in `windows` also run this file on Windows."""
 
 import math
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
 from pyiscsi_target.log import iso_time
+from pyiscsi_target.util import times
 from pyiscsi_target.util.times import local_datetime, time_zone_name, time_zone_problem
 
 
@@ -32,6 +33,13 @@ def test_any_time_can_be_shown_in_utc_and_in_local_time(time_s, text):
 def test_local_time_has_the_offset_of_its_season(month):
     expected = datetime(2026, month, 1, 12).astimezone()
     assert local_datetime(expected.timestamp()).isoformat() == expected.isoformat()
+
+
+@pytest.mark.parametrize(("minutes", "zone"), [(0, "UTC"), (60, "UTC+1"), (-210, "UTC-3:30")])
+def test_time_in_a_message_has_its_offset(monkeypatch, minutes, zone):
+    time = datetime(2026, 12, 25, 21, 2, 26, tzinfo=timezone(timedelta(minutes=minutes)))
+    monkeypatch.setattr(times, "local_datetime", lambda time_s: time)
+    assert times.time_in_message(time.timestamp()) == f"2026-12-25 21:02:26 {zone}"
 
 
 @pytest.mark.parametrize("name", ["", "UTC", "CET-1CEST,M3.5.0,M10.5.0/3", "<+03>-3"])

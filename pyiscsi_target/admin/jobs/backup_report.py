@@ -26,7 +26,7 @@ from ...disks.identity_record import seeds_of
 from ...log import iso_time
 from ...state.store import StateError, StateReader
 from ...storage.base import StorageError
-from ...util.times import local_datetime
+from ...util.times import time_in_message
 from ..control.command_line import command_line
 from ..monitoring.last_backups import (
     INTERRUPTED,
@@ -167,7 +167,7 @@ def describe_new_backup(new: Backup) -> Iterator[str]:
     rest = "; the rest is shared with earlier backups" * shares
     yield f"Created backup {new.path}: {written} written{rest}."
     if not is_named_after_its_time(new):
-        when = f"{local_datetime(new.manifest.time_s):%Y-%m-%d %H:%M %Z}"
+        when = time_in_message(new.manifest.time_s)
         yield f"It was made at {when}, and named so that it sorts after the previous backup."
 
 

@@ -66,6 +66,14 @@ export function zone(time) {
   return minutes ? `UTC${minutes > 0 ? "+" : "-"}${hours}${rest ? `:${pad(rest)}` : ""}` : "UTC";
 }
 
+// Convert the times in a server message (see `time_in_message`) to the zone of the rest of the page.
+export function localTimes(text) {
+  return text.replace(/\b(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d) UTC(?:([+-])(\d\d?)(?::(\d\d))?)?\b/g, (all, date, time, sign = "+", hours = 0, minutes = 0) => {
+    const parsed = Date.parse(`${date}T${time}${sign}${pad(hours)}:${pad(minutes)}`);
+    return Number.isNaN(parsed) ? all : dateTime(parsed);
+  });
+}
+
 let zoneOfServer = "";
 
 export function setServerZone(name) {
@@ -103,7 +111,7 @@ export function onServer(text) {
 
 // Make a sentence of a server message.
 export function sentence(text, capitalize = true) {
-  const start = onServer(capitalize ? capitalized(text) : text);
+  const start = localTimes(onServer(capitalize ? capitalized(text) : text));
   return /[.!?:]$/.test(start) || text.includes("pyiscsi-target ") ? start : `${start}.`;
 }
 

@@ -18,7 +18,7 @@ from ....storage.formats import ImageFormat
 from ....storage.images.snapshots import Snapshot, existing_snapshot, list_snapshots, snapshot_size
 from ....storage.schemes import image_path, is_in_ceph
 from ....util.errors import UsageError
-from ....util.times import local_datetime
+from ....util.times import time_in_message
 from ...control import Json, OutdatedServer
 from ...control.messages import on_progress
 from ...control.requests import MAX_DESCRIPTION_LENGTH
@@ -225,8 +225,7 @@ class DeleteSnapshot(_SnapshotAction):
 
 
 def _format_time(time_s: float | None) -> str:
-    """Format a time in the server's time zone."""
-    return "" if time_s is None else f"{local_datetime(time_s):%Y-%m-%d %H:%M:%S}"
+    return "" if time_s is None else time_in_message(time_s)
 
 
 def images_with_snapshots(config: Config, path: Path, disks: Sequence[str]) -> dict[str, Path]:

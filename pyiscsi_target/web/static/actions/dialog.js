@@ -10,7 +10,7 @@
 import { lines } from "../copy.js";
 import { draw, h } from "../dom.js";
 import { Unauthorized, send } from "../feed.js";
-import { capitalized, count, sentence } from "../format.js";
+import { capitalized, count, localTimes, sentence } from "../format.js";
 import { nameOf, shorten } from "../names.js";
 import { connectCommands, rescanCommands } from "../parts/connect.js";
 import { drawMessages, drawProgress } from "../parts/progress.js";
@@ -330,8 +330,8 @@ function drawError(text) {
 function drawChange({ action, what, details, sessions, description = [`${what} will be ${action}`, ...details] }) {
   const [headline, ...rest] = description;
   return h("li",
-    h("b", shorten(headline)),
-    rest.map((text) => h("div", capitalized(text))),
+    h("b", localTimes(shorten(headline))),
+    rest.map((text) => h("div", localTimes(capitalized(text)))),
     sessions.map((text) => h("div", h("span.soft", "Affected session: "), shorten(text))));
 }
 
