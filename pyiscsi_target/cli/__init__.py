@@ -29,6 +29,7 @@ _COMMANDS = {
         "serve": "Run the server.",
         "init": "Create a config file.",
         "check": "Check a config file without starting the server.",
+        "settings": "List settings, and change those of the server.",
         "reload": "Apply config changes to the running server.",
         "stop": "Stop the running server.",
         "systemd": "Print a systemd unit for the server.",

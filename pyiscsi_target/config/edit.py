@@ -277,7 +277,7 @@ def _luns_of(
 
     The caller may modify the map.
     """
-    for one in [_target(document, target)] if target else document.get("targets", {}).values():
+    for one in [target_table(document, target)] if target else document.get("targets", {}).values():
         for table in (one, *one.get("initiators", [])):
             luns = table.get("luns", {}) if isinstance(table, Mapping) else {}
             for lun in [lun for lun, name in luns.items() if name == disk]:
@@ -307,20 +307,41 @@ def set_enabled(document: TOMLDocument, target: str, enabled: bool) -> None:
 
 
 def set_target_key(document: TOMLDocument, target: str, key: str, value: object) -> None:
-    """Set a key of a target, or remove it if `value` is None. A mapping becomes an inline table."""
-    table = _target(document, target)
+    """Set a key of a target, as `set_nested_key` does."""
+    set_nested_key(target_table(document, target), (key,), value)
+
+
+def set_nested_key(table: Any, path: Sequence[str], value: object) -> None:
+    """Set a key of a table or of its subtables, or remove it if `value` is None.
+
+    A mapping becomes an inline table.
+    """
+    key, *rest = path
+    if rest and key in table and not isinstance(table[key], InlineTable):
+        set_nested_key(table[key], rest, value)
+        return
+    if rest:  # it is written anew, because tomlkit leaves the spacing of an inline table uneven
+        inner = table[key].unwrap() if key in table else {}
+        set_nested_key(inner, rest, value)
+        value = inner or None
     if value is None or isinstance(value, Mapping):
         table.pop(key, None)
     if value is not None:
         table[key] = tomlkit.value(_inline(value)) if isinstance(value, Mapping) else value
 
 
-def set_limits(document: TOMLDocument, target: str, limits: Mapping[str, int]) -> None:
-    """Set some of a target's `limits`, and keep the others."""
-    if "limits" in (table := _target(document, target)):
-        table["limits"].update(limits)
-    else:
-        set_target_key(document, target, "limits", limits)
+def rule_table(target: Any, rule: InitiatorRule) -> Any:
+    """Return the table of a target's rule. If the rule is written as a string, it becomes one."""
+    rules = target["initiators"]
+    index = next(index for index, one in enumerate(rules) if str(rule) in _entries(one))
+    if isinstance(rules[index], str):
+        entries = _entries(rules[index])
+        del rules[index]
+        for entry in reversed(entries):
+            table = tomlkit.value(_inline({"name" if rule.name else "address": entry}))
+            rules.insert(index, table if entry == str(rule) else entry)
+        index += entries.index(str(rule))
+    return rules[index]
 
 
 def rename_target(document: TOMLDocument, name: str, new: str) -> None:
@@ -335,7 +356,7 @@ def remove_target(document: TOMLDocument, name: str) -> None:
 
 def add_lun(document: TOMLDocument, target: str, lun: int, disk: str) -> None:
     """Add the disk to the `luns` of an existing target."""
-    table = _target(document, target)
+    table = target_table(document, target)
     table.setdefault("luns", tomlkit.inline_table())[str(lun)] = disk
     _tidy_luns(table)
 
@@ -349,14 +370,14 @@ def _tidy_luns(table: Any) -> None:
 
 def add_initiator(document: TOMLDocument, target: str, initiator: str) -> None:
     """Add a name, pattern, address or network to the `initiators` of an existing target."""
-    rules = _target(document, target).setdefault("initiators", tomlkit.array())
+    rules = target_table(document, target).setdefault("initiators", tomlkit.array())
     key = "address" if InitiatorRule.model_validate(initiator).name is None else "name"
     rules.append({key: initiator} if isinstance(rules, AoT) else initiator)
 
 
 def add_chap(document: TOMLDocument, target: str, user: str, secret_file: str) -> None:
     """Add a CHAP user and secret to a target."""
-    table = _target(document, target)
+    table = target_table(document, target)
     new = {"user": user, "secret_file": secret_file}
     old = table.get("chap")
     if isinstance(old, AoT):
@@ -367,13 +388,13 @@ def add_chap(document: TOMLDocument, target: str, user: str, secret_file: str) -
 
 def keep_last_chap(document: TOMLDocument, target: str) -> None:
     """Remove all of a target's CHAP credentials except the newest."""
-    table = _target(document, target)
+    table = target_table(document, target)
     _set_chap(table, _chaps(table["chap"])[-1:])
 
 
 def remove_chap(document: TOMLDocument, target: str) -> None:
     """Turn off CHAP and mutual CHAP for a target."""
-    table = _target(document, target)
+    table = target_table(document, target)
     for key in ("chap", "mutual_chap"):
         table.pop(key, None)
 
@@ -391,19 +412,21 @@ def _set_chap(table: Any, chaps: Sequence[Mapping[str, Any]]) -> None:
 
 
 def _inline(table: Mapping[str, Any]) -> str:
-    pairs = (f"{key} = {tomlkit.item(value).as_string()}" for key, value in table.items())
+    pairs = (f"{key} = {_inline_value(value)}" for key, value in table.items())
     return f"{{ {', '.join(pairs)} }}"
+
+
+def _inline_value(value: object) -> str:
+    if isinstance(value, list):
+        return f"[{', '.join(map(_inline_value, value))}]"
+    return _inline(value) if isinstance(value, Mapping) else tomlkit.item(value).as_string()
 
 
 def keep_initiators(document: TOMLDocument, target: str, kept: Collection[str]) -> None:
     """Remove all `initiators` except those in `kept`, which has the `str` of their rules."""
-    rules = _target(document, target).get("initiators", [])
+    rules = target_table(document, target).get("initiators", [])
     for index, rule in reversed(list(enumerate(rules))):
-        if isinstance(rule, str):
-            entries = _canonical(rule)  # a string can have several patterns
-        else:
-            keys = {key: str(rule[key]) for key in ("name", "address") if key in rule}
-            entries = [str(InitiatorRule.model_validate(keys))]
+        entries = _entries(rule)
         remaining = [entry for entry in entries if entry in kept]
         if not remaining:
             del rules[index]
@@ -411,12 +434,20 @@ def keep_initiators(document: TOMLDocument, target: str, kept: Collection[str]) 
             rules[index] = " ".join(remaining)
 
 
+def _entries(rule: Any) -> list[str]:
+    """Return the `str` of the rules in an element of `initiators`."""
+    if isinstance(rule, str):
+        return _canonical(rule)  # a string can have several patterns
+    keys = {key: str(rule[key]) for key in ("name", "address") if key in rule}
+    return [str(InitiatorRule.model_validate(keys))]
+
+
 def remove_initiator(document: TOMLDocument, target: str, initiator: str) -> bool:
     """Remove a name, pattern, address or network from `initiators`. Return whether it was there.
 
     An entry that has both a name and an address also matches "NAME at ADDRESS".
     """
-    rules, wanted = _target(document, target).get("initiators", []), _canonical(initiator)
+    rules, wanted = target_table(document, target).get("initiators", []), _canonical(initiator)
     found = False
     for index, rule in reversed(list(enumerate(rules))):
         if isinstance(rule, str):
@@ -445,11 +476,12 @@ def _canonical(text: str) -> list[str]:
     return words
 
 
-def _target(document: TOMLDocument, name: str) -> Any:
+def target_table(document: Mapping[str, Any], name: str) -> Any:
+    """Return the table of a target."""
     return document["targets"][_written_name(document, name)]
 
 
-def _written_name(document: TOMLDocument, target: str) -> str:
+def _written_name(document: Mapping[str, Any], target: str) -> str:
     """Return the target's name as it is spelled in the file, which may use upper case."""
     return next(name for name in map(str, document["targets"]) if normalise(name) == target)
 

@@ -65,6 +65,7 @@ class ServerConfig(Section):
     )
     advertise: tuple[Portal, ...] = Field(
         default=(),
+        examples=[["192.0.2.1:3260"]],
         description="Addresses that discovery returns instead of `portals`. Set this for"
         " [multipath](connecting.md) over two networks, or if the server is behind NAT, as in a"
         " Docker network.",
@@ -466,6 +467,8 @@ class Source:
     """The text that a config was loaded from. It is ignored when configs are compared."""
 
     text: str = field(default="", compare=False, repr=False)
+    deferred: dict[str, object] = field(default_factory=dict, compare=False, repr=False)
+    """The values in its [server] table that await a restart. The config has the running ones."""
 
 
 DEFAULT_PORTALS = tuple(map(str, ServerConfig.model_fields["portals"].default))

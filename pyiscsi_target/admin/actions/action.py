@@ -47,8 +47,8 @@ def _check_text(text: str, info: ValidationInfo) -> str:
     return text
 
 
-def _check_description(text: str) -> str:
-    """Accept any text that a config can store. An empty one removes the description."""
+def check_storable(text: str) -> str:
+    """Accept any text that a config can store, even an empty one."""
     if len(text) > MAX_TEXT:
         raise ValueError(f"must be at most {MAX_TEXT} characters long")
     if re.search("[\0-\10\13\14\16-\37\ud800-\udfff]", text):
@@ -96,6 +96,8 @@ class FormField:
     label: str
     example: str = ""
     choices: str = ""
+    advanced: bool = False
+    """Whether it is hidden until the user opens "Advanced"."""
 
 
 def requested_size(text: str, context: ActionContext) -> EnteredSize:
@@ -122,7 +124,7 @@ Target = Annotated[
     FormField("Target", choices="targets"),
 ]
 Description = Annotated[
-    Annotated[str, AfterValidator(_check_description)] | None,
+    Annotated[str, AfterValidator(check_storable)] | None,
     Field(description="A note for administrators, which initiators do not see."),
 ]
 Force = Annotated[

@@ -26,6 +26,8 @@ from .disks.snapshots import DeleteSnapshot, RevertToSnapshot, TakeSnapshot
 from .notifications import AddNotification, RemoveNotification, SendTestNotification
 from .portals import DisablePortal, EnablePortal
 from .reload import Reload
+from .server_settings import ChangeServer
+from .settings import ChangeDisk
 from .targets.access import Allow, AllowExactName, Deny, DismissDeniedLogin
 from .targets.chap import SetChapSecret
 from .targets.target_settings import ChangeTarget
@@ -44,6 +46,7 @@ AnyAction = Annotated[
     | CloneDisk
     | Rename
     | DescribeDisk
+    | ChangeDisk
     | Detach
     | DeleteImage
     | AcceptDevice
@@ -61,6 +64,7 @@ AnyAction = Annotated[
     | RemoveTarget
     | DisablePortal
     | EnablePortal
+    | ChangeServer
     | Reload
     | AddNotification
     | SendTestNotification

@@ -104,6 +104,8 @@ class ActionContext:
     """Whether the running action holds its locks, so that one that it calls must not take them."""
     ignored_reservations: tuple[str, ...] = ()
     """The disks that a reload may remove although they are reserved."""
+    deferred_keys: tuple[str, ...] = ()
+    """The keys in [server] that a reload may leave for the next restart."""
 
     @property
     def needs_server(self) -> bool:
@@ -184,6 +186,8 @@ class ActionContext:
         with granted(grants):
             errors = self.reload(config, force=force)
         server = "no server is running" if errors is None else "the server has applied the change"
+        if errors is not None and self.deferred_keys:
+            server = f"a change of {', '.join(self.deferred_keys)} takes effect after a restart"
         lines = [result, f"Saved {self.file}; {server}."]
         lines += release_unused(self.file, edit.config, config, delete=delete_secrets)
         return Outcome(tuple(lines), tuple(errors or ()), config=config).with_grants(grants)
@@ -237,6 +241,8 @@ class ActionContext:
         file = str(self.file.absolute())
         if self.ignored_reservations:  # older servers reject the argument
             options["ignore_reservations"] = [*self.ignored_reservations]
+        if self.deferred_keys:
+            options["defer"] = [*self.deferred_keys]
         return ask_for_change(
             config.server.state_dir, "reload", config=file, max_wait_s=MAX_WAIT_S, **options
         )

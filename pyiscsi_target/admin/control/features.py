@@ -51,6 +51,8 @@ class Features:
             self.require("snapshot descriptions")
         if arguments.get("ignore_reservations"):
             self.require("ignore_reservations")
+        if arguments.get("defer"):
+            self.require("deferred keys")
         is_plain_reload = request == "reload" and "candidate" not in arguments
         if arguments.get("dry_run") and not is_plain_reload:  # that has always had a dry run
             self.require("--dry-run")

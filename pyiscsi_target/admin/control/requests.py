@@ -23,6 +23,7 @@ FEATURES = (
     "disabled addresses",
     "close_when_unmapped",
     "ignore_reservations",
+    "deferred keys",
 )
 """What `hello` reports besides the requests."""
 
@@ -283,6 +284,8 @@ class ReloadRequest(Request):
     """With `dry_run`, a file to evaluate instead of the config."""
     ignore_reservations: list[str] = []
     """Disks that may be removed although they are reserved, if no initiator uses them."""
+    defer: list[str] = []
+    """Keys in [server] that may change although they take effect only after a restart."""
     force: bool = False
     dry_run: bool = False
 

@@ -19,7 +19,7 @@ from ...config.messages import Message
 from ...config.model import Config
 from ...log import log_event
 from ...server.portal import PortalError
-from ...server.reload.plan import Plan
+from ...server.reload.plan import Plan, defer_restart
 from ...server.reload.reloader import HarmfulReload, Reloader
 from ...state.store import StateError
 from ...storage.base import StorageError
@@ -40,6 +40,7 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
         config = await run_in_thread(partial(load_config, file))
     except ConfigError as error:
         return _response(file, problems=error.problems, logs=not dry_run)
+    config = defer_restart(reloader.running.config, config, request.defer)
     reloader = replace(reloader, ignored_reservations=request.ignore_reservations)
     plan = await reloader.plan(config)
     errors: list[str] = []

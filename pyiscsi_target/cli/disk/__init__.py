@@ -28,6 +28,7 @@ _SECTIONS = {
         "resize",
         "rename",
         "describe",
+        "change",
         "detach",
         "delete-image",
         "accept-device",

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel
 
 from ...config.authentication import ChapConfig
+from ...config.target_limits import TargetLimits
 from ...config.values import format_size
 
 SECRET_KEYS = {"on_problem"}  # a webhook URL is a credential
@@ -35,6 +36,7 @@ _NOUNS = {"alias", "day", "description", "destination", "device", "format", "nam
 _SETTING_NAMES: Mapping[str, str] = {
     "chap": "CHAP secret",
     "mutual_chap": "mutual CHAP secret",
+    "discovery": "CHAP configuration for discovery",
     "keep": "number of backups to keep",
     "verify": "verification interval",
 }
@@ -71,6 +73,8 @@ class Difference:
     after: str | None = None
     removed: tuple[Entry, ...] = ()
     added: tuple[Entry, ...] = ()
+    inner: tuple["Difference", ...] = ()
+    """The differences inside a table, which only the sentences describe."""
 
     def __str__(self) -> str:
         entries = [f"-{one.text}" for one in self.removed] + [f"+{one.text}" for one in self.added]
@@ -85,7 +89,10 @@ class Difference:
         """Describe the difference. `be` is "will be" or "was"."""
         setting = self.key if self.key in _NOUNS else f"setting {self.key}"
         setting = _SETTING_NAMES.get(self.key, setting)
-        if self.removed or self.added:
+        if self.inner:
+            for one in self.inner:
+                yield from one.sentences(be)
+        elif self.removed or self.added:
             added, removed = _ENTRY_SENTENCES.get(self.key, _OTHER_ENTRY_SENTENCES)
             for sentence, entries in ((removed, self.removed), (added, self.added)):
                 for entry in entries:
@@ -171,7 +178,7 @@ def _plain(difference: Difference) -> dict[str, Any]:
         return [{"key": one.key, "value": one.value} for one in some]
 
     changed = {"removed": entries(difference.removed), "added": entries(difference.added)}
-    return asdict(difference) | changed
+    return {key: getattr(difference, key) for key in ("key", "before", "after")} | changed
 
 
 def compare(before: BaseModel, after: BaseModel) -> tuple[Difference, ...]:
@@ -184,6 +191,8 @@ def compare(before: BaseModel, after: BaseModel) -> tuple[Difference, ...]:
 
 
 def _difference(key: str, before: object, after: object) -> Difference:
+    if isinstance(before, TargetLimits) and isinstance(after, TargetLimits):
+        return Difference(key, inner=compare(before, after))
     if key in SECRET_KEYS or isinstance(before, BaseModel) or isinstance(after, BaseModel):
         return Difference(key)
     old, new = _entries(before), _entries(after)

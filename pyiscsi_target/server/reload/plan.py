@@ -4,7 +4,7 @@ Configs are compared by value. A change takes effect immediately, unless the mod
 with an `Effect`.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -72,6 +72,20 @@ def make_plan(
     )
 
 
+def defer_restart(running: Config, new: Config, keys: Collection[str]) -> Config:
+    """Return `new` with the running values of those `keys` that require a restart.
+
+    A value that was deferred before stays so, or it would prevent every later reload.
+    """
+    for key in keys_with(Effect.RESTARTS, ServerConfig):
+        value = getattr(new.server, key)
+        is_accepted = key in keys or (key, value) in running.source.deferred.items()
+        if is_accepted and value != getattr(running.server, key):
+            new.source.deferred[key] = value
+    kept = {key: getattr(running.server, key) for key in new.source.deferred}
+    return new.model_copy(update={"server": new.server.model_copy(update=kept)})
+
+
 # Sessions
 
 
@@ -126,7 +140,11 @@ def _cut_off(sessions: Iterable[OpenSession]) -> Iterator[Message]:
 
 
 def _server(before: Config, after: Config, cut_off: Iterable[OpenSession]) -> Iterator[Change]:
-    if details := compare(before.server, after.server):
+    old, new = (one.server.model_copy(update=one.source.deferred) for one in (before, after))
+    details: tuple[Detail, ...] = compare(old, new)
+    if after.source.deferred.items() - before.source.deferred.items():
+        details += (Fact("requires a restart", "This takes effect when the server is restarted"),)
+    if details:
         ends = (f"{one.initiator} at {one.address} {SessionEffect.ENDS.value}" for one in cut_off)
         yield Change("changed", "server", details, tuple(ends))
 

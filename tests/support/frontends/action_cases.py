@@ -208,6 +208,8 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         do("map", disk="a-b", lun=9),
         do("unmap", disk="a-b"),
         do("describe", disk="raw", description="it is $x"),
+        do("change-disk", disk="raw", set=["max_throughput=50 MiB/s", "multi_writer=on"]),
+        do("change-disk", disk="raw", set=["thin=false"], reset=["max_throughput"]),
         do("accept-device", Effect.REJECTED, disk="raw"),
         do("rename", Effect.REJECTED, disk="raw", name="other"),  # needs a stopped server
         *(do("detach", disk=disk, force=True) for disk in (*IMAGES, "new")),
@@ -232,6 +234,9 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         do("add-target", name=OTHER, allow=["iqn.*", "192.0.2.0/24"]),
         do("add-target", name="sql", allow=["node1.lab.example"]),
         do("change-target", name="sql", alias="SQL 1", iqn=f"{OTHER}-2", allow=["192.0.2.7"]),
+        do("change-target", name="disks", set=["queue_depth=64", "header_digest=required"]),
+        do("change-target", name="disks", initiator=INITIATOR, set=["max_iops=500"]),
+        do("change-settings", set=["poll_us=0", "advertise=192.0.2.1", "advertise=192.0.2.2"]),
         do("disable-portal", address="127.0.0.2"),
         do("enable-portal", address="127.0.0.2"),
         do("disable-target", name="disks"),

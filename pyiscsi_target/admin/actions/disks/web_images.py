@@ -5,7 +5,7 @@ This prevents the admin token from being used to expose other files on the serve
 
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -18,6 +18,7 @@ from ....storage.directories import may_create
 from ....storage.file_names import is_text
 from ....storage.schemes import image_path, split
 from ....storage.text_file import IMAGE_SUFFIXES
+from ....util.errors import ErrorKind
 from ...control import ControlError
 from ..configs import relative_path
 from .detached_images import DetachedImages
@@ -90,6 +91,20 @@ def usable_image(config: Config, file: Path, image: str) -> Path:
         message = "not an image file name; use a name such as data.vhdx or data.img"
         raise ControlError(f"{path}: {message}")
     return path
+
+
+def require_permitted_directories(
+    before: Config, after: Config, file: Path, paths: Iterable[Path]
+) -> None:
+    """Raise ControlError if new settings, with their `paths`, leave the permitted directories."""
+    permitted = _directories(before, file)
+    outside = [one for one in _directories(after, file) if one not in permitted]
+    outside += [one for one in paths if not any(map(one.resolve().is_relative_to, permitted))]
+    if outside:
+        raise ControlError(
+            f"{outside[0]}: the web UI can only use the directories that the config already uses:"
+            f" {', '.join(map(str, permitted))}; to permit another, use a command on the server"
+        ).of_kind(ErrorKind.PERMISSION_DENIED)
 
 
 def _directories(config: Config, file: Path) -> list[Path]:

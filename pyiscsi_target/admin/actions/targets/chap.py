@@ -2,28 +2,31 @@
 
 import logging
 from collections.abc import Collection, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from itertools import count
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field, SecretStr
 
 from ....config.create import name_in, new_secret_file, random_secret
 from ....config.edit import add_chap, keep_last_chap, new_content, remove_chap
 from ....config.load import config_error, load_config
-from ....config.model import ChapConfig, Config
+from ....config.model import Authentication, ChapConfig, Config
 from ....config.values import MAX_WINDOWS_SECRET_BYTES, MIN_SECRET_BYTES, likely_typo
 from ....server.access.acl import ConfiguredTargets
 from ....server.reload.change import Difference, Subject
 from ....util.errors import UsageError
 from ....util.os_errors import reason
 from ..action import Action, Button, Flags, FormField, FromStdin, Target, Text
-from ..configs import listed, require_target
+from ..configs import listed, relative_path, require_target
 from ..context import ActionContext, Outcome, Password, change
 from ..inventory import address_of, current_status
 from ..secret_files import authentication_tables
 
 MAX_SECRET_BYTES = 255
+Switch = Literal["on", "off"] | None
+_DEFAULT_USERS = {"chap": "initiator", "mutual_chap": "target"}
 
 
 class SetChapSecret(Action):
@@ -131,6 +134,66 @@ class SetChapSecret(Action):
         if context.dry_run:
             return outcome
         return replace(outcome, password=Password(user, file))
+
+
+class ChapChange(NamedTuple):
+    """What a user has specified for one direction of CHAP. None keeps the current value."""
+
+    switch: Switch
+    user: str | None
+    secret: SecretStr | None
+
+
+def changed_authentication(
+    context: ActionContext,
+    current: Authentication,
+    owner: str,
+    chap: ChapChange,
+    mutual: ChapChange,
+    files: ExitStack,
+) -> dict[str, dict[str, str] | None]:
+    """Return the new values of `chap` and `mutual_chap`, if they change. None removes the key.
+
+    A new secret gets a new file, because the old one is in effect until the config changes. The
+    file is deleted if `files` is left with an error, or after a dry run. Raises UsageError.
+    """
+    if chap.switch == "off" and mutual.switch == "on":
+        raise UsageError("mutual CHAP requires CHAP")
+    if chap.switch == "off":
+        mutual = mutual._replace(switch="off")
+    keys: dict[str, dict[str, str] | None] = {}
+    for key, existing, (switch, user, secret) in (
+        ("chap", current.chap, chap),
+        ("mutual_chap", () if current.mutual_chap is None else (current.mutual_chap,), mutual),
+    ):
+        noun = "CHAP" if key == "chap" else "mutual CHAP"
+        if switch == "off":
+            if user is not None or secret is not None:
+                raise UsageError(f"{noun} cannot be turned off and given a user or secret")
+            keys[key] = None
+        elif secret is None and not existing:
+            if switch == "on" or user is not None:
+                raise UsageError(f"{noun} needs a secret, and {owner} has none")
+        elif _differs(existing, user, secret):
+            if secret is None:
+                file = relative_path(existing[-1].secret.path, context.file)
+            else:
+                text = check_secret(secret.get_secret_value(), context)
+                new_file = new_secret_file(context.file, text, dry_run=context.dry_run)
+                file = name_in(context.file, files.enter_context(new_file))
+            user = user or (existing[-1].user if existing else _DEFAULT_USERS[key])
+            keys[key] = {"user": user, "secret_file": file}
+    return keys
+
+
+def _differs(existing: Sequence[ChapConfig], user: str | None, secret: SecretStr | None) -> bool:
+    """Return whether the given user name and secret, if any, would change the `existing` ones."""
+    if user is None and secret is None:
+        return False
+    if len(existing) != 1 or user not in (None, existing[0].user):
+        return True
+    text = None if secret is None else secret.get_secret_value()
+    return text not in (None, existing[0].secret.reveal().decode(errors="replace"))
 
 
 def check_secret(secret: str, context: ActionContext) -> str:

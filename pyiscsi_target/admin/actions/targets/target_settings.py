@@ -11,34 +11,34 @@ from typing import Annotated, Literal
 
 from pydantic import Field, SecretStr
 
-from ....config.create import name_in, new_secret_file
 from ....config.edit import (
     ConfigEdit,
     add_initiator,
     keep_initiators,
     rename_target,
+    rule_table,
     set_enabled,
-    set_limits,
+    set_nested_key,
     set_target_key,
+    target_table,
 )
 from ....config.iscsi_names import check_name, normalise
 from ....config.load import config_error
-from ....config.model import ChapConfig, Config, InitiatorRule
+from ....config.model import Config, InitiatorRule, TargetConfig
+from ....config.settings import settings_of
 from ....util.errors import ErrorKind, UsageError
 from ...control import NotRunning, require_support
 from ...control.names import display_name, microsoft_id
 from ..action import Action, Button, Description, Force, FormField, FromStdin, Text, Value
-from ..configs import relative_path, require_target
+from ..configs import require_target
 from ..context import ActionContext, Outcome
 from ..disks.mappings import require_unused
 from ..disks.reservations import read_reservations
 from ..inventory import BURST_LIMITS
+from ..settings import Reset, Set, confine, new_paths, parse_changes, require_rule, write_changes
 from .access import initiator_entries, warn_of_reservations
-from .chap import check_secret, warn_of_lockout, warn_of_missing_chap
+from .chap import ChapChange, Switch, changed_authentication, warn_of_lockout, warn_of_missing_chap
 from .targets import require_unused_name, sessions_on
-
-Switch = Literal["on", "off"] | None
-_DEFAULT_USERS = {"chap": "initiator", "mutual_chap": "target"}
 
 
 class ChangeTarget(Action):
@@ -47,10 +47,13 @@ class ChangeTarget(Action):
     Either all changes apply or none does. Initiators that stay in the list keep their own CHAP
     secrets, LUN maps, addresses and limits; the others are asked to log out. With both
     --chap-stdin and --mutual-stdin, standard input has two lines, in that order.
+
+    Other keys are changed with --set, as in `--set queue_depth=64`. With --initiator, --set,
+    --reset and the CHAP options apply to one allowed initiator, as in `--set max_iops=500`.
     """
 
     command = "target change"
-    summary = "Change a target's name, initiators and CHAP settings."
+    summary = "Change a target's name, initiators, CHAP and other settings."
     button = Button("target name", "Edit", "Edit target {name}", "Apply")
 
     action: Literal["change-target"] = "change-target"
@@ -89,11 +92,14 @@ class ChangeTarget(Action):
         FromStdin("--chap-stdin", "CHAP secret", "Read the CHAP secret from standard input."),
     ] = None
     mutual_chap: Annotated[
-        Switch, Field(description="Turn mutual (reverse) CHAP on or off. It requires CHAP.")
+        Switch,
+        Field(description="Turn mutual (reverse) CHAP on or off. It requires CHAP."),
+        FormField("Mutual CHAP", "No change", advanced=True),
     ] = None
     mutual_user: Annotated[
         Text | None,
         Field(description="Mutual CHAP user name.  [default: the current name, or `target`]"),
+        FormField("Mutual CHAP user name", advanced=True),
     ] = None
     mutual_secret: Annotated[
         SecretStr | None,
@@ -101,6 +107,7 @@ class ChangeTarget(Action):
         FromStdin(
             "--mutual-stdin", "Mutual CHAP secret", "Read the mutual secret from standard input."
         ),
+        FormField("Mutual CHAP secret", choices="chosen secret", advanced=True),
     ] = None
     max_burst_length: Annotated[
         int | None, Field(description="The MaxBurstLength to offer at login, in bytes.")
@@ -111,6 +118,13 @@ class ChangeTarget(Action):
     max_recv_data_segment_length: Annotated[
         int | None, Field(description="The largest data segment to accept, in bytes.")
     ] = None
+    initiator: Annotated[
+        Text | None,
+        Field(description="The entry of the allowed initiators whose settings are changed."),
+        Value("initiator"),
+    ] = None
+    set: Set = ()
+    reset: Reset = ()
     force: Force = False
 
     def run(self, context: ActionContext) -> Outcome:
@@ -121,9 +135,9 @@ class ChangeTarget(Action):
             name = self._new_name(context, config, target)
             harmful = require_unused(context, self._uses(config, target, name), force=self.force)
             self._set_plain_keys(context, edit, target, name)
+            self._set_settings(context, edit, target, secret_files)
             if self.deny_all or self.allow is not None:
                 _replace_initiators(context, edit, target, self.allow or ())
-            self._set_authentication(context, edit, target, secret_files)
             if name != target:
                 rename_target(edit.document, target, name)
             result = f"Changed target {name}."
@@ -171,65 +185,44 @@ class ChangeTarget(Action):
             with suppress(NotRunning):
                 require_support(edit.config.server.state_dir, "disabled targets")
             set_enabled(edit.document, target, not current.enabled)
-        limits = {
-            key: value
-            for key in BURST_LIMITS
-            if (value := getattr(self, key)) not in (None, getattr(current.limits, key))
-        }
-        if limits:
-            set_limits(edit.document, target, limits)
+        for key in BURST_LIMITS:
+            if (value := getattr(self, key)) not in (None, getattr(current.limits, key)):
+                set_nested_key(target_table(edit.document, target), ("limits", key), value)
 
-    def _set_authentication(
+    def _set_settings(
         self, context: ActionContext, edit: ConfigEdit, target: str, files: ExitStack
     ) -> None:
-        current = edit.config.targets[target]
-        mutual = () if current.mutual_chap is None else (current.mutual_chap,)
-        if self.chap == "off" and self.mutual_chap == "on":
-            raise UsageError("mutual CHAP requires CHAP")
-        mutual_switch = "off" if self.chap == "off" else self.mutual_chap
-        for key, existing, switch, user, secret in (
-            ("chap", current.chap, self.chap, self.chap_user, self.chap_secret),
-            ("mutual_chap", mutual, mutual_switch, self.mutual_user, self.mutual_secret),
-        ):
-            noun = "CHAP" if key == "chap" else "mutual CHAP"
-            if switch == "off":
-                if user is not None or secret is not None:
-                    raise UsageError(f"{noun} cannot be turned off and given a user or secret")
-                set_target_key(edit.document, target, key, None)
-            elif secret is None and not existing:
-                if switch == "on" or user is not None:
-                    raise UsageError(f"{noun} needs a secret, and target {target} has none")
-            elif _differs(existing, user, secret):
-                user = user or (existing[-1].user if existing else _DEFAULT_USERS[key])
-                if secret is None:
-                    file = relative_path(existing[-1].secret.path, context.file)
-                else:
-                    file = _new_file(context, secret, files)
-                set_target_key(edit.document, target, key, {"user": user, "secret_file": file})
-                if key == "chap":
-                    warn_of_lockout(context, edit.config, target, ())
-        if self.chap == "off" and current.chap:
+        """Change the settings and CHAP secrets of the target, or of its entry for `initiator`."""
+        current = self._table_in(edit.config, context, target)
+        table, owner = target_table(edit.document, target), f"target {target}"
+        if isinstance(current, InitiatorRule):
+            table, owner = rule_table(table, current), str(current)
+        changes = parse_changes(context, type(current), self.set, self.reset)
+        write_changes(table, changes)
+        chap = ChapChange(self.chap, self.chap_user, self.chap_secret)
+        mutual = ChapChange(self.mutual_chap, self.mutual_user, self.mutual_secret)
+        keys = changed_authentication(context, current, owner, chap, mutual, files)
+        for key, value in keys.items():
+            set_nested_key(table, (key,), value)
+        if changes:
+            new = edit.draft()[1]
+            paths = new_paths(changes, current, self._table_in(new, context, target))
+            confine(context, edit, new, paths)
+            if settings_of(TargetConfig)["alias"] in changes:
+                shown = display_name(target, new.targets[target].alias)
+                require_unused_name(edit.config, context.file, shown, but=target)
+        if self.initiator is None and keys.get("chap"):
+            warn_of_lockout(context, edit.config, target, ())
+        inherits_chap = self.initiator is not None and edit.config.targets[target].chap
+        if self.chap == "off" and current.chap and not inherits_chap:
             warn_of_missing_chap(context)
 
-
-def _differs(existing: Sequence[ChapConfig], user: str | None, secret: SecretStr | None) -> bool:
-    """Return whether the given user name and secret, if any, would change the `existing` ones."""
-    if user is None and secret is None:
-        return False
-    if len(existing) != 1 or user not in (None, existing[0].user):
-        return True
-    text = None if secret is None else secret.get_secret_value()
-    return text not in (None, existing[0].secret.reveal().decode(errors="replace"))
-
-
-def _new_file(context: ActionContext, secret: SecretStr, files: ExitStack) -> str:
-    """Write a secret to a new file, because the old one is in effect until the config changes.
-
-    The file is deleted if `files` is left with an error, or after a dry run.
-    """
-    text = check_secret(secret.get_secret_value(), context)
-    file = files.enter_context(new_secret_file(context.file, text, dry_run=context.dry_run))
-    return name_in(context.file, file)
+    def _table_in(
+        self, config: Config, context: ActionContext, target: str
+    ) -> TargetConfig | InitiatorRule:
+        if self.initiator is None:
+            return config.targets[target]
+        return require_rule(config, context.file, target, self.initiator)
 
 
 def _replace_initiators(

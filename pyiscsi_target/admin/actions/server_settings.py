@@ -1,0 +1,108 @@
+"""The action that changes the settings in [server], and the CHAP secrets for discovery."""
+
+import logging
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Annotated, Literal
+
+import tomlkit
+from pydantic import Field, SecretStr
+
+from ...config.edit import set_nested_key
+from ...config.fields import Effect
+from ...config.model import ServerConfig
+from ..hosting.grants import directory_needs
+from .action import Action, Button, Force, FormField, FromStdin, Text
+from .context import ActionContext, Outcome
+from .settings import (
+    Reset,
+    Set,
+    confine,
+    new_paths,
+    nothing_to_change,
+    parse_changes,
+    write_changes,
+)
+from .targets.chap import ChapChange, Switch, changed_authentication
+
+
+class ChangeServer(Action):
+    """Change the settings of the server, such as `--set advertise=192.0.2.1`.
+
+    Values are those of the config file, so a relative path starts at its directory. A setting that
+    requires a restart is saved, and the server keeps the old value until then. With both
+    --discovery-stdin and --discovery-mutual-stdin, standard input has two lines, in that order.
+    """
+
+    command = "settings change"
+    summary = "Change the server's settings, or CHAP for discovery."
+    button = Button("server", "Edit", "Change the server's settings", "Apply")
+
+    action: Literal["change-settings"] = "change-settings"
+    discovery_chap: Annotated[
+        Switch,
+        Field(description="`on` requires a secret; `off` also turns off mutual CHAP."),
+        FormField("CHAP for discovery", "No change"),
+    ] = None
+    discovery_user: Annotated[
+        Text | None,
+        Field(description="CHAP user name.  [default: the current name, or `initiator`]"),
+        FormField("Discovery user name"),
+    ] = None
+    discovery_secret: Annotated[
+        SecretStr | None,
+        Field(description="The CHAP secret for discovery, which replaces all existing ones."),
+        FromStdin("--discovery-stdin", "Discovery secret", "Read the secret from standard input."),
+        FormField("Discovery secret", choices="chosen secret"),
+    ] = None
+    discovery_mutual_chap: Annotated[
+        Switch,
+        Field(description="Turn mutual (reverse) CHAP for discovery on or off."),
+        FormField("Mutual CHAP for discovery", "No change", advanced=True),
+    ] = None
+    discovery_mutual_user: Annotated[
+        Text | None,
+        Field(description="Mutual CHAP user name.  [default: the current name, or `target`]"),
+        FormField("Mutual CHAP user name", advanced=True),
+    ] = None
+    discovery_mutual_secret: Annotated[
+        SecretStr | None,
+        Field(description="The secret with which the server authenticates itself."),
+        FromStdin(
+            "--discovery-mutual-stdin",
+            "Mutual CHAP secret",
+            "Read the mutual secret from standard input.",
+        ),
+        FormField("Mutual CHAP secret", choices="chosen secret", advanced=True),
+    ] = None
+    set: Set = ()
+    reset: Reset = ()
+    force: Force = False
+
+    def run(self, context: ActionContext) -> Outcome:
+        changes = parse_changes(context, ServerConfig, self.set, self.reset)
+        chap = ChapChange(self.discovery_chap, self.discovery_user, self.discovery_secret)
+        mutual = ChapChange(
+            self.discovery_mutual_chap, self.discovery_mutual_user, self.discovery_mutual_secret
+        )
+        if not (changes or any(chap) or any(mutual)):
+            raise nothing_to_change(context)
+        deferred = tuple(one.key for one in changes if Effect.RESTARTS in one.field.metadata)
+        with ExitStack() as files, context.edit() as edit:
+            server, table = edit.config.server, edit.document.setdefault("server", tomlkit.table())
+            write_changes(table, changes)
+            keys = changed_authentication(
+                context, server.discovery, "discovery", chap, mutual, files
+            )
+            for key, value in keys.items():
+                set_nested_key(table, ("discovery", key), value)
+            new = edit.draft()[1]
+            paths = new_paths(changes, server, new.server)
+            confine(context, edit, new, paths)
+            if keys.get("chap"):
+                text = "Initiators will need this secret for discovery. Logins are not affected."
+                context.inform(logging.WARNING, text)
+            named = {one: need for path in paths for one, need in directory_needs(path).items()}
+            return replace(context, deferred_keys=deferred).apply(
+                edit, "Changed the settings.", force=self.force, delete_secrets=True, named=named
+            )

@@ -1,0 +1,202 @@
+"""Lists and changes the settings of a config table, and the action that does so for a disk."""
+
+import re
+import tomllib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator, BaseModel, Field
+from typing_extensions import TypedDict
+
+from ...config.edit import ConfigEdit, rule_table, set_nested_key, target_table
+from ...config.fields import Effect
+from ...config.load import config_error
+from ...config.model import Config, DiskConfig, InitiatorRule
+from ...config.settings import COMMON, NOT_IN_WEB_UI, Setting, as_text, find_setting, settings_of
+from ...server.reload.change import SECRET_KEYS
+from ...util.errors import ErrorKind, UsageError
+from ..control import ControlError
+from .action import Action, Button, Disk, Force, FormField, Value, check_storable
+from .configs import full_initiator_name, listed, require_disk, require_target
+from .context import ActionContext, Outcome
+from .disks.web_images import require_permitted_directories
+
+Changes = Mapping[Setting, object]
+"""The new TOML value of each setting, or None to reset it."""
+
+_Entries = tuple[Annotated[str, AfterValidator(check_storable)], ...]
+Set = Annotated[
+    _Entries,
+    Field(
+        description="Change a setting; `settings list` shows the keys. Can be repeated, also to"
+        " give a list several entries."
+    ),
+    Value("key=value"),
+    FormField("Settings", choices="settings"),
+]
+Reset = Annotated[
+    _Entries, Field(description="Reset a setting to its default. Can be repeated."), Value("key")
+]
+
+
+def parse_changes(
+    context: ActionContext, model: type[BaseModel], assignments: Sequence[str], reset: Sequence[str]
+) -> dict[Setting, object]:
+    """Parse the `Set` and `Reset` fields of an action. Raises ExpectedError."""
+    texts: dict[Setting, list[str]] = {}
+    for assignment in assignments:
+        key, equals, text = assignment.partition("=")
+        setting = find_setting(model, key)
+        if not equals:
+            raise UsageError(f"{key} needs a value; write {key}=VALUE")
+        texts.setdefault(setting, []).append(text.strip())
+    changes = {setting: setting.parse(given) for setting, given in texts.items()}
+    for setting in (find_setting(model, key) for key in reset):
+        if setting in texts:
+            raise UsageError(f"{setting.key} cannot be both set and reset")
+        changes[setting] = None
+    for setting in changes if context.from_web_ui else ():
+        if (reason := NOT_IN_WEB_UI.get(setting.key)) is not None:
+            message = f"the web UI cannot change {setting.key}, because {reason}"
+            raise ControlError(f"{message}; use a command on the server").of_kind(
+                ErrorKind.PERMISSION_DENIED
+            )
+    return changes
+
+
+def write_changes(table: Any, changes: Changes) -> None:
+    """Make the changes in a table of an edited config."""
+    for setting, value in changes.items():
+        set_nested_key(table, setting.path, value)
+
+
+def new_paths(changes: Changes, before: BaseModel, after: BaseModel) -> list[Path]:
+    """Return the paths that the changes have added to a table."""
+
+    def paths(table: BaseModel) -> list[Path]:
+        values = [setting.value_in(table) for setting in changes if setting.is_path]
+        return [path for value in values for path in _entries(value)]
+
+    return [path for path in paths(after) if path not in paths(before)]
+
+
+def confine(context: ActionContext, edit: ConfigEdit, new: Config, paths: Sequence[Path]) -> None:
+    """Raise ControlError if the web UI would reach beyond its directories with the `new` config."""
+    if context.from_web_ui:
+        require_permitted_directories(edit.config, new, context.file, paths)
+
+
+def _entries(value: Any) -> list[Any]:
+    return [] if value is None else [*value] if isinstance(value, tuple | list) else [value]
+
+
+class ChangeDisk(Action):
+    """Change settings of DISK, such as `--set multi_writer=true` or `--set max_iops=500`.
+
+    Most settings apply immediately. If one reopens the disk while initiators use it or have
+    reserved it, --force is required, and their sessions are closed.
+    """
+
+    command = "disk change"
+    summary = "Change a disk's settings, such as its cache and rate limits."
+    button = Button("disk", "Settings", 'Change the settings of disk "{disk}"', "Apply")
+
+    action: Literal["change-disk"] = "change-disk"
+    disk: Disk
+    set: Set = ()
+    reset: Reset = ()
+    force: Force = False
+
+    def run(self, context: ActionContext) -> Outcome:
+        changes = parse_changes(context, DiskConfig, self.set, self.reset)
+        if not changes:
+            raise nothing_to_change(context)
+        with context.edit() as edit:
+            name = require_disk(edit.config, context.file, self.disk)
+            write_changes(edit.document["disks"][name], changes)
+            new = edit.draft()[1]
+            confine(
+                context, edit, new, new_paths(changes, edit.config.disks[name], new.disks[name])
+            )
+            outcome = context.apply(edit, f'Changed disk "{name}".', force=self.force)
+        return outcome.with_result(disk=name)
+
+
+def nothing_to_change(context: ActionContext) -> UsageError:
+    advice = context.wording(cli="; use --set KEY=VALUE or --reset KEY", web="")
+    return UsageError(f"no setting was changed{advice}")
+
+
+# Listing
+
+
+class SettingInfo(TypedDict):
+    """A setting of the server, a disk, a target or one of its allowed initiators."""
+
+    key: str
+    label: str | None
+    """Only the common settings have one."""
+    description: str
+    values: list[str]
+    """Its value as `--set` takes it, or the entries of a list. A secret value is `***`."""
+    is_default: bool
+    is_list: bool
+    choices: list[str]
+    example: str | None
+    effect: str | None
+    """`reopens` if a change reopens the disk, or `restarts` if it requires a restart."""
+    why_not_in_web_ui: str | None
+
+
+def list_settings(
+    config: Config, file: Path, disk: str | None, target: str | None, initiator: str | None
+) -> list[SettingInfo]:
+    """List the settings of a disk, a target, its entry for an initiator, or else the server.
+
+    Raises ExpectedError.
+    """
+    data = tomllib.loads(config.source.text)
+    table: BaseModel
+    if disk is not None:
+        if target is not None or initiator is not None:
+            raise UsageError("specify either a disk or a target")
+        name = require_disk(config, file, disk)
+        table, written = config.disks[name], data["disks"][name]
+    elif target is not None or initiator is not None:
+        name = require_target(config, file, target)
+        table, written = config.targets[name], target_table(data, name)
+        if initiator is not None:
+            table = require_rule(config, file, name, initiator)
+            written = rule_table(written, table)
+    else:
+        table, written = config.server, data.get("server", {})
+    return [_describe(setting, table, written) for setting in settings_of(type(table)).values()]
+
+
+def require_rule(config: Config, file: Path, target: str, text: str) -> InitiatorRule:
+    """Return the entry of a target's `initiators` that `text` refers to. Raises ExpectedError."""
+    rules = {str(rule): rule for rule in reversed(config.targets[target].initiators)}
+    if (rule := rules.get(full_initiator_name(text, rules, config))) is None:
+        message = f"has no entry {text!r}; its entries are: {listed([*reversed(rules)])}"
+        raise config_error(file, ("targets", target, "initiators"), message, ErrorKind.NOT_FOUND)
+    return rule
+
+
+def _describe(setting: Setting, table: BaseModel, written: Any) -> SettingInfo:
+    for name in setting.path:
+        written = (written or {}).get(name)
+    values = _entries(setting.value_in(table) if written is None else written)
+    field = setting.field
+    return {
+        "key": setting.key,
+        "label": COMMON.get(setting.key),
+        "description": re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", field.description or ""),
+        "values": ["***" if setting.key in SECRET_KEYS else as_text(one) for one in values],
+        "is_default": written is None,
+        "is_list": setting.is_list,
+        "choices": setting.choices,
+        "example": next(map(as_text, _entries((field.examples or [None])[0])), None),
+        "effect": next((one.name.lower() for one in Effect if one in field.metadata), None),
+        "why_not_in_web_ui": NOT_IN_WEB_UI.get(setting.key),
+    }

@@ -1,0 +1,46 @@
+"""`pyiscsi-target settings`: list settings, and change those of the server."""
+
+from pathlib import Path
+
+import click
+
+from ..admin.actions.settings import list_settings
+from ..config.load import load_config
+from . import completion
+from .config_file import config_argument
+from .group import Group, add_actions
+from .output import echo_json, json_option, print_table
+from .results import errors_as_json
+
+_EFFECTS = {None: "", "reopens": "reopens the disk", "restarts": "requires a restart"}
+
+
+@click.command("list", short_help="List the settings of the server, a disk or a target.")
+@config_argument
+@click.option("--disk", shell_complete=completion.disks, help="List the settings of this disk.")
+@click.option("--target", shell_complete=completion.targets, help="List those of this target.")
+@click.option("--initiator", help="List those of this entry in the target's allowed initiators.")
+@json_option
+def settings_list(
+    config: Path, disk: str | None, target: str | None, initiator: str | None, as_json: bool
+) -> None:
+    """List the settings in the config, with their values. By default, those of the server.
+
+    To change them, use `settings change`, `disk change` or `target change`. The configuration
+    reference describes each key, and so does --json.
+    """
+    with errors_as_json(as_json, config):
+        found = list_settings(load_config(config), config, disk, target, initiator)
+    if as_json:
+        echo_json({"settings": found})
+        return
+    rows = []
+    for one in found:
+        value = ", ".join(one["values"]) + (" (default)" if one["is_default"] else "")
+        rows.append((one["key"], value.lstrip(), _EFFECTS[one["effect"]]))
+    print_table(("Setting", "Value", "A change"), rows)
+
+
+@click.group(cls=Group, commands=[settings_list], add_more=add_actions)
+def settings() -> None:
+    """List settings, and change those of the server."""

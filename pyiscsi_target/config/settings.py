@@ -1,0 +1,189 @@
+"""The config keys that `disk change`, `target change` and `settings change` can set.
+
+Every key of their tables is a setting, with the type, limits and description of its field, unless
+`EXCLUDED` lists it. A new key therefore needs no code here.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from difflib import get_close_matches
+from functools import cache
+from pathlib import Path
+from types import UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+
+from ..util.errors import UsageError
+from .model import Config, DiskConfig, InitiatorRule, ServerConfig, TargetConfig
+from .values import Endpoint
+
+
+def _because(reason: str, keys: str) -> dict[str, str]:
+    return dict.fromkeys(keys.split(), reason)
+
+
+_CHAP = _because("use the options for CHAP, which take the secret itself", "chap mutual_chap")
+EXCLUDED: Mapping[type[BaseModel], Mapping[str, str]] = {
+    Config: {
+        **_because("use `schedule change`", "backup_jobs snapshot_jobs"),
+        "notifications": "use `notification add` and `notification remove`",
+        "gateways": "it determines which server owns the disks",
+    },
+    ServerConfig: {
+        "state_dir": "it holds the identities and reservations of the disks",
+        "moves": "it determines which server owns the disks",
+        **_because("it determines the Ceph disks' owner", "ceph_conf ceph_user ceph_object"),
+        "disabled_addresses": "use `portal disable` and `portal enable`",
+        "discovery": "use the options for discovery, which take the secret itself",
+    },
+    DiskConfig: {
+        **_because("it determines the disk's content", "path format block_size differencing_of"),
+        **_because("it applies only when the disk is created", "kind data_pool"),
+        **_because(
+            "initiators identify the disk by it", "vendor product revision serial naa eui64 t10_id"
+        ),
+        "size": "use `disk resize`",
+        "discard_on_exit": "it determines whether the disk keeps its data",
+        "ignore_children": "it lets writes destroy other images",
+    },
+    TargetConfig: {
+        **_CHAP,
+        "enabled": "use `target enable` and `target disable`",
+        "luns": "use `disk map` and `disk unmap`",
+        "initiators": "use `allow` and `deny`",
+    },
+    InitiatorRule: {
+        **_CHAP,
+        **_because("use `allow` and `deny`", "name address"),
+        "luns": "it determines which disks the initiators may use",
+    },
+}
+"""The keys that are not settings, and why."""
+
+NOT_IN_WEB_UI: Mapping[str, str] = {
+    "on_problem": "it runs a program",
+    "backup_folder": "it determines which directories the web UI may use",
+    **_because(
+        "it determines who can reach the web UI and its metrics",
+        "web web_https web_certificate web_private_key metrics",
+    ),
+}
+"""The settings that only a command on the server may change, and why."""
+
+COMMON: Mapping[str, str] = {
+    "read_only": "Read-only",
+    "write_cache": "Write cache",
+    "multi_writer": "Multiple writers",
+    "max_iops": "IOPS limit",
+    "max_throughput": "Throughput limit",
+    "advertise": "Advertised addresses",
+}
+"""The settings that forms show first, with their labels."""
+
+_BOOLEANS = {"true": True, "on": True, "yes": True, "false": False, "off": False, "no": False}
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """A key that can be changed. `path` is its location in the table, such as `limits`, KEY."""
+
+    path: tuple[str, ...]
+    field: FieldInfo
+
+    @property
+    def key(self) -> str:
+        return self.path[-1]
+
+    @property
+    def types(self) -> list[Any]:
+        """The classes of its value or of its list's entries, or else the values it can have."""
+        return [*_leaves(self.field.annotation)]
+
+    @property
+    def is_list(self) -> bool:
+        return get_origin(self.field.annotation) is tuple
+
+    @property
+    def is_path(self) -> bool:
+        return Path in self.types
+
+    @property
+    def choices(self) -> list[str]:
+        """The values that it can have, if they are few."""
+        values = (True, False) if bool in self.types else self.types
+        return [as_text(one) for one in values if isinstance(one, str | int)]
+
+    def value_in(self, table: object) -> Any:
+        """Return its value in a validated table."""
+        for name in self.path:
+            table = getattr(table, name)
+        return table
+
+    def parse(self, texts: Sequence[str]) -> object:
+        """Return the TOML value for what a user typed. Loading the config then validates it."""
+        if self.is_list:
+            return [self._parse(text) for text in texts if text]
+        if len(texts) > 1:
+            raise UsageError(f"{self.key} takes one value, but is set {len(texts)} times")
+        return self._parse(texts[0])
+
+    def _parse(self, text: str) -> object:
+        if bool in self.types or (Endpoint in self.types and not self.is_list):
+            return _BOOLEANS.get(text.lower(), text)
+        if any(one in (int, float) or isinstance(one, int) for one in self.types):
+            if re.fullmatch("-?[0-9]{1,18}", text):
+                return int(text)
+            if re.fullmatch(r"-?[0-9]{0,18}\.[0-9]+", text):
+                return float(text)
+        return text
+
+
+def _leaves(hint: Any) -> Iterator[Any]:
+    origin, parts = get_origin(hint), get_args(hint)
+    if origin in (Annotated, tuple):
+        yield from _leaves(parts[0])
+    elif origin in (Union, UnionType, Literal):
+        for part in parts:
+            yield from _leaves(part)
+    else:
+        yield hint
+
+
+@cache
+def settings_of(model: type[BaseModel]) -> Mapping[str, Setting]:
+    """Return the settings of a table by key, including those in its subtables."""
+    found: dict[str, Setting] = {}
+    for name, field in model.model_fields.items():
+        kind = field.annotation
+        if (field.alias or name) in EXCLUDED.get(model, ()):
+            continue
+        if isinstance(kind, type) and issubclass(kind, BaseModel):
+            inner = settings_of(kind).items()
+            found |= {key: Setting((name, *one.path), one.field) for key, one in inner}
+        else:
+            found[name] = Setting((name,), field)
+    return found
+
+
+def find_setting(model: type[BaseModel], text: str) -> Setting:
+    """Return the setting that a user means. Raises UsageError."""
+    key, settings = text.strip().lower().replace("-", "_"), settings_of(model)
+    for setting in settings.values():
+        if key in (setting.key, ".".join(setting.path)):
+            return setting
+    if (reason := EXCLUDED[model].get(key.partition(".")[0])) is not None:
+        advice = reason if reason.startswith("use ") else f"{reason}, so edit the config file"
+        raise UsageError(f"{key} is not an ordinary setting; {advice}")
+    near = get_close_matches(key, settings, n=1)
+    hint = f"did you mean {near[0]}?" if near else f"use one of: {', '.join(settings)}"
+    raise UsageError(f"{text!r} is not a setting here; {hint}")
+
+
+def as_text(value: object) -> str:
+    """Return a value as a user would type it."""
+    if isinstance(value, float):
+        return f"{value:g}"
+    return str(value).lower() if isinstance(value, bool) else str(value)
