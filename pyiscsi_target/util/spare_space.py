@@ -22,10 +22,17 @@ _PIECE_BYTES = 1 << 14
 _FILE = "spare-space"
 
 
+def has_plenty_of_space(directory: Path, size_bytes: int = 0) -> bool:
+    """Return whether a file that is not essential may take `size_bytes`."""
+    with suppress(OSError):
+        return shutil.disk_usage(directory).free >= _PLENTY_BYTES + size_bytes
+    return False
+
+
 def keep_spare_space(state_dir: Path) -> None:
     """Set the space aside, unless the disks may need it soon."""
     with suppress(OSError):
-        if shutil.disk_usage(state_dir).free >= _PLENTY_BYTES:
+        if has_plenty_of_space(state_dir):
             _resize(state_dir, SPARE_BYTES)
 
 

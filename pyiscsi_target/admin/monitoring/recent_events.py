@@ -1,23 +1,27 @@
 """The recent log events, for the `events` command and the web UI.
 
-Events are retained in three groups, so that neither strangers nor busy initiators can displace the
-failovers, alerts and changes. An event that only repeats an earlier one replaces it, with a `count`
-and the `first_time`. None of this affects the log itself.
+Events are retained in separate groups, so that neither strangers nor busy initiators can displace
+the failovers, alerts and changes. An event that only repeats an earlier one replaces it, with a
+`count` and the `first_time`. None of this affects the log itself. The history keeps the events
+across restarts, except those that strangers can cause.
 """
 
 import logging
-from collections.abc import Hashable
+import time
+from collections.abc import Hashable, Iterable
 from enum import Enum, auto
 from itertools import takewhile
 
 from ...iscsi.target.login import NO_TARGET
-from ...log import RateLimitFilter, fields_of, log_event
+from ...log import RateLimitFilter, fields_of, iso_time, log_event
 from ..control import Json
 from ..control.requests import EventsRequest, RecordEventRequest
 from ..control.schema import Event
 from .validations import Validations
 
 EVENTS_MAX = 500  # in each group
+MERGED_S = 3600.0  # how recent an event of an earlier run must be to merge with a repeat
+_FIELD_LENGTH = 1000  # in the history
 
 _logger = logging.getLogger(__package__.partition(".")[0])
 
@@ -26,11 +30,13 @@ class _Group(Enum):
     ANONYMOUS = auto()  # anyone who can reach a port can cause these
     SESSIONS = auto()  # what logged-in initiators do, where the order of repeats matters
     SERVER = auto()
+    FAILOVERS = auto()
 
 
 # Events that `_group_of` cannot tell by their fields
 _GROUPS = {
     "accept_failed": _Group.ANONYMOUS,
+    "failover": _Group.FAILOVERS,
     "sign_in_error": _Group.ANONYMOUS,
     "reservation_changed": _Group.SESSIONS,
     "registration_left": _Group.SESSIONS,
@@ -38,7 +44,10 @@ _GROUPS = {
     "password_set": _Group.SERVER,
     "signed_in": _Group.SERVER,
 }
-_VARYING = {"time", "peer", "isid", "tsih", "left_out"}  # between repeats of an event
+_VARYING = {"time", "peer", "isid", "tsih", "left_out", "last_activity"}  # between repeats
+_VARYING |= {"number", "count", "first_time"}  # which a restored event already has
+# Logged at every start, and of no interest after the next one
+_OF_THIS_RUN = {"listening", "web", "metrics", "certificate", "config_warning"}
 
 
 class RecentEvents(logging.Handler):
@@ -50,6 +59,8 @@ class RecentEvents(logging.Handler):
         self.filters = [self.validations, RateLimitFilter()]
         self._groups: dict[_Group, dict[Hashable, Event]] = {group: {} for group in _Group}
         self._count = 0
+        self.last_restored = 0  # the number of the last event of earlier runs
+        self.last_important = 0  # the number of the last event that belongs in the history
 
     def start(self) -> None:
         _logger.addHandler(self)
@@ -58,20 +69,59 @@ class RecentEvents(logging.Handler):
         _logger.removeHandler(self)
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._count += 1
-        event = fields_of(record)
-        group = _group_of(event)
+        self._retain(fields_of(record), self._count + 1)
+
+    def restore(self, events: Iterable[Event]) -> None:
+        """Insert the events of earlier runs, with their numbers. Call this before any are read.
+
+        Recent ones merge with their repeats, so that a crash loop does not displace its own cause.
+        """
+        self.acquire()
+        try:
+            own, recent = self.later_than(0), iso_time(time.time() - MERGED_S)
+            self._groups, self._count = {group: {} for group in _Group}, 0
+            for event in events:
+                merges = str(event["time"]) > recent and event["event"] != "validation"
+                self._retain({**event}, max(_number(event), self._count + 1), merges=merges)
+            self.last_restored = self._count
+            for event in own:
+                self._retain(event, self._count + 1)
+        finally:
+            self.release()
+
+    def _retain(self, event: Event, number: int, *, merges: bool = True) -> None:
+        self._count, name, group = number, event["event"], _group_of(event)
+        event.pop("number", None)
         retained = self._groups[group]
-        is_failure = group is _Group.SERVER and record.levelno >= logging.WARNING
-        key = _identity(event) if group is _Group.ANONYMOUS or is_failure else self._count
-        if event["event"] == "validation":  # its result replaces its start
+        is_failure = group is _Group.SERVER and event["level"] not in ("debug", "info")
+        is_restart = name == "ready" and self._follows_crash()
+        can_repeat = group is _Group.ANONYMOUS or is_failure or is_restart
+        key = _identity(event) if can_repeat and merges else number
+        if group is not _Group.ANONYMOUS and name not in _OF_THIS_RUN:
+            self.last_important = number
+        if name == "validation" and merges:  # its result replaces its start
             retained.pop(key := ("validation", event.get("run")), None)
         if (earlier := retained.pop(key, None)) is not None:
             event["count"] = int(earlier.get("count") or 1) + 1
             event["first_time"] = earlier.get("first_time", earlier["time"])
-        retained[key] = {"number": self._count, **event}
+        retained[key] = {"number": number, **event}
         if len(retained) > EVENTS_MAX:
             del retained[next(iter(retained))]
+
+    def _follows_crash(self) -> bool:
+        """Return whether the server that is starting has reported an unclean stop."""
+        events = reversed(self._groups[_Group.SERVER].values())
+        own = takewhile(lambda one: one["event"] != "ready", events)
+        return any(one["event"] == "unclean_stop" for one in own)
+
+    def important(self) -> Iterable[Event]:
+        """Return the events for the history, oldest first. Another thread may iterate over them."""
+        events = self.later_than(0)
+        return (
+            _for_history(one)
+            for one in events
+            if _group_of(one) is not _Group.ANONYMOUS and one["event"] not in _OF_THIS_RUN
+        )
 
     def later_than(self, number: int) -> list[Event]:
         """Return the events after the one with this number, oldest first.
@@ -117,12 +167,19 @@ def _group_of(event: Event) -> _Group:
     return _Group.SESSIONS if is_logged_in else _Group.ANONYMOUS
 
 
+def _for_history(event: Event) -> Event:
+    kept = {key: it[:_FIELD_LENGTH] if isinstance(it, str) else it for key, it in event.items()}
+    if event["event"] == "not_told" and "notification" not in event:
+        kept.pop("reason", None)  # the output of `on_problem` may contain a secret
+    return kept
+
+
 def _identity(event: Event) -> Hashable:
     """Return what the repeats of an event have in common. A peer's port changes every time."""
     address = str(event.get("peer"))
     if address.startswith("[") or address.count(":") == 1:
         address = address.rpartition(":")[0]
-    return address, *(item for item in event.items() if item[0] not in _VARYING)
+    return address, *(str(item) for item in event.items() if item[0] not in _VARYING)
 
 
 def _number(event: Event) -> int:

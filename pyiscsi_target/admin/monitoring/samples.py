@@ -5,9 +5,11 @@ The history takes a few MB regardless of the number of disks. With many busy dis
 
 import math
 from array import array
+from base64 import b64decode, b64encode
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from ...scsi.logical_unit import LogicalUnit
 from ..control import Json
@@ -31,6 +33,8 @@ class Span:
 
 SPANS = {"minutes": Span(1, KEPT), "hour": Span(15, 240), "day": Span(300, 288)}
 
+SavedSample = tuple[str, "_Sample"]  # with the name of its span
+
 
 class Samples:
     """The samples of all spans."""
@@ -38,16 +42,56 @@ class Samples:
     def __init__(self, units: Mapping[str, LogicalUnit], now_s: float) -> None:
         self._units = units
         self._count = 0
-        counters = self._read()
+        counters = self._counters = self._read()
         self._spans = {name: _Samples(span, counters, now_s) for name, span in SPANS.items()}
 
     def add(self, now_s: float, time_s: float) -> None:
         """Take a sample. `now_s` is the event loop time, and `time_s` the Unix time."""
         self._count += 1
-        counters = self._read()
+        counters = self._counters = self._read()
         for samples in self._spans.values():
             if self._count % samples.span.step == 0:
                 samples.add(counters, now_s, time_s)
+
+    def activity(self) -> int:
+        """Return a number that changes whenever a disk has been read or written."""
+        return sum(reads + writes for _, reads, writes, *_ in self._counters.values())
+
+    def records(self, now_s: float, time_s: float) -> Iterable[object]:
+        """Return all samples for `parse`. Another thread may iterate over the result."""
+        spans = {name: one.all(self._counters, now_s, time_s) for name, one in self._spans.items()}
+
+        def encode() -> Iterator[object]:
+            numbers: dict[str, int] = {}  # a disk's name is spelled out only once
+            for span, samples in spans.items():
+                for one in samples:
+                    disks = [numbers.get(disk, disk) for disk in one.disks]
+                    for disk in one.disks:
+                        numbers.setdefault(disk, len(numbers))
+                    yield span, one.time_s, disks, b64encode(one.values.tobytes()).decode()
+
+        return encode()
+
+    @staticmethod
+    def parse(records: Iterable[Any]) -> list[SavedSample]:
+        """Decode what `records` has returned. Raises ValueError, TypeError and LookupError."""
+        names: list[str] = []
+        found = []
+        for span, time_s, disks, encoded in records:
+            names += (disk for disk in disks if isinstance(disk, str))
+            values = array("f", b64decode(encoded))
+            if len(values) != _FIELDS * len(disks):
+                raise ValueError("a sample is incomplete")
+            named = tuple(disk if isinstance(disk, str) else names[disk] for disk in disks)
+            found.append((str(span), _Sample(float(time_s), named, values)))
+        return found
+
+    def restore(self, saved: Iterable[SavedSample], time_s: float) -> None:
+        """Begin with the samples of earlier runs that are still within their span."""
+        for name, sample in saved:
+            span = SPANS.get(name)
+            if span is not None and 0 <= time_s - sample.time_s < span.step * span.kept:
+                self._spans[name].append(sample)
 
     def later_than(self, time_s: float) -> list[Json]:
         """Return the per-second samples of all disks after the sample taken at `time_s`.
@@ -103,6 +147,15 @@ class _Samples:
         self._before, self._read_at_s = counters, now_s
 
     def add(self, counters: Mapping[str, _Counters], now_s: float, time_s: float) -> None:
+        self.append(self._sample(counters, now_s, time_s))
+        self._before, self._read_at_s = counters, now_s
+
+    def all(self, counters: Mapping[str, _Counters], now_s: float, time_s: float) -> list[_Sample]:
+        """Return the samples, and one for the step that has begun."""
+        has_begun = counters is not self._before and now_s > self._read_at_s
+        return [*self._kept, *([self._sample(counters, now_s, time_s)] if has_begun else [])]
+
+    def _sample(self, counters: Mapping[str, _Counters], now_s: float, time_s: float) -> _Sample:
         elapsed_s = now_s - self._read_at_s
         busy, values = [], array("f")
         for name, now in counters.items():
@@ -110,12 +163,13 @@ class _Samples:
             if before is not None and before != now:
                 busy.append(name)
                 values.extend(_rates(before, now, elapsed_s))
-        self._before, self._read_at_s = counters, now_s
-        disks = tuple(busy)
-        if self._kept and self._kept[-1].disks == disks:  # share one tuple among many samples
-            disks = self._kept[-1].disks
-        self._kept.append(_Sample(round(time_s, 3), disks, values))
-        self._values += len(disks)
+        return _Sample(round(time_s, 3), tuple(busy), values)
+
+    def append(self, sample: _Sample) -> None:
+        if self._kept and self._kept[-1].disks == sample.disks:  # share one tuple among many
+            sample = _Sample(sample.time_s, self._kept[-1].disks, sample.values)
+        self._kept.append(sample)
+        self._values += len(sample.disks)
         while len(self._kept) > self.span.kept or self._values > KEPT_VALUES_MAX:
             self._values -= len(self._kept.popleft().disks)
 
