@@ -62,7 +62,7 @@ def execute(lu: LogicalUnit, task: Task) -> Outcome:
     cdb = task.cdb
     lu.statistics.commands += 1
     try:
-        row = task.row = _ROWS[cdb[0]] or _find(lu, task)
+        row = task.row = (not lu.settings.cdrom and _ROWS[cdb[0]]) or _find(lu, task)
         check_state(lu, task, row)
         if int.from_bytes(cdb[: row.length], "big") & row.forbidden:
             raise _reserved_bit(row, cdb)

@@ -17,6 +17,7 @@ class DiskSettings:
     write_cache: bool = True
     thin: bool = True
     removable: bool = False
+    cdrom: bool = False
     copy_offload: bool = True
     odx: bool = False
     space_warning_bytes: int = 0  # no threshold

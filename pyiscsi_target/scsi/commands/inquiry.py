@@ -16,6 +16,7 @@ EVPD = 0x01
 
 # PERIPHERAL QUALIFIER and PERIPHERAL DEVICE TYPE (SPC-5, Standard INQUIRY data)
 PERIPHERAL_DISK = 0x00
+PERIPHERAL_DVD = 0x05
 PERIPHERAL_WELL_KNOWN = 0x1E
 PERIPHERAL_ABSENT = 0x7F
 
@@ -30,6 +31,7 @@ VERSION_DESCRIPTORS = (
     0x04C0,  # SBC-3
     0x0600,  # SBC-4
 )
+_DVD_VERSION_DESCRIPTORS = (*VERSION_DESCRIPTORS[:3], 0x04E0)  # MMC-6
 _VERSION_DESCRIPTOR_COUNT = 8
 
 # SPC-5, Standard INQUIRY data
@@ -71,7 +73,8 @@ def standard_data(
     peripheral: int, identity: Identity, *, removable: bool = False, copies: bool = False
 ) -> bytes:
     """Standard INQUIRY data, 96 bytes (SPC-5, Standard INQUIRY data)."""
-    unused = _VERSION_DESCRIPTOR_COUNT - len(VERSION_DESCRIPTORS)
+    versions = _DVD_VERSION_DESCRIPTORS if peripheral == PERIPHERAL_DVD else VERSION_DESCRIPTORS
+    unused = _VERSION_DESCRIPTOR_COUNT - len(versions)
     data: bytes = STANDARD_INQUIRY.build(
         {
             "peripheral": peripheral,
@@ -81,7 +84,7 @@ def standard_data(
             "vendor": identity.vendor_field,
             "product": identity.product_field,
             "revision": identity.revision_field,
-            "version_descriptors": [*VERSION_DESCRIPTORS, *([0] * unused)],
+            "version_descriptors": [*versions, *([0] * unused)],
         }
     )
     return data
@@ -105,14 +108,15 @@ def _requested(task: Task) -> tuple[int | None, int]:
 def inquiry(lu: LogicalUnit, task: Task) -> Result:
     """INQUIRY to a disk. Raises ScsiError if the page does not exist."""
     page_code, allocation_length = _requested(task)
+    settings = lu.settings
+    peripheral = PERIPHERAL_DVD if settings.cdrom else PERIPHERAL_DISK
     if page_code is None:
-        settings = lu.settings
         data = standard_data(
-            PERIPHERAL_DISK, lu.identity, removable=settings.removable, copies=settings.copy_offload
+            peripheral, lu.identity, removable=settings.removable, copies=settings.copy_offload
         )
     elif page := vpd.pages_of(lu).get(page_code):
         content = page(lu, task.nexus)
-        data = vpd.encode_page(PERIPHERAL_DISK, page_code, content)
+        data = vpd.encode_page(peripheral, page_code, content)
     else:
         raise invalid_cdb_field(2, 7)
     return Result(data=data[:allocation_length])

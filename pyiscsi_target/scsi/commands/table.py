@@ -24,6 +24,7 @@ from . import (
     inquiry,
     log,
     mode,
+    optical,
     primary,
     provisioning,
     read_write,
@@ -201,12 +202,36 @@ _SBC: tuple[CommandRow, ...] = (
     CommandRow("9E 12 FFFFFFFFFFFFFFFF FFFFFFFF 00 00", "GET LBA STATUS",
                provisioning.get_lba_status, _READS, IN_PARTS),
 )
+
+# DVD drives (MMC-6). They also have the commands with these operation codes.
+_SHARED_WITH_DRIVES = bytes.fromhex("00 03 12 1B 1E 25 28 35 88 9E A0 A3 A8")
+_MMC: tuple[CommandRow, ...] = (
+    CommandRow("1A 08 FF FF FF 00",              "MODE SENSE(6)",
+               optical.mode_sense, _READS, WITHOUT_MEDIUM),
+    CommandRow("5A 18 FF FF 000000 FFFF 00",     "MODE SENSE(10)",
+               optical.mode_sense, _READS, WITHOUT_MEDIUM),
+    CommandRow("43 02 0F 000000 FF FFFF C0",     "READ TOC/PMA/ATIP",
+               optical.read_toc, _ALWAYS),
+    CommandRow("46 03 FFFF 000000 FFFF 00",      "GET CONFIGURATION",
+               optical.get_configuration, _ALWAYS, ANY_TIME),
+    CommandRow("51 00 0000000000 FFFF 00",       "READ DISC INFORMATION",
+               optical.read_disc_information, _ALWAYS),
+    CommandRow("52 03 FFFFFFFF 00 FFFF 00",      "READ TRACK INFORMATION",
+               optical.read_track_information, _ALWAYS),
+)
 # fmt: on
 
 # In the order of REPORT SUPPORTED OPERATION CODES
 COMMANDS: tuple[CommandRow, ...] = tuple(
     sorted(_SPC + _PERSISTENT_RESERVE_OUT + _SBC, key=lambda row: row.key)
 )
+_OF_DRIVES = {
+    row.key: row
+    for row in sorted(
+        (*_MMC, *(row for row in COMMANDS if row.opcode in _SHARED_WITH_DRIVES)),
+        key=lambda row: row.key,
+    )
+}
 
 
 def commands_of(lu: LogicalUnit) -> Mapping[tuple[int, int], CommandRow]:
@@ -215,6 +240,8 @@ def commands_of(lu: LogicalUnit) -> Mapping[tuple[int, int], CommandRow]:
     The set depends on whether the disk can deallocate, anchor (SBC-4 clause 4.7) and copy blocks.
     """
     settings = lu.settings
+    if settings.cdrom:
+        return _OF_DRIVES
     return _commands(lu.thin, lu.anchors, settings.copy_offload, settings.odx)
 
 

@@ -352,6 +352,8 @@ PAGES: Mapping[int, Callable[[LogicalUnit, Nexus], bytes]] = {
 
 def pages_of(lu: LogicalUnit) -> Mapping[int, Callable[[LogicalUnit, Nexus], bytes]]:
     """Return the pages that a disk supports."""
+    if lu.settings.cdrom:
+        return {code: PAGES[code] for code in (0x00, 0x80, 0x83)}
     if lu.settings.copy_offload:
         return PAGES
     return {code: page for code, page in PAGES.items() if code != THIRD_PARTY_COPY}
