@@ -21,6 +21,7 @@ from ..util.permissions import make_directories_for
 from .base import BackingStore, Capabilities, ImageKind, StorageError, StorageFault
 from .blocks.chain import Chain, ParentFolders
 from .create import NewImage, create_image, require_possible
+from .deletion_mark import require_not_partly_deleted
 from .directories import may_create, nearest_existing, require_writable
 from .file.allocation import (
     can_anchor,
@@ -75,14 +76,15 @@ def open_image(
     image_format: ImageFormat | None = None,
     parent_folders: ParentFolders = (),
     accepts_parent: bool = False,
+    may_be_partly_deleted: bool = False,
     locks: Locks | None = None,
 ) -> BackingStore:
     """Open and lock the existing image `path` with its parents. Blocking.
 
     An open `parent` replaces the recorded one, and then belongs to the image. With
     `accepts_parent`, the parent may be a copy or have changed since the image was created, and a
-    writable image records its current identity. See `open_store` for the other arguments and
-    errors.
+    writable image records its current identity. `may_be_partly_deleted` is for deletions, and for
+    callers that read no data. See `open_store` for the other arguments and errors.
     """
     request = DiskRequest(
         read_only=read_only,
@@ -91,6 +93,7 @@ def open_image(
         replays_parents=not read_only,
         served_bytes=None,
         accepts_parent=accepts_parent,
+        may_be_partly_deleted=may_be_partly_deleted,
         locks=locks,
     )
     try:
@@ -168,6 +171,8 @@ def _open_existing(
     """Open and lock the last image of the chain."""
     name = str(chain.path)
     with _closed_on_error(_open_locked(chain.path, request)) as fd:
+        if not request.may_be_partly_deleted:  # under the lock, which a deletion needs too
+            require_not_partly_deleted(chain.path, chain.child)
         is_block_device = stat.S_ISBLK(os.fstat(fd).st_mode)
         if is_block_device and request.format not in (None, ImageFormat.RAW):
             raise invalid(name, "a block device is always raw")
@@ -209,6 +214,7 @@ def _open_parent(chain: Chain, request: DiskRequest) -> BackingStore:
         format=None,
         served_bytes=None,
         accepts_parent=False,
+        may_be_partly_deleted=False,
     )
     try:
         if request.replays_parents:  # a writer of the parent would corrupt the writable child

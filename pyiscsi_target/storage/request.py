@@ -26,7 +26,7 @@ class DiskRequest:
     - `dry_run`: only check that the disk can be opened or created. The store is read-only, or an
       AbsentStore if the file is missing
     - `served_bytes`: the size with which the disk was last served (see `vhd.sizes`)
-    - `accepts_parent`: see `open_image`
+    - `accepts_parent`, `may_be_partly_deleted`: see `open_image`
     - `locks`: the images that the caller keeps locked
     """
 
@@ -45,4 +45,5 @@ class DiskRequest:
     dry_run: bool = False
     served_bytes: int | None = 0
     accepts_parent: bool = False
+    may_be_partly_deleted: bool = False
     locks: Locks | None = None

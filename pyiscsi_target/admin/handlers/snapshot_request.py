@@ -13,12 +13,13 @@ from typing import Protocol, TypeVar
 
 from ...log import log_event
 from ...storage.base import StorageError
+from ...storage.deletion_mark import deletion_mark
 from ...storage.file.locks import Locks
 from ...storage.images.merge import Progress
 from ...storage.images.orphans import Images
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotChange
 from ...storage.images.snapshot_deletion import Deletion, plan_deletion
-from ...storage.images.snapshot_marks import Label, deletion_mark, read_label
+from ...storage.images.snapshot_marks import Label, read_label
 from ...storage.images.snapshots import require_schedulable, snapshot_path, snapshot_size
 from ...storage.space import Reserves
 from ...util.errors import ErrorKind, ExpectedError

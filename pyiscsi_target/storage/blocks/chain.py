@@ -45,10 +45,11 @@ class Chain:
     first image or in `parent_folders`; the directories of other parents are not added.
     """
 
-    __slots__ = ("_folders", "_seen", "path")
+    __slots__ = ("_folders", "_seen", "child", "path")
 
     def __init__(self, path: Path, parent_folders: ParentFolders = ()) -> None:
         self.path = path
+        self.child: Path | None = None  # the image whose parent it is
         self._seen: tuple[tuple[int, int], ...] = (_identity(path),)
         self._folders: tuple[Path, ...] | None = None
         if parent_folders is not None:
@@ -118,6 +119,7 @@ class Chain:
             message = f"{self.path}: its parent {parent} is also one of its children"
             raise StorageError(StorageFault.INVALID, message)
         chain = copy(self)
+        chain.child = self.path
         chain.path, chain._seen = parent, (*self._seen, _identity(parent))
         return chain
 

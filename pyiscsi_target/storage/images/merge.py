@@ -11,6 +11,7 @@ The parent changes only where the child hides it, so the chain can be in use dur
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 from ...util.tasks import uninterrupted
@@ -61,12 +62,18 @@ async def merge_image(
 
 
 def open_pair(
-    path: Path, parent_path: Path, locks: Locks | None = None, *, read_only: bool = True
+    path: Path,
+    parent_path: Path,
+    locks: Locks | None = None,
+    *,
+    read_only: bool = True,
+    is_deletion: bool = False,
 ) -> BlockImage:
     """Open a child on its writable parent. The caller has checked the parents' directories."""
-    parent = open_image(parent_path, read_only=False, parent_folders=None, locks=locks)
+    open_file = partial(open_image, locks=locks, may_be_partly_deleted=is_deletion)
+    parent = open_file(parent_path, read_only=False, parent_folders=None)
     try:
-        child = open_image(path, read_only=read_only, parent=parent, locks=locks)
+        child = open_file(path, read_only=read_only, parent=parent)
     except BaseException:
         parent.close_blocking()
         raise

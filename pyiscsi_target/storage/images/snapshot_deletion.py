@@ -4,14 +4,15 @@ A snapshot without children is simply removed. Otherwise its child, which is eit
 another snapshot, is merged into it, and it is renamed over the child:
 
     one <- two <- image      to delete `one`:
-                             1. merge `two` into `one`
+                             1. give a VHDX `one` a new DataWriteGuid, which only `two` records
+                                (`vhdx.relink`), and merge `two` into it
                              2. give `one` the identity of `two` (a VHDX's DataWriteGuid, a VHD's
                                 unique ID and time stamp), so that the children of `two` match it
     two <- image             3. rename `one` to `two`
 
 If this is interrupted, only the snapshot itself has changed, and the deletion can be repeated.
 Until then the snapshot may mix two points in time, which the marker file `data@one.vhdx.deleting`
-indicates.
+indicates. `open_image` enforces it.
 
 Between steps 2 and 3, the parent of `two` has the identity of `two` instead of the recorded one.
 Such a parent is accepted, because equal identity means equal data, and a child records that
@@ -22,10 +23,11 @@ no order of writes to several files can avoid that.
 """
 
 import asyncio
+import json
 import os
 import stat
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -37,13 +39,19 @@ from ...util.tasks import uninterrupted
 from ...util.threads import run_in_thread
 from ..base import StorageError, StorageFault
 from ..blocks.image import BlockImage
+from ..deletion_mark import deletion_mark
 from ..file.durability import sync_directory, sync_file
+from ..file.engine import FileIo
 from ..file.locks import Locks, open_locked, replace_file
+from ..formats import ImageFormat, format_of
 from ..open import open_image
 from ..space import Reserves, SpacePlan
+from ..vhdx.format import Header
+from ..vhdx.header import read_headers
+from ..vhdx.relink import renew_parent
 from .merge import Merge, Progress, open_pair
-from .orphans import parent_of
-from .snapshot_marks import deletion_mark, label_file, protect
+from .orphans import parent_of, unlocked
+from .snapshot_marks import label_file, protect
 from .snapshots import (
     drop_unfinished,
     existing_snapshot,
@@ -73,8 +81,11 @@ class Deletion:
     was_intact: bool = False  # this deletion has marked the snapshot, and not changed it yet
     _status: os.stat_result | None = field(default=None, init=False)  # the snapshot's, at `begin`
 
-    def begin(self, locks: Locks) -> None:
-        """Mark the snapshot as being deleted and make it writable. It and its child are closed."""
+    def begin(self, locks: Locks) -> dict[Header, Header]:
+        """Mark the snapshot as being deleted and make it writable. It and its child are closed.
+
+        Returns the result of `renew_parent`.
+        """
         assert self.child is not None
         with mapped_errors(self.image):
             if self.child == self.image:
@@ -88,6 +99,10 @@ class Deletion:
                 give_to_owner(mark, self.snapshot)
             sync_directory(mark.parent)
             self.snapshot.chmod(stat.S_IMODE(self._status.st_mode) | stat.S_IWUSR)
+            if format_of(self.snapshot) is not ImageFormat.VHDX:
+                return {}
+            with _writable(self.child, None if self.child == self.image else mark):
+                return asyncio.run(_relink(self.child, self.snapshot, locks))
 
     def back_out(self) -> None:
         """Make the closed snapshot read-only again after an error, and keep its time."""
@@ -103,7 +118,7 @@ class Deletion:
         assert self.child is not None
         with mapped_errors(self.image):
             status = self.child.stat()
-            _copy_mode_and_time(self.snapshot, status)
+            _set_mode_and_time(self.snapshot, stat.S_IMODE(status.st_mode), status.st_mtime_ns)
             replace_file(self.snapshot, self.child, locks)
             self._remove_mark()
 
@@ -124,8 +139,9 @@ class Deletion:
     async def measure(self, locks: Locks | None, progress: Progress) -> None:
         """Check the free space. Neither the snapshot nor its child may be open for writing."""
         if self.child is not None:
+            open_file = partial(open_image, read_only=True, parent_folders=None, locks=locks)
             child = await run_in_thread(
-                partial(open_image, self.child, read_only=True, parent_folders=None, locks=locks),
+                partial(open_file, self.child, may_be_partly_deleted=True),
                 lambda store: store.close_blocking(),
             )
             assert isinstance(child, BlockImage)
@@ -139,7 +155,7 @@ class Deletion:
         try:
             await in_thread(partial(self.begin, locks))
             async with await in_thread(
-                partial(open_pair, self.child, self.snapshot, locks)
+                partial(open_pair, self.child, self.snapshot, locks, is_deletion=True)
             ) as child:
                 merge = Merge(child, self.space)
 
@@ -213,12 +229,53 @@ def _children(image: Path, snapshot: Path) -> list[Path]:
     return [one for one, parent in parents.items() if parent and parent.samefile(snapshot)]
 
 
-def _copy_mode_and_time(snapshot: Path, child: os.stat_result) -> None:
-    """Give the file the child's mode and modification time, which dates a snapshot."""
-    descriptor = files.open_file(snapshot, os.O_RDWR)
+async def _relink(child: Path, snapshot: Path, locks: Locks) -> dict[Header, Header]:
+    grandparent = None
+    if (found := parent_of(snapshot, strict=True)) is not None:
+        with unlocked(found) as file:
+            grandparent = read_headers(file).current.data_write_guid
+    async with AsyncExitStack() as stack:
+        opened = []
+        for path in (snapshot, child):
+            opened.append(
+                FileIo(open_locked(path, os.O_RDWR, shared=False, locks=locks), str(path))
+            )
+            stack.push_async_callback(opened[-1].close)
+        return await renew_parent(opened[1], opened[0], grandparent)
+
+
+@contextmanager
+def _writable(child: Path, mark: Path | None) -> Iterator[None]:
+    """Let the block write to a file, and then restore its mode and time. Raises OSError.
+
+    The `mark` holds both meanwhile, so that a repeated deletion restores them after a crash.
+    """
+    status = child.stat()
+    mode, time_ns = stat.S_IMODE(status.st_mode), status.st_mtime_ns
+    if mark is not None:
+        with open(mark, "r+b", buffering=0, opener=files.open_file) as file:
+            with suppress(ValueError):
+                match json.loads(file.read()):
+                    case [child.name, int() as earlier_mode, int() as earlier_ns]:
+                        mode, time_ns = earlier_mode, earlier_ns
+            file.seek(0)
+            file.truncate(file.write(json.dumps([child.name, mode, time_ns]).encode()))
+            os.fsync(file.fileno())
+    child.chmod(stat.S_IMODE(status.st_mode) | stat.S_IWUSR)
     try:
-        os.utime(snapshot, ns=(child.st_mtime_ns, child.st_mtime_ns))
-        snapshot.chmod(stat.S_IMODE(child.st_mode))
+        yield
+    finally:
+        _set_mode_and_time(child, mode, time_ns)
+        if mark is not None:
+            os.truncate(mark, 0)
+
+
+def _set_mode_and_time(path: Path, mode: int, time_ns: int) -> None:
+    """Durably set a writable file's mode and modification time, which dates a snapshot."""
+    descriptor = files.open_file(path, os.O_RDWR)
+    try:
+        os.utime(path, ns=(time_ns, time_ns))
+        path.chmod(mode)
         sync_file(descriptor, whole=True)
     finally:
         os.close(descriptor)

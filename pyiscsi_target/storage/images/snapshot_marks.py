@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from ...util.files import open_file, read_file, remove
 from ...util.permissions import give_to_owner
+from ..deletion_mark import deletion_mark
 from ..file.modes import WRITABLE, keeps_modes
 from ..formats import ImageFormat, format_of
 from .orphans import parents_of
@@ -67,11 +68,6 @@ def mark(snapshot: Path) -> None:
             os.setxattr(snapshot, _ATTRIBUTE, _stamp(snapshot, status))
         finally:
             snapshot.chmod(mode)
-
-
-def deletion_mark(snapshot: Path) -> Path:
-    """Return the path of the marker that exists while a snapshot is partly merged."""
-    return snapshot.with_name(snapshot.name + ".deleting")
 
 
 class Label(NamedTuple):

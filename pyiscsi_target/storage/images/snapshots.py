@@ -30,6 +30,7 @@ from ...util.permissions import give_to_owner
 from ...util.sizes import format_size
 from ..base import BackingStore, StorageError, StorageFault
 from ..blocks.chain import MAX_DEPTH, Chain
+from ..deletion_mark import deletion_mark
 from ..file import new_file
 from ..file.allocation import space_used
 from ..file.durability import sync_directory
@@ -48,7 +49,6 @@ from .children import create_child
 from .orphans import FileId, identity, parent_of, parents_of, unlocked
 from .snapshot_marks import (
     Label,
-    deletion_mark,
     is_same_file,
     label_file,
     protect,
@@ -353,7 +353,11 @@ def snapshot_sizes(snapshots: Iterable[Snapshot]) -> dict[str, int]:
         with (
             contextlib.suppress(StorageError),
             open_image(
-                snapshot.path, read_only=True, parent=opened.get(parent_id), parent_folders=None
+                snapshot.path,
+                read_only=True,
+                parent=opened.get(parent_id),
+                parent_folders=None,
+                may_be_partly_deleted=True,
             ) as disk,
         ):
             sizes[snapshot.name], opened[own_id] = _size_when_taken(snapshot.image, disk), disk

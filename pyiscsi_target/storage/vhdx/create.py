@@ -258,6 +258,11 @@ def build_locator(parent: ParentLink) -> bytes:
         values[RELATIVE_PATH] = parent.paths.relative[0]
     if parent.paths.absolute:
         values[ABSOLUTE_PATH] = parent.paths.absolute[0]
+    return pack_locator(values)
+
+
+def pack_locator(values: dict[str, str]) -> bytes:
+    """Build a Parent Locator item with these keys and values."""
     parts = [ParentLocatorHeader(VHDX_PARENT_LOCATOR, len(values)).pack()]
     at = ParentLocatorHeader.LAYOUT.size + len(values) * ParentLocatorEntry.LAYOUT.size
     strings = b""

@@ -23,12 +23,12 @@ from ..blocks.layout import Piece
 from .allocation import Allocator
 from .check import findings, repair
 from .compact import Progress, compact
-from .format import PARENT_LINKAGE
+from .format import PARENT_LINKAGE, PHYSICAL_SECTOR_ITEM
 from .header import read_headers
 from .metadata import Metadata, linkage_patch
 from .replay import OverlaidFile, replay
 from .resize import grow, require_no_data_beyond, require_size, shrink
-from .tables import Tables
+from .tables import Tables, patched_sectors
 
 
 class VhdxDisk(BlockImage):
@@ -176,7 +176,18 @@ class VhdxDisk(BlockImage):
     async def adopt(self, child: BackingStore) -> None:
         """Take over the child's DataWriteGuid durably, so that its children accept this disk."""
         assert isinstance(child, VhdxDisk)
+        physical_bytes = child.metadata.physical_sector_bytes
+        if physical_bytes != self.metadata.physical_sector_bytes:  # initiators know the child's
+            async with self.changing:
+                offset = self.metadata.items[PHYSICAL_SECTOR_ITEM].offset
+                await self._patch_metadata({offset: physical_bytes.to_bytes(4, "little")})
         await self._identify(child.data_write_guid)
+
+    async def _patch_metadata(self, patch: dict[int, bytes]) -> None:
+        await self.tables.open_log()
+        await self.tables.settle()  # the patch is applied to sectors that are read from the file
+        await self.tables.log.append(await patched_sectors(self.file, patch))
+        await self.tables.settle()
 
     async def _identify(self, data_write_guid: UUID) -> None:
         async with self.changing:
@@ -190,10 +201,7 @@ class VhdxDisk(BlockImage):
             guid, metadata = self.parent.data_write_guid, self.metadata
             if guid in metadata.parent_linkages:
                 return
-            await self.tables.open_log()
-            patch = await linkage_patch(self.file, metadata, guid)
-            await self.tables.log.append(await self.tables.patched(patch))
-            await self.tables.settle()
+            await self._patch_metadata(await linkage_patch(self.file, metadata, guid))
             await self.tables.log.end()
             locator = {**metadata.locator, PARENT_LINKAGE: str(guid)}
             self.tables.metadata = replace(metadata, locator=locator)

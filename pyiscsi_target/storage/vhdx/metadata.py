@@ -210,7 +210,7 @@ class _Items:
     def __init__(self, file: ImageFile, region: Span) -> None:
         self._file = file
         self._region = region
-        found = _read_table(file, region)
+        found = read_items(file, region)
         for item in found:
             if item.flags & IS_REQUIRED and (item.flags & IS_USER or item.item_id not in _KNOWN):
                 message = f"{item.item_id} is required but not supported"
@@ -275,7 +275,8 @@ def _read_sector_size(items: _Items, item_id: UUID) -> int:
     return size
 
 
-def _read_table(file: ImageFile, region: Span) -> list[Item]:
+def read_items(file: ImageFile, region: Span) -> list[Item]:
+    """Return the entries of the metadata table, in order. Raises StorageError."""
     data = file.read_blocking(region.start, METADATA_TABLE_BYTES)
     if not data.startswith(MetadataTableHeader.SIGNATURE):
         raise damaged(file.name, "metadata table", region.start, "the signature is wrong")

@@ -29,7 +29,7 @@ from .format import (
     sealed,
 )
 from .metadata import Span
-from .tables import Tables
+from .tables import Tables, patched_sectors
 
 _COPY_BYTES = MIB
 _BATCH_BLOCKS = 4096
@@ -183,7 +183,7 @@ async def _allocate_all(tables: Tables, first_block: int) -> None:
 async def _size_sectors(tables: Tables, size_bytes: int) -> dict[int, bytes]:
     """Return the log sectors that set the Virtual Disk Size item (section 2.6.2.2)."""
     offset = tables.metadata.items[DISK_SIZE_ITEM].offset
-    return await tables.patched({offset: size_bytes.to_bytes(8, "little")})
+    return await patched_sectors(tables.file, {offset: size_bytes.to_bytes(8, "little")})
 
 
 async def _copy_bat(tables: Tables, entry_count: int) -> Span:

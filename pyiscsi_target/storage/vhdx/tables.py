@@ -258,18 +258,6 @@ class Tables:
         if not self.log.is_open:
             await self.log.begin()
 
-    async def patched(self, patches: Mapping[int, bytes]) -> dict[int, bytes]:
-        """Return the file's log sectors with these patches applied. Raises StorageError."""
-        found: dict[int, bytearray] = {}
-        for offset, data in patches.items():
-            for position, byte in enumerate(data, offset):
-                at = position - position % LOG_SECTOR_BYTES
-                if at not in found:
-                    found[at] = bytearray(LOG_SECTOR_BYTES)
-                    await self.file.read(at, memoryview(found[at]))
-                found[at][position - at] = byte
-        return {at: bytes(sector) for at, sector in found.items()}
-
     async def flush(self, *, applies_log: bool = True) -> None:
         """Flush the file, then apply the log's entries, which are durable now.
 
@@ -341,6 +329,19 @@ class Tables:
         if sectors:
             await self.log.append(sectors)
             await self.settle()
+
+
+async def patched_sectors(file: ImageFile, patches: Mapping[int, bytes]) -> dict[int, bytes]:
+    """Return the file's log sectors with these patches applied. Raises StorageError."""
+    found: dict[int, bytearray] = {}
+    for offset, data in patches.items():
+        for position, byte in enumerate(data, offset):
+            at = position - position % LOG_SECTOR_BYTES
+            if at not in found:
+                found[at] = bytearray(LOG_SECTOR_BYTES)
+                await file.read(at, memoryview(found[at]))
+            found[at][position - at] = byte
+    return {at: bytes(sector) for at, sector in found.items()}
 
 
 def _read_bat(file: ImageFile, bat: Bat, used: SpaceMap) -> tuple[BlockTable, "array[int]"]:

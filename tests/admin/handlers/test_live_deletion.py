@@ -12,6 +12,7 @@ from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.admin.control.messages import on_progress
 from pyiscsi_target.admin.handlers import live_deletion
 from pyiscsi_target.client.cdbs import read_16, write_16
+from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.images import merge, snapshots
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
 from pyiscsi_target.storage.images.snapshots import list_snapshots, snapshot_path
@@ -182,7 +183,8 @@ async def test_cancelled_deletion_can_be_resumed_but_not_restored(tmp_path, suff
                 await lab.request("delete-snapshot", "two")
             on_progress.reset(token)
         assert [one.taken_s for one in list_snapshots(lab.image)] == before
-        open_image(snapshot_path(lab.image, "two"), read_only=True).close_blocking()  # unlocked
+        with pytest.raises(StorageError, match="partly deleted"):  # and no longer locked
+            open_image(snapshot_path(lab.image, "two"), read_only=True)
         with pytest.raises(ControlError, match="deletion was interrupted"):
             await lab.request("restore", "two", force=True)
         await lab.delete_under_load("two")

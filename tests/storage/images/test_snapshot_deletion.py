@@ -14,13 +14,13 @@ import pytest
 
 from pyiscsi_target.storage.base import ImageKind, Remedy, StorageError, StorageFault
 from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.deletion_mark import deletion_mark
 from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images import merge
 from pyiscsi_target.storage.images.check import check_image
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
 from pyiscsi_target.storage.images.snapshots import (
-    deletion_mark,
     list_snapshots,
     restore_snapshot,
     snapshot_path,
@@ -365,10 +365,7 @@ def test_deletion_changes_nothing_if_the_parent_cannot_grow(tmp_path, suffix, mo
             opened.close_blocking()
             with pytest.raises(StorageError, match="no room"):
                 disk.delete("two")
-        disk.snapshots["two"] = disk.snapshots.get("two", b"") or content_of(
-            snapshot_path(disk.image, "two")
-        )
-        disk.check()
+        disk.check(skip="two" if is_marked else "")
         assert mark.exists() == is_marked
         mark.touch()
     disk.delete("two")

@@ -1,0 +1,44 @@
+"""The marker file of a partly deleted snapshot, which may mix two points in time.
+
+Only its own child, which hides everything that has changed, may read such a snapshot. See
+`images.snapshot_deletion`.
+"""
+
+import os
+from pathlib import Path
+
+from ..util import shell
+from .base import StorageError, StorageFault
+
+
+def deletion_mark(snapshot: Path) -> Path:
+    """Return the path of the marker that exists while a snapshot is partly merged."""
+    return snapshot.with_name(snapshot.name + ".deleting")
+
+
+def require_not_partly_deleted(path: Path, child: Path | None) -> None:
+    """Raise StorageError (INVALID) unless the file may be opened, as the parent of `child` if any.
+
+    Blocking. Raises OSError.
+    """
+    snapshot = path.resolve()
+    stem, _, name = snapshot.stem.rpartition("@")
+    if not stem or not os.path.lexists(deletion_mark(snapshot)):
+        return
+    image = snapshot.with_name(stem + snapshot.suffix)
+    if child is not None and _belongs_to(child.resolve(), image):
+        return
+    command = shell.join(["pyiscsi-target", "disk", "delete-snapshot", name, str(image)])
+    message = (
+        f"{path}: cannot be used, because this snapshot is partly deleted and may mix two points"
+        f" in time; use another snapshot, and to finish the deletion, run: {command}"
+    )
+    raise StorageError(StorageFault.INVALID, message)
+
+
+def _belongs_to(child: Path, image: Path) -> bool:
+    """Return whether a file may be the image or one of its snapshots."""
+    if not image.exists():  # a disk must not lose its data because it was moved or renamed
+        return True
+    is_snapshot = child.stem.rpartition("@")[0].casefold() == image.stem.casefold()
+    return child.samefile(image) or (is_snapshot and child.parent.samefile(image.parent))
