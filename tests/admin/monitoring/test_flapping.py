@@ -18,14 +18,14 @@ from tests.support.system.network import enter, ip, needs_root, network_namespac
 class Host:
     """A host whose session is sampled every second."""
 
-    def __init__(self, address="192.0.2.2", local_address="192.0.2.1"):
+    def __init__(self, address="192.0.2.2", local_address="192.0.2.1", isid=bytes(6)):
         self.hosts = FlappingPaths()
         self.now_s = 0.0
         self._session: Any = SimpleNamespace(
             tsih=1,
             started_s=0.0,
             address=address,
-            login_result=SimpleNamespace(initiator_name=INITIATOR),
+            login_result=SimpleNamespace(initiator_name=INITIATOR, isid=isid),
         )
         peer = SimpleNamespace(local_address=local_address)
         self._connection: Any = SimpleNamespace(peer=peer, tcp_state=lambda: self._state)
@@ -80,6 +80,15 @@ def test_host_that_repeatedly_loses_its_connection_raises_an_alert(reason):
     assert host.problems() == ["ping -M do -s 8972 192.0.2.2"]
     host.now_s += WINDOW_S
     host.update()
+    assert not host.problems()
+
+
+def test_network_boots_raise_no_alert():
+    """iPXE never closes the connection from which it has loaded the kernel."""
+    host = Host(isid=bytes.fromhex("40002723 5c1e"))
+    for _ in range(5):
+        host.update(received=100)
+        host.lose("no answer to a ping")
     assert not host.problems()
 
 
