@@ -53,7 +53,7 @@ def naa_from_seed(seed: int) -> bytes:
 
 
 def parse_naa(text: str) -> bytes:
-    """Parse an NAA designator such as `naa.6001...`, `wwn-0x6001...` or `6001...`.
+    """Parse an NAA designator such as `naa.6001...`, `wwn-0x6001...`, `6001...` or `36001...`.
 
     Raises ValueError.
     """
@@ -61,6 +61,8 @@ def parse_naa(text: str) -> bytes:
     if written is None:
         raise ValueError("is not a hexadecimal number; write it like 'naa.6001405f2a3b4c5d...'")
     digits = written[1]
+    if len(digits) in (17, 33):  # multipath and scsi_id put the designator type first
+        digits = digits.removeprefix("3")
     kind = int(digits[0], 16)
     expected = _NAA_LENGTHS.get(kind)
     if expected is None:

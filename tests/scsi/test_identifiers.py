@@ -83,7 +83,7 @@ def test_seed_outside_64_bits_is_rejected(seed):
 LONG = "6001405F2A3B4C5D6E7F8091A2B3C4D5"
 
 
-@pytest.mark.parametrize("prefix", ["", "0x", "naa.", "wwn-0x", "NAA."])
+@pytest.mark.parametrize("prefix", ["", "0x", "naa.", "wwn-0x", "NAA.", "3"])
 @pytest.mark.parametrize("digits", [LONG, "2" * 16, "3" * 16, "5" * 16])
 def test_naa_from_another_target_is_parsed_and_used(prefix, digits):
     naa = parse_naa(prefix + digits.lower())
