@@ -38,6 +38,11 @@ class Hosts:
             result = run(self.lu, self._nexuses[name, port], WRITE, [bytes(BLOCK)])
             assert result.status == Status.GOOD
 
+    def lock(self, name):
+        compare_and_write = "89 00 0000000000000008 000000 01"
+        result = run(self.lu, self._nexuses[name, 1], compare_and_write, [bytes(2 * BLOCK)])
+        assert result.status == Status.GOOD
+
     def command(self, name, cdb):
         assert run(self.lu, self._nexuses[name, 1], cdb).status == Status.GOOD
 
@@ -78,6 +83,19 @@ def test_hosts_are_listed_as_concurrent_writers_until_one_logs_out(hosts):
     assert writers.together == ["a", "b"]
     hosts.log_out("a")
     assert not writers.together
+
+
+def test_hosts_that_all_use_compare_and_write_cause_no_warning(hosts):
+    hosts.lock("a")
+    hosts.lock("b")
+    hosts.write("a", "b")
+    hosts.log_out("b")
+    hosts.log_in("b")
+    hosts.write("b", "a")
+    assert (hosts.warned, hosts.lu.writing_hosts.together) == ([], [])
+    hosts.write("c")
+    assert hosts.warned == [("a", "c"), ("b", "c")]
+    assert hosts.lu.writing_hosts.together == ["a", "b", "c"]
 
 
 def test_several_paths_of_one_host_cause_no_warning(hosts):
