@@ -121,6 +121,10 @@ def _print_disks(disks: list[Json], names: Mapping[str, str], console: Console) 
         )
     titles = ("Disk", "Size", "Used", "Free", "Latency", "Owner", "Registered")
     print_table(titles, rows, console, borders=False)
+    for disk in disks:
+        if hosts := ", ".join(names.get(one, one) for one in disk.get("write_cache_off_by", ())):
+            text = f'The write cache of disk "{disk["name"]}" was turned off by {hosts}.'
+            console.print(plain(text), soft_wrap=True)
 
 
 def _nodes(registrations: Iterable[Json], names: Mapping[str, str]) -> str:

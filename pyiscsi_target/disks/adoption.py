@@ -39,12 +39,16 @@ def adopt_identity(
     one, so that both can be served later. This can be repeated after an interruption. Blocking.
     Raises ExpectedError.
     """
+    record = parse_record(name, identity)
+    # A detached disk knows of the initiators that have turned its cache off since the backup.
+    same = [one for one in load_records(state).values() if one.seed == record.seed]
+    record = record.with_cache_off_by({who for one in (record, *same) for who in one.cache_off_by})
     release_name(state, name, taken)
     for other in [other for other, seed in seeds_of(state).items() if seed == identity["seed"]]:
         if other in taken:
             raise StateError(f'disk "{other}" has this WWN, and is still being served')
         regenerate_identities({other: DiskConfig.model_construct(path="")}, state)
     with changing_records(state) as records:
-        records[name] = parse_record(name, identity) | IdentityRecord(format=None)
+        records[name] = record | IdentityRecord(format=None)
     for key, document in documents.items():
         state.save(key, document)

@@ -23,9 +23,10 @@ from ..scsi.identifiers import (
     seed_of_new_disk,
 )
 from ..state.store import StateError, StateStore, is_in_use
+from ..util.threads import run_in_thread
 from .detached import detachment_of, is_same_file
 from .identity_record import DOCUMENT, IdentityRecord, changing_records, parse_record
-from .images import assign_images, describe_image, mark_image
+from .images import assign_images, cache_off_for_image, describe_image, mark_image
 
 
 def identities_of(
@@ -39,9 +40,12 @@ def identities_of(
     StateError, including when a configured `naa` equals the WWN of another disk.
     """
     with changing_records(store) as stored:
+        uncached = [one for one in stored.values() if one.write_cache_off]
         for name in [name for name in disks if name not in stored]:
             image = describe_image(disks[name].path, store.directory)
-            stored[name] = _new_record(random_bits) | IdentityRecord(image=image, unconfirmed=True)
+            record = _new_record(random_bits) | IdentityRecord(image=image, unconfirmed=True)
+            inherited = cache_off_for_image(disks[name].path, store.directory, uncached)
+            stored[name] = record.with_cache_off_by(inherited)
     identities = {name: identity_of(name, stored[name], disk) for name, disk in disks.items()}
     _require_unique_wwns(disks, identities)
     return identities
@@ -92,6 +96,18 @@ def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
             records[name] |= IdentityRecord(detached=detachment_of(Path(image.path), disk))
 
 
+async def store_cache_off_by(store: StateStore, name: str, initiators: frozenset[str]) -> None:
+    """Durably store the initiators that keep a disk's write cache off. Raises StateError."""
+
+    def save() -> None:
+        with changing_records(store) as records:  # `DiskRecords` would defer it during a reload
+            if name not in records:
+                raise StateError(f'{DOCUMENT}: the entry of disk "{name}" is missing')
+            records[name] = records[name].with_cache_off_by(initiators)
+
+    await run_in_thread(save)
+
+
 def forget_sizes(names: Iterable[str], directory: Path) -> None:
     """Accept any size for these disks at the next start. Raises StateError."""
     if not directory.is_dir():
@@ -135,7 +151,7 @@ def confirm_identities(
                 for other in stored.keys() - {name}:
                     if stored[other].seed == record.seed:
                         raise StateError(f'disk "{other}" has the former identity of disk "{name}"')
-                stored[name] |= record
+                stored[name] |= record.without("write_cache_off")
             stored[name] = stored[name].without("unconfirmed")
         identities = {name: identity_of(name, stored[name], disk) for name, disk in disks.items()}
         _require_unique_wwns(disks, identities)

@@ -7,7 +7,7 @@ null value mean different things, a property gives the difference a name.
 A record also serves as a set of changes: `record | IdentityRecord(size_bytes=512)`.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Self
 
@@ -84,6 +84,9 @@ class IdentityRecord(_Stored):
     product: str = ""
     serial: str = ""
     unconfirmed: bool = False  # it was generated only because no identity was stored
+    # The initiators that keep the write cache off, separated by commas. It is a string so that it
+    # can travel with the `identity_keys`, even to a server of an earlier release.
+    write_cache_off: str = ""
 
     format: str | None = None  # see `was_served` and `is_from_first_version`
     size_bytes: int | None = None  # of a raw disk; None accepts any size
@@ -113,8 +116,20 @@ class IdentityRecord(_Stored):
 
     @property
     def identity_keys(self) -> dict[str, str]:
-        """The keys by which initiators recognize the disk, as control requests carry them."""
-        return self.model_dump(include={"seed", "serial", "vendor", "product"})
+        """The keys that initiators rely on, as control requests carry them."""
+        keys = self.model_dump(include={"seed", "serial", "vendor", "product"})
+        return keys | {"write_cache_off": self.write_cache_off} if self.write_cache_off else keys
+
+    @property
+    def cache_off_by(self) -> frozenset[str]:
+        """The initiators that keep the write cache off. See `scsi.write_cache`."""
+        return frozenset(filter(None, self.write_cache_off.split(",")))
+
+    def with_cache_off_by(self, initiators: Collection[str]) -> "IdentityRecord":
+        """Return a copy with these initiators as its `cache_off_by`."""
+        if not initiators:
+            return self.without("write_cache_off")
+        return self | IdentityRecord(write_cache_off=",".join(sorted(initiators)))
 
 
 Records = dict[str, IdentityRecord]

@@ -12,7 +12,7 @@ restored or moved to another file system, all marks have changed, so only the pa
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from ..config.edit import disk_name
@@ -58,6 +58,21 @@ def assign_images(records: Records, images: Mapping[str, ImageRecord]) -> None:
                 records[owner] |= IdentityRecord(created=True)
     for name, image in images.items():
         records[name] |= IdentityRecord(image=image)
+
+
+def cache_off_for_image(path: str, state_dir: Path, records: Iterable[IdentityRecord]) -> set[str]:
+    """Return the initiators that turned the write cache off for this image under other names.
+
+    They may not notice a new name, because the config can keep the WWN. Blocking.
+    """
+    here = describe_image(path, state_dir)
+    return {
+        initiator
+        for one in records
+        if has_same_path(one.last_image, here)  # only then is the image accessed
+        and _is_same(one.last_image, mark_image(path, state_dir))
+        for initiator in one.cache_off_by
+    }
 
 
 class KnownDisks:

@@ -116,6 +116,6 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
             regenerate_identities({old: config.disks[old]}, state)
             with changing_records(state) as entries:
                 unused = IdentityRecord(format=None, size_bytes=None, image=ImageRecord(now=new))
-                entries[old] = entries[old].without("restore") | unused
+                entries[old] = entries[old].without("restore", "write_cache_off") | unused
             del entries[old]  # Ceph state objects keep the entry saved above
             save_records(state, entries)

@@ -18,6 +18,7 @@ from ..log import log_event
 from ..scsi.identifiers import Identity
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.sense import Asc
+from ..scsi.write_cache import change_cache_off_by
 from ..state.store import Document
 from ..storage.base import StorageError, StorageFault
 from ..storage.schemes import is_in_ceph
@@ -26,7 +27,8 @@ from ..util.threads import run_in_thread
 from .adoption import adopt_identity
 from .backend import backend_of
 from .disk import ServedDisk, settings_of
-from .identities import confirm_identities, identities_of
+from .identities import confirm_identities, identities_of, store_cache_off_by
+from .identity_record import load_records, parse_record
 from .in_parallel import for_each
 from .offline_disks import OfflineDisks
 from .operation_locks import EVERYTHING, OperationLocks, Scope
@@ -115,13 +117,17 @@ class ServedDisks:
     def identities(self, config: Config) -> dict[str, Identity]:
         """Return the identities of all disks. Blocking. Raises StateError."""
         self._state.locate_disks(config)
-        return identities_of(config.disks, self._state)
+        identities = identities_of(config.disks, self._state)
+        records = load_records(self._state)  # once, rather than in `make` for each disk
+        self._cache_off_by = {name: one.cache_off_by for name, one in records.items()}
+        return identities
 
     async def restore_identities(self, former: Mapping[str, Mapping[str, str]]) -> None:
         """Store and serve the `former` identities of disks. See `confirm_identities`."""
         disks = {name: disk.config for name, disk in self.by_name.items()}
         identities = await run_in_thread(partial(confirm_identities, disks, self._state, former))
-        for name in former:
+        for name, keys in former.items():
+            await change_cache_off_by(self.units[name], add=parse_record(name, keys).cache_off_by)
             if (unit := self.units[name]).identity != identities[name]:
                 unit.identity = identities[name]
                 unit.attentions.establish_for_others(Asc.INQUIRY_DATA_HAS_CHANGED)
@@ -166,6 +172,8 @@ class ServedDisks:
         store = AbsentStore(f"{disk.path}: is being opened")
         settings = settings_of(disk, store)
         unit = LogicalUnit(name, store, identity, settings, self._reservations, reserved)
+        unit.mode.keep_cache_off(self._cache_off_by[name])
+        unit.mode.save_cache_off_by = partial(store_cache_off_by, self._state, name)
         changed = self.probe_requested.set
         backend = backend_of(disk.path)(name, self._records, self._base_dir, changed)
         return ServedDisk(disk, unit, backend, config)

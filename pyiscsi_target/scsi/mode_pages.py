@@ -4,7 +4,8 @@ Each page has a row in `PAGES`. `ModeState` holds the current values of one logi
 nexuses share them.
 """
 
-from collections.abc import Callable, Mapping
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -260,13 +261,17 @@ class ModeState:
 
     The bits that commands depend on are also attributes: `descriptor_sense` (D_SENSE),
     `task_aborted_status` (TAS), `software_write_protect` (SWP) and `write_cache_enabled` (WCE).
+    WCE is 0 while `cache_off_by` has any initiator name; see `write_cache`.
     """
 
     __slots__ = (
+        "cache_changing",
+        "cache_off_by",
         "changeable",
         "current",
         "defaults",
         "descriptor_sense",
+        "save_cache_off_by",
         "software_write_protect",
         "task_aborted_status",
         "write_cache_enabled",
@@ -275,7 +280,16 @@ class ModeState:
     def __init__(self, settings: DiskSettings) -> None:
         self.defaults, self.changeable = _pages_of(settings)
         self.current = dict(self.defaults)
+        self.cache_off_by = frozenset[str]()
+        self.cache_changing = asyncio.Lock()
+        self.save_cache_off_by: Callable[[frozenset[str]], Awaitable[None]] | None = None
         self._update_bits()
+
+    def keep_cache_off(self, initiators: frozenset[str]) -> bool:
+        """Replace `cache_off_by`, and return whether WCE has changed."""
+        before, self.cache_off_by = self.write_cache_enabled, initiators
+        self._update_bits()
+        return self.write_cache_enabled != before
 
     def apply_settings(self, settings: DiskSettings) -> bool:
         """Apply new settings, and return whether any value has changed.
@@ -294,7 +308,7 @@ class ModeState:
         return self.current != before
 
     def reset(self) -> None:
-        """Restore the default values, for a logical unit reset."""
+        """Restore the default values except WCE, for a logical unit reset."""
         self.current = dict(self.defaults)
         self._update_bits()
 
@@ -310,15 +324,16 @@ class ModeState:
             raise invalid_parameter_field(offset + byte, bit)
 
     def commit(self, bodies: Mapping[PageKey, bytes]) -> bool:
-        """Apply checked page bodies, and return whether any value has changed."""
-        changed = any(self.current[key] != body for key, body in bodies.items())
-        self.current.update(bodies)
+        """Apply checked page bodies except WCE, and return whether any value has changed."""
+        before, self.current = self.current, {**self.current, **bodies}
         self._update_bits()
-        return changed
+        return self.current != before
 
     def _update_bits(self) -> None:
         control = CONTROL.parse(self.current[CONTROL_KEY])
         self.descriptor_sense = bool(control.d_sense)
         self.software_write_protect = bool(control.swp)
         self.task_aborted_status = bool(control.tas)
-        self.write_cache_enabled = bool(CACHING.parse(self.current[CACHING_KEY]).wce)
+        caching = self.defaults[CACHING_KEY]  # WCE is its only bit that can be set
+        self.current[CACHING_KEY] = bytes(len(caching)) if self.cache_off_by else caching
+        self.write_cache_enabled = any(self.current[CACHING_KEY])

@@ -69,13 +69,10 @@ def test_committed_bits_show_as_attributes_until_reset():
     assert state.commit({CONTROL_KEY: SWP_AND_TAS})
     assert not state.descriptor_sense
     assert (state.software_write_protect, state.task_aborted_status) == (True, True)
-    assert state.commit({CACHING_KEY: bytes(18)})
-    assert not state.write_cache_enabled
     state.reset()
     assert state.current == state.defaults
     assert not (state.software_write_protect)
     assert not (state.task_aborted_status)
-    assert state.write_cache_enabled
 
 
 def test_committing_the_current_values_reports_no_change():

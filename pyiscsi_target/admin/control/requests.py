@@ -370,6 +370,7 @@ REQUESTS: Mapping[str, RequestRow] = {
     ),
     "adopt_identity": RequestRow(AdoptIdentityRequest, _CHANGES_DISKS, "restoring {disks}"),
     "release_name": RequestRow(DiskRequest, _CHANGES_DISKS, "reusing the name of {disks}"),
+    "enable_write_cache": RequestRow(DiskRequest, _CHANGES_DISKS, "changing the cache of {disks}"),
     "snapshot": RequestRow(SnapshotRequest, _CHANGES_DISKS, "creating a snapshot of {disks}"),
     "restore": RequestRow(SnapshotRequest, _CHANGES_DISKS, "reverting {disks} to a snapshot"),
     "delete-snapshot": RequestRow(

@@ -124,6 +124,10 @@ class DiskReport(Activity):
     """whether initiators can use it"""
     restoring: bool
     """whether a backup is being restored to it, during which it is not ready"""
+    write_cache: bool
+    """whether writes are acknowledged before they are durable (WCE)"""
+    write_cache_off_by: list[str]
+    """the initiators that have turned the write cache off"""
     max_iops: int | None
     max_throughput: int | None
     """in bytes per second"""

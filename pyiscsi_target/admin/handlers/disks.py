@@ -13,6 +13,7 @@ from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
 from ...scsi.reservations import NexusKey, ReservationsNotSaved, ReservationType, State, purge
 from ...scsi.transport_ids import device_name
+from ...scsi.write_cache import change_cache_off_by
 from ...server.access.denied_logins import DeniedLogins
 from ...server.identity.port_numbers import PORTS
 from ...state.store import StateError
@@ -82,6 +83,7 @@ class DiskRequests:
             "clear_lost": self._clear_lost,
             "resize": self._resize,
             "accept_device": self._accept_device,
+            "enable_write_cache": self._enable_write_cache,
             "release_name": self._release_name,
             "adopt_identity": self._adopt_identity,
             "restore_identity": self._restore_identity,
@@ -118,6 +120,21 @@ class DiskRequests:
         if not request.dry_run:
             await self._disks.adopt_identity(request.disk, request.identity, documents)
         return {}
+
+    async def _enable_write_cache(self, request: DiskRequest) -> Json:
+        """Override the initiators that keep the write cache of a `disk` off.
+
+        Returns them as `overridden`, and those that may have seen the cache off as `connected`.
+        """
+        unit = self._unit(request.disk)
+        overridden = sorted(unit.mode.cache_off_by)
+        connected = [] if unit.mode.write_cache_enabled else initiators_of(unit)
+        if not request.dry_run:
+            try:
+                await change_cache_off_by(unit, remove=overridden)
+            except StateError as error:
+                raise ControlError(f'disk "{unit.name}": {error}') from error
+        return {"overridden": overridden, "connected": connected}
 
     async def _release_name(self, request: DiskRequest) -> Json:
         """Move the state of the former disk with this name aside, for a new disk."""

@@ -243,6 +243,8 @@ class ServerStatus:
             "problem": self.problems.harm(disk),
             "ready": disk.why_not_ready is None and not (unit.reservations.lost or is_restoring),
             "restoring": is_restoring,
+            "write_cache": unit.mode.write_cache_enabled,
+            "write_cache_off_by": sorted(unit.mode.cache_off_by),
             "max_iops": disk.config.max_iops,
             "max_throughput": disk.config.max_throughput,
             "allocated_bytes": disk.allocated_bytes,

@@ -62,6 +62,7 @@ class _Identity(BaseModel):
     vendor: str = Field(pattern=r"^[ -~]{1,8}$")
     product: str = Field(pattern=r"^[ -~]{1,16}$")
     serial: str = Field(pattern=r"^[ -~]{1,64}$")
+    write_cache_off: str = Field(default="", max_length=1 << 16)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +93,9 @@ class SavedConfig:
             config, identities = config_from_text(file, tomlkit.dumps(tables)), {}
             for name, entry in records_in(state_document(backup, DOCUMENT)).items():
                 with suppress(ValidationError):
-                    identities[name] = _Identity(**entry.identity_keys).model_dump()
+                    identities[name] = _Identity(**entry.identity_keys).model_dump(
+                        exclude_unset=True
+                    )
         except ConfigError as error:  # its line numbers are those of the permitted tables
             problems = "; ".join(f"{one.key}: {one.message}" for one in error.problems)
             raise ExpectedError(f"{file}: {problems}") from error

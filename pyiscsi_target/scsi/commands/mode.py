@@ -4,13 +4,18 @@ MODE SELECT checks the whole parameter list before it changes anything. The cont
 are in `scsi.mode_pages`.
 """
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from ...log import log_event
+from ...util.errors import ExpectedError
 from ..logical_unit import LogicalUnit
 from ..mode_pages import (
     ALL_PAGES,
     ALL_SUBPAGES,
+    CACHING,
+    CACHING_KEY,
     PAGES,
     PAGES_BY_KEY,
     SUBPAGE_FORMAT,
@@ -26,7 +31,10 @@ from ..sense import (
     parameter_list_length_error,
 )
 from ..task import Outcome, Result, Task
+from ..write_cache import change_cache_off_by
 from .read_write import flush
+
+_log = logging.getLogger(__name__)
 
 # CDB bits, byte 1
 DBD_BIT = 3
@@ -200,12 +208,11 @@ def _check_pages(lu: LogicalUnit, parameters: bytes, offset: int) -> dict[PageKe
     return bodies
 
 
-def _check_cdb(cdb: bytes, parameter_list_length: int) -> None:
-    """Raise ScsiError unless PF=1 (standard pages) and SP=0 (not saved)."""
-    if cdb[1] >> SP_BIT & 1:
+def _require_savable(lu: LogicalUnit, bodies: Mapping[PageKey, bytes]) -> None:
+    """Raise ScsiError unless SP=1 can be honored. Only the caching page is ever saved."""
+    changed = {key for key, body in bodies.items() if body != lu.mode.current[key]}
+    if CACHING_KEY not in bodies or changed - {CACHING_KEY}:
         raise invalid_cdb_field(1, SP_BIT)
-    if parameter_list_length and not cdb[1] >> PF_BIT & 1:
-        raise invalid_cdb_field(1, PF_BIT)
 
 
 def _joined(data_out: Sequence[bytes | bytearray | memoryview], length: int) -> bytes:
@@ -216,29 +223,43 @@ def _joined(data_out: Sequence[bytes | bytearray | memoryview], length: int) -> 
     return parameters
 
 
-async def _flush_cache(lu: LogicalUnit, length: int) -> Result:
-    """Finish a MODE SELECT that turned WCE off: no acknowledged write may stay in the cache.
-
-    If the flush fails, the command fails, but WCE stays off.
-    """
-    await flush(lu)
+def _commit(lu: LogicalUnit, task: Task, length: int, bodies: Mapping[PageKey, bytes]) -> Result:
+    if lu.mode.commit(bodies):
+        lu.attentions.establish_for_others(Asc.MODE_PARAMETERS_CHANGED, but=task.nexus)
     return Result(data_out_length=length)
+
+
+async def _select_caching(
+    lu: LogicalUnit, task: Task, length: int, bodies: Mapping[PageKey, bytes]
+) -> Result:
+    """Finish a MODE SELECT that has the caching page. If its flush fails, WCE still stays off."""
+    host, wants_cache = [task.nexus.initiator_name], CACHING.parse(bodies[CACHING_KEY]).wce
+    add, remove = ([], host) if wants_cache else (host, [])
+    try:
+        await change_cache_off_by(lu, add=add, remove=remove, by=task.nexus)
+    except ExpectedError as error:
+        log_event(_log, logging.ERROR, "write_cache_not_saved", disk=lu.name, reason=error)
+        raise ScsiError(SenseKey.HARDWARE_ERROR, Asc.INTERNAL_TARGET_FAILURE) from error
+    result = _commit(lu, task, length, bodies)
+    # The host will never flush again. Flush even if the cache was already off, because this may be
+    # the retry of a command that was interrupted.
+    if not wants_cache and lu.store.is_ready:
+        await lu.tasks.stopped([one for one in lu.tasks.running() if one.row.writes], by=task)
+        await flush(lu)
+    return result
 
 
 def _mode_select(lu: LogicalUnit, task: Task, length: int, form: _ListFormat) -> Outcome:
     """Check the parameter list, apply it, and notify the other nexuses of a change."""
-    _check_cdb(task.cdb, length)
-    if not length:
-        return Result(data_out_length=0)
-    parameters = _joined(task.data_out, length)
-    first_page = _check_header(lu, parameters, form)
-    bodies = _check_pages(lu, parameters, first_page)
-    cached = lu.mode.write_cache_enabled
-    if lu.mode.commit(bodies):
-        lu.attentions.establish_for_others(Asc.MODE_PARAMETERS_CHANGED, but=task.nexus)
-    if cached and not lu.mode.write_cache_enabled:
-        return _flush_cache(lu, length)
-    return Result(data_out_length=length)
+    must_save, bodies = task.cdb[1] >> SP_BIT & 1, {}
+    if length:
+        if not task.cdb[1] >> PF_BIT & 1:  # the pages would be vendor specific
+            raise invalid_cdb_field(1, SP_BIT if must_save else PF_BIT)
+        parameters = _joined(task.data_out, length)
+        bodies = _check_pages(lu, parameters, _check_header(lu, parameters, form))
+    if must_save:
+        _require_savable(lu, bodies)
+    return (_select_caching if CACHING_KEY in bodies else _commit)(lu, task, length, bodies)
 
 
 def mode_select_6(lu: LogicalUnit, task: Task) -> Outcome:

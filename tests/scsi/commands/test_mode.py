@@ -2,19 +2,25 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from pyiscsi_target.scsi.device_server import execute
 from pyiscsi_target.scsi.mode_pages import PAGES_BY_KEY
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Status
+from pyiscsi_target.scsi.write_cache import INITIATORS_MAX
 from pyiscsi_target.storage.base import Capabilities
 from tests.support.storage.logical_unit import (
     data_of,
     field_of,
     make_disk,
     make_nexus,
+    make_slow_disk,
     run,
     sense_of,
+    settle,
+    start,
     store_of,
+    task_for,
 )
 
 INVALID_CDB = (SenseKey.ILLEGAL_REQUEST, Asc.INVALID_FIELD_IN_CDB)
@@ -187,9 +193,36 @@ def test_turning_the_cache_off_flushes_it_first():
     assert select_6(lu, nexus, "00000000" + CACHING_WITHOUT_WCE).status == Status.GOOD
     assert (lu.mode.write_cache_enabled, store_of(lu).flushes) == (False, 1)
     assert select_6(lu, nexus, "00000000" + CACHING_WITHOUT_WCE).status == Status.GOOD
-    assert store_of(lu).flushes == 1
+    assert store_of(lu).flushes == 2, "the first flush may have been interrupted"
     assert select_6(lu, nexus, "00000000" + CACHING).status == Status.GOOD
-    assert (lu.mode.write_cache_enabled, store_of(lu).flushes) == (True, 1)
+    assert (lu.mode.write_cache_enabled, store_of(lu).flushes) == (True, 2)
+
+
+async def test_turning_the_cache_off_also_flushes_writes_that_are_in_progress():
+    (lu, store), nexus = make_slow_disk(), make_nexus()
+    write = start(execute(lu, task_for(nexus, "2a 00 00000000 00 0001", [bytes(512)])))
+    await settle()
+    parameters = bytes.fromhex("00000000" + CACHING_WITHOUT_WCE)
+    select = start(execute(lu, task_for(nexus, "15 10 0000 18", [parameters])))
+    await settle()
+    assert not store.flushes
+    store.gate.set()
+    assert (await write).status == (await select).status == Status.GOOD
+    assert store.flushes == 1
+
+
+def test_number_of_initiators_that_turn_the_cache_off_is_bounded():
+    lu = make_disk()
+    lu.mode.keep_cache_off(frozenset(map(str, range(INITIATORS_MAX))))
+    result = select_6(lu, make_nexus(), "00000000" + CACHING_WITHOUT_WCE)
+    assert sense_of(result)[1] is Asc.INSUFFICIENT_RESOURCES
+
+
+def test_save_pages_is_rejected_if_a_page_that_is_not_saved_changes():
+    lu, pages = make_disk(), "00000000" + CACHING_WITHOUT_WCE
+    assert sense_of(select_6(lu, make_nexus(), pages + CONTROL_WITH_SWP, flags=0x11)) == INVALID_CDB
+    assert lu.mode.write_cache_enabled
+    assert select_6(lu, make_nexus(), pages + CONTROL, flags=0x11).status == Status.GOOD
 
 
 def test_failed_flush_fails_mode_select_and_leaves_the_cache_disabled():

@@ -130,6 +130,9 @@ const SENTENCES = {
   waiting_for_disks: ({ disks }) => `The server is waiting for ${disks}`,
   web: () => "The web UI started",
   web_ended: () => "The web UI process exited and is being restarted",
+  write_cache_changed: ({ disk, by, change }) =>
+    `${by === "operator" ? "An administrator" : nameOf(by)} ${change} the write cache of disk "${disk}"`,
+  write_cache_not_saved: ({ disk }) => `A change to the write cache of disk "${disk}" could not be saved`,
 };
 const REQUESTS = {
   backup: () => "A backup was started",

@@ -65,6 +65,9 @@ function properties(disk, faults) {
     ["Target", disk.luns.length ? disk.luns.map(({ target, lun }) => h("div", link("targets", target), `, LUN ${lun}`)) : "None, so no initiator sees this disk"],
     ["Connected initiators", links("initiators", disk.users, 8)],
     disk.block_size && ["Sector size", `${disk.block_size} bytes`],
+    ["Write cache", disk.write_cache_off_by?.length
+      ? ["Turned off by ", links("initiators", disk.write_cache_off_by, 8)]
+      : disk.write_cache !== undefined && (disk.write_cache ? "On" : "Off")],
     ["Limits", limits.filter(Boolean).join(", ")],
     disk.total.copied_bytes > 0 && ["Offloaded copies", bytes(disk.total.copied_bytes)],
     ["Injected faults", list(faults.map((fault) => `#${fault.fault}`))]);

@@ -1,0 +1,169 @@
+"""A host that clears WCE stops flushing, so nothing may turn the cache on behind its back."""
+
+import asyncio
+import re
+from contextlib import asynccontextmanager
+
+import pytest
+
+from pyiscsi_target.client import Initiator, Portal, Session
+from pyiscsi_target.iscsi.constants import TaskManagement
+from pyiscsi_target.scsi.task import Status
+from tests.releases.test_going_back import BEFORE, source_of
+from tests.support.frontends.commands import change, result_of, succeeds
+from tests.support.protocol.write_cache import has_write_cache, set_write_cache
+from tests.support.servers.server import TARGET, Setup, serving
+from tests.support.storage.images import MIB
+from tests.support.system.power_cut import cut_power
+from tests.support.system.process import child
+from tests.support.system.small_file_system import remount, small_file_system
+
+ONE, TWO = (f"iqn.2026-11.example.test:{name}" for name in ("one", "two"))
+
+
+def setup_in(directory, name="data.vhdx"):
+    return Setup({"data": {"path": directory / name, "size": "8 MiB"}})
+
+
+@asynccontextmanager
+async def host_of(server, name):
+    host = Session(Portal(*server.address), TARGET, Initiator(name))
+    await host.reconnect()
+    try:
+        yield host
+    finally:
+        await host.close()
+
+
+async def turn_off(server, name=ONE, *, save=False):
+    async with host_of(server, name) as host:
+        assert await set_write_cache(host, False, save=save) == Status.GOOD
+
+
+async def off_by(config):
+    """Return the initiators that keep the cache off, by disk."""
+    status = await result_of(config, "status")
+    assert all(one["write_cache"] != bool(one["write_cache_off_by"]) for one in status["disks"])
+    return {one["name"]: one["write_cache_off_by"] for one in status["disks"]}
+
+
+@asynccontextmanager
+async def running(config):
+    """Serve a config that commands have changed."""
+    with child(["serve", config], cwd=config.parent, is_forked=True) as process:
+        await asyncio.to_thread(process.wait_for_line, r"event=ready\b")
+        yield
+        assert process.stop() == 0
+
+
+async def test_cache_stays_off_until_every_host_has_turned_it_on(tmp_path):
+    config = tmp_path / "config.toml"
+    with serving(setup_in(tmp_path), tmp_path) as server:
+        await turn_off(server, ONE)
+        async with host_of(server, TWO) as other:
+            assert await set_write_cache(other, True) == Status.GOOD  # as VirtualBox does
+            await other.task_management(TaskManagement.LOGICAL_UNIT_RESET, 0)
+            assert not await has_write_cache(other)
+        await turn_off(server, TWO, save=True)
+        server.process.kill()
+    with serving(setup_in(tmp_path), tmp_path) as server:
+        assert await off_by(config) == {"data": [ONE, TWO]}
+        assert re.search("turned off by .*one, .*two", (await succeeds("status", config)).stdout)
+        async with host_of(server, ONE) as one, host_of(server, TWO) as two:
+            await set_write_cache(one, True)
+            assert not await has_write_cache(one)
+            await set_write_cache(two, True)
+            assert await has_write_cache(one)
+        server.process.wait_for_line(rf"WARNING.*event=write_cache_changed.*initiators={ONE}")
+    with serving(setup_in(tmp_path), tmp_path):
+        assert await off_by(config) == {"data": []}
+
+
+async def test_command_fails_if_the_initiator_cannot_be_recorded(tmp_path):
+    with serving(setup_in(tmp_path), tmp_path) as server:
+        async with host_of(server, ONE) as host:
+            (tmp_path / "state").rename(tmp_path / "unmounted")
+            assert await set_write_cache(host, False) == Status.CHECK_CONDITION
+            assert await has_write_cache(host)
+            (tmp_path / "unmounted").rename(tmp_path / "state")
+
+
+@pytest.mark.slow
+async def test_cache_stays_off_through_maintenance(tmp_path):
+    config, image, backups = tmp_path / "config.toml", tmp_path / "data.vhdx", tmp_path / "backups"
+    backups.mkdir()
+    with serving(setup_in(tmp_path), tmp_path) as server:
+        await turn_off(server)
+        await change(config, "backup", backups)
+        await turn_off(server, TWO)  # the backup does not know of this one
+        for words in (
+            ["disk", "snapshot", "monday", "data"],
+            ["disk", "restore", "monday", "data"],
+            ["disk", "delete-snapshot", "monday", "data"],
+            ["backups", "restore", backups, "data"],
+        ):
+            await change(config, *words)
+            assert await off_by(config) == {"data": [ONE, TWO]}, words
+        for name in "data", "other", "data2":
+            (old,) = await off_by(config)
+            await change(config, "disk", "detach", old)
+            await change(config, "disk", "attach", image, "--name", name)
+            assert await off_by(config) == {name: [ONE, TWO]}
+    await change(config, "disk", "rename", "data2", "renamed")
+    async with running(config):
+        assert await off_by(config) == {"renamed": [ONE, TWO]}
+
+
+@pytest.mark.slow
+async def test_restored_disks_and_servers_keep_the_cache_off(tmp_path):
+    config, backups, rebuilt = tmp_path / "config.toml", tmp_path / "backups", tmp_path / "rebuilt"
+    backups.mkdir()
+    with serving(setup_in(tmp_path), tmp_path) as server:
+        await turn_off(server)
+        await change(config, "backup", backups)
+        await turn_off(server, TWO)
+        await change(config, "disk", "detach", "data")
+        (tmp_path / "data.vhdx").unlink()
+        await change(config, "backups", "restore", backups, "data")
+        assert await off_by(config) == {"data": [ONE, TWO]}
+    await succeeds("restore", backups, rebuilt, stdin="y\n")
+    async with running(rebuilt / "config.toml"):
+        assert await off_by(rebuilt / "config.toml") == {"data": [ONE]}
+
+
+@pytest.mark.slow
+async def test_earlier_release_opens_the_state_and_keeps_the_record(tmp_path):
+    with serving(setup_in(tmp_path), tmp_path) as server:
+        await turn_off(server)
+    setup = setup_in(tmp_path)
+    setup.disks = {**setup.disks, "new": {"path": tmp_path / "new.img", "size": "1 MiB"}}
+    with serving(setup, tmp_path, source=source_of(BEFORE, tmp_path / "source")) as server:
+        async with host_of(server, ONE) as host:
+            await host.ready(0)
+            await host.read(0, 0, 1)
+    with serving(setup, tmp_path):
+        assert await off_by(tmp_path / "config.toml") == {"data": [ONE], "new": []}
+
+
+@pytest.mark.slow
+async def test_power_cut_after_a_reset_and_a_restart_loses_no_write(tmp_path):
+    blocks = [bytes([number + 1]) * 4096 for number in range(100)]
+
+    async def write(host, numbers):
+        await host.ready(0)
+        for number in numbers:
+            await host.write(0, number * 8, blocks[number])
+
+    with small_file_system(tmp_path, size_bytes=64 * MIB) as mounted:
+        setup = setup_in(mounted, "data.img")
+        with serving(setup, tmp_path) as server:
+            await turn_off(server)
+        with serving(setup, tmp_path) as server:
+            async with host_of(server, ONE) as host, host_of(server, TWO) as other:
+                await write(host, range(50))
+                await other.task_management(TaskManagement.LOGICAL_UNIT_RESET, 0)
+                await write(host, range(50, 100))
+                cut_power(mounted)
+            server.process.kill()
+        remount(mounted)
+        assert (mounted / "data.img").read_bytes().startswith(b"".join(blocks))
