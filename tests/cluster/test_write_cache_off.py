@@ -74,7 +74,7 @@ async def test_cache_stays_off_until_every_host_has_turned_it_on(tmp_path):
             assert not await has_write_cache(one)
             await set_write_cache(two, True)
             assert await has_write_cache(one)
-        server.process.wait_for_line(rf"WARNING.*event=write_cache_changed.*initiators={ONE}")
+        server.process.wait_for_line(rf"warning event=write_cache_changed.*initiators={ONE}")
     with serving(setup_in(tmp_path), tmp_path):
         assert await off_by(config) == {"data": []}
 
