@@ -174,7 +174,7 @@ def make(action: type[T], given: Mapping[str, Any]) -> T:
             if chosen:
                 (values[name],) = chosen
         elif (secret := annotation_of(field, FromStdin)) is not None:
-            if values.pop(name, False) or field.is_required():
+            if values.pop(name, False) or field.is_required() or secret.is_implied(values):
                 prompts[name] = secret.prompt
         elif option == "--name" and values.get(name) == "":  # as from an unset shell variable
             del values[name]

@@ -83,6 +83,8 @@ class FromStdin:
     flag: str
     prompt: str
     help: str
+    is_implied: Callable[[Mapping[str, object]], bool] = lambda given: False
+    """Takes the other options that were given, and returns whether `flag` may be omitted."""
 
 
 @dataclass(frozen=True, slots=True)
