@@ -44,6 +44,20 @@ WORKLOADS = (
     ),
     Workload("1 snapshot: random 8 KiB FUA, QD 1", "-b 8192 -w 100 -f", None, "single"),
     Workload("1 snapshot: random 8 KiB write-back, QD 32", "-b 8192 -w 100 -d 32", None, "random"),
+    Workload(
+        "1 snapshot, after those writes: uncached 64 KiB read, QD 8",
+        "-b 65536 -d 8",
+        None,
+        "random",
+    ),
+    Workload("1 snapshot: random 8 KiB write-back, QD 1", "-b 8192 -w 100", None, "scattered"),
+    # Like a guest that boots from a golden image, this returns to the same areas.
+    Workload(
+        "1 snapshot: 4 KiB in 128 MiB, 30% write-back, QD 8",
+        f"-w 30 -d 8 -r {128 * MIB}",
+        None,
+        "boot",
+    ),
     Workload("1 snapshot: sequential 4 KiB write-back, QD 1", "-w 100 -s", None, "sequential"),
     Workload(f"{SNAPSHOTS} snapshots: uncached 8 KiB read, QD 32", f"-b 8192 {_DEEP}", 0.7, "deep"),
     Workload(

@@ -4,10 +4,10 @@ A sector of a differencing disk is marked present only after its data is on the 
 reads as either the parent's data or the new data after any crash. A batch therefore takes three
 steps: write the data, flush, and log the sectors' bits.
 
-Because each batch costs a flush, the parent's data around a write is normally copied too, up to the
-next 64 KiB boundaries, and later writes there need none. More is copied ahead of small sequential
-writes. Scattered durable writes wait for a flush anyway and seldom have such neighbors, so for them
-only partial 4 KiB pages are completed.
+A scattered write only completes its 4 KiB pages. But each batch costs a flush, so a write that is
+close to an earlier one also copies the parent's data up to the next 64 KiB boundaries, and later
+writes there need none. More is copied ahead of small sequential writes. Durable writes that share a
+batch wait for its flush anyway, so their neighbors are ignored.
 
 Where the parent is known to be zeroes, nothing is copied or flushed. A block is FULLY_PRESENT, and
 needs no bitmap, if the child has all its sectors or the parent is all zeroes there.
@@ -213,9 +213,9 @@ class Batch:
             before = self._disk.own_sectors(offset - length, length)
             if before == mask(0, length // self._sector_bytes):
                 return _SEQUENTIAL_UNIT_BYTES
-        if not request.durable:
+        if not request.data:
             return _COPY_UNIT_BYTES
-        if len(self._requests) > 1:
+        if request.durable and len(self._requests) > 1:
             return _PAGE_BYTES
         start = request.start & -_COPY_UNIT_BYTES
         has_neighbor = self._tables.own_sectors(request.block, start, start + _COPY_UNIT_BYTES)

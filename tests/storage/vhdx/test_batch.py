@@ -45,8 +45,9 @@ async def test_scattered_durable_writes_need_two_flushes_one_log_entry_and_no_co
 @pytest.mark.parametrize(
     ("step", "writes_kib", "present_kib"),
     [
-        ("write", [72], range(64, 128)),
-        ("write", [72, 128], range(256)),
+        ("write", [72], range(72, 76)),
+        ("write", [72, 80], range(64, 128)),
+        ("write", [72, 80, 128], range(256)),
         ("durable", [72], range(72, 76)),
         ("durable", [72, 80], range(64, 128)),
         ("durable", [1020, 1016, 1024], range(960, 1280)),
@@ -61,6 +62,14 @@ async def test_more_is_copied_around_writes_that_are_close_or_sequential(
         await apply_step(child, model, step, at * KIB, fill(1, 4 * KIB))
     assert child.own_sectors(0, 2 * MIB) == mask(2 * present_kib.start, 2 * present_kib.stop)
     assert await read(child, 0, 4 * MIB) == model.content
+
+
+async def test_batch_of_write_back_writes_copies_only_around_those_with_a_neighbor():
+    file, parent, model = await child_of_filled_parent()
+    child, data = open_disk(file, parent), fill(1, 4 * KIB)
+    await apply_step(child, model, "write", 72 * KIB, data)
+    await asyncio.gather(*(child.write(at * KIB, [data]) for at in (80, 520)))
+    assert child.own_sectors(0, MIB) == mask(2 * 64, 2 * 128) | mask(2 * 520, 2 * 524)
 
 
 @pytest.mark.slow(after=1)
