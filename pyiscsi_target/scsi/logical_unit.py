@@ -175,7 +175,8 @@ class LogicalUnit:
         before, self.block_count = self.block_count, self.store.size_bytes // self.block_size
         if self.block_count != before:
             self.ranges.tokens.revoke_all()
-            self.attentions.establish_for_others(Asc.CAPACITY_DATA_HAS_CHANGED)
+            if not self.settings.cdrom:  # a drive reports only that its disc has changed
+                self.attentions.establish_for_others(Asc.CAPACITY_DATA_HAS_CHANGED)
 
     def notice_space(self, available_bytes: int | None) -> None:
         """Notify every nexus when the free space falls below the soft threshold.
@@ -259,7 +260,7 @@ class LogicalUnit:
     def why_not_ready(self) -> ScsiError | None:
         """Return the error for commands that need the medium, or None if it is ready."""
         if isinstance(self.store, AbsentStore):
-            return not_ready(self.store.fault)
+            return medium_not_present() if self.settings.cdrom else not_ready(self.store.fault)
         return medium_not_present() if self._ejected else None
 
     # Nexuses and their tasks
