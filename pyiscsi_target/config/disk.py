@@ -2,12 +2,13 @@
 
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Self
 
 from pydantic import (
     Field,
     ValidationInfo,
     field_validator,
+    model_validator,
 )
 
 from ..scsi.identifiers import (
@@ -34,6 +35,16 @@ from .fields import (
 )
 from .section import Section
 
+# The values that `cdrom` implies
+_OF_DRIVE = {
+    "format": "raw",
+    "block_size": 2048,
+    "read_only": True,
+    "removable": True,
+    **dict.fromkeys(("physical_block_size", "size_bytes", "differencing_of", "space_limit")),
+    **dict.fromkeys(("discard_on_exit", "write_cache", "thin", "copy_offload", "odx"), False),
+}
+
 
 def _require_file(info: ValidationInfo) -> None:
     """Raise ValueError unless the disk is backed by a file."""
@@ -53,6 +64,12 @@ class DiskConfig(Section):
     )
     description: str | None = Field(
         default=None, description="A note for administrators. Initiators do not see it."
+    )
+    cdrom: Reopens[bool] = Field(
+        default=False,
+        validate_default=True,
+        description="Serve the ISO file at `path` as a read-only [DVD drive](disks.md#dvd-drives)."
+        " The path `empty:` is a drive without a disc.",
     )
     format: Reopens[Literal["raw", "vhd", "vhdx"] | None] = Field(
         default=None, description="The image format. Default: determined by the file extension."
@@ -219,6 +236,29 @@ class DiskConfig(Section):
     def image_format(self) -> ImageFormat:
         """The configured `format`, or else the one that the file extension implies."""
         return _image_format(self.format, self.path)
+
+    @field_validator("cdrom")
+    @classmethod
+    def _with_a_disc_or_none(cls, cdrom: bool, info: ValidationInfo) -> bool:
+        kind = schemes.kind_of(info.data.get("path", ""))
+        if kind is schemes.DRIVE and not cdrom:
+            raise ValueError(f"must be true, because the path is {schemes.NO_DISC!r}")
+        if cdrom and kind not in (schemes.FILE, schemes.DRIVE):
+            raise ValueError(f"needs an ISO file as the path, not {kind.name}")
+        return cdrom
+
+    @field_validator(*_OF_DRIVE)
+    @classmethod
+    def _as_drive_implies(cls, value: object, info: ValidationInfo) -> object:
+        if info.data.get("cdrom") and value != _OF_DRIVE[str(info.field_name)]:
+            raise ValueError("does not apply to a DVD drive; remove it")
+        return value
+
+    @model_validator(mode="after")
+    def _with_implied_values(self) -> Self:
+        if self.cdrom:
+            self.__dict__.update(_OF_DRIVE)  # the model is frozen
+        return self
 
     @field_validator("format")
     @classmethod

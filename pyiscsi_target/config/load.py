@@ -227,7 +227,7 @@ def _check_duplicates(data: dict[str, Any], base_dir: Path) -> Iterator[Message]
     files = [
         (name, _file_of(disk.get("path"), base_dir))
         for name, disk in disks
-        if disk.get("discard_on_exit") is not True  # those may share a file
+        if True not in (disk.get("discard_on_exit"), disk.get("cdrom"))  # those may share a file
     ]
     for name, first in _repeated((name, file and os.path.normcase(file)) for name, file in files):
         yield (

@@ -16,7 +16,7 @@ from ..storage.blocks.content import require_no_data
 from ..storage.devices.uses import Use
 from ..storage.file.drives import Drive
 from ..storage.file.locks import Locks
-from ..storage.schemes import kind_of
+from ..storage.schemes import DRIVE, kind_of
 from .records import DiskRecords
 
 
@@ -131,8 +131,8 @@ class Backend(ABC):
         """
 
 
-def backend_of(path: str) -> type[Backend]:
-    """Return the backend class for a configured `path`, importing its module on first use."""
-    module, _, name = kind_of(path).backend.partition(":")
+def backend_of(config: DiskConfig) -> type[Backend]:
+    """Return the backend class for a disk, importing its module on first use."""
+    module, _, name = (DRIVE if config.cdrom else kind_of(config.path)).backend.partition(":")
     found: type[Backend] = getattr(import_module(f".{module}", __package__), name)
     return found

@@ -2,7 +2,7 @@
 
 New disks are opened while the old ones are still served. A disk that must be reopened keeps its
 logical unit, and therefore its reservations. It is quiesced meanwhile, and if it was ready before,
-its sessions are closed afterwards.
+its sessions are closed afterwards. A DVD drive keeps its sessions when only its disc changes.
 """
 
 import asyncio
@@ -48,6 +48,9 @@ class DiskChanges:
         ]
         reopened.update(self._released)
         self._reopened = [one for one in kept if one in reopened]
+        self._new_discs = {
+            one for one in reopened if changes_only_disc(one.config, config.disks[one.name])
+        }
         self._changed = [one for one in changed if one not in reopened]
         self._new = [name for name in config.disks if name not in disks.by_name]
         expanded = [one for one in kept if one.was_extended or _is_too_small(one)]
@@ -163,8 +166,8 @@ class DiskChanges:
                 await disk.open_or_retry(self._locks)
 
     def reopened(self) -> list[LogicalUnit]:
-        """Return the disks that were reopened, possibly with a different file."""
-        return [disk.unit for disk in self._reopened]
+        """Return the disks that were reopened, possibly with a different file or identity."""
+        return [disk.unit for disk in self._reopened if disk not in self._new_discs]
 
     def apply(self) -> None:
         """Start serving the disks of the new config."""
@@ -179,6 +182,8 @@ class DiskChanges:
             self._disks.add(disk)
         for disk in self._reopened:
             disk.unit.identity = self._identities[disk.name]
+            if disk.config.cdrom:
+                disk.unit.ejected = False
             asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
             disk.unit.attentions.establish_for_others(asc)
         for name, disk in self._disks.by_name.items():
@@ -212,6 +217,11 @@ def _is_too_small(disk: ServedDisk) -> bool:
     """Return whether an earlier attempt to expand the disk to its configured size has failed."""
     store = disk.unit.store
     return store.is_ready and store.size_bytes < (disk.config.size_bytes or 0)
+
+
+def changes_only_disc(before: DiskConfig, after: DiskConfig) -> bool:
+    """Return whether initiators still see the same DVD drive after this config change."""
+    return before.cdrom and not reopens(before.model_copy(update={"path": after.path}), after)
 
 
 def reopens(before: DiskConfig, after: DiskConfig) -> bool:

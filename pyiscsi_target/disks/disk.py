@@ -62,7 +62,7 @@ class ServedDisk:
         """Use a new config. Settings of the store take effect only when it is reopened."""
         self.config = config
         self.full_config = full_config
-        kind, old = backend_of(config.path), self.backend
+        kind, old = backend_of(config), self.backend
         if not isinstance(old, kind):  # for example, the disk moved from a file to memory
             self.backend = kind(self.name, old.records, old.base_dir, old.changed)
         self.backend.configure(config, full_config)
@@ -361,6 +361,7 @@ def settings_of(config: DiskConfig, store: BackingStore) -> DiskSettings:
         write_cache=config.write_cache,
         thin=config.thin,
         removable=config.removable,
+        cdrom=config.cdrom,
         copy_offload=config.copy_offload,
         odx=config.odx,
         space_warning_bytes=warning_bytes(config, store.size_bytes),

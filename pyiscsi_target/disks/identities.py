@@ -23,10 +23,13 @@ from ..scsi.identifiers import (
     seed_of_new_disk,
 )
 from ..state.store import StateError, StateStore, is_in_use
+from ..storage.schemes import NO_DISC
 from ..util.threads import run_in_thread
 from .detached import detachment_of, is_same_file
 from .identity_record import DOCUMENT, IdentityRecord, changing_records, parse_record
 from .images import assign_images, cache_off_for_image, describe_image, mark_image
+
+_DRIVE_PRODUCT = "Virtual DVD"
 
 
 def identities_of(
@@ -42,7 +45,9 @@ def identities_of(
     with changing_records(store) as stored:
         uncached = [one for one in stored.values() if one.write_cache_off]
         for name in [name for name in disks if name not in stored]:
-            image = describe_image(disks[name].path, store.directory)
+            image = describe_image(
+                NO_DISC if disks[name].cdrom else disks[name].path, store.directory
+            )
             record = _new_record(random_bits) | IdentityRecord(image=image, unconfirmed=True)
             inherited = cache_off_for_image(disks[name].path, store.directory, uncached)
             stored[name] = record.with_cache_off_by(inherited)
@@ -77,7 +82,7 @@ def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
 
     Does nothing if a server is running, because it has already done this. Raises StateError.
     """
-    if not directory.is_dir() or is_in_use(directory):
+    if disk.cdrom or not directory.is_dir() or is_in_use(directory):
         return
     with closing(StateStore(directory)) as store, changing_records(store) as records:
         if name not in records:
@@ -178,7 +183,7 @@ def identity_of(name: str, stored: IdentityRecord, disk: DiskConfig) -> Identity
         return Identity.from_seed(
             int(stored.seed, 16),
             vendor=disk.vendor or stored.vendor,
-            product=disk.product or stored.product,
+            product=disk.product or (_DRIVE_PRODUCT if disk.cdrom else stored.product),
             revision=disk.revision or DEFAULT_REVISION,
             serial=disk.serial or stored.serial,
             naa=parse_naa(disk.naa) if disk.naa else None,

@@ -175,7 +175,7 @@ class ServedDisks:
         unit.mode.keep_cache_off(self._cache_off_by[name])
         unit.mode.save_cache_off_by = partial(store_cache_off_by, self._state, name)
         changed = self.probe_requested.set
-        backend = backend_of(disk.path)(name, self._records, self._base_dir, changed)
+        backend = backend_of(disk)(name, self._records, self._base_dir, changed)
         return ServedDisk(disk, unit, backend, config)
 
     def add(self, disk: ServedDisk) -> None:

@@ -4,6 +4,7 @@
     disks/data.vhdx         an image (.vhd, .vhdx); its parents, if any, are opened read-only
     /dev/vg0/data           a block device
     ram:                    a RAM disk, whose content is lost when the process exits
+    empty:                  a DVD drive without a disc
     rbd:POOL/IMAGE          a Ceph image; or rbd:POOL/NAMESPACE/IMAGE
     delay:50ms:PATH         PATH as a slow disk: every read and write first blocks for 50 ms
     error:1/100:PATH        PATH as a failing disk: every hundredth read or write fails
@@ -32,7 +33,7 @@ class Kind:
 
 def _require_no_argument(path: str, rest: str) -> None:
     if rest:
-        raise invalid(path, "nothing may follow 'ram:'")
+        raise invalid(path, f"nothing may follow {path.removesuffix(rest)!r}")
 
 
 def _ceph_image(path: str, rest: str) -> None:
@@ -43,7 +44,10 @@ def _ceph_image(path: str, rest: str) -> None:
 
 
 FILE = Kind("file:File", "a file")
+DRIVE = Kind("drive:DvdDrive", "a DVD drive", check=_require_no_argument)  # also for its ISO files
+NO_DISC = "empty:"
 KINDS: Mapping[str, Kind] = {
+    "empty": DRIVE,
     "ram": Kind("memory:Memory", "a disk in memory", is_volatile=True, check=_require_no_argument),
     "rbd": Kind("ceph:Ceph", "a disk in Ceph", check=_ceph_image),
 }

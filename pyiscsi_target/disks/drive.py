@@ -1,0 +1,67 @@
+"""The backend for DVD drives.
+
+A drive keeps its identity when its disc changes, so nothing is recorded about its ISO files.
+"""
+
+from pathlib import Path
+
+from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.file.drives import drive_of
+from ..storage.file.errors import open_error
+from ..storage.formats import ImageFormat
+from ..storage.open import open_store
+from ..storage.request import DiskRequest
+from ..storage.schemes import image_path
+from ..storage.unavailable import AbsentStore
+from ..util.threads import run_in_thread
+from .backend import Backend, OpenOptions, ProbeResult
+from .file import file_id
+
+DISC_BLOCK_BYTES = 2048
+
+
+def open_disc(path: str, base_dir: Path) -> BackingStore:
+    """Open the ISO file at a drive's `path`, if it has one. Blocking. Raises StorageError."""
+    if (file := image_path(path, base_dir)) is None:
+        return AbsentStore("has no disc")
+    try:
+        file.stat()
+    except OSError as error:
+        raise open_error(error, str(file)) from error
+    request = DiskRequest(
+        read_only=True, base=base_dir, block_size=DISC_BLOCK_BYTES, format=ImageFormat.RAW
+    )
+    return open_store(path, request)
+
+
+class DvdDrive(Backend):
+    """An ISO file, or no disc."""
+
+    _file_id: tuple[int, int] | None = None  # of the open file
+
+    @property
+    def path(self) -> Path | None:
+        return image_path(self.config.path, self.base_dir)
+
+    async def open(self, opening: OpenOptions) -> BackingStore:
+        return await run_in_thread(self._open, lambda store: store.close_blocking())
+
+    def _open(self) -> BackingStore:
+        path = self.path
+        try:
+            self.drive = None if path is None else drive_of(path.stat())
+        except OSError as error:
+            raise open_error(error, str(path)) from error
+        self._file_id = path and file_id(path)
+        return open_disc(self.config.path, self.base_dir)
+
+    def require_usable(self) -> None:
+        open_disc(self.config.path, self.base_dir).close_blocking()
+
+    async def check_resize(self, store: BackingStore, size_bytes: int) -> None:
+        raise StorageError(StorageFault.INVALID, "a DVD drive cannot be resized")
+
+    def probe(self, store: BackingStore) -> ProbeResult:
+        """A deleted ISO file is no risk, because nothing is written to it."""
+        now = self.path and file_id(self.path)
+        return ProbeResult(store.size_bytes, is_replaced=now not in (None, self._file_id))
