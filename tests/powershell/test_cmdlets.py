@@ -334,12 +334,17 @@ def test_address_is_disabled_and_enabled_on_a_server_that_listens_on_all(powersh
         powershell.run("Set-Location T:; Set-IscsiTargetServerSetting -IP 127.0.0.1 -Enable $false")
         portals = powershell.run('(Get-IscsiTargetServerSetting).Portals | ForEach-Object { "$_" }')
         assert f"-127.0.0.1:{port}" in portals
-        assert portals[-1] == f"+0.0.0.0:{port}"
+        assert f"+0.0.0.0:{port}" not in portals
         assert (is_reachable("127.0.0.1"), is_reachable("127.0.0.2")) == (False, True)
         powershell.fails("Set-IscsiTargetServerSetting 127.0.0.1 -Port 1", "NotImplemented")
         powershell.fails("Set-IscsiTargetServerSetting 0.0.0.0 -Enable $false", "InvalidArgument")
         enable = "Set-IscsiTargetServerSetting 127.0.0.1 -Port $port -Enable $true -PassThru"
         assert all(powershell.run(f"({enable}).Portals.Enabled", port=port))
+        powershell.run(
+            "foreach ($one in (Get-IscsiTargetServerSetting).Portals) {"
+            " $ip = $one.IPEndpoint.Address.ToString();"
+            " if ($ip -ne '127.0.0.1') { Set-IscsiTargetServerSetting $ip -Enable $false } }"
+        )
         assert is_reachable("127.0.0.1")
     powershell.run("Set-Location /")
 

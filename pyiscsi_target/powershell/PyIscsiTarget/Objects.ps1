@@ -113,7 +113,8 @@ function Format-SnapshotId($Info) {
 }
 
 function ConvertTo-Setting($List) {
-    $portals = @(foreach ($one in $List.portals) {
+    # Wildcards are left out, because scripts pass each entry to Set-IscsiTargetServerSetting.
+    $portals = @(foreach ($one in $List.portals | Where-Object { -not $_.wildcard }) {
             [Portal] @{ IPEndpoint = [Net.IPEndPoint]::new([ipaddress] $one.address, [int] $one.port); Enabled = $one.enabled }
         })
     [pscustomobject] @{ PSTypeName = 'PyIscsiTarget.ServerSetting'; ComputerName = $HostName; Portals = $portals }

@@ -173,7 +173,7 @@ function Get-IscsiTargetServerSetting {
     .SYNOPSIS
     Gets the server's addresses, and whether iSCSI is enabled on them.
     .DESCRIPTION
-    If the server listens on all addresses, each of them is returned, followed by 0.0.0.0 or ::.
+    If the server listens on all addresses, each of them is returned.
     If the server is not running, the portals in the config are returned.
     .EXAMPLE
     (Get-IscsiTargetServerSetting).Portals.IPEndpoint
