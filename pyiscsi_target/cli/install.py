@@ -10,6 +10,7 @@ from .. import __version__
 from ..admin.hosting.web_secrets.files import secrets_directory
 from ..admin.hosting.web_secrets.password import PasswordStore
 from ..config.fields import WEB_PORT
+from ..service.firewall import blocked_link
 from ..service.installer import Installation, Request
 from ..service.program import PRODUCT, Package
 from ..service.steps import describe
@@ -130,6 +131,8 @@ def _print_web_address(installation: Installation) -> None:
         add_result(setup_link=(link := new_setup_link(file, server, url)))
         echo(f"To set the administrator password, open this link. It {SETUP_LINK_LIMITS}.")
         echo(f"  {link}")
+        for warning in blocked_link(link, [installation.service.name]):
+            echo(f"Warning: {warning}", err=True)
     if fingerprint := fingerprint_of(url, server):
         add_result(fingerprint=fingerprint)
         echo(f"Certificate fingerprint (SHA-256): {fingerprint}")

@@ -9,6 +9,7 @@ import click
 
 from ..admin.control import ControlError, NotRunning, ask
 from ..admin.control.events import report_event
+from ..admin.hosting.grants import services_of
 from ..admin.hosting.web_process import (
     ADMIN_TOKEN_FILE,
     TOKEN_FILE,
@@ -22,6 +23,7 @@ from ..config.load import load_config
 from ..config.model import ServerConfig
 from ..config.values import Endpoint
 from ..server.local_addresses import in_container
+from ..service.firewall import blocked_link
 from ..util.errors import ExpectedError
 from ..util.os_errors import reason
 from .config_file import config_argument
@@ -126,6 +128,8 @@ def _print_setup_link(config: Path, server: ServerConfig) -> None:
     echo(link)
     notice(f"Open this link to set the administrator password. It {SETUP_LINK_LIMITS}.")
     _print_notes(link, server)
+    for warning in blocked_link(link, services_of(config)):
+        echo(f"Warning: {warning}", err=True)
 
 
 def _reset_password(config: Path, server: ServerConfig) -> None:

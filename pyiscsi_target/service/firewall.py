@@ -2,17 +2,34 @@
 
 import subprocess
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
+from typing import TypeVar
+from urllib.parse import urlsplit
 
 from ..config.messages import Message
 from ..config.model import Config
 from ..server import local_addresses
-from ..windows.firewall_policy import Network, Policy
+from ..windows.firewall_policy import Block, Cause, Network, Policy
 from .steps import Step
 from .system import System
+
+T = TypeVar("T")
+
+_REMEDIES = {
+    Cause.NO_ALLOW_RULE: "run: New-NetFirewallRule -DisplayName iSCSI-{port} -Protocol TCP"
+    " -LocalPort {port} -LocalAddress {addresses} -RemoteAddress LocalSubnet",
+    Cause.BLOCK_RULE: 'disable the inbound block rule "{rule}" in wf.msc, because it overrides all'
+    " allow rules (Windows adds such a rule if its prompt about Python is dismissed)",
+    Cause.MANAGED_BLOCK_RULE: 'ask your domain administrator to change the block rule "{rule}",'
+    " which comes from Group Policy and overrides all allow rules",
+    Cause.LOCAL_RULES_IGNORED: "ask your domain administrator to allow the port, because Group"
+    " Policy ignores local rules (AllowLocalPolicyMerge=0)",
+    Cause.NO_EXCEPTIONS: 'turn off "Block all incoming connections" for that profile in wf.msc or'
+    " in Group Policy, because it overrides all allow rules",
+}
 
 
 def rule_name(service: str) -> str:
@@ -72,6 +89,15 @@ def _steps(
 
 def blocked_portals(config: Config, services: Collection[str]) -> Iterator[Message]:
     """Warn of the networks on which Windows Firewall blocks a portal. Takes a few seconds."""
+    return _with_firewall(partial(find_blocked, config, services))
+
+
+def blocked_link(url: str, services: Collection[str]) -> Iterator[str]:
+    """Warn if Windows Firewall keeps other computers from a link. Takes a few seconds."""
+    return _with_firewall(partial(find_blocked_link, url, services))
+
+
+def _with_firewall(find: Callable[[Policy, Mapping[str, Network]], Iterator[T]]) -> Iterator[T]:
     if sys.platform != "win32":
         return
     from ..windows import firewall
@@ -79,30 +105,54 @@ def blocked_portals(config: Config, services: Collection[str]) -> Iterator[Messa
     policy = firewall.read_policy()
     if any(one.get("EnableFirewall") for one in policy.settings.values()):
         with suppress(OSError, subprocess.SubprocessError):  # the networks are unknown
-            yield from find_blocked(config, services, policy, firewall.read_networks())
+            yield from find(policy, firewall.read_networks())
 
 
 def find_blocked(
     config: Config, services: Collection[str], policy: Policy, networks: Mapping[str, Network]
 ) -> Iterator[Message]:
-    """Yield a warning for each portal that has blocked addresses."""
+    """Yield a warning for each cause that blocks some addresses of a portal."""
+    for index, portal in enumerate(config.server.portals):
+        endpoints = local_addresses.specific_endpoints([portal]) if portal.port else ()
+        addresses = [one.host.partition("%")[0] for one in endpoints]
+        enabled = [one for one in addresses if not config.server.is_disabled(one)]
+        for what, remedy in _blocks(enabled, portal.port, services, policy, networks):
+            yield ("server", "portals", index), f"{what}; if initiators connect there, {remedy}"
+
+
+def find_blocked_link(
+    url: str, services: Collection[str], policy: Policy, networks: Mapping[str, Network]
+) -> Iterator[str]:
+    """Yield a warning if the address in a link is blocked. A host name stands for all of them."""
+    parts = urlsplit(url)
+    try:
+        addresses = [str(ip_address(parts.hostname or ""))]
+    except ValueError:
+        addresses = [] if parts.hostname == "localhost" else [*networks]
+    for what, remedy in _blocks(addresses, parts.port or 443, services, policy, networks):
+        yield (
+            f"{what}, so other computers cannot open the link there. Open it on this computer, or"
+            f" {remedy}"
+        )
+
+
+def _blocks(
+    addresses: Iterable[str],
+    port: int,
+    services: Collection[str],
+    policy: Policy,
+    networks: Mapping[str, Network],
+) -> Iterator[tuple[str, str]]:
+    """Yield what is blocked and its remedy, for each cause."""
     programs = (sys.executable, getattr(sys, "_base_executable", sys.executable))
     owner = {"app": [*map(str.lower, programs)], "svc": ["*", *map(str.lower, services)]}
-    for index, portal in enumerate(config.server.portals):
-        blocked = {}
-        for endpoint in local_addresses.specific_endpoints([portal]) if portal.port else ():
-            ip = ip_address(address := endpoint.host.partition("%")[0])
-            if ip.is_loopback or ip.is_link_local or config.server.is_disabled(address):
-                continue
-            network = networks.get(address, Network())
-            if policy.blocks(network, portal.port, owner):
-                blocked[address] = network.profile
-        if blocked:
-            where = ", ".join(f"{address} ({one} network)" for address, one in blocked.items())
-            yield (
-                ("server", "portals", index),
-                f"Windows Firewall blocks port {portal.port} on {where}; if initiators connect"
-                f" there, run: New-NetFirewallRule -DisplayName iSCSI-{portal.port} -Protocol TCP"
-                f" -LocalPort {portal.port} -LocalAddress {','.join(blocked)}"
-                " -RemoteAddress LocalSubnet",
-            )
+    found: dict[Block, dict[str, str]] = {}
+    for address in addresses:
+        ip, network = ip_address(address), networks.get(address, Network())
+        is_remote = not (ip.is_loopback or ip.is_link_local)
+        if is_remote and (block := policy.block_of(network, port, owner)):
+            found.setdefault(block, {})[address] = network.profile
+    for (cause, rule), blocked in found.items():
+        where = ", ".join(f"{address} ({one} network)" for address, one in blocked.items())
+        remedy = _REMEDIES[cause].format(port=port, addresses=",".join(blocked), rule=rule)
+        yield f"Windows Firewall blocks port {port} on {where}", remedy

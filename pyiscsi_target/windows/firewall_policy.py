@@ -5,6 +5,7 @@ MS-GPFAS 2.2.2.19 has the syntax of a rule. Unlike the output of netsh, it is no
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 Rule = Mapping[str, Sequence[str]]
@@ -17,6 +18,23 @@ class Network(NamedTuple):
 
     profile: str = "public"
     interface_type: str = "lan"
+
+
+class Cause(Enum):
+    """Why a port is closed. Another allow rule helps only with the first."""
+
+    NO_ALLOW_RULE = auto()
+    BLOCK_RULE = auto()
+    MANAGED_BLOCK_RULE = auto()
+    LOCAL_RULES_IGNORED = auto()
+    NO_EXCEPTIONS = auto()
+
+
+class Block(NamedTuple):
+    """What closes a port."""
+
+    cause: Cause
+    rule: str = ""  # the name of the block rule, in lower case
 
 
 def parse_rule(text: str) -> Rule:
@@ -44,25 +62,32 @@ class Policy:
             for rule in self.local_rules
         )
 
-    def blocks(self, network: Network, port: int, owner: Mapping[str, Sequence[str]]) -> bool:
-        """Return whether no peer on a network can connect to a TCP port.
+    def block_of(
+        self, network: Network, port: int, owner: Mapping[str, Sequence[str]]
+    ) -> Block | None:
+        """Return why no peer on a network can connect to a TCP port, or None if some can.
 
         `owner` has the values of "app" and "svc" that mean the server, in lower case.
         """
         settings = self.settings.get(network.profile, {})
         if not settings.get("EnableFirewall"):
-            return False
+            return None
         wanted = {"active": ["true"], "dir": ["in"], "protocol": ["6"], **owner}
         wanted |= {"profile": [network.profile], "iftype": [network.interface_type]}
-        local = self.local_rules if settings.get("AllowLocalPolicyMerge", 1) else ()
-        rules = [one for one in (*local, *self.managed_rules) if _applies(one, port, wanted)]
+        is_merged = settings.get("AllowLocalPolicyMerge", 1)
+        local = self.local_rules if is_merged else ()
+        rules = [one for one in (*self.managed_rules, *local) if _applies(one, port, wanted)]
         for rule in rules:
             if rule.get("action") == ["block"] and {"ra4", "la4", "if"}.isdisjoint(rule):
-                return True
+                cause = Cause.MANAGED_BLOCK_RULE if rule in self.managed_rules else Cause.BLOCK_RULE
+                return Block(cause, rule.get("name", [""])[0])
         if settings.get("DefaultInboundAction") == 0:
-            return False
-        is_allowed = any(rule.get("action") == ["allow"] for rule in rules)
-        return bool(settings.get("DoNotAllowExceptions")) or not is_allowed
+            return None
+        if settings.get("DoNotAllowExceptions"):
+            return Block(Cause.NO_EXCEPTIONS)
+        if any(rule.get("action") == ["allow"] for rule in rules):
+            return None
+        return Block(Cause.NO_ALLOW_RULE if is_merged else Cause.LOCAL_RULES_IGNORED)
 
 
 def _applies(rule: Rule, port: int, wanted: Mapping[str, Sequence[str]]) -> bool:

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from pyiscsi_target.config.load import config_from_text
-from pyiscsi_target.service.firewall import find_blocked
+from pyiscsi_target.service.firewall import find_blocked, find_blocked_link
 from pyiscsi_target.windows.firewall_policy import Network, Policy, parse_rule
 
 ON = {name: {"EnableFirewall": 1} for name in ("domain", "private", "public")}
@@ -75,3 +75,38 @@ def test_warning_names_the_network_and_omits_addresses_that_no_initiator_uses(tm
     assert "-LocalPort 3260 -LocalAddress 192.0.2.1" in warning
     assert warnings(tmp_path, Policy(ON), portal="127.0.0.1:3260") == []
     assert warnings(tmp_path, Policy(ON), more='disabled_addresses = ["192.0.2.1"]') == []
+
+
+PYTHON = f"{BLOCK}App={sys.executable}|Name=Python {{3}}|"
+
+
+@pytest.mark.parametrize(
+    ("settings", "local", "managed", "cause"),
+    [
+        ({}, [PUBLIC, PYTHON], [], 'block rule "python {3}" in wf.msc'),
+        ({}, [PUBLIC], [PYTHON], 'block rule "python {3}", which comes from Group Policy'),
+        ({"AllowLocalPolicyMerge": 0}, [PUBLIC, PYTHON], [], "AllowLocalPolicyMerge=0"),
+        ({"DoNotAllowExceptions": 1}, [PUBLIC], [], "Block all incoming connections"),
+    ],
+)
+def test_warning_names_the_cause_if_an_allow_rule_cannot_help(
+    tmp_path, settings, local, managed, cause
+):
+    rules = [[*map(parse_rule, texts)] for texts in (local, managed)]
+    (warning,) = warnings(tmp_path, Policy({"public": {**ON["public"], **settings}}, *rules))
+    assert cause in warning
+    assert "New-NetFirewallRule" not in warning
+
+
+@pytest.mark.parametrize(
+    ("host", "is_blocked"),
+    [("192.0.2.1", True), ("198.51.100.1", False), ("lab", True), ("[::1]", False)],
+)
+def test_setup_link_on_a_public_network_gets_a_warning(host, is_blocked):
+    policy = Policy(ON, [*map(parse_rule, (MAIN, PUBLIC))])
+    networks = {"192.0.2.1": Network("public"), "198.51.100.1": Network("domain")}
+    found = [*find_blocked_link(f"https://{host}:9860/#setup=token", ["Lab"], policy, networks)]
+    assert ["port 9860 on 192.0.2.1 (public network)," in one for one in found] == [
+        True
+    ] * is_blocked
+    assert "token" not in "".join(found)
