@@ -18,7 +18,7 @@ from ..disks.identity_record import document_of, records_in
 from ..disks.records import DiskRecord
 from ..state.store import Document
 from ..storage.formats import ImageFormat
-from ..storage.schemes import is_volatile, without_filters
+from ..storage.schemes import NO_DISC, is_volatile, without_filters
 from .manifest import DISKS, SECRETS, STATE
 from .point_in_time import PointInTimeDisk
 
@@ -50,9 +50,13 @@ LOCAL_DOCUMENTS = ("hosts", "backups", "backup-jobs", "place")
 
 
 def persistent_disks(config_text: str) -> list[str]:
-    """Return the disks of a valid config, except for those in memory."""
+    """Return the disks of a valid config, except for RAM disks and DVD drives."""
     disks = tomllib.loads(config_text).get("disks", {})
-    return [name for name, table in disks.items() if not is_volatile(table["path"])]
+    return [
+        name
+        for name, table in disks.items()
+        if not (table.get("cdrom") or is_volatile(table["path"]))
+    ]
 
 
 def set_image(table: MutableMapping[str, Any], disk: str, image_format: ImageFormat) -> None:
@@ -79,6 +83,9 @@ def portable_config(
     for name in persistent_disks(text):
         set_image(tables[name], name, ImageFormat.RAW)
         remove_keys(tables[name], _IMAGE_KEYS)
+    for table in tables.values():
+        if table.get("cdrom"):
+            table["path"] = NO_DISC
     for disk in disks:
         for key, default in _RAW_DEFAULTS.items():
             if (value := getattr(disk, key)) != tables[disk.name].get(key, default):

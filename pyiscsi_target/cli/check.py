@@ -116,7 +116,7 @@ def _new_images(config: Config, base_dir: Path) -> Iterator[Message]:
     """Describe the missing images that the server will create."""
     for name, disk in config.disks.items():
         image = image_path(disk.path, base_dir)
-        if image is not None and not os.path.exists(image):
+        if image is not None and not (disk.cdrom or os.path.exists(image)):
             size = "" if disk.size_bytes is None else f" of {format_size(disk.size_bytes)}"
             kind = "an empty disk" if disk.differencing_of is None else "a copy of its parent"
             yield ("disks", name), f"does not exist yet; {kind}{size} will be created: '{image}'"
@@ -126,7 +126,7 @@ def _incomplete(config: Config, base_dir: Path) -> Iterator[Message]:
     """Warn about raw images that appear to be truncated."""
     for name, disk in config.disks.items():
         image = image_path(disk.path, base_dir)
-        if image is not None and disk.image_format is ImageFormat.RAW:
+        if image is not None and disk.image_format is ImageFormat.RAW and not disk.cdrom:
             with suppress(OSError):  # already reported as a problem
                 if (why := why_incomplete(image, disk.block_size)) is not None:
                     yield ("disks", name), f"{image}: {why}"

@@ -233,6 +233,11 @@ class DiskConfig(Section):
         return self.discard_on_exit or schemes.is_volatile(self.path)
 
     @property
+    def is_backed_up(self) -> bool:
+        """Whether a backup has its content, as opposed to only its settings."""
+        return not (self.cdrom or schemes.is_volatile(self.path))
+
+    @property
     def image_format(self) -> ImageFormat:
         """The configured `format`, or else the one that the file extension implies."""
         return _image_format(self.format, self.path)

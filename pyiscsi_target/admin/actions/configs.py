@@ -82,6 +82,12 @@ def require_disk(config: Config, path: Path, disk: str) -> str:
     return name
 
 
+def reject_drive(config: Config, path: Path, disk: str, why: str) -> None:
+    """Raise ConfigError if `disk` is a DVD drive. `why` follows "a DVD drive"."""
+    if disk in config.disks and config.disks[disk].cdrom:
+        raise config_error(path, ("disks", disk), f"a DVD drive {why}")
+
+
 def no_such_disk(config: Config, path: Path, disk: str) -> ConfigError:
     message = f"no such disk; the config has: {listed(config.disks)}"
     return config_error(path, ("disks", disk), message, ErrorKind.NOT_FOUND)

@@ -78,7 +78,7 @@ class DiskInfo(TypedDict):
     path: str
     description: str | None
     format: str
-    """`vhdx`, `vhd`, `raw`, `device`, `rbd` or `ram`."""
+    """`vhdx`, `vhd`, `raw`, `device`, `rbd`, `ram` or `dvd`."""
     provisioning: str | None
     """`fixed`, `dynamic` or `differencing`."""
     parent: str | None
@@ -135,7 +135,11 @@ def list_disks(config: Config, file: Path, status: StatusReport | None) -> list[
     for name, disk_config in config.disks.items():
         info = _configured_disk(name, disk_config, identities.get(name), mappings[name])
         image = image_path(disk_config.path, base_dir_of(file))
-        if image is None:
+        if disk_config.cdrom:
+            info["format"] = "dvd"
+            with suppress(OSError):
+                info["size_bytes"] = image.stat().st_size if image else 0
+        elif image is None:
             info["format"] = split(without_filters(disk_config.path))[0]
         elif os.path.realpath(image).startswith("/dev/") and not os.path.isfile(image):
             info["format"] = "device"

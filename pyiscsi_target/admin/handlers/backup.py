@@ -29,7 +29,6 @@ from ...storage.copy_before_write import CopyBeforeWrite, Piece
 from ...storage.dirty_bitmap import DirtyBitmap
 from ...storage.overlay import OverlayStore
 from ...storage.raw import RawStore
-from ...storage.schemes import is_volatile
 from ...storage.scratch_file import ScratchFile
 from ...storage.space import SpacePlan
 from ...storage.vhd.fixed import FixedVhd
@@ -146,7 +145,9 @@ class BackupRequests:
         for name in names:
             if name not in served:
                 raise unknown_disk(name, served)
-        names = names or [name for name, one in served.items() if not is_volatile(one.config.path)]
+            if served[name].config.cdrom:
+                raise ControlError(f'disk "{name}" is a DVD drive, whose disc is not backed up')
+        names = names or [name for name, one in served.items() if one.config.is_backed_up]
         names = [name for name in names if name not in request.skip]
         if not served:
             raise ControlError("there is no disk to back up")

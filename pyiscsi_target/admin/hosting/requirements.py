@@ -11,13 +11,16 @@ FLUSH_S = 60  # for flushing the disks, after `drain_timeout_s` for the initiato
 
 def image_directories(config: Config, base_dir: Path) -> set[Path]:
     """Return the directories of the images, and for symbolic links those of their targets."""
-    images = (image_path(disk.path, base_dir) for disk in config.disks.values())
+    images = (image_path(disk.path, base_dir) for disk in config.disks.values() if not disk.cdrom)
     return _directories_of(image for image in images if image is not None)
 
 
 def parent_directories(config: Config) -> set[Path]:
-    """Return the directories that hold the parents of differencing disks."""
-    parents = (disk.differencing_of for disk in config.disks.values())
+    """Return the directories that hold the parents of differencing disks, and ISO files."""
+    parents = (
+        image_path(disk.path, Path()) if disk.cdrom else disk.differencing_of
+        for disk in config.disks.values()
+    )
     listed = {directory.resolve() for directory in config.server.parent_folders}
     return listed | _directories_of(parent for parent in parents if parent is not None)
 

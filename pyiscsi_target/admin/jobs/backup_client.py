@@ -12,7 +12,6 @@ from ...config.pipe import base_dir_of
 from ...disks.reserves import least_reserves
 from ...state.store import StateError, StateStore, require_state_dir
 from ...storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, DirtyBitmap
-from ...storage.schemes import is_volatile
 from ...storage.space import Reserves
 from ...util.permissions import give_to_owner, make_directories_for, make_private_directory
 from ..control import ControlError, Incoming, Json, NotRunning, ask, require_support
@@ -61,7 +60,7 @@ def point_in_time_of(
     are those of the `backup` request. Raises ExpectedError.
     """
     state_dir = config.server.state_dir
-    persistent = [name for name, disk in config.disks.items() if not is_volatile(disk.path)]
+    persistent = [name for name, disk in config.disks.items() if disk.is_backed_up]
     opens = [name for name in dict.fromkeys(names or persistent) if name in config.disks]
     is_offline = not wait_for_server(state_dir)
     with suppress(NotRunning):

@@ -70,6 +70,8 @@ def _luns(
         size_bytes = sizes_bytes.get(disk, disks[disk].size_bytes)
         size = "unknown size" if size_bytes is None else format_size(size_bytes)
         read_only = ", read-only" if disks[disk].read_only else ""
+        if disks[disk].cdrom:
+            size, read_only = size if size_bytes else "no disc", ", DVD drive"
         volatile = ", volatile" if disks[disk].is_volatile else ""
         state = ", NOT READY (see the log)" if disk in not_ready else ""
         yield f"{lun}: {disk}, {size}{read_only}{volatile}{state}"

@@ -19,7 +19,7 @@ from ...config.messages import KeyPath, spell
 from ...config.model import Config
 from ...disks.identity_record import DOCUMENT, records_in
 from ...state.state_file import Document, decode
-from ...storage.schemes import is_volatile
+from ...storage.schemes import NO_DISC, is_volatile
 from ...util.errors import ExpectedError
 from ..destination import Backup
 from ..manifest import CONFIG, DISKS, STATE, read_small
@@ -45,7 +45,7 @@ _SERVER = _keys(
 _DISK = _keys(
     "description block_size physical_block_size read_only discard_on_exit removable multi_writer"
     " write_cache thin copy_offload space_warning max_iops max_throughput vendor product revision"
-    " odx close_when_unmapped " + " ".join(UNIQUE_KEYS)
+    " odx cdrom close_when_unmapped " + " ".join(UNIQUE_KEYS)
 )
 _TARGET = _keys(
     "enabled luns alias description header_digest data_digest limits",
@@ -83,7 +83,7 @@ class SavedConfig:
             tables: Table = {"server": {}, "disks": {}, "targets": {}}
             tables |= _permitted(saved, _PERMITTED, (), left_out)
             for name, table in tables["disks"].items():
-                table["path"] = f"{DISKS}/{name}.img"
+                table["path"] = NO_DISC if table.get("cdrom") else f"{DISKS}/{name}.img"
                 if is_volatile(saved["disks"][name]["path"]):
                     table |= {"path": "ram:", "size": left_out.pop(("disks", name, "size"))}
                 if left_out["disks", name, "path"] == table["path"]:

@@ -24,15 +24,16 @@ from ....storage.directories import folders_of
 from ....storage.formats import FORMATS, ImageFormat, format_of
 from ....storage.images.neighbors import Neighbors
 from ....storage.images.orphans import identity, parents_of
-from ....storage.schemes import is_volatile, split
+from ....storage.schemes import NO_DISC, is_volatile, split
 from ....util.errors import ErrorKind, UsageError
 from ...control import ControlError, NotRunning, require_support
 from ...control.messages import OutdatedServer
-from ...hosting.grants import image_needs
+from ...hosting.grants import Needs, image_needs
 from ..action import SIZE, Action, Button, Description, FormField, Text, Value, requested_size
 from ..configs import disk_path, find_disk, listed, relative_path
 from ..context import ActionContext, Outcome
 from ..locks import Lock, disk_lock
+from .discs import checked_disc
 from .mappings import (
     Lun,
     NoTarget,
@@ -46,6 +47,7 @@ from .new_disk import (
     fresh_name,
     new_disk,
     require_creatable,
+    require_unused_name,
     take_name,
     unused_name,
     warn_of_known_name,
@@ -54,6 +56,8 @@ from .new_image import PlannedImage
 from .web_images import usable_image
 
 _UNIQUE_KEYS = ("serial", "naa", "eui64", "t10_id")
+_NOT_FOR_DRIVES = "size format create kind parent block_size sector_size physical_sector_size"
+_DRIVE_NAME = "dvd"
 
 
 class Attach(Action):
@@ -75,6 +79,11 @@ class Attach(Action):
     target: OptionalTarget = None
     lun: Lun = None
     no_target: NoTarget = False
+    cdrom: Annotated[
+        bool,
+        Field(description="Add a DVD drive with this ISO file, or with `empty:` for no disc."),
+        FormField("Serve as", choices="device types"),
+    ] = False
     close_when_unmapped: Annotated[
         bool,
         Field(description="Let other programs use the image while it is not mapped to a target."),
@@ -87,7 +96,7 @@ class Attach(Action):
     ] = None
     name: Annotated[
         Text | None,
-        Field(description="Name of the new disk.  [default: derived from the file name]"),
+        Field(description="Name of the new disk.  [default: derived from the file name, or dvd]"),
     ] = None
     description: Description = None
     format: Annotated[
@@ -132,10 +141,16 @@ class Attach(Action):
     product: Annotated[Text | None, Field(description="Product in INQUIRY data.")] = None
 
     def locks(self, config: Config) -> list[Lock]:
+        if self.cdrom:
+            return [disk_lock(config, self.name or fresh_name(_DRIVE_NAME, config.disks))]
         name = find_disk(config, self.disk) or disk_name(Path(self.disk))  # as a clone's file has
         return [disk_lock(config, one) for one in (name, self.name) if one]
 
     def run(self, context: ActionContext) -> Outcome:
+        for field in _NOT_FOR_DRIVES.split() if self.cdrom else ():
+            if getattr(self, field):
+                what = context.wording(cli=f"--{field.replace('_', '-')}", web=f"the {field}")
+                raise UsageError(f"{what} does not apply to a DVD drive")
         if not self.create and (self.kind or self.block_size):
             raise UsageError("--kind and --block-size require --create")
         if not self._creates_file:
@@ -182,8 +197,11 @@ class Attach(Action):
             target = chosen_target(
                 config, context.file, self.target, self.lun, no_target=self.no_target
             )
-            disk = find_disk(config, self.disk)
-            if disk is None:
+            image, parent = Path(self.disk), Path(self.parent) if self.parent else None
+            disk, named = find_disk(config, self.disk), image_needs(image, parent)
+            if self.cdrom:  # several drives may have the same disc
+                disk, named = self._add_drive(context, edit)
+            elif disk is None:
                 disk = self._add_image(context, edit)
             elif target is None or self._describes_new_disk():
                 message = "is already in the config"
@@ -198,12 +216,11 @@ class Attach(Action):
                 if target is None
                 else map_disk(context, edit, target, disk, self.lun, is_new=self.create)
             )
-            if self.create and not self.name and disk not in config.disks:
+            if self.cdrom or (self.create and not self.name and disk not in config.disks):
                 take_name(context, config, disk)
-            result = f'Attached disk "{disk}" {describe_mapping(target, lun)}.'
-            image, parent = Path(self.disk), Path(self.parent) if self.parent else None
-            named = {} if disk in config.disks else image_needs(image, parent)
-            outcome = context.apply(edit, result, named=named)
+            noun = "DVD drive" if self.cdrom else "disk"
+            result = f'Attached {noun} "{disk}" {describe_mapping(target, lun)}.'
+            outcome = context.apply(edit, result, named={} if disk in config.disks else named)
         explain_rescan(outcome, context)
         assert outcome.config is not None
         path = disk_path(outcome.config.disks[disk], context.file)
@@ -212,6 +229,17 @@ class Attach(Action):
     def _describes_new_disk(self) -> bool:
         mapping = {"action", "disk", "target", "lun", "ignore_children"}
         return any(self.model_dump(exclude=mapping).values())
+
+    def _add_drive(self, context: ActionContext, edit: ConfigEdit) -> tuple[str, Needs]:
+        """Add a DVD drive, and return its name and the access that its disc needs."""
+        name = self.name or fresh_name(_DRIVE_NAME, edit.config.disks)
+        require_unused_name(edit.config, context.file, name)
+        path, needs = checked_disc(self.disk, edit.config, context)
+        keys = {"cdrom": True, **self._config_keys(context)}
+        if self.close_when_unmapped:
+            keys["close_when_unmapped"] = True
+        add_disk(edit.document, name, path, SECTOR_BYTES, other_keys=keys)
+        return name, needs
 
     def _add_image(self, context: ActionContext, edit: ConfigEdit) -> str:
         """Add an image that is not in the config yet, and return the name of its disk."""
@@ -282,10 +310,10 @@ class Attach(Action):
 
     def for_web_ui(self, context: ActionContext) -> Self:
         config = context.load()
-        if self.disk in config.disks:
+        if self.disk == NO_DISC or (self.disk in config.disks and not self.cdrom):
             return self
         image = usable_image(config, context.file, self.disk)
-        if not os.path.exists(image) and self.size is None and not self.create:
+        if not os.path.exists(image) and self.size is None and not (self.create or self.cdrom):
             raise ControlError(f"{image}: no such file; to create it, enter a size")
         parent = self.parent and str(usable_image(config, context.file, self.parent))
         return self.model_copy(update={"disk": str(image), "parent": parent})

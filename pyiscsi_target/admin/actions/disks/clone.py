@@ -30,7 +30,7 @@ from ....util.permissions import make_directories_for
 from ...control import ControlError, require_support
 from ...jobs.backup_client import point_in_time_of, server_reserves
 from ..action import Action, Button, Disk, FormField, Text
-from ..configs import relative_path, require_disk
+from ..configs import reject_drive, relative_path, require_disk
 from ..context import ActionContext, Outcome
 from ..disk_inventory import list_disks
 from ..inventory import current_status
@@ -82,6 +82,7 @@ class CloneDisk(Action):
         with context.edit() as edit:
             config = edit.config
             source = require_disk(config, context.file, self.disk)
+            reject_drive(config, context.file, source, "cannot be cloned; attach another one")
             image = new_image_path(config, context.file, self.name, _clone_format(config, source))
             require_creatable(image, context.file.absolute().parent)
             snapshot, most_bytes = self._check_source(context, config, source)

@@ -165,7 +165,9 @@ class Detach(Action):
 
 def explain_removal(name: str, disk: DiskConfig, context: ActionContext) -> None:
     """Add to the preview what happens to the data of a disk that is removed from the config."""
-    if is_volatile(disk.path):
+    if disk.cdrom:
+        context.explain(f'Disk "{name}" is a DVD drive, so no file will be deleted.')
+    elif is_volatile(disk.path):
         context.explain(f'Disk "{name}" is a RAM disk, so its data will be lost.')
     elif disk.discard_on_exit:
         context.explain(f'Data written to disk "{name}" since the server started will be lost.')

@@ -28,7 +28,7 @@ from ....util.errors import ExpectedError
 from ...control import ControlError, NotRunning, OutdatedServer, ask
 from ...handlers.offline import MAX_WAIT_S, change_disks
 from ..action import SIZE, Action, Button, Disk, FormField, Text, requested_size
-from ..configs import require_disk
+from ..configs import reject_drive, require_disk
 from ..context import ActionContext, Outcome, change
 from ..disk_inventory import list_disks
 from ..inventory import current_status
@@ -55,6 +55,7 @@ class Resize(Action):
     def run(self, context: ActionContext) -> Outcome:
         config, entered = context.load(), requested_size(self.size, context)
         name = require_disk(config, context.file, self.disk)
+        reject_drive(config, context.file, name, "cannot be resized")
         return self.model_copy(update={"disk": name})._resize(context, config, entered)
 
     def _resize(self, context: ActionContext, config: Config, entered: int) -> Outcome:

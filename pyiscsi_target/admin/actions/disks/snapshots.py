@@ -23,7 +23,7 @@ from ...control import Json, OutdatedServer
 from ...control.messages import on_progress
 from ...control.requests import MAX_DESCRIPTION_LENGTH
 from ..action import Action, Button, Force, FormField, Text
-from ..configs import require_disk
+from ..configs import reject_drive, require_disk
 from ..context import ActionContext, Outcome, change
 from .resize import check_sizes_in_config, sizes_in_config
 
@@ -236,6 +236,7 @@ def images_with_snapshots(config: Config, path: Path, disks: Sequence[str]) -> d
     """
     images = {}
     for disk in (require_disk(config, path, one) for one in disks):
+        reject_drive(config, path, disk, "does not support snapshots")
         image = image_path(config.disks[disk].path, base_dir_of(path))
         if image is None:
             message = "a RAM disk does not support snapshots"

@@ -1,0 +1,110 @@
+"""The action that changes the disc of a DVD drive."""
+
+import logging
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Literal, Self
+
+from pydantic import Field
+
+from ....config.load import config_error
+from ....config.model import Config
+from ....config.pipe import base_dir_of
+from ....disks.drive import DISC_BLOCK_BYTES, open_disc
+from ....server.reload.change import Difference, Subject
+from ....storage.schemes import NO_DISC, resolve_path, split
+from ....util.errors import UsageError
+from ....util.files import open_file
+from ...control import NotRunning, require_support
+from ...hosting.grants import Needs, image_needs
+from ..action import Action, Button, Disk, FormField, Text
+from ..configs import current_status, listed, relative_path, require_disk
+from ..context import ActionContext, Outcome, change
+from .web_images import usable_image
+
+_SIGNATURE_AT = 16 * DISC_BLOCK_BYTES + 1
+_SIGNATURES = (b"CD001", b"BEA01")  # ISO 9660 and UDF
+
+
+def checked_disc(image: str, config: Config, context: ActionContext) -> tuple[str, Needs]:
+    """Return a drive's `path` for an ISO file, and the access to grant. Raises ExpectedError."""
+    with suppress(NotRunning):
+        require_support(config.server.state_dir, "cdrom")
+    if image == NO_DISC:
+        return NO_DISC, {}
+    if split(image)[0]:
+        raise UsageError(f"{image}: a DVD drive needs an ISO file")
+    file = Path(os.path.abspath(image))
+    open_disc(str(file), Path()).close_blocking()
+    with suppress(OSError), open(file, "rb", opener=open_file) as disc:
+        disc.seek(_SIGNATURE_AT)
+        if disc.read(len(_SIGNATURES[0])) not in _SIGNATURES:
+            text = f"{file}: has no ISO 9660 or UDF file system, so initiators may not mount it"
+            context.inform(logging.WARNING, text)
+    return relative_path(file, context.file), image_needs(file)
+
+
+class ChangeDisc(Action):
+    """Insert another ISO file into the DVD drive DISK, or eject its disc.
+
+    Sessions stay connected. The disc is changed even if an initiator has locked the tray, as Linux
+    does whenever there is a disc.
+    """
+
+    command = "disk change-disc"
+    summary = "Change or eject the disc of a DVD drive."
+    button = Button("drive", "Change disc", 'Change the disc in drive "{disk}"', "Change")
+
+    action: Literal["change-disc"] = "change-disc"
+    disk: Disk
+    image: Annotated[
+        Text | None,
+        Field(description="The ISO file to insert."),
+        FormField("ISO file (leave empty to eject)", "setup.iso", choices="discs"),
+    ] = None
+    eject: Annotated[bool, Field(description="Leave the drive empty.")] = False
+
+    def run(self, context: ActionContext) -> Outcome:
+        if self.eject == (self.image is not None):
+            raise UsageError("specify either --image or --eject")
+        config = context.load()
+        name = require_disk(config, context.file, self.disk)
+        if not config.disks[name].cdrom:
+            message = "is not a DVD drive; to add one, use `disk attach --cdrom`"
+            raise config_error(context.file, ("disks", name), message)
+        path, needs = checked_disc(self.image or NO_DISC, config, context)
+        status = current_status(config)
+        served = (
+            next((one for one in status["disks"] if one["name"] == name), None) if status else None
+        )
+        if served and served["locked_by"]:
+            context.inform(
+                logging.WARNING,
+                f'Drive "{name}" is locked by {listed(served["locked_by"])}. If the disc is still'
+                " mounted there, programs that use it will get I/O errors.",
+            )
+        shown = resolve_path(path, base_dir_of(context.file))
+        facts = {"disk": name, "path": shown}
+        if served and not served["has_disc"] and shown == config.disks[name].path != NO_DISC:
+            # An initiator has ejected this disc, so the config alone would not change.
+            if context.dry_run:
+                row = change("changed", Subject("disk", name), [Difference("disc", after=shown)])
+                return Outcome(changes=(row,), result=facts)
+            _set_path(context, name, NO_DISC, "", {})
+        result = f'Inserted {shown} into drive "{name}".'
+        if path == NO_DISC:
+            result = f'Ejected the disc from drive "{name}".'
+        return _set_path(context, name, path, result, needs).with_result(**facts)
+
+    def for_web_ui(self, context: ActionContext) -> Self:
+        if self.image is None:
+            return self
+        image = usable_image(context.load(), context.file, self.image)
+        return self.model_copy(update={"image": str(image)})
+
+
+def _set_path(context: ActionContext, name: str, path: str, result: str, needs: Needs) -> Outcome:
+    with context.edit() as edit:
+        edit.document["disks"][require_disk(edit.config, context.file, name)]["path"] = path
+        return context.apply(edit, result, named=needs)
