@@ -40,6 +40,8 @@ _GROUPS = {
     "sign_in_error": _Group.ANONYMOUS,
     "reservation_changed": _Group.SESSIONS,
     "registration_left": _Group.SESSIONS,
+    "write_cache_changed": _Group.SESSIONS,
+    "write_cache_not_saved": _Group.SESSIONS,
     "chap_secret_shown": _Group.SERVER,
     "password_set": _Group.SERVER,
     "signed_in": _Group.SERVER,

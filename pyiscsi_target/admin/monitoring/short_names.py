@@ -34,6 +34,7 @@ def short_names_in(
     for failover in report["failovers"]:
         names.update((failover["from"], failover["to"]))
     for disk in report["disks"]:
+        names.update(disk["write_cache_off_by"])
         reservations = disk["reservations"]
         names.update(one["initiator"] for one in reservations["registrations"])
         names.add(device_name(reservations["reserved_by"] or ""))
