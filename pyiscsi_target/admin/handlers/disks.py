@@ -122,19 +122,14 @@ class DiskRequests:
         return {}
 
     async def _enable_write_cache(self, request: DiskRequest) -> Json:
-        """Override the initiators that keep the write cache of a `disk` off.
-
-        Returns them as `overridden`, and those that may have seen the cache off as `connected`.
-        """
+        """Override the initiators that keep the write cache of a `disk` off."""
         unit = self._unit(request.disk)
-        overridden = sorted(unit.mode.cache_off_by)
-        connected = [] if unit.mode.write_cache_enabled else initiators_of(unit)
         if not request.dry_run:
             try:
-                await change_cache_off_by(unit, remove=overridden)
+                await change_cache_off_by(unit, remove=unit.mode.cache_off_by)
             except StateError as error:
                 raise ControlError(f'disk "{unit.name}": {error}') from error
-        return {"overridden": overridden, "connected": connected}
+        return {}
 
     async def _release_name(self, request: DiskRequest) -> Json:
         """Move the state of the former disk with this name aside, for a new disk."""
