@@ -226,7 +226,9 @@ class DiskOwnership:
         for session in self._connections().sessions.by_tsih.values():
             if session.nexus is not None:
                 name = session.login_result.initiator_name
-                answers = session.connection.silent_s < silence_limit_s
+                answers = any(
+                    one.silent_s < silence_limit_s for one in session.connections.values()
+                )
                 reached[name] = answers or reached.get(name, False)
         return reached
 

@@ -148,7 +148,9 @@ def _print_sessions(sessions: list[Json], names: Mapping[str, str], console: Con
     rows = [
         (
             names[session["initiator"]],
-            session["address"].rpartition(":")[0],
+            ", ".join(
+                one["address"].rpartition(":")[0] for one in session.get("connections", [session])
+            ),
             _age(session["started"]),
             str(session["in_flight"]),
             f"{session['per_second']['commands']:.0f}",

@@ -414,6 +414,13 @@ class TargetConfig(Authentication):
     data_digest: Digest = Field(
         default="offered", description="CRC32C of data: `off`, `offered` or `required`."
     )
+    connections_per_session: int = Field(
+        default=1,
+        ge=1,
+        le=4,  # each may exceed the memory budget by one command
+        description="Maximum number of TCP connections in a session (MC/S). More connections add"
+        " bandwidth, but no redundancy, because the session ends if one is lost.",
+    )
     limits: TargetLimits = Field(
         default=TargetLimits(), description="Negotiated session parameters and session limits."
     )

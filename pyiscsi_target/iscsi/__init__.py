@@ -11,6 +11,7 @@ To learn the protocol, read the modules in this order:
     chap, target.login       authentication and the login stages
     command_window           command ordering and flow control
     target.session           the table of outstanding commands
+    target.session_queue     ordering across several connections
     target.data_out          receiving the data of a write
     target.responses         sending the data of a read and the status of a command
     target.login_responses   sending Login Responses

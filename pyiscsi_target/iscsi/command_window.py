@@ -46,17 +46,46 @@ class CommandWindow:
         inside = serial_distance(cmd_sn, self.expected) < serial_distance(self.limit, self.expected)
         return inside and cmd_sn not in self.early
 
+    def add(self, cmd_sn: int, request: object) -> None:
+        """Add a request, unless the window does not accept it."""
+        if self.accepts(cmd_sn):
+            self.early[cmd_sn] = request
+
+    def take(self) -> object:
+        """Remove and return the request at ExpCmdSN, or None if it has not arrived."""
+        if self.expected not in self.early:
+            return None
+        due = self.early.pop(self.expected)
+        self.expected = (self.expected + 1) & SERIAL_MASK
+        return due
+
+    def skip_aborted(self) -> None:
+        """Move the window past the requests at ExpCmdSN that were aborted before they were due."""
+        while self.early.get(self.expected, True) is None:
+            self.take()
+            self.complete(1)
+
+    @property
+    def first_missing(self) -> int:
+        """The lowest CmdSN that has not arrived."""
+        missing = self.expected
+        while missing in self.early:
+            missing = (missing + 1) & SERIAL_MASK
+        return missing
+
+    def has_gap_before(self, cmd_sn: int) -> bool:
+        """Return whether a lower CmdSN than this one is inside the window and has not arrived."""
+        missing = self.first_missing
+        return 0 < serial_distance(cmd_sn, missing) <= serial_distance(self.limit, missing)
+
     def receive(self, cmd_sn: int, request: object) -> Iterator[object]:
         """Add a request, unless the window does not accept it, and yield all that are now due.
 
         ExpCmdSN advances before each one is yielded, so that its response acknowledges it.
         """
-        if self.accepts(cmd_sn):
-            self.early[cmd_sn] = request
+        self.add(cmd_sn, request)
         while self.expected in self.early:
-            due = self.early.pop(self.expected)
-            self.expected = (self.expected + 1) & SERIAL_MASK
-            yield due
+            yield self.take()
 
     def complete(self, credit: int) -> None:
         """Advance MaxCmdSN for a response: by 1, or by 0 if the command was immediate."""

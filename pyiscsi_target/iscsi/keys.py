@@ -195,6 +195,7 @@ class Limits:
     default_time2wait_s: int = 2
     default_time2retain_s: int = 0
     max_outstanding_r2t: int = 8
+    max_connections: int = 1
 
     def offers(self) -> dict[str, Value]:
         """Return our offer for each negotiated key.
@@ -205,7 +206,7 @@ class Limits:
         return {
             "HeaderDigest": self.header_digest,
             "DataDigest": self.data_digest,
-            "MaxConnections": 1,
+            "MaxConnections": self.max_connections,
             "InitialR2T": self.initial_r2t,
             "ImmediateData": self.immediate_data,
             "MaxBurstLength": self.max_burst_length,
@@ -240,6 +241,7 @@ class Parameters:
     default_time2retain_s: int = 20
     max_outstanding_r2t: int = 1
     protocol_level: int = 1
+    max_connections: int = 1
 
     def record(self, name: str, value: Value) -> None:
         """Record the result of a negotiation."""
@@ -255,6 +257,7 @@ class Parameters:
 _ATTRIBUTE = {
     "HeaderDigest": "header_digest",
     "DataDigest": "data_digest",
+    "MaxConnections": "max_connections",
     "InitialR2T": "initial_r2t",
     "ImmediateData": "immediate_data",
     "MaxBurstLength": "max_burst_length",

@@ -74,6 +74,10 @@ _WELL_KNOWN: _Answers = {
 }
 
 
+def _every(task: Task) -> bool:
+    return True
+
+
 class TargetDevice:
     """One iSCSI target, for all its nexuses.
 
@@ -122,25 +126,29 @@ class TargetDevice:
             _abort(lu, nexus)
             lu.detach(nexus)
 
-    def abort_tasks(self, nexus: Nexus, luns: Iterable[int] = ()) -> None:
-        """Abort all tasks of a nexus without a response, because its connection was replaced.
+    def abort_tasks(
+        self, nexus: Nexus, luns: Iterable[int] = (), chosen: Callable[[Task], bool] = _every
+    ) -> None:
+        """Abort tasks of a nexus without a response, because their connection has left it.
 
         `luns` are those of the terminated commands. Each gets a unit attention (RFC 7143 11.14.5).
         """
         for lu in self._attached.get(nexus, ()):
-            _abort(lu, nexus)
+            _abort(lu, nexus, chosen)
         for lu in filter(None, (unit_at(nexus, lun) for lun in luns)):
             lu.attentions.establish(nexus, Asc.SOME_COMMANDS_CLEARED_BY_ISCSI_PROTOCOL_EVENT)
 
-    def set_in_doubt(self, nexus: Nexus, is_doubtful: bool) -> None:
+    def set_in_doubt(
+        self, nexus: Nexus, is_doubtful: bool, chosen: Callable[[Task], bool] = _every
+    ) -> None:
         """Set whether the initiator may have abandoned the nexus and retried on another path.
 
         While it is in doubt, its running writes are stale, and it must retry new ones.
         """
-        nexus.in_doubt = is_doubtful
+        nexus.in_doubt = chosen if is_doubtful else None
         if is_doubtful:
             for lu in self._attached.get(nexus, ()):
-                tasks = lu.tasks.select(lambda task: task.nexus is nexus)
+                tasks = lu.tasks.select(lambda task: task.nexus is nexus and chosen(task))
                 lu.tasks.mark_stale(tasks, rest=retry_command)
 
     def luns_changed(self, nexus: MappedNexus) -> set[LogicalUnit]:
@@ -250,8 +258,8 @@ def _refusal_without_unit(well_known: bool) -> ScsiError:
     return ScsiError(SenseKey.ILLEGAL_REQUEST, asc)
 
 
-def _abort(lu: LogicalUnit, nexus: Nexus) -> None:
-    lu.abort(lu.tasks.select(lambda task: task.nexus is nexus))
+def _abort(lu: LogicalUnit, nexus: Nexus, chosen: Callable[[Task], bool] = _every) -> None:
+    lu.abort(lu.tasks.select(lambda task: task.nexus is nexus and chosen(task)))
 
 
 async def leave(units: Iterable[LogicalUnit], nexus: Nexus) -> None:

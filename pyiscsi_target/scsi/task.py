@@ -131,7 +131,8 @@ class Nexus:
         self.luns = luns  # its logical units, which `logical_unit.MappedNexus` gives their type
         self.lost_luns: dict[int, str] = {}  # the disks that were unmapped during the session
         self.limit: Throttle | None = None  # the initiator's own
-        self.in_doubt = False  # the initiator may have abandoned it (`TargetDevice.set_in_doubt`)
+        # Selects the tasks that the initiator may have abandoned (`TargetDevice.set_in_doubt`)
+        self.in_doubt: Callable[[Task], bool] | None = None
         self.waited_s = 0.0  # as in `Statistics`
         self.copies: dict[bytes, CopyResult] = {}  # by list identifier
 

@@ -5,7 +5,8 @@ the command's entry in the session's table for as long as it has to wait.
 """
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Mapping
+from functools import partial
 from typing import Any, Protocol
 
 from ..iscsi.constants import FINAL, CommandFlag
@@ -31,6 +32,11 @@ _SIMPLE_WRITE = _IGNORED_FLAGS | int(CommandFlag.WRITE)
 _ABORTED_SENSE = encode_sense(
     ScsiError(SenseKey.ABORTED_COMMAND, Asc.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR), descriptor=False
 )
+
+
+def _came_on(cids: set[int], commands: Mapping[int, Command], task: Task) -> bool:
+    """Return whether the command of a task came on one of these connections."""
+    return task.tag in commands and commands[task.tag].cid in cids
 
 
 class CommandOwner(Protocol):
@@ -64,7 +70,9 @@ class Commands:
         "_owner",
         "_reactor",
         "device",
+        "in_doubt",
         "nexus",
+        "siblings",
         "submitted",
     )
 
@@ -86,6 +94,8 @@ class Commands:
         self._fast_path = FastPath(nexus, memory, self._complete_submitted)
         self.submitted = 0  # the number of `SubmittedTask`s, including aborted ones
         self._idle: asyncio.Future[None] | None = None
+        self.siblings: Mapping[int, Commands] = {}  # by CID, if the session has several connections
+        self.in_doubt = False
 
     def execute(self, command: Command) -> None:
         """Execute a command that has all its data, and respond now or later."""
@@ -292,10 +302,27 @@ class Commands:
         )
         for command, task in tasks.items():
             if task.aborted:
-                self._end_aborted(command, task)
+                self.siblings.get(command.cid, self)._end_aborted(command, task)
             elif task is not command.task:
                 self.device.finish(task)
         return response
+
+    def terminate(self) -> None:
+        """Abort the commands of this connection, which leaves a session that continues."""
+        commands = self._engine.session.commands_of(self._engine.cid)
+        tags, luns = {one.itt for one in commands}, [one.lun for one in commands]
+        self.device.abort_tasks(self.nexus, luns, lambda task: task.tag in tags)
+        self.set_in_doubt(False)
+
+    def set_in_doubt(self, is_doubtful: bool) -> None:
+        """Set whether the initiator may have abandoned the commands of this connection."""
+        self.in_doubt = is_doubtful
+        if not self.siblings:
+            self.device.set_in_doubt(self.nexus, is_doubtful)
+            return
+        cids = {cid for cid, sibling in self.siblings.items() if sibling.in_doubt}
+        chosen = partial(_came_on, cids, self._engine.session.commands)
+        self.device.set_in_doubt(self.nexus, bool(cids), chosen)
 
     def _end_aborted(self, command: Command, task: Task) -> None:
         """End an aborted command. It gets a response only if another nexus aborted it and TAS=1."""

@@ -19,6 +19,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any
 
 from ..config.model import ServerConfig
+from ..iscsi.constants import RESERVED_TAG, LogoutReason
 from ..iscsi.constants import TaskManagementResponse as ResponseCode
 from ..iscsi.framing import BufferPool
 from ..iscsi.target.connection import TargetConnection
@@ -36,6 +37,7 @@ from ..iscsi.target.events import (
     TransferRequested,
 )
 from ..iscsi.target.login import LoginError
+from ..iscsi.target.session_queue import Request
 from ..log import log_event
 from ..scsi.task import Nexus
 from ..scsi.task_management import TaskManagementFunction as Function
@@ -43,6 +45,7 @@ from ..scsi.task_management import TaskManagementResponse as Response
 from ..util.event_loop import running_reactor
 from .close_reason import CloseReason, reason_for
 from .commands import Commands
+from .connection_group import ConnectionGroup
 from .connection_owner import ConnectionOwner, OpenSession
 from .limits.backlog import Backlog, can_wait, command_of, disk_of, length_of
 from .limits.connection_memory import ConnectionMemory
@@ -86,6 +89,7 @@ class Connection:
         self._memory = ConnectionMemory(arenas, budget, self.schedule_slice, self._disk_in_use)
         self._send = sender_of(accepted)
         self._session: OpenSession | None = None
+        self._group: ConnectionGroup | None = None  # once its session has had several connections
         self._nexus: Nexus | None = None
         self._commands: Commands | None = None  # only in a normal session
         self._execute: Callable[[Command], None] = _refuse  # `Commands.execute` in a normal session
@@ -222,7 +226,8 @@ class Connection:
 
     def _disk_in_use(self) -> object:
         """Return the disk of the oldest command that is outstanding or partly received."""
-        oldest = next(iter(self._engine.session.commands.values()), None)
+        commands, cid = self._engine.session.commands.values(), self._engine.cid
+        oldest = next((command for command in commands if command.cid == cid), None)
         lun = oldest.lun if oldest is not None else self._engine.unfinished_lun()
         return disk_of(self._nexus, lun)
 
@@ -240,11 +245,14 @@ class Connection:
             or engine.unread
             or engine.session.window.early
             or memory.budget.short
+            or self._group
         ):
             return  # the common case: nothing is left to do
         if self._frozen:
             return
         self._handle_backlog()
+        if self._group is not None:
+            self._group.advance(self, self._slice_is_over)
         if self.closed or self.closing or not self._may_read():
             self._leave_unread()
         elif engine.unread:  # buffered PDUs come first
@@ -270,8 +278,13 @@ class Connection:
     def _may_read(self) -> bool:
         """Return whether the backlog is short enough, and there is memory for more data."""
         backlog = self._backlog
-        waiting_length = backlog.data_length + self._engine.session.early_length
-        return len(backlog) <= BACKLOG_MAX and self._memory.may_read(waiting_length, bool(backlog))
+        return len(backlog) <= BACKLOG_MAX and self._memory.may_read(
+            self._waiting_length(), bool(backlog)
+        )
+
+    def _waiting_length(self) -> int:
+        """Return the bytes of data that have arrived for commands that have not started."""
+        return self._backlog.data_length + self._engine.session.early_length(self._engine.cid)
 
     def _stop_reading(self) -> None:
         if self._reading:
@@ -392,6 +405,9 @@ class Connection:
         self._log(logging.INFO, "task_management", function=function.name.lower(), lun=lun)
         response = commands.manage(function, event)
         self._backlog.remove_aborted()
+        for sibling in self._siblings():
+            sibling._backlog.remove_aborted()
+            sibling.schedule_slice()
         self._engine.task_management_response(event, ResponseCode(response.value))
         if function is Function.TARGET_COLD_RESET and response is Response.FUNCTION_COMPLETE:
             # Scheduled as the next time slice, so that no buffered command runs before it.
@@ -432,6 +448,13 @@ class Connection:
             )
             self._execute = self._commands.execute
         self._engine.accept_session(session.tsih, session.protocol)
+        if (queue := session.protocol.queue) is not None:
+            group = self._siblings()[0]._group or ConnectionGroup(queue)
+            for cid, member in session.connections.items():
+                member._group = group
+                group.add(cid, member, member._commands, member._memory.share)
+        if self._commands is not None:
+            self._commands.set_in_doubt(False)  # the doubt about a replaced connection
         parameters = login_result.parameters
         self._log(
             logging.INFO,
@@ -449,6 +472,14 @@ class Connection:
     def _on_logout_requested(self, event: LogoutRequested) -> None:
         """Confirm a logout. Running commands get no response (RFC 7143 section 11.14)."""
         self._log(logging.INFO, "logout", reason=event.reason.name.lower())
+        if event.reason is LogoutReason.CLOSE_SESSION:
+            self._close_siblings(CloseReason.DONE)
+        elif event.cid != self._engine.cid:
+            self._close_siblings(CloseReason.DONE, only=event.cid)
+            self._engine.accept_logout(event)
+            return
+        elif self._siblings():
+            self._leave_session()
         self._engine.accept_logout(event)
         self._close_when_sent()
 
@@ -480,11 +511,55 @@ class Connection:
             self._engine.announce_drop()
             self._flush()
 
-    # Statistics
+    # Several connections in a session (`connection_group.Member`)
 
     @property
-    def commands_in_flight(self) -> int:
-        return self._engine.session.window.outstanding
+    def can_start(self) -> bool:
+        return not (self._backlog or self._frozen or self.closing)
+
+    @property
+    def has_responses(self) -> bool:
+        return bool(self._engine.outgoing) and not self._writing
+
+    def start(self, request: Command | Request) -> None:
+        now_s = self._loop.time()
+        if now_s - self._liveness.checked_at_s > DOUBT_S:  # the server was paused
+            self._check_liveness(now_s)
+        if now_s - self._slice_began_s > 2 * TIME_SLICE_S:  # it runs in another's time slice
+            self._slice_began_s = now_s
+        if not self.closed:
+            self._handle(self._engine.deliver(request))
+
+    def _siblings(self) -> list["Connection"]:
+        """Return the other connections of the session."""
+        connections = self._session.connections.values() if self._session is not None else ()
+        return [other for other in connections if other is not self]
+
+    def _close_siblings(self, reason: CloseReason | str, only: int | None = None) -> None:
+        for sibling in self._siblings():
+            if only in (None, sibling._engine.cid):
+                sibling.remove_from_session(reason)
+
+    def remove_from_session(self, reason: CloseReason | str) -> None:
+        """Close this connection and abort its commands, but keep the session."""
+        self._leave_session()
+        self.close(reason)
+
+    def _leave_session(self) -> None:
+        assert self._session is not None
+        assert self._commands is not None
+        self._commands.terminate()
+        self._session.remove(self._engine.cid)
+        self._session = None
+        self._leave_group()
+        self._engine.leave_session()
+
+    def _leave_group(self) -> None:
+        if self._group is not None:
+            self._group.remove(self._engine.cid)
+            self._group = None
+
+    # Statistics
 
     @property
     def silent_s(self) -> float:
@@ -492,13 +567,8 @@ class Connection:
         is_known = self._reading or self._writing
         return self._loop.time() - self._received_at_s if is_known else 0.0
 
-    def counters(self) -> dict[str, float]:
-        """Return the totals of this connection. None of them is counted on the fast path."""
-        return {
-            "commands": self._engine.session.window.count(),
-            "waited_s": self._nexus.waited_s if self._nexus is not None else 0.0,
-            **bytes_moved(self._socket),
-        }
+    def bytes_moved(self) -> Mapping[str, int]:
+        return bytes_moved(self._socket)
 
     def tcp_state(self) -> TcpState | None:
         return tcp_state(self._socket)
@@ -509,13 +579,11 @@ class Connection:
         """Free unused memory, ping the initiator and apply the timeouts. Called every second."""
         silent_s = now_s - self._received_at_s
         if self._memory.share.room > OWN_LENGTH and silent_s > IDLE_S:
-            self._memory.release_unused(
-                self._backlog.data_length + self._engine.session.early_length
-            )
+            self._memory.release_unused(self._waiting_length())
         self._check_liveness(now_s)
         if self.closed or not (self._reading or self._writing or self.closing):
             return  # silence means nothing while the server is not reading
-        if self._session is None:
+        if self._session is None and self._nexus is None:
             if now_s - self._opened_at_s > server.login_timeout_s:
                 log_event(_log, logging.WARNING, "login_timeout", peer=self.peer)
                 self.close(CloseReason.LOGIN_TIMEOUT)
@@ -531,7 +599,9 @@ class Connection:
 
     def _stalled(self, now_s: float, timeout_s: float) -> CloseReason | None:
         """Return what the initiator has stalled on for longer than `timeout_s`, if anything."""
-        owed = self._engine.session.awaited() if self._reading else {}
+        owed = self._engine.session.awaited(self._engine.cid) if self._reading else {}
+        if not all(sibling._reading for sibling in self._siblings()):
+            owed.pop(RESERVED_TAG, None)  # the missing command may be in its socket
         return self._stalls.overdue(now_s, timeout_s, unread=self._writing, owed=owed)
 
     def _ping(self, now_s: float) -> None:
@@ -548,14 +618,14 @@ class Connection:
         liveness.checked(now_s)
         if commands is None or self.closed or self.closing:
             return
-        waits = bool(self._engine.session.commands)
+        waits = self._engine.session.is_waiting(self._engine.cid)
         if self._reading and liveness.needs_ping(now_s, self._received_at_s, waits=waits):
             liveness.pinged(now_s)
             self._engine.ping(again=True)
             self._flush()
         is_doubtful = liveness.is_doubtful(now_s, self._received_at_s, waits=waits)
-        if is_doubtful != commands.nexus.in_doubt:
-            commands.device.set_in_doubt(commands.nexus, is_doubtful)
+        if is_doubtful != commands.in_doubt and not self.closed:
+            commands.set_in_doubt(is_doubtful)
 
     # Closing
 
@@ -565,7 +635,7 @@ class Connection:
         self._stop_reading()
 
     def close(self, reason: CloseReason | str, *, nexus_lost: bool = True) -> None:
-        """Close the socket and abort the outstanding commands. Idempotent.
+        """Close the socket and the session, and abort the outstanding commands. Idempotent.
 
         A `reason` that is plain text describes an administrative action, and is only logged.
         """
@@ -580,6 +650,8 @@ class Connection:
         if (session := self._session) is not None:
             if self._nexus is not None and not self.closing:  # discovery sessions are not reported
                 self._log(logging.WARNING, "connection_lost", reason=str(reason))
+            self._close_siblings(reason)
+            self._leave_group()
             self._session = None  # breaks a reference cycle
             self._owner.session_closed(session.tsih, reason, nexus_lost=nexus_lost)
         self._memory.close()

@@ -1,6 +1,6 @@
 """What a connection needs from the server. `connections` and `sessions` implement it."""
 
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from ..iscsi.target.events import LoginFailed, LoginHeld
 from ..iscsi.target.login import LoginResult
@@ -21,6 +21,11 @@ class OpenSession(Protocol):
     protocol: TargetSession
     device: TargetDevice | None
     nexus: MappedNexus | None
+    connections: dict[int, Any]  # by CID; this module must not import their class
+
+    def remove(self, cid: int) -> None:
+        """Remove a connection from a session that has others."""
+        ...
 
     @property
     def log_fields(self) -> dict[str, str]: ...
@@ -42,7 +47,7 @@ class ConnectionOwner(Protocol[_C]):
     def login_refused(self, event: LoginFailed, peer: Peer) -> None: ...
 
     def session_closed(self, tsih: int, reason: CloseReason | str, *, nexus_lost: bool) -> None:
-        """Abort the commands of a session whose connection has closed. Some may keep running."""
+        """Abort the commands of a session whose last connection has closed. Some may still run."""
         ...
 
     def connection_closed(self, connection: _C) -> None:

@@ -287,10 +287,10 @@ class Connections:
 
         Returns the number of sessions that were closed.
         """
-        connections = self._connections_of(initiator)
-        for connection in connections:
+        before = len(self.sessions.by_tsih)
+        for connection in self._connections_of(initiator):
             connection.close(CloseReason.INJECTED_DROP)
-        return len(connections)
+        return before - len(self.sessions.by_tsih)
 
     def corrupt(self, initiator: str | None = None) -> int:
         """Send a wrong digest with the next data on each connection of an initiator, or of all.
@@ -319,7 +319,8 @@ class Connections:
 
     def _connections_where(self, wanted: Callable[[Session], bool]) -> list[Connection]:
         """Return the connections of the sessions that are `wanted`."""
-        return [session.connection for session in self.sessions.by_tsih.values() if wanted(session)]
+        sessions = filter(wanted, self.sessions.by_tsih.values())
+        return [one for session in sessions for one in session.connections.values()]
 
     # Timers
 
@@ -362,7 +363,7 @@ class Connections:
 
     async def end_sessions(self, sessions: Iterable[Session], reason: str) -> None:
         """Request logouts, close the sessions that remain, and wait for all their commands."""
-        ending = {session.connection for session in sessions}
+        ending = {one for session in sessions for one in session.connections.values()}
         for connection in ending:
             connection.request_logout(round(LOGOUT_TIMEOUT_S))
         await self.wait_until_ended(LOGOUT_TIMEOUT_S, ending)

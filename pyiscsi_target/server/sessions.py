@@ -29,12 +29,30 @@ class Session:
 
     tsih: int
     login_result: LoginResult
-    connection: Connection
-    address: str
+    connections: dict[int, Connection]  # by CID, oldest first
+    address: str  # of the first connection
     protocol: TargetSession  # its command window, keys and outstanding commands
     device: TargetDevice | None = None
     nexus: MappedNexus | None = None
     started_s: float = field(default_factory=time.time)
+    _former_bytes: Counter[str] = field(default_factory=Counter)  # of connections that have left
+
+    @property
+    def connection(self) -> Connection:
+        """The oldest connection. Closing any connection closes the session."""
+        return next(iter(self.connections.values()))
+
+    def remove(self, cid: int) -> None:
+        """Remove a connection from a session that has others."""
+        self._former_bytes.update(self.connections.pop(cid).bytes_moved())
+
+    def counters(self) -> dict[str, float]:
+        """Return the totals of the session. None of them is counted on the fast path."""
+        moved = self._former_bytes.copy()
+        for connection in self.connections.values():
+            moved.update(connection.bytes_moved())
+        waited_s = self.nexus.waited_s if self.nexus is not None else 0.0
+        return {"commands": self.protocol.window.count(), "waited_s": waited_s, **moved}
 
     @property
     def key(self) -> SessionKey:
@@ -71,18 +89,21 @@ class SessionRegistry:
         return dict(Counter(s.login_result.options.name or "" for s in list(self.by_key.values())))
 
     def open(self, login_result: LoginResult, connection: Connection, address: str) -> Session:
-        """Open the session that a login has negotiated, and close the one that it replaces.
+        """Open or join the session that a login has negotiated, and close what it replaces.
 
         Raises LoginError.
         """
         key = session_key(login_result)
         kept = self._session_to_keep(login_result, key)
+        if kept is not None and kept.connections.keys() != {login_result.cid}:
+            self._join(kept, login_result, connection, address)
+            return kept
         if (old := self.by_key.get(key)) is not None:
             old.connection.close(CloseReason.REINSTATED, nexus_lost=kept is None)
         session = Session(
             tsih=kept.tsih if kept is not None else self._new_tsih(login_result, address),
             login_result=login_result,
-            connection=connection,
+            connections={login_result.cid: connection},
             address=address,
             protocol=kept.protocol if kept is not None else TargetSession(login_result.parameters),
         )
@@ -97,9 +118,24 @@ class SessionRegistry:
         session = self.by_tsih.get(login_result.tsih)
         if session is None or session.key != key:
             raise LoginError(LoginStatus.SESSION_DOES_NOT_EXIST, f"no session {login_result.tsih}")
-        if session.login_result.cid != login_result.cid:
-            raise LoginError(LoginStatus.TOO_MANY_CONNECTIONS, "MaxConnections is 1")
         return session
+
+    def _join(self, session: Session, login: LoginResult, new: Connection, address: str) -> None:
+        """Add a connection to a session, in place of the one with the same CID if there is one."""
+        limit = session.protocol.parameters.max_connections
+        old = session.connections.get(login.cid)
+        if session.nexus is None or (old is None and len(session.connections) >= limit):
+            message = f"MaxConnections is {limit}; see connections_per_session of the target"
+            raise LoginError(LoginStatus.TOO_MANY_CONNECTIONS, message)
+        if any(one.closing for one in session.connections.values()):
+            raise LoginError(LoginStatus.SESSION_DOES_NOT_EXIST, "its session is closing")
+        luns = self.running.luns_for(login.options.name or "", login.initiator_name, address)
+        if luns != session.nexus.luns:
+            message = "this address gets other LUNs than the session that it tried to join"
+            raise LoginError(LoginStatus.AUTHORIZATION_FAILURE, message)
+        if old is not None:
+            old.remove_from_session(CloseReason.REINSTATED)
+        session.connections[login.cid] = new
 
     def _new_tsih(self, login_result: LoginResult, address: str) -> int:
         if len(self.by_tsih) >= TSIH_MAX:

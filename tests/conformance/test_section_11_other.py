@@ -311,7 +311,7 @@ class TestLogout:
         peer = logged_in(cid=3)
         assert self.log_out(peer, reason, 3).response == 0
         assert peer.closed
-        assert peer.target.events[-1] == LogoutRequested(9, reason)
+        assert peer.target.events[-1] == LogoutRequested(9, reason, 3)
 
     def test_11_15_1_logout_of_an_unknown_cid_fails(self):
         """RFC 7143 11.15.1: A logout of an unknown connection gets the response "CID not found"."""

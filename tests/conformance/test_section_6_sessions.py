@@ -136,7 +136,7 @@ def test_6_3_4_connection_reinstatement_keeps_the_nexus():
 
 
 def test_6_3_1_second_connection_is_rejected():
-    """RFC 7143 13.2: A session has at most MaxConnections connections."""
+    """RFC 7143 13.2: By default, a session has one connection."""
     server = Server()
     first = server.log_in(cid=1)
     assert failure_status(server, ISID, tsih_of(first), 2) == LoginStatus.TOO_MANY_CONNECTIONS

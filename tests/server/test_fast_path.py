@@ -184,7 +184,7 @@ CHANGES: Mapping[str, Change] = {
     "read-only": setting(of_disk, "read_only", True),
     "write protection": setting(lambda scenario: scenario.lu.mode, "software_write_protect", True),
     "no write cache": setting(lambda scenario: scenario.lu.mode, "write_cache_enabled", False),
-    "a path in doubt": setting(lambda scenario: scenario.nexus, "in_doubt", True),
+    "a path in doubt": setting(lambda scenario: scenario.nexus, "in_doubt", lambda _: bool),
     "another host has written": setting(lambda scenario: scenario.lu.writing_hosts, "last", OTHER),
     "a fault": fault,
     "a limit": limit,

@@ -142,6 +142,16 @@ class DiskReport(Activity):
 
 
 @_described
+class ConnectionReport(TypedDict):
+    """A TCP connection of a session."""
+
+    address: str
+    """the initiator's address and port"""
+    portal: str
+    """the portal to which it is connected"""
+
+
+@_described
 class SessionReport(Activity):
     """A session of an initiator on a target."""
 
@@ -156,6 +166,8 @@ class SessionReport(Activity):
     """the initiator's address and port"""
     portal: str
     """the portal to which it is connected"""
+    connections: list[ConnectionReport]
+    """all its connections; `address` and `portal` are those of the first"""
     parameters: dict[str, str | int | bool | None]
     """the negotiated parameters (RFC 7143 section 13); lengths are in bytes"""
     in_flight: int

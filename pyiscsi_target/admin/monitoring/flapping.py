@@ -8,7 +8,7 @@ initiator keeps sending but never acknowledges the data.
 import ipaddress
 import shlex
 from collections import deque
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from ...server.close_reason import PATH_FAILURES, CloseReason
@@ -57,7 +57,7 @@ class FlappingPath:
 
 @dataclass(slots=True)
 class _Traffic:
-    """The TCP activity of a session as of the last update."""
+    """The TCP activity of a connection as of the last update."""
 
     state: TcpState
     received_at_s: float
@@ -70,19 +70,19 @@ class FlappingPaths:
 
     def __init__(self) -> None:
         self._hosts: dict[tuple[str, str], FlappingPath] = {}
-        self._traffic: dict[Hashable, _Traffic] = {}
+        self._traffic: dict[Connection, _Traffic] = {}
         self._now_s = 0.0  # of the last update
 
-    def update(self, sessions: Iterable[tuple[Session, Connection]], now_s: float) -> None:
+    def update(self, sessions: Iterable[Session], now_s: float) -> None:
         """Compare each connection's TCP state with the previous one. Called every second."""
         self._now_s = now_s
         before, self._traffic = self._traffic, {}
-        for session, connection in sessions:
-            state = connection.tcp_state()
-            if state is not None:
-                traffic = before.get(_key(session)) or _Traffic(state, now_s, state.received_bytes)
-                self._traffic[_key(session)] = traffic
-                self._compare(session, connection, traffic, state)
+        for session in sessions:
+            for connection in session.connections.values():
+                if (state := connection.tcp_state()) is not None:
+                    traffic = before.get(connection) or _Traffic(state, now_s, state.received_bytes)
+                    self._traffic[connection] = traffic
+                    self._compare(session, connection, traffic, state)
         for key in [key for key, host in self._hosts.items() if host.forget(now_s - WINDOW_S)]:
             del self._hosts[key]
 
@@ -111,7 +111,7 @@ class FlappingPaths:
         """Record a session that ended without a logout."""
         if session.login_result.isid.startswith(_IPXE_ISID):
             return  # it abandons its connection at every boot; `_compare` detects a wrong MTU
-        traffic = self._traffic.get(_key(session))
+        traffic = self._traffic.get(connection)
         is_replaced = (  # the initiator reconnected before the server noticed the failure
             reason == CloseReason.REINSTATED
             and traffic is not None
@@ -139,8 +139,4 @@ class FlappingPaths:
 def _name_and_address(session: Session, connection: Connection) -> tuple[str, str]:
     """Return the initiator name and address, including the zone of a link-local address."""
     interface = "".join(connection.peer.local_address.partition("%")[1:])
-    return session.login_result.initiator_name, session.address + interface
-
-
-def _key(session: Session) -> Hashable:
-    return session.tsih, session.started_s
+    return session.login_result.initiator_name, connection.peer.address + interface

@@ -9,7 +9,6 @@ from ...iscsi.constants import LoginStatus
 from ...iscsi.target.login import CHAP_NOT_CONFIGURED, CHAP_REQUIRED, NO_TARGET
 from ...log import iso_time
 from ...server.access.denied_logins import DeniedLogin
-from ...server.connection import Connection
 from ...server.connections import Connections
 from ...server.running_config import RunningConfig
 from ...server.sessions import Session
@@ -51,11 +50,11 @@ class HostProblems:
         connections.on_lost = self.flapping.closed
         self.lost_writes = lost_writes
 
-    def update(self, sessions: Sequence[tuple[Session, Connection]], now_s: float) -> None:
+    def update(self, sessions: Sequence[Session], now_s: float) -> None:
         """Record the current sessions. Called every second."""
-        self.names.update((session for session, _ in sessions), now_s)
+        self.names.update(sessions, now_s)
         self.flapping.update(sessions, now_s)
-        self.lost_writes.update((session for session, _ in sessions), now_s)
+        self.lost_writes.update(sessions, now_s)
 
     def find(self) -> Iterator[Problem]:
         yield from self._lost_writes()

@@ -21,7 +21,6 @@ from ...scsi.logical_unit import MappedNexus
 from ...scsi.monitoring.failovers import KEPT, Failover
 from ...scsi.monitoring.statistics import FINE_DURATIONS_S, Durations
 from ...scsi.transport_ids import device_name
-from ...server.connection import Connection
 from ...server.connections import Connections
 from ...server.running_config import RunningConfig
 from ...server.sessions import Session
@@ -117,7 +116,7 @@ class ServerStatus:
         self.samples.add(now_s, time.time())
         self._rates.sample(now_s)
         sessions = [*self._sessions()]
-        self._learn_aliases(session for session, _ in sessions)
+        self._learn_aliases(sessions)
         self._initiators.update(sessions, now_s)
         events = self._events.later_than(self._last_event)
         if events:
@@ -143,15 +142,15 @@ class ServerStatus:
         counted: dict[Hashable, Counters] = {
             name: disk_counters(unit) for name, unit in self._disks.units.items()
         }
-        for session, connection in self._sessions():
-            counted[_key(session)] = connection.counters()
+        for session in self._sessions():
+            counted[_key(session)] = session.counters()
         return counted
 
-    def _sessions(self) -> Iterable[tuple[Session, Connection]]:
-        """Yield the normal (not discovery) sessions with their connections."""
+    def _sessions(self) -> Iterable[Session]:
+        """Yield the normal (not discovery) sessions."""
         for session in self._connections.sessions.by_tsih.values():
             if session.nexus is not None:
-                yield session, session.connection
+                yield session
 
     # The report
 
@@ -180,7 +179,7 @@ class ServerStatus:
         sessions, problems = list(self._sessions()), self.problems.find()
         gateways = self._gateways()
         disks = [self._disk(disk, now_s) for disk in self._disks.by_name.values()]
-        connected = {session.login_result.initiator_name for session, _ in sessions}
+        connected = {session.login_result.initiator_name for session in sessions}
         report: StatusReport = {
             "time": iso_time(time.time()),
             "server": {
@@ -206,7 +205,7 @@ class ServerStatus:
                 for name, target in self._running.config.targets.items()
             ],
             "disks": disks,
-            "sessions": [self._session(*one, now_s) for one in sessions],
+            "sessions": [self._session(one, now_s) for one in sessions],
             "aliases": self._aliases,
             "short_names": {},
             "missing": self._missing(connected),
@@ -254,8 +253,8 @@ class ServerStatus:
             **self._rates.describe(disk.name, disk_counters(unit), now_s),
         }
 
-    def _session(self, session: Session, connection: Connection, now_s: float) -> SessionReport:
-        login_result, peer, nexus = session.login_result, connection.peer, session.nexus
+    def _session(self, session: Session, now_s: float) -> SessionReport:
+        login_result, peer, nexus = session.login_result, session.connection.peer, session.nexus
         return {
             "initiator": login_result.initiator_name,
             "initiator_port": login_result.initiator_port_name,
@@ -264,12 +263,16 @@ class ServerStatus:
             "started": iso_time(session.started_s),
             "address": str(peer),
             "portal": str(peer.local_endpoint),
+            "connections": [
+                {"address": str(one.peer), "portal": str(one.peer.local_endpoint)}
+                for one in session.connections.values()
+            ],
             "parameters": {
                 **{name: getattr(login_result.parameters, name) for name in _PARAMETERS},
                 "chap_user": login_result.chap_user,
             },
-            "in_flight": connection.commands_in_flight,
-            **self._rates.describe(_key(session), connection.counters(), now_s),
+            "in_flight": session.protocol.window.outstanding,
+            **self._rates.describe(_key(session), session.counters(), now_s),
         }
 
     def _failovers(self) -> list[FailoverReport]:

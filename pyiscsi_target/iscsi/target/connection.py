@@ -20,12 +20,14 @@ A SCSI command takes these steps:
                                          v                     |
                                   TransferRequested --> solicit() --> R2T
 
+If the session has several connections, `receive` leaves commands in `session.queue`. The owner
+takes them from there, and passes each to `deliver` of its connection.
+
 The engine does not execute commands and has no clock, so the owner decides when to `ping`.
 """
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple
 
 from ..command_window import serial_distance
 from ..constants import (
@@ -65,6 +67,7 @@ from ..pdu import (
 )
 from ..text import ProtocolError
 from .data_out import (
+    COMMAND_CLEARED,
     PROTOCOL_SERVICE_CRC_ERROR,
     Command,
     Transfer,
@@ -88,6 +91,7 @@ from .login import LOGIN_SEGMENT_LENGTH, LoginPolicy, LoginResult
 from .login_responses import LoginPhase
 from .responses import Buffer, ResponseWriter
 from .session import TargetSession
+from .session_queue import ABORTS_TASK_SETS, Request
 from .text_exchange import TextExchange
 
 CHECK_CONDITION = 0x02  # the SCSI status for transport errors
@@ -102,14 +106,6 @@ _WRITE_AND_FINAL = _WRITE | FINAL
 _SCSI_COMMAND = int(Opcode.SCSI_COMMAND)
 _unpack_command = ScsiCommand.LAYOUT.unpack_from
 _unpack_data_out = DataOut.LAYOUT.unpack_from
-
-
-class _Request(NamedTuple):
-    """A request other than a SCSI command, copied out of the receive buffer."""
-
-    pdu: TaskManagementRequest | NopOut | TextRequest | LogoutRequest
-    header: bytes
-    data: bytes
 
 
 class TargetConnection:
@@ -136,6 +132,7 @@ class TargetConnection:
         self._ping_ttt = RESERVED_TAG  # of the ping that has no reply yet
         self._ping_stat_sn = 0
         self.login_result: LoginResult | None = None
+        self.cid = 0
         self._stopped = False
         self.unread = False  # whether `receive(0)` may find more PDUs
         # The owner calls these directly, which saves a delegating call per command.
@@ -182,7 +179,7 @@ class TargetConnection:
                     else flags & _READ_OR_WRITE == _READ
                 )
             ):
-                commands[itt] = command = Command(itt, lun, cdb, flags, expected, cmd_sn)
+                commands[itt] = command = Command(itt, lun, cdb, flags, expected, cmd_sn, self.cid)
                 if data is not None:
                     command.data.append(data)
                 window.expected = (cmd_sn + 1) & SERIAL_MASK
@@ -204,7 +201,8 @@ class TargetConnection:
 
     def _inlined_opcode(self) -> int | None:
         """Return the opcode of SCSI Command, or None if all commands need `_read_command` now."""
-        is_special = self.session.window.early or self._ping_ttt != RESERVED_TAG
+        session = self.session
+        is_special = session.window.early or session.queue or self._ping_ttt != RESERVED_TAG
         return None if is_special or self._readers is not _NORMAL_READERS else _SCSI_COMMAND
 
     def _fail(self, error: ProtocolError, position: int | None) -> None:
@@ -235,23 +233,37 @@ class TargetConnection:
             return False
         return True
 
-    def _enqueue(self, opcode: int, cmd_sn: int, request: Command | _Request | None) -> None:
+    def _enqueue(self, opcode: int, cmd_sn: int, request: Command | Request | None) -> None:
         """Deliver an immediate request now, and any other in CmdSN order."""
         window = self.session.window
-        for due in [request] if opcode & IMMEDIATE else window.receive(cmd_sn, request):
-            match due:
-                case Command():
-                    self._deliver_command(due)
-                case _Request(TaskManagementRequest() as pdu):
-                    self._manage_tasks(pdu)
-                case _Request(NopOut() as pdu, _, data):
-                    self._echo(pdu, data)
-                case _Request(TextRequest() as pdu, header, data):
-                    self._exchange_text(pdu, data, header)
-                case _Request(LogoutRequest() as pdu):
-                    self._log_out(pdu)
-                case _:  # aborted before it was due
-                    window.complete(1)
+        if opcode & IMMEDIATE:
+            self._deliver(request)
+        elif self.session.queue is not None:
+            window.add(cmd_sn, request)
+        else:
+            for due in window.receive(cmd_sn, request):
+                self._deliver(due)
+
+    def deliver(self, request: Command | Request) -> list[Event]:
+        """Return the events of a request from `session.queue`."""
+        self._events = []
+        self._deliver(request)
+        return self._events
+
+    def _deliver(self, request: object) -> None:
+        match request:
+            case Command():
+                self._deliver_command(request)
+            case Request(_, TaskManagementRequest() as pdu):
+                self._manage_tasks(pdu)
+            case Request(_, NopOut() as pdu, _, data):
+                self._echo(pdu, data)
+            case Request(_, TextRequest() as pdu, header, data):
+                self._exchange_text(pdu, data, header)
+            case Request(_, LogoutRequest() as pdu):
+                self._log_out(pdu)
+            case _:  # aborted before it was due
+                self.session.window.complete(1)
 
     # Login
 
@@ -280,10 +292,10 @@ class TargetConnection:
 
     def accept_session(self, tsih: int, session: TargetSession) -> None:
         """Send the final Login Response, and begin the full feature phase of `session`."""
-        self.login_result = login_result = self._login.accept(tsih)
-        self.session = session
+        login_result = self._login.accept(tsih, session.window if session.connections else None)
+        self.login_result, self.cid, self.session = login_result, login_result.cid, session
         self._writer.commands = session.commands
-        parameters = session.attach(self._writer.window, login_result.parameters)
+        parameters = session.attach(self.cid, self, self._writer.window, login_result.parameters)
         login_result.parameters = parameters
         self._framer.max_segment_length = parameters.max_recv_data_segment_length
         self._framer.header_digest = self._writer.header_digest = parameters.header_digest
@@ -312,7 +324,7 @@ class TargetConnection:
         )
         if self._ping_ttt != RESERVED_TAG and self._acknowledges_ping(exp_stat_sn):
             self._ping_answered()
-        command = Command(itt, lun, cdb, flags, expected_length, cmd_sn)
+        command = Command(itt, lun, cdb, flags, expected_length, cmd_sn, self.cid)
         session = self.session
         if not self._intact(data, position):
             return
@@ -331,10 +343,13 @@ class TargetConnection:
         if ahs:
             command.cdb += extended_cdb(ahs)
         command.rejection = accept_data(command, data, session.parameters)
-        if command.credit and command.cmd_sn != session.window.expected:
+        if session.queue or (command.credit and command.cmd_sn != session.window.expected):
             command.data = [bytes(piece) for piece in command.data]
         session.commands[command.itt] = command
-        self._enqueue(opcode, command.cmd_sn, command)
+        if session.queue and opcode & IMMEDIATE:
+            session.queue.immediate.append(command)
+        else:
+            self._enqueue(opcode, command.cmd_sn, command)
 
     def _deliver_command(self, command: Command) -> None:
         if command.rejection:
@@ -367,6 +382,8 @@ class TargetConnection:
         command = self.session.commands.get(itt)
         if command is None or command.transfer is None or command.transfer.complete:
             return  # the command needs no more data, or has ended
+        if command.cid != self.cid:
+            return  # it was aborted, and another connection has reused its tag
         transfer = command.transfer
         if transfer.answer is not None:
             self._discard(transfer, flags)
@@ -428,21 +445,41 @@ class TargetConnection:
         self._writer.respond(command, status, data, sense, data_out_length, data_in_length)
 
     def drop(self, command: Command) -> None:
-        """End an aborted command without a response. Data that still arrives is discarded."""
+        """End an aborted command without a response. Data that still arrives is discarded.
+
+        The initiator expects a response to a command that has overtaken the abort, and retries it.
+        """
+        if self.session.queue is not None and command in self.session.queue.overtaking:
+            command.aborted = True
+            self.respond(command, CHECK_CONDITION, sense=COMMAND_CLEARED, data_out_length=0)
+            return
         self._transfers.remove(command)
         self.session.abort(command)
+
+    def leave_session(self) -> None:
+        """Terminate the outstanding commands of this connection, and stop reading. Idempotent."""
+        self._stopped = True
+        if self.session.connections:
+            self.session.detach(self.cid)
+            self.session = TargetSession(self.session.parameters)
 
     def close(self) -> None:
         """Terminate the outstanding commands and free all data, because the connection closed."""
         self.outgoing.clear()
         self.long_answers.clear()
-        self.session.terminate_commands()
+        self.leave_session()
 
     # Task management, NOP, text, logout
 
     def _read_task_management(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         request = TaskManagementRequest.unpack(self._framer.memory, position)
-        self._enqueue(request.opcode, request.cmd_sn, _Request(request, b"", b""))
+        queue = self.session.queue
+        if not (queue and request.opcode & IMMEDIATE and request.flags & 0x7F in ABORTS_TASK_SETS):
+            self._enqueue(request.opcode, request.cmd_sn, Request(self.cid, request))
+        elif len(queue.immediate) < 2 * IMMEDIATE_MAX:
+            queue.immediate.append(Request(self.cid, request))
+        else:
+            self._reject(RejectReason.IMMEDIATE_COMMAND_REJECT, position)
 
     def _manage_tasks(self, request: TaskManagementRequest) -> None:
         event = TaskManagementRequested(
@@ -487,20 +524,29 @@ class TargetConnection:
         """Respond to a task management request (section 11.6)."""
         self._management.discard(request.itt)
         self._writer.window.complete(request.credit)
-        self._writer.queue(
-            TaskManagementResult(
-                response=response, itt=request.itt, stat_sn=self._writer.next_stat_sn()
-            )
-        )
+        send = partial(self._send_management_response, request.itt, response)
+        if (queue := self.session.queue) is None:
+            send()
+            return
+        queue.overtaking.clear()
+        self._writer.window.skip_aborted()  # so that the response reopens the window
+        # A cold reset closes the connections, which needs no fence.
+        if request.function in ABORTS_TASK_SETS - {TaskManagement.TARGET_COLD_RESET}:
+            queue.fence(self.cid, send)
+        else:
+            send()
+
+    def _send_management_response(self, itt: int, response: int) -> None:
+        stat_sn = self._writer.next_stat_sn()
+        self._writer.queue(TaskManagementResult(response=response, itt=itt, stat_sn=stat_sn))
 
     def _read_nop_out(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         request = NopOut.unpack(self._framer.memory, position)
         if not self._intact(data, position):
             return
         if request.itt != RESERVED_TAG:
-            self._enqueue(
-                request.opcode, request.cmd_sn, _Request(request, b"", bytes(data or b""))
-            )
+            copy = Request(self.cid, request, data=bytes(data or b""))
+            self._enqueue(request.opcode, request.cmd_sn, copy)
         elif not request.opcode & IMMEDIATE:
             raise ProtocolError("a NOP-Out without a task tag must be immediate")  # section 11.18
         elif request.ttt == self._ping_ttt != RESERVED_TAG:
@@ -517,6 +563,8 @@ class TargetConnection:
     def _ping_answered(self) -> None:
         self._ping_ttt = RESERVED_TAG
         self._events.append(PingAnswered())
+        if self.session.queue is not None:
+            self.session.queue.confirm(self.cid)
 
     def _echo(self, request: NopOut, data: bytes) -> None:
         if not request.opcode & IMMEDIATE:
@@ -538,7 +586,7 @@ class TargetConnection:
     def _read_text(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         request = TextRequest.unpack(self._framer.memory, position)
         if self._intact(data, position):
-            copy = _Request(request, self._header_at(position), bytes(data or b""))
+            copy = Request(self.cid, request, self._header_at(position), bytes(data or b""))
             self._enqueue(request.opcode, request.cmd_sn, copy)
 
     def _exchange_text(self, request: TextRequest, text: bytes, header: bytes) -> None:
@@ -557,7 +605,7 @@ class TargetConnection:
 
     def _read_logout(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         request = LogoutRequest.unpack(self._framer.memory, position)
-        self._enqueue(request.opcode, request.cmd_sn, _Request(request, b"", b""))
+        self._enqueue(request.opcode, request.cmd_sn, Request(self.cid, request))
 
     def _log_out(self, request: LogoutRequest) -> None:
         """Report a logout to the owner, unless error recovery level 0 does not support it."""
@@ -571,18 +619,20 @@ class TargetConnection:
             )
         if not request.opcode & IMMEDIATE:
             self._writer.window.complete(1)
+        cid = self.cid if reason == LogoutReason.CLOSE_SESSION else request.cid
         if reason == LogoutReason.REMOVE_CONNECTION_FOR_RECOVERY:
             code = LogoutResponseCode.RECOVERY_NOT_SUPPORTED
             self._send_logout_response(request.itt, code)
-        elif reason == LogoutReason.CLOSE_CONNECTION and request.cid != self.login_result.cid:
+        elif cid not in self.session.connections:
             self._send_logout_response(request.itt, LogoutResponseCode.CID_NOT_FOUND)
         else:
-            self._stopped = True
-            self._writer.window.early.clear()
-            self._events.append(LogoutRequested(request.itt, LogoutReason(reason)))
+            self._stopped |= cid == self.cid
+            if self.session.queue is None:
+                self._writer.window.early.clear()
+            self._events.append(LogoutRequested(request.itt, LogoutReason(reason), cid))
 
     def accept_logout(self, event: LogoutRequested) -> None:
-        """Confirm a logout. Nothing may be sent after this."""
+        """Confirm a logout. Nothing may be sent on the connection that it closes after this."""
         self._send_logout_response(event.itt, LogoutResponseCode.CLOSED)
 
     def _send_logout_response(self, itt: int, code: LogoutResponseCode) -> None:
@@ -603,8 +653,8 @@ class TargetConnection:
     def announce_drop(self) -> None:
         """Notify the initiator that the target is dropping the connection (section 11.9.1)."""
         assert self.login_result is not None
-        cid, time2wait_s = self.login_result.cid, self.login_result.parameters.default_time2wait_s
-        self._notify(AsyncEvent.CONNECTION_DROPPED, parameter1=cid, parameter2=time2wait_s)
+        time2wait_s = self.login_result.parameters.default_time2wait_s
+        self._notify(AsyncEvent.CONNECTION_DROPPED, parameter1=self.cid, parameter2=time2wait_s)
 
     def _notify(self, event: AsyncEvent, **parameters: int) -> None:
         stat_sn = self._writer.next_stat_sn()

@@ -43,6 +43,7 @@ class Command:
     __slots__ = (
         "aborted",
         "cdb",
+        "cid",
         "cmd_sn",
         "credit",
         "data",
@@ -56,7 +57,14 @@ class Command:
     )
 
     def __init__(
-        self, itt: int, lun: int, cdb: bytes, flags: int, expected_length: int, cmd_sn: int
+        self,
+        itt: int,
+        lun: int,
+        cdb: bytes,
+        flags: int,
+        expected_length: int,
+        cmd_sn: int,
+        cid: int = 0,
     ) -> None:
         self.itt = itt
         self.lun = lun
@@ -64,6 +72,7 @@ class Command:
         self.flags = flags
         self.expected_length = expected_length  # Expected Data Transfer Length, in bytes
         self.cmd_sn = cmd_sn
+        self.cid = cid  # of the connection that carries its data and status (section 4.2.5.1)
         self.credit = 1  # what its response adds to MaxCmdSN; 0 for an immediate command
         # Without a `transfer`, these are views of the receive buffer, valid until the round ends.
         self.data: list[memoryview | bytes] = []
@@ -257,6 +266,7 @@ ILLEGAL_REQUEST = 0x05
 UNEXPECTED_UNSOLICITED_DATA = _fixed_sense(ABORTED_COMMAND, 0x0C, 0x0C)
 INCORRECT_AMOUNT_OF_DATA = _fixed_sense(ABORTED_COMMAND, 0x0C, 0x0D)
 PROTOCOL_SERVICE_CRC_ERROR = _fixed_sense(ABORTED_COMMAND, 0x47, 0x05)
+COMMAND_CLEARED = _fixed_sense(ABORTED_COMMAND, 0x47, 0x7F)
 INVALID_FIELD_IN_COMMAND_IU = _fixed_sense(ILLEGAL_REQUEST, 0x0E, 0x03)
 
 

@@ -73,6 +73,7 @@ class LogoutRequested:
 
     itt: int
     reason: LogoutReason
+    cid: int  # of the connection to close; for CLOSE_SESSION, the one that the request came on
 
 
 @dataclass(slots=True)

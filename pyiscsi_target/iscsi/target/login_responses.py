@@ -61,7 +61,9 @@ class LoginPhase:
         if self._requests > LOGIN_REQUESTS_MAX:
             raise ProtocolError(f"more than {LOGIN_REQUESTS_MAX} Login Requests")
         if self._requests == 1:
-            self._writer.window = CommandWindow(request.cmd_sn, 1)
+            # A login must not move the window of an existing session. Initiators ignore a MaxCmdSN
+            # that is below ExpCmdSN - 1 (section 4.2.2.1).
+            self._writer.window = CommandWindow(request.cmd_sn, -1 if request.tsih else 1)
             # Any first StatSN is valid (section 11.13.4), but DiscUtils accepts only this one.
             self._writer.stat_sn = request.exp_stat_sn
         self._request = request
@@ -79,12 +81,15 @@ class LoginPhase:
         self._respond(reply.flags, reply.data)
         return None
 
-    def accept(self, tsih: int) -> LoginResult:
-        """Send the last response, which has the TSIH of the new session."""
+    def accept(self, tsih: int, window: CommandWindow | None = None) -> LoginResult:
+        """Send the last response. `window` is the session's, if it has other connections."""
         login_result = self._login.login_result
         assert self._final is not None
         assert login_result is not None
-        self._writer.window.widen(login_result.options.queue_depth)
+        if window is None:
+            self._writer.window.widen(login_result.options.queue_depth)
+        else:
+            self._writer.window = window
         self._respond(self._final.flags, self._final.data, tsih=tsih)
         return login_result
 

@@ -1,8 +1,8 @@
 """The state of a session that outlives its connection (RFC 7143 section 4.2.2).
 
 A session owns the command window, the session-wide keys and the table of outstanding commands. A
-connection owns StatSN, the digests and the segment lengths. MaxConnections is 1, so a session gets
-another connection only through connection reinstatement (section 6.3.4).
+connection owns StatSN, the digests and the segment lengths. From its second connection on, a
+session also has a `queue`, which keeps their requests in order.
 
 A command enters the table when its PDU is read, and leaves it with its response or its abort. In
 between, it may wait for its CmdSN, its data, memory or the disk. Task management therefore needs to
@@ -11,30 +11,41 @@ consult only this table.
 
 from dataclasses import replace
 
-from ..command_window import CommandWindow
+from ..command_window import CommandWindow, serial_distance
 from ..constants import IMMEDIATE, RESERVED_TAG, TaskManagement
 from ..keys import Parameters
 from ..pdu import TaskManagementRequest
 from .data_out import Command
+from .session_queue import ABORTS_TASK_SETS, Pingable, Request, SessionQueue
+
+_HALF = 1 << 31  # serial numbers that are further ahead than this are behind (RFC 1982)
 
 
 class TargetSession:
     """The command window, keys and outstanding commands of one session."""
 
-    __slots__ = ("commands", "parameters", "window")
+    __slots__ = ("commands", "connections", "parameters", "queue", "window")
 
     def __init__(self, parameters: Parameters) -> None:
         self.parameters = parameters  # as negotiated by the leading login
         self.window = CommandWindow(0, 1)
         self.commands: dict[int, Command] = {}  # by task tag, in order of arrival
+        self.connections: dict[int, Pingable] = {}  # by CID
+        self.queue: SessionQueue | None = None
 
-    def attach(self, window: CommandWindow, negotiated: Parameters) -> Parameters:
-        """Continue on a connection that has logged in. Return the parameters that apply to it.
+    def attach(
+        self, cid: int, connection: Pingable, window: CommandWindow, negotiated: Parameters
+    ) -> Parameters:
+        """Add a connection that has logged in. Return the parameters that apply to it.
 
-        Numbering resumes at the CmdSN of the login. Earlier commands were terminated with their
-        connection, and error recovery level 0 cannot fill the gaps that they leave.
+        If it is the only one, numbering resumes at the CmdSN of its login. Earlier commands were
+        terminated with their connection, and error recovery level 0 cannot fill their gaps.
         """
-        self.window = window
+        if not self.connections:
+            self.window, self.queue = window, None
+        elif self.queue is None:
+            self.queue = SessionQueue(window, self.connections)
+        self.connections[cid] = connection
         return replace(
             self.parameters,
             header_digest=negotiated.header_digest,
@@ -52,14 +63,25 @@ class TargetSession:
         return self.window.early.get(command.cmd_sn) is command
 
     def covered_by(self, request: TaskManagementRequest) -> list[Command]:
-        """Return the commands that precede a task management request (section 11.5.1)."""
+        """Return the commands that precede a task management request (section 11.5.1).
+
+        This includes later ones that were delivered first, because the logical unit cannot tell
+        them apart. They are recorded in `queue.overtaking`.
+        """
         named = request.flags & 0x7F in (TaskManagement.ABORT_TASK, TaskManagement.QUERY_TASK)
         if named:
             command = self.commands.get(request.referenced_task_tag)
             return [] if command is None else [command]
-        if request.opcode & IMMEDIATE:
+        if not request.opcode & IMMEDIATE:
+            return [command for command in self.commands.values() if not self.is_early(command)]
+        if self.queue is None or request.flags & 0x7F not in ABORTS_TASK_SETS:
             return list(self.commands.values())
-        return [command for command in self.commands.values() if not self.is_early(command)]
+        self.queue.overtaking = later = {
+            command
+            for command in self.commands.values()
+            if command.credit and serial_distance(command.cmd_sn, request.cmd_sn) < _HALF
+        }
+        return [one for one in self.commands.values() if not (one in later and self.is_early(one))]
 
     def abort(self, command: Command) -> None:
         """Remove a command without a response, and free its slot in the window."""
@@ -67,34 +89,64 @@ class TargetSession:
         del self.commands[command.itt]
         if self.is_early(command):
             self.window.early[command.cmd_sn] = None  # MaxCmdSN must not advance before ExpCmdSN
+        elif self.queue is not None and command in self.queue.immediate:
+            self.queue.immediate.remove(command)
         else:
             self.window.complete(command.credit)
 
-    def terminate_commands(self) -> None:
-        """Abort all commands, because their connection has closed."""
-        for command in list(self.commands.values()):
-            self.abort(command)
-        self.window.early.clear()
+    def commands_of(self, cid: int) -> list[Command]:
+        """Return the outstanding commands of one connection."""
+        return [command for command in self.commands.values() if command.cid == cid]
 
-    def awaited(self) -> dict[int, int]:
+    def detach(self, cid: int) -> None:
+        """Remove a connection, and abort its commands.
+
+        Its undelivered requests leave gaps in CmdSN, which the initiator must fill (section 11.14).
+        """
+        early = self.window.early
+        discarded = [
+            cmd_sn
+            for cmd_sn, request in early.items()
+            if isinstance(request, Command | Request) and request.cid == cid
+        ]
+        for command in self.commands_of(cid):
+            self.abort(command)
+        for cmd_sn in discarded:
+            del early[cmd_sn]
+        self.connections.pop(cid, None)
+        if self.queue is not None:
+            self.queue.remove(cid)
+
+    @property
+    def has_gap(self) -> bool:
+        """Whether a request is waiting for a lower CmdSN that has not arrived."""
+        window, queue = self.window, self.queue
+        if len(window.early) > serial_distance(window.first_missing, window.expected):
+            return True
+        return queue is not None and any(map(queue.has_gap_before, queue.immediate))
+
+    def is_waiting(self, cid: int) -> bool:
+        """Return whether a connection has outstanding commands, or may hold a missing CmdSN."""
+        return any(command.cid == cid for command in self.commands.values()) or self.has_gap
+
+    def awaited(self, cid: int) -> dict[int, int]:
         """Return what the initiator must send next. If this stays the same, it has stalled.
 
-        Each key is the task tag of a command that needs data, and its value is the number of bytes
-        received. If there is a gap in CmdSN, RESERVED_TAG maps to the missing number.
+        Each key is the task tag of a command of this connection that needs data, and its value is
+        the number of bytes received. If there is a gap in CmdSN, or a response fence needs a reply
+        on this connection, RESERVED_TAG maps to the next CmdSN.
         """
         awaited = {
             command.itt: command.transfer.received
-            for command in self.commands.values()
+            for command in self.commands_of(cid)
             if command.transfer is not None and command.transfer.expects_data
         }
-        if self.window.early:
+        if self.has_gap or (self.queue is not None and cid in self.queue.unconfirmed):
             awaited[RESERVED_TAG] = self.window.expected
         return awaited
 
-    @property
-    def early_length(self) -> int:
-        """The bytes of data held by commands that are waiting for a lower CmdSN."""
-        if not self.window.early:
-            return 0
-        early = filter(self.is_early, self.commands.values())
-        return sum(len(piece) for command in early for piece in command.data)
+    def early_length(self, cid: int) -> int:
+        """Return the bytes of data held by a connection's commands that have not been delivered."""
+        queued = [*self.window.early.values(), *(self.queue.immediate if self.queue else ())]
+        commands = (one for one in queued if isinstance(one, Command) and one.cid == cid)
+        return sum(len(piece) for command in commands for piece in command.data)

@@ -25,7 +25,8 @@ def check_state(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
     """
     if row.writes and lu.tasks.is_outdated(task):
         raise ScsiError(SenseKey.DATA_PROTECT, Asc.WRITE_PROTECTED)
-    if task.nexus.in_doubt and (not _may_run_late(row) or task.nexus in lu.attentions.pending):
+    is_doubtful = task.nexus.in_doubt is not None and task.nexus.in_doubt(task)
+    if is_doubtful and (not _may_run_late(row) or task.nexus in lu.attentions.pending):
         raise retry_command()
     if not row.flags & BEFORE_ATTENTION:
         report_attention(lu, task)

@@ -138,4 +138,5 @@ def engine_limits(target: TargetConfig) -> EngineLimits:
         max_burst_length=limits.max_burst_length,
         first_burst_length=limits.first_burst_length,
         max_outstanding_r2t=limits.max_outstanding_r2t,
+        max_connections=target.connections_per_session,
     )

@@ -8,13 +8,14 @@ its first R2T, so it can always finish.
 When the budget is exhausted, connections wait in a queue. Two at a time may exceed the budget, each
 for a different disk. Without that, connections that each have half of what they need would
 deadlock. One disk gets at most half of the budget, because a disk that hangs keeps the memory of
-its commands.
+its commands. The connections of one session exceed the budget together, because the memory of one
+may be waiting for a command that is still in the socket of another.
 
 This module only does the accounting. It allocates nothing.
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from ...config.model import MIN_MEMORY_LIMIT_BYTES
 
@@ -105,7 +106,7 @@ class MemoryBudget:
 class Share:
     """One connection's share of the budget. `room` is how many bytes it may hold now."""
 
-    __slots__ = ("_budget", "_disk", "retry", "room")
+    __slots__ = ("_budget", "_disk", "retry", "room", "siblings")
 
     def __init__(self, budget: MemoryBudget, retry: Callable[[], None]) -> None:
         """`retry` is called when a failed `ask` may succeed."""
@@ -113,6 +114,7 @@ class Share:
         self._disk: object = None  # the disk that memory beyond OWN_LENGTH is charged to
         self.retry = retry
         self.room = OWN_LENGTH
+        self.siblings: Collection[Share] = ()  # of all connections of its session, if several
         budget.free_length -= OWN_LENGTH
 
     def ask(self, length: int, *, stuck: bool, disk: object = None) -> bool:
@@ -136,15 +138,12 @@ class Share:
             taken = self.room - OWN_LENGTH
             if budget.short or taken + more > left - more:
                 return False
+        elif any(sibling in budget.exceeding for sibling in self.siblings):
+            return self._exceed(disk)
         elif not budget.is_next(self, disk):
             return self._wait(disk)
         elif more > left:
-            if not budget.may_exceed(disk):
-                return self._wait(disk)
-            budget.exceeding[self] = disk
-            budget.waiting.pop(self, None)
-            budget.changed()
-            return True
+            return self._exceed(disk) if budget.may_exceed(disk) else self._wait(disk)
         self._take(more, disk)
         if self in budget.waiting:
             del budget.waiting[self]
@@ -163,6 +162,16 @@ class Share:
         budget.free_length -= more
         self.room += more
         self._disk = disk
+
+    def _exceed(self, disk: object) -> bool:
+        budget = self._budget
+        budget.exceeding[self] = disk
+        budget.waiting.pop(self, None)
+        budget.changed()
+        for sibling in self.siblings:
+            if sibling in budget.waiting:
+                sibling.retry()
+        return True
 
     def _wait(self, disk: object) -> bool:
         budget = self._budget

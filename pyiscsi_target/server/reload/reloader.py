@@ -27,7 +27,7 @@ from ...util.threads import run_in_thread
 from ..connections import Connections
 from ..identity.lun_history import LunDisks, remember_luns
 from ..identity.port_numbers import number_ports, portal_tags
-from ..portal import Portals
+from ..portal import Peer, Portals
 from ..running_config import RunningConfig
 from ..sessions import Session
 from .plan import DiskUse, OpenSession, Plan, SessionEffect, effect_on, make_plan
@@ -101,9 +101,10 @@ class Reloader:
                 for name, unit in self.disks.units.items()
             },
             [
-                _open_session(session, session.nexus)
+                _open_session(session, session.nexus, connection.peer)
                 for session in self.connections.sessions.by_key.values()
                 if session.nexus is not None
+                for connection in session.connections.values()
             ],
         )
 
@@ -179,15 +180,18 @@ class Reloader:
             nexus, device = session.nexus, session.device
             if nexus is None or device is None:
                 continue
-            luns = self.running.luns_for(device.name, nexus.initiator_name, session.address)
-            if self.running.config.server.is_disabled(session.connection.peer.local_address):
-                luns = None
+            address = session.connection.peer.address
+            luns = self.running.luns_for(device.name, nexus.initiator_name, address)
+            for peer in (connection.peer for connection in session.connections.values()):
+                if self.running.config.server.is_disabled(peer.local_address) or (
+                    luns != self.running.luns_for(device.name, nexus.initiator_name, peer.address)
+                ):
+                    luns = None  # all connections of a session must get the same LUNs
             effect = effect_on(
-                _open_session(session, nexus), None if luns is None else _names(luns)
+                _open_session(session, nexus, session.connection.peer),
+                None if luns is None else _names(luns),
             )
-            nexus.limit = self.running.rate_limit_for(
-                device.name, nexus.initiator_name, session.address
-            )
+            nexus.limit = self.running.rate_limit_for(device.name, nexus.initiator_name, address)
             units = set() if luns is None else set(luns.values())
             for unit in set(nexus.luns.values()) - units:
                 unit.revoke(nexus)
@@ -206,14 +210,14 @@ class Reloader:
         return ending, leaving
 
 
-def _open_session(session: Session, nexus: MappedNexus) -> OpenSession:
+def _open_session(session: Session, nexus: MappedNexus, peer: Peer) -> OpenSession:
     return OpenSession(
         nexus.initiator_name,
-        session.address,
+        peer.address,
         session.login_result.options.name or "",
         _names(nexus.luns),
         nexus.lost_luns,
-        session.connection.peer.local_address,
+        peer.local_address,
     )
 
 

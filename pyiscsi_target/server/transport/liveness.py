@@ -63,8 +63,10 @@ class PathLiveness:
 
     def answered(self) -> None:
         """Record the reply to the last ping. Everything that follows was sent after it."""
-        stopped_since = self._stopped_at_s > self._pinged_at_s
-        self._unread_since_s = self._pinged_at_s if stopped_since else None
+        if self._stopped_at_s <= self._pinged_at_s:
+            self._unread_since_s = None
+        elif self._unread_since_s is not None:  # a response fence may have sent a later ping
+            self._unread_since_s = max(self._unread_since_s, self._pinged_at_s)
 
     def is_doubtful(self, now_s: float, received_at_s: float, *, waits: bool) -> bool:
         """Return whether the initiator may have abandoned the connection."""

@@ -103,7 +103,10 @@ export function sum(items, value) {
   return items.reduce((total, item) => total + (value(item) ?? 0), 0);
 }
 
-// Return the address of a session's initiator, without the port.
-export function addressOf({ address }) {
-  return address.replace(/:\d+$/, "").replace(/^\[|\]$/g, "");
+// A server of an earlier release lists no connections.
+export const connectionsOf = (session) => session.connections ?? [session];
+
+// Return the initiator's address on each connection of a session, without the port.
+export function addressesOf(session) {
+  return connectionsOf(session).map(({ address }) => address.replace(/:\d+$/, "").replace(/^\[|\]$/g, ""));
 }

@@ -4,6 +4,7 @@ import asyncio
 import os
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,23 +22,24 @@ class Host:
     def __init__(self, address="192.0.2.2", local_address="192.0.2.1", isid=bytes(6)):
         self.hosts = FlappingPaths()
         self.now_s = 0.0
+        peer = SimpleNamespace(address=address, local_address=local_address)
+        self._connection = Mock(peer=peer, tcp_state=lambda: self._state)
         self._session: Any = SimpleNamespace(
-            tsih=1,
-            started_s=0.0,
-            address=address,
+            connections={0: self._connection},
             login_result=SimpleNamespace(initiator_name=INITIATOR, isid=isid),
         )
-        peer = SimpleNamespace(local_address=local_address)
-        self._connection: Any = SimpleNamespace(peer=peer, tcp_state=lambda: self._state)
 
     def update(self, *, timeouts=0, overtaken=0, sent=0, received=0):
         self._state = TcpState(timeouts, 9000, 2 * bool(timeouts), overtaken, sent, received)
         self.now_s += 1
-        self.hosts.update([(self._session, self._connection)], self.now_s)
+        self.hosts.update([self._session], self.now_s)
 
     def lose(self, reason):
         self.hosts.closed(self._session, self._connection, reason)
-        self._session.tsih += 1
+        old = self._connection
+        self._connection = self._session.connections[0] = Mock(
+            peer=old.peer, tcp_state=old.tcp_state
+        )
 
     def problems(self):
         return [host.ping for host in self.hosts]

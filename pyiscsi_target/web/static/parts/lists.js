@@ -3,7 +3,7 @@
 import { actionButton } from "../actions/buttons.js";
 import { h } from "../dom.js";
 import { age, bytes, isSlow, latency, number } from "../format.js";
-import { addressOf, compareNames, iopsOf, sum, throughputOf } from "../model.js";
+import { addressesOf, compareNames, connectionsOf, iopsOf, sum, throughputOf } from "../model.js";
 import { nameOf } from "../names.js";
 import { table } from "../table.js";
 import { badge, capacity, link, links, none } from "../widgets.js";
@@ -56,7 +56,7 @@ export const INITIATOR = {
     title: "Address",
     style: "wide",
     cell: ({ sessions, denied = [] }) =>
-      [...new Set([...sessions.map(addressOf), ...denied.map((one) => one.address)])].join(", ") || none(),
+      [...new Set([...sessions.flatMap(addressesOf), ...denied.map((one) => one.address)])].join(", ") || none(),
   },
   targets: { title: "Targets", style: "wider", cell: ({ targets }) => links("targets", targets, 2) },
   owns: { title: "Reserved disks", style: "wide", cell: ({ owns }) => links("disks", owns, 2), sort: ({ owns }) => owns.length },
@@ -69,8 +69,8 @@ export function sessionTable(id, first, sessions, now) {
     (received === undefined ? none() : `${bytes(received + sent)}/s`); // only Linux counts them
   return table(id, [
     first,
-    { title: "Address", cell: addressOf },
-    { title: "Portal", style: "wider", cell: (one) => one.portal },
+    { title: "Address", cell: (one) => addressesOf(one).join(", ") },
+    { title: "Portal", style: "wider", cell: (one) => [...new Set(connectionsOf(one).map(({ portal }) => portal))].join(", ") },
     { title: "CHAP user", style: "wider", cell: (one) => one.parameters.chap_user ?? none() },
     { title: "Uptime", style: "wide number", cell: (one) => age(one.started, now) },
     { title: "In flight", style: "wider number", cell: (one) => one.in_flight },

@@ -2,7 +2,7 @@
 
 import { actionsFor } from "../actions/buttons.js";
 import { h } from "../dom.js";
-import { addressOf } from "../model.js";
+import { addressesOf } from "../model.js";
 import { nameOf } from "../names.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { INITIATOR, addInitiatorButton, initiatorState, sessionTable } from "../parts/lists.js";
@@ -24,7 +24,7 @@ export function initiatorsView(context, name) {
     const text = "Initiators appear here when you allow them on a target, or when they try to connect.";
     return [viewTitle("Initiators"), emptyState("initiators", "No initiators", text, actions || h("a.button", { href: href("targets") }, "Go to Targets"))];
   }
-  const search = (one) => [one.name, nameOf(one.name), ...one.sessions.map(addressOf), ...one.targets];
+  const search = (one) => [one.name, nameOf(one.name), ...one.sessions.flatMap(addressesOf), ...one.targets];
   const first = { title: "Initiator", cell: (one) => [link("initiators", one.initiator), targets.size > 1 && h("div.iqn", `to ${nameOf(one.target)}`)] };
   return [
     viewTitle("Initiators", { actions }),
