@@ -4,34 +4,30 @@ Queries the running server, or reads the stored reservations if there is none.
 """
 
 import logging
+from dataclasses import replace
 from pathlib import Path
 
 import click
 from rich.console import Console
 
 from .. import log
-from ..admin.actions.configs import full_initiator_name, listed
-from ..admin.actions.context import ActionContext
-from ..admin.actions.disks.reservations import PurgeRegistrations, read_reservations
-from ..admin.actions.inventory import current_status
-from ..admin.control import ControlError, NotRunning, ask
+from ..admin.actions.context import ActionContext, Outcome
+from ..admin.actions.disks.reservations import (
+    ClearLostReservations,
+    ClearLostWrites,
+    PurgeRegistrations,
+    read_reservations,
+)
 from ..admin.control.schema import ReservationReport
 from ..config.load import load_config
 from ..config.model import Config
 from ..state.store import require_state_dir
-from ..util.printable import one_line
 from . import completion
 from .actions import dry_run_option, make, run_action
 from .config_file import config_argument
 from .options import INITIATOR_NAME
 from .output import echo, echo_json, inform, json_option, plain, print_table
 from .results import result_as_json
-
-_QUESTION = """\
-The reservations of disk "{disk}" are lost, so it is not known which initiator owns it.
-If you continue, every allowed initiator can write to the disk until one of them reserves it.
-Concurrent writes can corrupt its data, so stop all initiators but one first.
-Continue without reservations?"""
 
 
 @click.command()
@@ -81,17 +77,12 @@ def reservations(
                 return
         with result_as_json(as_json and dry_run, config, dry_run=dry_run):
             run_action(purge, context)
-    elif lost and lost not in loaded.disks and (initiator := _clear_lost_writes(loaded, lost)):
-        if as_json:
-            echo_json({"cleared": initiator})
-        else:
-            echo(f"Cleared the lost-writes alert for {initiator}.")
     elif lost is not None:
-        running = _check_lost(loaded, lost)
-        if not yes:
-            click.confirm(_QUESTION.format(disk=one_line(lost)), abort=True, err=True)
-        context.ask(loaded, "clear_lost", disk=lost)
-        _print_cleared(lost, running, as_json=as_json)
+        outcome = _clear_lost(context, loaded, lost, asks=not yes)
+        if as_json:
+            echo_json(outcome.result)
+        else:
+            echo(outcome.lines[0])
     else:
         disks, running = read_reservations(loaded)
         if as_json:
@@ -100,39 +91,16 @@ def reservations(
             print_reservations(disks, running, Console())
 
 
-def _clear_lost_writes(config: Config, text: str) -> str | None:
-    """Clear an initiator's lost-writes alert. Return its full name, or None if it had no alert."""
-    status = current_status(config)
-    problems = status.get("summary", ()) if status else ()
-    names = {str(one["initiator"]) for one in problems if one["kind"] == "writes_lost"}
-    initiator = full_initiator_name(text, names, config)
-    try:
-        answer = ask(config.server.state_dir, "writes_checked", initiator=initiator)
-    except NotRunning:
-        return None
-    return initiator if answer["reported"] else None
-
-
-# Clear lost reservations
-
-
-def _check_lost(config: Config, disk: str) -> bool:
-    """Raise ControlError unless the disk's reservations are lost. Return whether a server runs."""
-    reports, running = read_reservations(config)
-    disks = {report["disk"]: report for report in reports}
-    if disk not in disks:
-        raise ControlError(f'there is no disk "{disk}"; the config has: {listed(disks)}')
-    if not disks[disk]["lost"]:
-        raise ControlError(f'the reservations of disk "{disk}" are not lost')
-    return running
-
-
-def _print_cleared(disk: str, running: bool, *, as_json: bool) -> None:
-    if as_json:
-        echo_json({"cleared": disk})
-    else:
-        served = "is available again" if running else "will be available when the server starts"
-        echo(f'Cleared the reservations of disk "{disk}". It {served}.')
+def _clear_lost(context: ActionContext, config: Config, name: str, *, asks: bool) -> Outcome:
+    """Clear the alert of the initiator `name`, or else the lost reservations of that disk."""
+    writes = ClearLostWrites.model_construct(initiator=name)
+    if name and name not in config.disks and writes.alerted(config):
+        return writes.run(context)
+    action = ClearLostReservations.model_construct(disk=name)
+    if asks:
+        action.run(replace(context, dry_run=True, inform=lambda _, text: echo(text, err=True)))
+        click.confirm("Continue without reservations?", abort=True, err=True)
+    return action.run(context)
 
 
 # Print

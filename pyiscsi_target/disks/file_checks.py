@@ -39,6 +39,7 @@ from ..storage.vhd.format import FIXED_MAX_BYTES, size_problem
 from ..storage.vhdx import resize as vhdx_resize
 from ..storage.vhdx.disk import VhdxDisk
 from ..util import shell
+from ..util.remedy import Remedy
 from ..util.similar_names import SimilarNames
 from ..util.threads import run_in_thread
 from .identity_record import ImageRecord
@@ -146,9 +147,9 @@ def require_same_device(name: str, path: Path, served: ImageRecord) -> None:
     message = f"{path}: is not the same device as before: found {new} instead of {own}"
     if found := device_with(own):
         message += f'; to serve the old device, set path = "{persistent_link(found) or found.node}"'
-    command = shell.join(["pyiscsi-target", "disk", "accept-device", name])
-    message += f"; if you replaced the device, run: {command} --config CONFIG"
-    raise StorageError(StorageFault.INVALID, message)
+    remedy = Remedy("Accept the device", "accept-device", {"disk": name})
+    message += f"; if you replaced the device, run: {remedy}"
+    raise StorageError(StorageFault.INVALID, message).with_remedy(remedy)
 
 
 def unstable_device_paths(config: Config, base_dir: Path) -> Iterator[Message]:
@@ -179,24 +180,24 @@ def require_not_truncated(
     if served is None or served.size_bytes is None or disk.image_format is not ImageFormat.RAW:
         return
     if size_bytes < served.size_bytes and size_bytes != accepted:
-        command = shell.join(["pyiscsi-target", "disk", "resize", name, str(size_bytes)])
+        remedy = Remedy("Accept the size", "grow", {"disk": name, "size": str(size_bytes)})
         message = (
             f"{disk.path}: has been truncated to {size_bytes} bytes from {served.size_bytes} since"
             " it was last served; restore the complete file, or to accept the smaller size, run:"
-            f" {command} --config CONFIG"
+            f" {remedy}"
         )
-        raise StorageError(StorageFault.INVALID, message)
+        raise StorageError(StorageFault.INVALID, message).with_remedy(remedy)
 
 
 def require_configured_size(name: str, disk: DiskConfig, size_bytes: int) -> None:
     """Raise StorageError if the disk is larger than configured. A smaller one is expanded."""
     if disk.size_bytes is not None and size_bytes > disk.size_bytes:
-        command = shell.join(["pyiscsi-target", "disk", "resize", name, str(disk.size_bytes)])
+        remedy = Remedy("Shrink the disk", "grow", {"disk": name, "size": str(disk.size_bytes)})
         message = (
             f"{disk.path}: has {size_bytes} bytes, but the configured size is {disk.size_bytes}"
-            f" bytes; correct the size, or to shrink the disk, run: {command} --config CONFIG"
+            f" bytes; correct the size, or to shrink the disk, run: {remedy}"
         )
-        raise StorageError(StorageFault.INVALID, message)
+        raise StorageError(StorageFault.INVALID, message).with_remedy(remedy)
 
 
 async def require_resizable(

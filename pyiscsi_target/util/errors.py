@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from enum import StrEnum, auto
 from typing import Self
 
+from .remedy import Remedy
+
 
 class ErrorKind(StrEnum):
     """The category of an error, for scripts. `--json` reports it as `error_kind`."""
@@ -22,6 +24,12 @@ class ExpectedError(Exception):
 
     exit_status = 1
     kind = ErrorKind.FAILED
+    remedies: Sequence[Remedy] = ()
+
+    def with_remedy(self, remedy: Remedy) -> Self:
+        """Offer an action, and return the error. Its message should end in f"run: {remedy}"."""
+        self.remedies = (*self.remedies, remedy)
+        return self
 
     def of_kind(self, kind: ErrorKind) -> Self:
         """Set the error's kind, and return the error."""
@@ -38,6 +46,20 @@ class UsageError(ExpectedError):
 
     exit_status = 2
     kind = ErrorKind.INVALID
+
+
+class RequiresShell(ExpectedError):
+    """The web UI may not do this, so it shows the equivalent `command`."""
+
+    kind = ErrorKind.PERMISSION_DENIED
+    command: str | None = None
+
+
+def remedies_of(error: BaseException | None) -> Sequence[Remedy]:
+    """Return an error's remedies, or else those of the cause that it rewords."""
+    if not isinstance(error, ExpectedError):
+        return ()
+    return error.remedies or remedies_of(error.__cause__)
 
 
 def kind_of(error: BaseException | None) -> ErrorKind:

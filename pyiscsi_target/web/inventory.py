@@ -16,6 +16,7 @@ from ..admin.actions.context import ActionContext
 from ..admin.actions.disk_inventory import Inventory, read_inventory
 from ..admin.actions.disks.detached_images import DetachedImageInfo, DetachedImages
 from ..admin.actions.disks.web_images import DirectoryInfo, list_directories
+from ..admin.actions.settings import SettingInfo, list_settings
 from ..admin.control.applied_config import PendingEdits, PendingEditsCheck, running_config
 from ..admin.control.names import OperatingSystem, rescan_command
 from ..admin.jobs.backup_report import BackupReport, backup_report
@@ -53,6 +54,13 @@ class BackupList(BackupReport):
     found: list[FoundBackup]
 
 
+class SettingList(TypedDict):
+    """Some `settings`, and the CHAP users that may discover targets."""
+
+    settings: list[SettingInfo]
+    discovery_users: list[str]
+
+
 def inventory_routes(feed: Feed, context: ActionContext) -> APIRouter:
     """Return the read-only routes that require a config file."""
     router = APIRouter()
@@ -68,6 +76,13 @@ def inventory_routes(feed: Feed, context: ActionContext) -> APIRouter:
     async def pending_edits() -> PendingEdits:
         """List the edits of the config file that the server has not applied."""
         return await config_file.read(lambda: edits().run())
+
+    @router.get("/api/settings")
+    async def settings(
+        disk: str | None = None, target: str | None = None, initiator: str | None = None
+    ) -> SettingList:
+        """List the settings of the server, a disk or a target, like `settings list --json`."""
+        return await config_file.read(partial(_list_settings, context, disk, target, initiator))
 
     @router.get("/api/images")
     async def stored_images() -> ImageList:
@@ -87,6 +102,14 @@ def _list_inventory(context: ActionContext, status: bytes) -> InventoryReport:
     inventory = read_inventory(config, context.file, json.loads(status))
     commands = {system: rescan_command(system) for system in get_args(OperatingSystem)}
     return {**inventory, "rescan_commands": commands}
+
+
+def _list_settings(context: ActionContext, *subject: str | None) -> SettingList:
+    config = running_config(context.file, _state_dir(context))
+    return {
+        "settings": list_settings(config, context.file, *subject),
+        "discovery_users": [chap.user for chap in config.server.discovery.chap],
+    }
 
 
 def _state_dir(context: ActionContext) -> Path:

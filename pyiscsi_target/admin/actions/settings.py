@@ -15,8 +15,7 @@ from ...config.load import config_error
 from ...config.model import Config, DiskConfig, InitiatorRule
 from ...config.settings import COMMON, NOT_IN_WEB_UI, Setting, as_text, find_setting, settings_of
 from ...server.reload.change import SECRET_KEYS
-from ...util.errors import ErrorKind, UsageError
-from ..control import ControlError
+from ...util.errors import ErrorKind, RequiresShell, UsageError
 from .action import Action, Button, Disk, Force, FormField, Value, check_storable
 from .configs import full_initiator_name, listed, require_disk, require_target
 from .context import ActionContext, Outcome
@@ -58,10 +57,7 @@ def parse_changes(
         changes[setting] = None
     for setting in changes if context.from_web_ui else ():
         if (reason := NOT_IN_WEB_UI.get(setting.key)) is not None:
-            message = f"the web UI cannot change {setting.key}, because {reason}"
-            raise ControlError(f"{message}; use a command on the server").of_kind(
-                ErrorKind.PERMISSION_DENIED
-            )
+            raise RequiresShell(f"the web UI cannot change {setting.key}, because {reason}")
     return changes
 
 
@@ -82,7 +78,7 @@ def new_paths(changes: Changes, before: BaseModel, after: BaseModel) -> list[Pat
 
 
 def confine(context: ActionContext, edit: ConfigEdit, new: Config, paths: Sequence[Path]) -> None:
-    """Raise ControlError if the web UI would reach beyond its directories with the `new` config."""
+    """Raise RequiresShell if the `new` config would take the web UI beyond its directories."""
     if context.from_web_ui:
         require_permitted_directories(edit.config, new, context.file, paths)
 

@@ -3,9 +3,11 @@
 import json
 from collections.abc import Callable
 from contextvars import ContextVar
+from dataclasses import asdict
 from typing import Any
 
-from ...util.errors import ErrorKind, ExpectedError, kind_of
+from ...util.errors import ErrorKind, ExpectedError, kind_of, remedies_of
+from ...util.remedy import COMMANDS, Remedy
 
 Json = dict[str, Any]
 
@@ -46,8 +48,12 @@ def encode(message: Json) -> bytes:
 
 def error_response(error: ExpectedError) -> Json:
     """Return the response that rejects a request."""
-    kind = kind_of(error)
-    return {"error": str(error)} | ({} if kind is ErrorKind.FAILED else {"error_kind": kind})
+    response: Json = {"error": str(error)}
+    if (kind := kind_of(error)) is not ErrorKind.FAILED:
+        response["error_kind"] = kind
+    if remedies := remedies_of(error):
+        response["remedies"] = [asdict(one) for one in remedies]
+    return response
 
 
 def answer_in(line: bytes) -> Json:
@@ -55,5 +61,8 @@ def answer_in(line: bytes) -> Json:
     response: Json = json.loads(line)
     if "error" in response:
         kind = next((one for one in ErrorKind if one == response.get("error_kind")), None)
-        raise ControlError(str(response["error"])).of_kind(kind or ErrorKind.FAILED)
+        error = ControlError(str(response["error"])).of_kind(kind or ErrorKind.FAILED)
+        remedies = response.get("remedies", ())
+        error.remedies = [Remedy(**one) for one in remedies if one["action"] in COMMANDS]
+        raise error
     return response

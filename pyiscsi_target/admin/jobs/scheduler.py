@@ -16,11 +16,11 @@ from ...config.pipe import is_pipe
 from ...log import log_event
 from ...state.store import StateError, StateStore
 from ...util.printable import one_line
+from ...util.remedy import Remedy
 from ...util.tasks import BackgroundTasks, periodically
 from ...util.threads import run_in_thread
 from ...util.times import time_zone_problem
 from ..control import ControlError, Json
-from ..control.command_line import command_line
 from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport
 from ..monitoring.last_backups import Job, LastBackups
 from ..monitoring.problem import Problem
@@ -338,7 +338,7 @@ class Scheduler:
                 "snapshot_job_failed",
                 f'Snapshot job "{name}" failed: {history.snapshot_error}.',
                 "Correct the cause, then run the job again.",
-                command_line("schedule", "run", config_file, name),
+                Remedy("Run now", "run-backup-job", {"name": name}, config_file),
                 cause=name,
             )
             for name, history in self._histories.items()

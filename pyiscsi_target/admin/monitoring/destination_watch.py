@@ -12,10 +12,10 @@ from ...backup.lost_identities import LostIdentity, lost_identities, unconfirmed
 from ...config.model import Config
 from ...state.store import StateError, StateStore
 from ...storage.base import StorageError
+from ...util.remedy import Remedy
 from ...util.tasks import periodically
 from ...util.threads import run_in_thread
 from ..control import Json
-from ..control.command_line import command_line
 from ..control.dispatcher import Handler
 from ..control.requests import Request
 from .last_backups import LastBackups, destinations_of
@@ -77,7 +77,15 @@ class DestinationWatch:
                 " probably lost.",
                 "Restore the former identity, which does not change the data. If this server is a"
                 " copy, or the initiators already use the new identity, keep the current"
-                " one instead (--keep-current).",
-                command_line("backups", "restore-identity", config_file),
+                " one instead.",
+                Remedy("Restore identity", "restore-identity", {}, config_file),
+                others=[
+                    Remedy(
+                        "Keep current identity",
+                        "restore-identity",
+                        {"keep_current": True},
+                        config_file,
+                    )
+                ],
                 disk=name,
             )

@@ -10,6 +10,7 @@ from ...scsi.transport_ids import device_name
 from ...server.access.acl import ConfiguredTargets
 from ...server.running_config import RunningConfig
 from ...server.stale_registrations import left_registrations
+from ...util.remedy import Remedy
 from ...util.shell import quote
 from ..control.command_line import command_line
 from .problem import Problem
@@ -27,8 +28,8 @@ class DiskProblems:
         self._running = running
         self._config_file = config_file
 
-    def _command(self, command: str, *words: str) -> str:
-        return command_line(command, self._config_file, *words)
+    def _remedy(self, label: str, action: str, **arguments: object) -> Remedy:
+        return Remedy(label, action, arguments, self._config_file)
 
     def of(self, disk: ServedDisk) -> Iterator[Problem]:
         """Yield the alerts of one disk, the most severe first."""
@@ -49,7 +50,7 @@ class DiskProblems:
                 f'Disk "{name}" is not ready: {disk.why_not_ready.removesuffix(".")}.',
                 "It will come online as soon as it can be opened. If you change the config, reload"
                 " it:",
-                self._command("reload"),
+                self._remedy("Reload the config", "reload"),
                 disk=name,
                 harm=disk.why_not_ready,
                 cause=_without_file_name(disk.why_not_ready, disk),
@@ -68,7 +69,7 @@ class DiskProblems:
                 "reservations_lost",
                 f'The reservations of disk "{name}" are lost, so all access to it is blocked.',
                 "Shut down all of its nodes but one, then bring it online without reservations:",
-                self._command("reservations", "--clear-lost", name),
+                self._remedy("Clear reservations", "clear-lost-reservations", disk=name),
                 disk=name,
                 harm="its reservations are lost",
             )
@@ -130,16 +131,18 @@ class DiskProblems:
         # The remedy is the same for all images in a directory, so `summary` merges them.
         where = f"on the file system of {disk.path.parent}" if disk.path else "in the Ceph cluster"
         remedy = f"Free up space {where}{limit}."
+        raises = self._remedy("Raise the limit", "change-disk", disk=disk.name, set=["space_limit"])
+        others = [raises] if limit else []
         if free_bytes < FULL_BYTES:
             text = f'No space is left for disk "{disk.name}", so writes fail.'
             harm = "no space is left, so writes fail"
-            yield Problem("disk_full", text, remedy, disk=disk.name, harm=harm)
+            yield Problem("disk_full", text, remedy, disk=disk.name, harm=harm, others=others)
         else:
             text = (
                 f'Disk "{disk.name}" can grow by only {format_size(free_bytes)}. Writes will fail'
                 " when the space runs out."
             )
-            yield Problem("disk_nearly_full", text, remedy, disk=disk.name)
+            yield Problem("disk_nearly_full", text, remedy, disk=disk.name, others=others)
 
     def _local_writers(self, disk: ServedDisk) -> Iterator[Problem]:
         """Yield an alert if the server itself also uses the image, as with `mount -o loop`."""
@@ -168,9 +171,11 @@ class DiskProblems:
             "two_writers",
             f'{" and ".join(hosts)} have written to disk "{disk.name}" without a reservation, and'
             " are still connected. This corrupts most file systems.",
-            "Disconnect all but one. If the disk holds a cluster file system, set"
-            " multi_writer = true for it and reload the config:",
-            self._command("reload"),
+            "Disconnect all but one, unless the disk holds a cluster file system. In that case, set"
+            " multi_writer for it:",
+            self._remedy(
+                "Allow multiple writers", "change-disk", disk=disk.name, set=["multi_writer=true"]
+            ),
             disk=disk.name,
             harm="several hosts write to it without a reservation",
         )
@@ -183,7 +188,7 @@ class DiskProblems:
                 f"{initiator} reconnected with a different ISID, and its stale registration"
                 f' prevents it from writing to disk "{disk.name}".',
                 "Remove the stale registration:",
-                self._command("reservations", "--purge", port),
+                _purge(port, self._config_file),
                 disk=disk.name,
                 initiator=initiator,
                 port=port,
@@ -207,10 +212,14 @@ class DiskProblems:
                 " Other nodes may be unable to write.",
                 "Start that node, or let the cluster fail over. If the node will not return, remove"
                 " its registrations from all disks:",
-                self._command("reservations", "--purge", holder),
+                _purge(holder, self._config_file),
                 disk=disk.name,
                 initiator=holder,
             )
+
+
+def _purge(initiator: str, config_file: str) -> Remedy:
+    return Remedy("Remove registrations", "free", {"initiator": initiator}, config_file)
 
 
 def _rescue(disk: ServedDisk, config_file: str) -> tuple[str, str | None]:
@@ -267,7 +276,7 @@ def held_by_denied(
         f'{holder} is no longer allowed to use disk "{disk}", but still holds its reservation.'
         " Other nodes may be unable to write.",
         "Remove its registrations from all disks:",
-        command_line("reservations", config_file, "--purge", holder),
+        _purge(holder, config_file),
         disk=disk,
         initiator=holder,
     )

@@ -20,10 +20,10 @@ from ...backup.offline_lock import holding, is_locked, offline_backup
 from ...config.model import Config
 from ...log import iso_time
 from ...state.store import StateError, StateReader, StateStore
+from ...util.remedy import Remedy
 from ...util.threads import run_in_thread
 from ...util.times import local_datetime
 from ..control import ControlError, Json, ask, require_support
-from ..control.command_line import command_line
 from ..control.requests import BackupReportRequest
 from ..handlers.offline import wait_for_server
 from .problem import Problem
@@ -239,7 +239,7 @@ class LastBackups:
                     " have been written to the wrong drive.",
                     "Mount the usual drive and back up again. If you have deliberately changed the"
                     " drive or moved the backups, accept the change:",
-                    command_line("backups", "accept", config_file, folder),
+                    Remedy("Accept", "accept-destination", {"folder": folder}, config_file),
                     destination=folder,
                     cause=folder,
                 )
@@ -252,11 +252,12 @@ def _job_problem(
     if job.began_s is not None and now_s - job.began_s > _DAY_S:
         text = f"{about} has been running for more than a day, and other jobs must wait."
         remedy = "Check whether the destination is responding."
-        return Problem("backup_late", text, remedy, cause=folder)
+        cancel = Remedy("Cancel run", "cancel-backup-job", {"name": job.name}, config_file)
+        return Problem("backup_late", text, remedy, cause=folder, others=[cancel])
     if error is None:
         return None
     text = f"{about} failed: {error.removesuffix('.')}."
-    again = command_line("schedule", "run", config_file, job.name)
+    again = Remedy("Run now", "run-backup-job", {"name": job.name}, config_file)
     return Problem(
         "backup_failed", text, "Fix the cause, and run the job again:", again, cause=folder
     )
@@ -265,18 +266,20 @@ def _job_problem(
 def _problem(
     config_file: str, folder: str, results: Results, job: Job | None, now_s: float
 ) -> Problem | None:
-    again = command_line("backup", config_file, folder)
+    again = Remedy("Back up now", "backup", {"folder": folder}, config_file)
     if job is not None:
-        again = command_line("schedule", "run", config_file, job.name)
-    forget = command_line("backups", "forget", config_file, folder)
-    otherwise = f"If you no longer use this destination, run `{forget}`. Otherwise"
+        again = Remedy("Run now", "run-backup-job", {"name": job.name}, config_file)
+    forget = Remedy("Forget destination", "forget-destination", {"folder": folder}, config_file)
+    otherwise = "If you no longer use this destination, forget it. Otherwise"
     outdated = ""
     if results.mismatch:
         outdated = f" Earlier backups in {folder} may be outdated: {results.mismatch}."
     if results.error:
         text = f"The last backup to {folder} failed: {results.error.removesuffix('.')}."
         remedy = f"{otherwise} fix the cause and back up again:"
-        return Problem("backup_failed", text + outdated, remedy, again, cause=folder)
+        return Problem(
+            "backup_failed", text + outdated, remedy, again, cause=folder, others=[forget]
+        )
     if results.damage:
         text = f"Backups in {folder} are damaged: {results.damage.removesuffix('.')}."
         remedy = "Check the drive. The next backup will not inherit the damage:"
@@ -291,7 +294,7 @@ def _problem(
         day = local_datetime(results.times_s[-1]).date()
         text = f"The last backup to {folder} was on {day}, and the next is overdue."
         remedy = f"{otherwise} check its schedule and back up now:"
-        return Problem("backup_late", text, remedy, again, cause=folder)
+        return Problem("backup_late", text, remedy, again, cause=folder, others=[forget])
     return None
 
 

@@ -4,9 +4,10 @@ A new kind needs a row in `KINDS`, and a function that detects it, which is pass
 `Problems.add`. `status`, the web UI, the metrics and the notifications all show every kind.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
+from ...util.remedy import Remedy
 from ..control.schema import ProblemReport
 
 NAMES_SHOWN = 5  # disks listed in one summary entry
@@ -53,6 +54,7 @@ KINDS: dict[str, Kind] = {
     "backup_late":       Kind(),
     "snapshot_job_failed": Kind(),
     "time_zone_unknown": Kind(),
+    "restart_required":  Kind(),
     "notification_failed": Kind(begins=True),  # not_told
     "web_unavailable":   Kind(begins=True),  # no_web, web_ended or sign_in_error
     "certificate_invalid": Kind(),
@@ -74,7 +76,7 @@ class Problem:
     kind: str
     text: str  # complete sentences
     remedy: str  # complete sentences
-    command: str | None = None  # a shell command that applies the remedy
+    command: Remedy | str | None = None  # applies the remedy; a string only if no action does
     disk: str | None = None
     initiator: str | None = None
     port: str | None = None  # the initiator port of a stale registration
@@ -84,6 +86,7 @@ class Problem:
     destination: str | None = None  # of backups
     needs_password: bool = False  # the login was denied because it offered no CHAP secret
     cause: str | None = None  # separates alerts that have the same kind and remedy
+    others: Sequence[Remedy] = ()  # alternatives, and actions that need the operator's input
 
     def report(self) -> ProblemReport:
         return {
@@ -97,7 +100,10 @@ class Problem:
             "needs_password": self.needs_password,
             "text": self.text,
             "remedy": self.remedy,
-            "command": self.command,
+            "command": str(self.command) if self.command else None,
+            "actions": [
+                one.report() for one in (self.command, *self.others) if isinstance(one, Remedy)
+            ],
         }
 
 
@@ -109,7 +115,7 @@ def summary(problems: Iterable[Problem]) -> list[Problem]:
         if one.kind == "initiator_refused":  # discovery and logins, over any number of paths
             key = one.kind, one.initiator
         elif KINDS[one.kind].spreads:
-            key = one.kind, one.initiator, one.port, one.remedy, one.command, one.cause
+            key = one.kind, one.initiator, one.port, one.remedy, str(one.command), one.cause
         entries.setdefault(key, []).append(one)
     return [_merged(same) for same in entries.values()]
 
@@ -123,4 +129,6 @@ def _merged(same: list[Problem]) -> Problem:
     names = [f'"{one.disk}"' for one in others]
     if len(names) > NAMES_SHOWN:
         names[NAMES_SHOWN:] = [f"and {len(names) - NAMES_SHOWN} more"]
-    return replace(first, disk=None, text=f"{first.text} Also affected: {', '.join(names)}.")
+    text = f"{first.text} Also affected: {', '.join(names)}."
+    shared = [remedy for remedy in first.others if all(remedy in one.others for one in others)]
+    return replace(first, disk=None, text=text, others=shared)

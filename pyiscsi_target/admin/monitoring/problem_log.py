@@ -70,5 +70,5 @@ def _log_beginning(problem: Problem) -> None:
         disk=problem.disk,
         initiator=problem.initiator,
         reason=problem.text,
-        hint=" ".join(filter(None, (problem.remedy, problem.command))),
+        hint=" ".join(filter(None, (problem.remedy, str(problem.command or "")))),
     )

@@ -18,7 +18,7 @@ from ...admin.actions.action import Action
 from ...admin.actions.context import ActionContext, Outcome
 from ...admin.control import ControlError
 from ...admin.hosting.grants import GrantRequired
-from ...util.errors import ExpectedError
+from ...util.errors import ExpectedError, RequiresShell
 from ...util.files import read_file
 from ...util.os_errors import reason
 from ...util.threads import run_in_thread
@@ -89,9 +89,13 @@ class Previews:
                 config_hash = sha256(read_file(context.file)).hexdigest()
             except OSError as error:
                 raise ControlError(f"{context.file}: {reason(error)}") from error
-            checked = action.for_web_ui(context)
+            checked = action
             try:
+                checked = action.for_web_ui(context)
                 outcome = checked.run(context)
+            except RequiresShell as error:
+                error.command = checked.command_line(context.file)
+                raise
             except GrantRequired as error:
                 raise GrantRequired(f"{error}: {checked.command_line(context.file)}") from error
             if not outcome.changes:

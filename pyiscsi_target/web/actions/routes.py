@@ -13,7 +13,7 @@ from ...admin.actions.all import AnyAction
 from ...admin.control import Json
 from ...admin.control.messages import without_override
 from ...config.values import read_secret
-from ...util.errors import ExpectedError
+from ...util.errors import ExpectedError, RequiresShell, remedies_of
 from ..access import ACTIONS
 from ..client import is_secure
 from .choices import Choices, choices_of
@@ -166,9 +166,15 @@ def _operation_routes(operations: Operations) -> APIRouter:
 async def refused_action(request: Request, error: Any) -> Response:
     """Respond with an action's error message.
 
-    `form_detail` omits the hint at --force, because the dialog has a check box instead.
+    `form_detail` omits the hint at --force, because the dialog has a check box instead. `actions`
+    lists the remedies, and `command` does what the web UI may not.
     """
     assert isinstance(error, ExpectedError)
     status = _STATUSES.get(type(error), HTTPStatus.BAD_REQUEST)
     detail = "\n".join(error.lines)
-    return JSONResponse({"detail": detail, "form_detail": without_override(detail)}, status)
+    body: Json = {"detail": detail, "form_detail": without_override(detail)}
+    if remedies := remedies_of(error):
+        body["actions"] = [one.report() for one in remedies]
+    if isinstance(error, RequiresShell):
+        body["command"] = error.command
+    return JSONResponse(body, status)

@@ -61,7 +61,8 @@ async function fetchAuthorized(path, options) {
   return response;
 }
 
-// Send a request and return its JSON response. Throws Unauthorized, or an Error with the server's message.
+// Send a request and return its JSON response. Throws Unauthorized, or an Error with the server's message,
+// and the `actions` or the `command` that it suggests.
 export async function send(method, path, body) {
   const json = body === undefined ? {} : { "Content-Type": "application/json" };
   const response = await fetchAuthorized(path, {
@@ -70,7 +71,10 @@ export async function send(method, path, body) {
     body: body === undefined ? undefined : JSON.stringify(body),
   });
   if (response.status === 401) throw new Unauthorized();
-  if (!response.ok) throw new Error(await reason(response));
+  if (!response.ok) {
+    const { actions, command } = await response.clone().json().catch(() => ({}));
+    throw Object.assign(new Error(await reason(response)), { actions, command });
+  }
   return response.json();
 }
 

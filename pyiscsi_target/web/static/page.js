@@ -12,6 +12,7 @@ import { anyInProgress } from "./parts/failovers.js";
 import { drawOperations } from "./parts/operations.js";
 import { drawPending } from "./parts/pending.js";
 import { hasSetupLink, loadAccount, setupForm, signInForm, takeSetupLink } from "./parts/sign_in.js";
+import { takeFailures } from "./resources.js";
 import { href, route } from "./router.js";
 import { themeSwitch } from "./theme.js";
 import { accountLink, accountView } from "./views/account.js";
@@ -66,16 +67,16 @@ function render() {
     h("button", { onclick: () => { failure = null; redraw(); } }, "Close")));
   if (isGated) return drawGate();
   if (!status) return draw(main, h("h1", state), outage && outageBanner());
+  loadForms(status.server.config);
   const model = buildModel(status);
   learn(status);
   updateDialog(model);
-  draw(main,
-    outage && outageBanner(),
-    !outage && model.inventoryError
-      && h("p.banner", { key: "inventory" }, `Cannot read the configuration: ${sentence(model.inventoryError, false)}`),
-    !outage && drawPending(status),
-    !outage && drawOperations(status),
-    h("div.view", { key: href(view, name) }, drawView({ ...model, samples, now, request }, name)));
+  const content = [
+    !outage && [drawPending(status), drawOperations(status)],
+    h("div.view", { key: href(view, name) }, drawView({ ...model, samples, now, request }, name)),
+  ];
+  const failures = takeFailures().map(([what, why]) => h("p.banner", { key: what }, `${what}: ${sentence(why, false)}`));
+  draw(main, outage ? outageBanner() : failures, content);
   if (hasNavigated) { // screen readers and the keyboard continue at the new heading
     main.querySelector("h1").focus({ preventScroll: true });
     scrollTo(0, 0);
@@ -128,7 +129,6 @@ function receive(event, value) {
     status = value;
     outage = null;
     clockAhead = Date.now() - Date.parse(status.time);
-    loadForms(status.server.config);
     followSeed(status, request);
   } else if (event === "samples") {
     const last = value.at(-1).time; // older samples can have later times if the server's clock was set back

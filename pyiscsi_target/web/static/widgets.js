@@ -76,6 +76,11 @@ export function links(view, names, limit = 3) {
   ];
 }
 
+// Show the parts of a message that are in backticks as code.
+export function withCode(text) {
+  return text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
+}
+
 export function none(text = "–") {
   return h("span.soft", text);
 }

@@ -133,7 +133,7 @@ class AcceptDestination(Action):
 
     command = "backups accept"
     summary = "Accept a new drive for a destination."
-    button = Button("changed destination", "Accept", "Accept the new drive at {folder}", "Accept")
+    button = Button("remedy", "Accept", "Accept the new drive at {folder}", "Accept")
 
     action: Literal["accept-destination"] = "accept-destination"
     folder: Folder
@@ -211,7 +211,9 @@ class DeleteBackup(Action):
 
     command = "backups delete"
     summary = "Delete one backup."
-    button = Button("backup", "Delete", "Delete backup {folder}", "Delete", destructive=True)
+    button = Button(
+        "permitted backup", "Delete", "Delete backup {folder}", "Delete", destructive=True
+    )
     cancellable = True  # until the merge begins
 
     action: Literal["delete-backup"] = "delete-backup"

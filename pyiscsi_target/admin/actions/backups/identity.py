@@ -25,7 +25,7 @@ class RestoreIdentity(Action):
 
     command = "backups restore-identity"
     summary = "Restore lost serial numbers and WWNs."
-    button = Button("lost identity", "Restore identity", "Restore the former identity", "Apply")
+    button = Button("remedy", "Restore identity", "Restore the former identity", "Apply")
 
     action: Literal["restore-identity"] = "restore-identity"
     disk: Annotated[

@@ -69,7 +69,11 @@ class RestoreDisk(Action):
     command = "backups restore"
     summary = "Restore one disk, a deleted disk or a copy from a backup."
     button = Button(
-        "backup", "Restore", 'Restore disk "{disk}" from a backup', "Restore", destructive=True
+        "permitted backup",
+        "Restore",
+        'Restore disk "{disk}" from a backup',
+        "Restore",
+        destructive=True,
     )
     cancellable = True
 

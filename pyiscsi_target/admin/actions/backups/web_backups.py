@@ -15,8 +15,8 @@ from ....backup.destination import Backup, is_backup
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....storage.schemes import image_path
+from ....util.errors import RequiresShell
 from ....util.files import is_link
-from ...control import ControlError
 
 
 def is_permitted(config: Config, destination: Path) -> bool:
@@ -48,7 +48,7 @@ def is_permitted_backup(config: Config, backup: Path) -> bool:
 
 
 def require_permitted_backup(config: Config, backup: Path, command: str) -> None:
-    """Raise ControlError unless the web UI may restore from a backup. Blocking."""
+    """Raise RequiresShell unless the web UI may restore from a backup. Blocking."""
     if not is_permitted_backup(config, backup):
         raise outside_config(backup, command)
     for image in Backup.load(_normalized(backup)).images.values():
@@ -56,9 +56,9 @@ def require_permitted_backup(config: Config, backup: Path, command: str) -> None
             raise outside_config(image.path, command)
 
 
-def outside_config(folder: object, command: str) -> ControlError:
+def outside_config(folder: object, command: str) -> RequiresShell:
     """Return the error for a directory that only `command` on the server may use."""
-    return ControlError(
+    return RequiresShell(
         f"{folder}: the web UI and the API can use only the config's backup_folder, the directories"
         " directly inside it and the destinations of backup jobs, by absolute path and without"
         f" links; for other directories, run `pyiscsi-target {command}` on the server"

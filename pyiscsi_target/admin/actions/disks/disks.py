@@ -185,6 +185,13 @@ class AcceptDevice(Action):
 
     command = "disk accept-device"
     summary = "Accept a replacement for a disk's block device."
+    button = Button(
+        "remedy",
+        "Accept the device",
+        'Accept the device of disk "{disk}"',
+        "Accept",
+        destructive=True,
+    )
 
     action: Literal["accept-device"] = "accept-device"
     disk: Disk

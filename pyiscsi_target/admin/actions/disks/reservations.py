@@ -1,4 +1,4 @@
-"""Reads and purges persistent reservations, with or without a running server."""
+"""Reads, purges and clears persistent reservations, with or without a running server."""
 
 from pathlib import Path
 from typing import Annotated, Literal
@@ -13,8 +13,8 @@ from ...control.command_line import command_line
 from ...control.names import initiator_name
 from ...control.schema import ReservationReport
 from ...handlers.disks import report
-from ..action import Action, Button, FormField, Text
-from ..configs import full_initiator_name
+from ..action import Action, Button, Disk, FormField, Text
+from ..configs import full_initiator_name, listed
 from ..context import ActionContext, Outcome, change
 from ..inventory import current_status
 
@@ -55,10 +55,9 @@ class PurgeRegistrations(Action):
         response = self.ask(context)
         name = response["initiator"]
         if not response["purged"]:
-            raise ControlError(
-                f"{name} is not registered on any disk; to list the registrations, run:"
-                f" {command_line('reservations', str(context.file))}"
-            )
+            command = command_line("reservations", str(context.file))
+            advice = context.wording(cli=f"; to list the registrations, run: {command}", web="")
+            raise ControlError(f"{name} is not registered on any disk{advice}")
         counts = {
             disk: f"{count} registration{'' if count == 1 else 's'} of {name}"
             for disk, count in response["purged"].items()
@@ -93,3 +92,75 @@ class PurgeRegistrations(Action):
             name = full_initiator_name(name, names, config)
         response = context.ask(config, "purge", initiator=name, dry_run=context.dry_run)
         return {**response, "initiator": name}
+
+
+class ClearLostReservations(Action):
+    """Serve DISK, whose stored reservations are damaged, without reservations."""
+
+    command = "reservations"
+    summary = "Serve a disk whose reservations are lost."
+    button = Button(
+        "remedy",
+        "Clear reservations",
+        'Serve disk "{disk}" without reservations',
+        "Clear reservations",
+        destructive=True,
+    )
+    locks_disks = False
+
+    action: Literal["clear-lost-reservations"] = "clear-lost-reservations"
+    disk: Disk
+
+    def command_line(self, file: Path) -> str:
+        return command_line(self.command, str(file), "--clear-lost", self.disk)
+
+    def run(self, context: ActionContext) -> Outcome:
+        reports, running = read_reservations(config := context.load())
+        is_lost = {report["disk"]: report["lost"] for report in reports}
+        if self.disk not in is_lost:
+            raise ControlError(f'there is no disk "{self.disk}"; the config has: {listed(is_lost)}')
+        if not is_lost[self.disk]:
+            raise ControlError(f'the reservations of disk "{self.disk}" are not lost')
+        if context.dry_run:
+            context.explain(
+                f'The reservations of disk "{self.disk}" are lost, so it is not known which'
+                " initiator owns it. If you continue, every allowed initiator can write to the disk"
+                " until one of them reserves it. Concurrent writes can corrupt its data, so stop"
+                " all initiators but one first."
+            )
+            return Outcome(changes=(change("unblocked", Subject("disk", self.disk)),))
+        context.ask(config, "clear_lost", disk=self.disk)
+        served = "is available again" if running else "will be available when the server starts"
+        text = f'Cleared the reservations of disk "{self.disk}". It {served}.'
+        return Outcome((text,), result={"cleared": self.disk})
+
+
+class ClearLostWrites(Action):
+    """Clear the alert that INITIATOR may have lost writes."""
+
+    command = "reservations"
+    summary = "Clear an initiator's alert about lost writes."
+    button = Button("remedy", "Clear alert", "Clear the alert about {initiator}", "Clear alert")
+
+    action: Literal["clear-lost-writes"] = "clear-lost-writes"
+    initiator: Text
+
+    def command_line(self, file: Path) -> str:
+        return command_line(self.command, str(file), "--clear-lost", self.initiator)
+
+    def run(self, context: ActionContext) -> Outcome:
+        if (name := self.alerted(config := context.load())) is None:
+            raise ControlError(f"there is no alert about lost writes of {self.initiator}")
+        if context.dry_run:
+            context.explain("Restart the initiator or check its file systems first.")
+            return Outcome(changes=(change("cleared", f"the lost-writes alert for {name}"),))
+        ask(config.server.state_dir, "writes_checked", initiator=name)
+        return Outcome((f"Cleared the lost-writes alert for {name}.",), result={"cleared": name})
+
+    def alerted(self, config: Config) -> str | None:
+        """Return the initiator's full name, or None if it has no such alert."""
+        status = current_status(config)
+        problems = status.get("problems", ()) if status else ()
+        names = {str(one["initiator"]) for one in problems if one["kind"] == "writes_lost"}
+        name = full_initiator_name(self.initiator, names, config)
+        return name if name in names else None

@@ -18,7 +18,7 @@ from ....storage.directories import may_create
 from ....storage.file_names import is_text
 from ....storage.schemes import image_path, split
 from ....storage.text_file import IMAGE_SUFFIXES
-from ....util.errors import ErrorKind
+from ....util.errors import RequiresShell
 from ...control import ControlError
 from ..configs import relative_path
 from .detached_images import DetachedImages
@@ -52,7 +52,7 @@ def _free_bytes(directory: Path, file: Path) -> int | None:
 
 
 def usable_directory(config: Config, file: Path, directory: str) -> Path:
-    """Return the permitted directory at this path, relative to the config. Raises ControlError."""
+    """Return the permitted directory at this path, relative to the config. Raises RequiresShell."""
     wanted, permitted = (
         (file.parent / directory).resolve(),
         directories_for_new_images(config, file),
@@ -60,7 +60,7 @@ def usable_directory(config: Config, file: Path, directory: str) -> Path:
     for one in permitted:
         if one.resolve() == wanted:
             return one
-    raise ControlError(
+    raise RequiresShell(
         f"{directory}: the web UI can only create images in {', '.join(map(str, permitted))}; to"
         " permit another directory, add it to disk_folders in the config"
     )
@@ -82,9 +82,9 @@ def usable_image(config: Config, file: Path, image: str) -> Path:
     actual = path.resolve()
     if actual.parent not in directories:
         known = ", ".join(map(str, sorted(directories)))
-        raise ControlError(
+        raise RequiresShell(
             f"{path}: the web UI can only attach images from directories that the config uses:"
-            f" {known}; for other images, run `pyiscsi-target disk attach` on the server"
+            f" {known}"
         )
     is_image = actual.suffix.lower() in IMAGE_SUFFIXES and not split(path.name)[0]
     if not is_image or (actual.exists() and not actual.is_file()):
@@ -96,15 +96,15 @@ def usable_image(config: Config, file: Path, image: str) -> Path:
 def require_permitted_directories(
     before: Config, after: Config, file: Path, paths: Iterable[Path]
 ) -> None:
-    """Raise ControlError if new settings, with their `paths`, leave the permitted directories."""
+    """Raise RequiresShell if new settings, with their `paths`, leave the permitted directories."""
     permitted = _directories(before, file)
     outside = [one for one in _directories(after, file) if one not in permitted]
     outside += [one for one in paths if not any(map(one.resolve().is_relative_to, permitted))]
     if outside:
-        raise ControlError(
+        raise RequiresShell(
             f"{outside[0]}: the web UI can only use the directories that the config already uses:"
-            f" {', '.join(map(str, permitted))}; to permit another, use a command on the server"
-        ).of_kind(ErrorKind.PERMISSION_DENIED)
+            f" {', '.join(map(str, permitted))}"
+        )
 
 
 def _directories(config: Config, file: Path) -> list[Path]:

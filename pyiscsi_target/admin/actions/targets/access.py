@@ -62,7 +62,7 @@ class AllowExactName(Action):
 
     command = "allow"
     summary = "Allow an initiator by its exact iSCSI name."
-    button = Button("refused initiator", "Allow", "Allow {initiator}", "Allow")
+    button = Button("remedy", "Allow", "Allow {initiator}", "Allow")
 
     action: Literal["admit"] = "admit"
     initiator: Annotated[Text, FormField("Initiator name")]
@@ -191,8 +191,10 @@ def warn_of_reservations(context: ActionContext, config: Config) -> None:
         holders = {one["initiator"] for one in disk["registrations"] if one["holder"]}
         problem = held_by_denied(holders, disk["disk"], targets, str(context.file))
         if problem is not None:
-            context.inform(logging.WARNING, f"{problem.text} {problem.remedy}")
-            context.inform(logging.WARNING, f"  {problem.command}")
+            web = "An alert will offer to remove its registrations."
+            cli = f"{problem.remedy}\n  {problem.command}"
+            for line in f"{problem.text} {context.wording(cli=cli, web=web)}".splitlines():
+                context.inform(logging.WARNING, line)
 
 
 class DismissDeniedLogin(Action):
@@ -203,7 +205,7 @@ class DismissDeniedLogin(Action):
 
     command = "initiator dismiss"
     summary = "Dismiss an initiator's denied logins."
-    button = Button("denied login", "Dismiss", "Dismiss the denied login of {initiator}", "Dismiss")
+    button = Button("remedy", "Dismiss", "Dismiss the denied login of {initiator}", "Dismiss")
 
     action: Literal["dismiss"] = "dismiss"
     initiator: Annotated[Text, INITIATOR]

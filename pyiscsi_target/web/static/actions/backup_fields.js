@@ -2,7 +2,7 @@
 
 import { bytes, serverZone } from "../format.js";
 
-const NO_FOLDER = "Set backup_folder in the [server] section of the configuration first.";
+const NO_FOLDER = "No backup directory is configured. The Backups view shows how to set one.";
 
 // A free name for a job. The subject has the existing `jobs`.
 function newJobName({ jobs = [] }) {

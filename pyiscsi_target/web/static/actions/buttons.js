@@ -1,30 +1,24 @@
 // Buttons for the administrator's actions, generated from GET /api/forms.
 //
 // `actionsFor` returns all buttons for an object, so a new action appears without a change here.
-// `actionButton` places one action explicitly. Neither returns a button if nothing can be changed.
+// `actionButton` places one action explicitly, and `remedyButtons` those of an alert or an error. None
+// of them returns a button if nothing can be changed.
 
-import { h, redraw } from "../dom.js";
-import { send } from "../feed.js";
+import { h } from "../dom.js";
+import { sentence } from "../format.js";
+import { resource } from "../resources.js";
 import { openDialog } from "./dialog.js";
 import { PLACEMENTS } from "./placements.js";
 
-let config = null; // the config file; null in the demo, or if the config came from a pipe
-let forms = null;
+let forms = [];
 
-export async function loadForms(file) {
-  config = file;
-  if (!file || forms) return;
-  forms = [];
-  try {
-    forms = await send("GET", "api/forms");
-  } catch { // retry with the next status
-    forms = null;
-  }
-  redraw();
+// `config`: the config file, which is null in the demo, or if the config came from a pipe.
+export function loadForms(config) {
+  forms = (config && resource("api/forms", null, Infinity).value) || [];
 }
 
 export function canChange() {
-  return Boolean(config && forms?.length);
+  return forms.length > 0;
 }
 
 // `subject`: what is shown, with its `kind` (see placements.js). `main`: the action to emphasize.
@@ -33,15 +27,28 @@ export function actionsFor(subject, { main, except = [] } = {}) {
   if (!canChange()) return [];
   return forms.filter(({ action }) => !except.includes(action)).flatMap((form) => {
     const about = PLACEMENTS[form.on]?.(subject);
+    if (typeof about === "string") return [button({ ...form, whyUnavailable: about }, {}, subject, false)];
     return about ? [button(form, about, subject, form.action === main)] : [];
   });
 }
 
 // `about`: the fields of the request that are already known. `label` and `title` override the form's.
-// `subject` has the facts that the form's choices need.
-export function actionButton(action, about, { isMain = false, label, title, subject = {} } = {}) {
+// `subject` has the facts that the form's choices need. With `whyUnavailable`, the button is disabled.
+export function actionButton(action, about, { isMain = false, label, title, subject = {}, whyUnavailable } = {}) {
   const form = formOf(action);
-  return form ? button({ ...form, label: label ?? form.label, fixedTitle: title }, about, subject, isMain) : null;
+  return form ? button({ ...form, label: label ?? form.label, fixedTitle: title, whyUnavailable }, about, subject, isMain) : null;
+}
+
+// `actions`: the remedies of an alert or an error.
+export function remedyButtons(actions = []) {
+  return actions.map(({ label, action, arguments: about }) =>
+    actionButton(action, about, { label, title: label === formOf(action)?.label ? undefined : label }));
+}
+
+// Refer to the buttons of the remedies instead of their commands.
+export function withoutCommands(text, actions = []) {
+  return actions.filter(({ action }) => formOf(action))
+    .reduce((rest, { command, label }) => rest.replace(`run: ${command}`, () => `choose "${label}"`), text);
 }
 
 export function formOf(action) {
@@ -54,7 +61,10 @@ export function continueInDialog(form, values) {
   openDialog({ ...form, fields: [] }, {}, Object.fromEntries(given));
 }
 
+// A disabled button keeps its place in the tab order, and shows the reason when it is pressed, because
+// keyboards and touch screens have no tooltips.
 function button(form, about, subject, isMain) {
   const onclick = () => openDialog(form, { ...subject, ...about }, about);
-  return h("button", { key: `${form.action} ${form.label}`, type: "button", class: isMain && "main", onclick }, form.label);
+  const why = form.whyUnavailable ? { "aria-disabled": "true", title: sentence(form.whyUnavailable) } : { class: isMain && "main" };
+  return h("button", { key: `${form.action} ${form.label}`, type: "button", onclick, ...why }, form.label);
 }

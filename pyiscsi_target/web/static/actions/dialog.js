@@ -17,14 +17,13 @@ import { drawMessages, drawProgress } from "../parts/progress.js";
 import { signInForm } from "../parts/sign_in.js";
 import { invalidate } from "../resources.js";
 import { href, route } from "../router.js";
-import { icon } from "../widgets.js";
-import { drawField, fieldsOf, filled, neededChoices, valuesOf } from "./fields.js";
+import { icon, withCode } from "../widgets.js";
+import { remedyButtons, withoutCommands } from "./buttons.js";
+import { drawFields, fieldsOf, filled, neededChoices, valuesOf } from "./fields.js";
 
 const PATH = "api/actions";
 const WAIT_S = 1; // for the result of an action, before the server responds with its progress
 const FEW = 5; // entries of a list that are shown initially
-const ADDS_LUN = ["attach", "create-disk", "clone", "map", "restore-disk"];
-const REMOVES_OBJECT = ["detach", "remove-target"];
 
 const dialog = document.createElement("dialog");
 dialog.setAttribute("aria-labelledby", "act");
@@ -60,13 +59,15 @@ export function openDialog(form, subject, about) {
     operation: null, // the last report about an action that is still running
     result: null,
     error: null,
+    advice: {}, // the `actions` or the `command` that the last error suggests
     isForced: false,
     isBusy: false,
     isApplying: false, // closing the dialog does not stop a change that was sent
   };
   show("wait");
-  dialog.showModal();
-  loadChoices();
+  if (!dialog.open) dialog.showModal();
+  if (form.whyUnavailable) show("unavailable");
+  else loadChoices();
 }
 
 // A title that refers to a field of the form is replaced with the button's label until that is known.
@@ -99,7 +100,7 @@ async function changeOperation({ id, title }, verb) {
     await send("POST", path, {});
   } catch {
     const retry = () => call("POST", path, {}, close, (error) => { Object.assign(current, { error, retry }); show("wait"); });
-    current = { title, step: null, error: null };
+    current = { title, step: null, error: null, advice: {} };
     show("wait");
     if (!dialog.open) dialog.showModal();
     retry();
@@ -120,7 +121,7 @@ async function call(method, path, body, onResponse, onError) {
   const caller = current;
   const retry = () => call(method, path, body, onResponse, onError);
   const isChange = path.startsWith(`${PATH}/`);
-  Object.assign(current, { isBusy: true, isApplying: isChange });
+  Object.assign(current, { isBusy: true, isApplying: isChange, advice: {} });
   show();
   let next;
   let isRunning = false;
@@ -138,6 +139,7 @@ async function call(method, path, body, onResponse, onError) {
         current.error = "The server is not responding. It is safe to try again: the change is never applied twice.";
         show("wait");
       } else {
+        current.advice = error;
         onError(error.message);
       }
     };
@@ -152,15 +154,15 @@ async function call(method, path, body, onResponse, onError) {
 
 function loadChoices() {
   const { form, about, subject } = current;
-  const query = neededChoices(form, about);
+  const path = neededChoices(form, about);
   const start = (choices) => {
     current.error = null;
     current.fields = fieldsOf(form, about, subject, choices);
     if (current.fields.length) show("form");
     else loadPreview();
   };
-  if (!query) start();
-  else call("GET", `${PATH}?${new URLSearchParams(query)}`, undefined, start, fail);
+  if (path) call("GET", path, undefined, start, fail);
+  else start();
 }
 
 // `error`: why the previous preview was not applied.
@@ -178,8 +180,10 @@ function apply() {
     if (current.operation) send("POST", `${PATH}/operations/${current.operation.id}/dismiss`, {}).catch(() => {});
     current.result = result;
     // Leave the view of an object that no longer exists, without taking the focus from the dialog.
-    const isRenamed = current.preview.changes.some(({ kind, action }) => kind === "target" && action === "removed");
-    if (isRenamed || REMOVES_OBJECT.includes(current.form.action)) history.replaceState(null, "", href(route().view));
+    const { view, name: shown } = route();
+    if (current.preview.changes.some(({ kind, name, action }) => action === "removed" && `${kind}s` === view && name === shown)) {
+      history.replaceState(null, "", href(view));
+    }
     show("done");
   }, (error) => (current.operation ? stopped() : loadPreview(error)));
 }
@@ -216,9 +220,13 @@ const STEPS = {
   wait({ title, error, isBusy, retry }) {
     return [
       heading(title),
-      !isBusy && drawError(error),
+      !isBusy && [drawError(error), drawAdvice()],
       buttons(error && h("button.main", { onclick: () => retry(), disabled: isBusy }, "Try again"), cancel()),
     ];
+  },
+
+  unavailable({ title, form }) {
+    return [heading(title), h("p", withCode(sentence(form.whyUnavailable))), buttons(cancel("Close"))];
   },
 
   form({ title, request, fields, error, isBusy }) {
@@ -231,8 +239,9 @@ const STEPS = {
     if (unavailable) return [heading(title), h("p", unavailable.none), buttons(cancel("Close"))];
     return h("form", { onsubmit },
       heading(title),
-      fields.map((one, index) => drawField({ ...one, value: one.name in request ? request[one.name] : one.value }, index)),
+      drawFields(fields, request),
       drawError(error),
+      drawAdvice(),
       buttons(h("button.main", { disabled: isBusy }, "Continue"), cancel()));
   },
 
@@ -317,13 +326,18 @@ function firstFew(tag, entries) {
   ];
 }
 
-// Show the parts of a message that are in backticks as code.
-function withCode(text) {
-  return text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
+function drawError(text) {
+  if (!text) return null;
+  const message = withoutCommands(text.replace(`${model.status.server.config}: `, ""), current.advice.actions);
+  return h("p.complaint", { role: "alert" }, sentence(message));
 }
 
-function drawError(text) {
-  return text ? h("p.complaint", { role: "alert" }, sentence(text.replace(`${model.status.server.config}: `, ""))) : null;
+function drawAdvice() {
+  const { actions, command } = current.advice;
+  return [
+    actions && h("div.remedy", { key: "remedies" }, remedyButtons(actions)),
+    command && h("div.equivalent", { key: "command" }, h("h3", "To do this, run on the server"), lines(command)),
+  ];
 }
 
 // The defaults are for a server that has not been restarted since it was upgraded.
@@ -351,8 +365,8 @@ function drawSecret({ user, secret, file }, { target, secret: typed }) {
 // Initiators see a new size or a new LUN only after a rescan.
 function rescan({ action, disk }) {
   if (action === "grow") return rescanCommands(model.inventory, model.disks.get(disk)?.users ?? [], { isExpanded: true });
-  if (!ADDS_LUN.includes(action)) return null;
-  const targets = [...model.targets.values()].filter(({ name }) => current.preview.changes.some((one) => one.kind === "target" && one.name === name));
+  const getsLun = ({ kind, differences = [] }) => kind === "target" && differences.some(({ key, added }) => key === "luns" && added.length);
+  const targets = current.preview.changes.filter(getsLun).flatMap(({ name }) => model.targets.get(name) ?? []);
   const initiators = new Set(targets.flatMap(({ sessions }) => sessions.map((one) => one.initiator)));
   return rescanCommands(model.inventory, initiators, { isExpanded: false });
 }

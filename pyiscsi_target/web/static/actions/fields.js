@@ -4,6 +4,7 @@ import { h } from "../dom.js";
 import { bytes, clock, dateTime, day } from "../format.js";
 import { nameOf } from "../names.js";
 import { BACKUP_CHOICES } from "./backup_fields.js";
+import { changedSettings, settingFields, settingValue } from "./setting_fields.js";
 
 const IS_LOCAL = /^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname);
 const IS_PRIVATE = IS_LOCAL || location.protocol === "https:";
@@ -75,6 +76,13 @@ const CHOICES = {
     hint: `Windows requires 12 to 16 characters.${IS_PRIVATE ? "" : REMOTE_SECRET}`,
   }),
 
+  "chosen secret": () => ({
+    type: "password",
+    autocomplete: "new-password",
+    placeholder: "No change",
+    hint: `Windows requires 12 to 16 characters.${IS_PRIVATE ? "" : " Over HTTP, it is sent unencrypted."}`,
+  }),
+
   "notification url": () => ({
     placeholder: null,
     hint: [
@@ -96,20 +104,39 @@ const CHOICES = {
 };
 const FROM_SERVER = ["images", "directories", "targets", "optional targets", "passwords", "backup folder", "job destination"];
 
-// Return the query for GET /api/actions that this form needs, or null if it needs none.
+// Return the path of the choices that this form needs, or null if it needs none.
 export function neededChoices({ fields }, about) {
+  const { disk, name: target, initiator } = about;
+  if (fields.some(({ choices }) => choices === "settings")) {
+    return `api/settings?${new URLSearchParams(Object.entries({ disk, target, initiator }).filter(([, value]) => value))}`;
+  }
   const kinds = fields.filter(({ name }) => !(name in about)).map(({ choices }) => choices);
-  if (kinds.includes("snapshots")) return { disk: about.disk };
-  return kinds.some((kind) => FROM_SERVER.includes(kind)) ? {} : null;
+  if (kinds.includes("snapshots")) return `api/actions?${new URLSearchParams({ disk })}`;
+  return kinds.some((kind) => FROM_SERVER.includes(kind)) ? "api/actions" : null;
 }
 
-// Return the fields that the user must fill in: those that are not in `about`.
+// Return the fields that the user must fill in: those that are not in `about`. If it has `set`, they
+// are the settings alone.
 export function fieldsOf(form, about, subject, choices) {
+  if (about.set) return settingFields(choices.settings, about);
   return form.fields.filter(({ name }) => !(name in about)).flatMap((field) => {
+    if (field.choices === "settings") return settingFields(choices.settings.filter(({ key }) => form.fields.every(({ name }) => name !== key)), about);
     const more = CHOICES[field.choices]?.(subject, choices) ?? {};
-    const { name, label, example: placeholder, required, multiple, options } = field;
-    return more ? [{ name, label: filled(label, subject), placeholder, required, multiple, options, ...more }] : [];
+    const { name, label, example: placeholder, required, multiple, options, advanced } = field;
+    return more ? [{ name, label: filled(label, subject), placeholder, required, multiple, options, advanced, ...more }] : [];
   });
+}
+
+// Draw a dialog's fields with their values in the `request`. "Advanced" is open if it has any of them.
+export function drawFields(fields, request) {
+  const valueIn = (given) => (one) => (one.setting ? settingValue(one, given) : one.name in given ? given[one.name] : one.value);
+  const drawAll = (some, first) => some.map((one, index) => drawField({ ...one, value: valueIn(request)(one) }, first + index));
+  const [common, advanced] = [fields.filter((one) => !one.advanced), fields.filter((one) => one.advanced)];
+  const open = advanced.some((one) => String(valueIn(request)(one)) !== String(valueIn({})(one)));
+  return [
+    drawAll(common, 0),
+    advanced.length > 0 && h("details.advanced", { key: "advanced", open }, h("summary", "Advanced"), h("div", drawAll(advanced, 1))),
+  ];
 }
 
 // Replace placeholders such as `{size_bytes}` with the subject's values.
@@ -120,7 +147,9 @@ export function filled(text, subject) {
 // Return the request fields for a submitted form. Empty fields are undefined, so their defaults apply.
 export function valuesOf(element, fields) {
   const data = new FormData(element);
-  return Object.fromEntries(fields.flatMap(({ name, multiple, type, sendsEmpty, flagIfEmpty, checkBoxes }) => {
+  const settings = fields.filter(({ setting }) => setting);
+  return Object.fromEntries(fields.flatMap(({ name, multiple, type, sendsEmpty, flagIfEmpty, checkBoxes, setting }) => {
+    if (setting) return name === settings[0].name ? Object.entries(changedSettings(data, settings)) : [];
     if (checkBoxes) return [[name, data.getAll(name)]];
     const text = type === "password" ? data.get(name) : data.get(name).trim();
     if (flagIfEmpty) return [[name, text || null], [flagIfEmpty, !text]];
@@ -130,9 +159,9 @@ export function valuesOf(element, fields) {
 }
 
 // The field with `index` 0 gets the focus. `scope` distinguishes the forms that are shown together.
-export function drawField({ name, label, hint, options, suggestions, multiple, none, value, sendsEmpty, flagIfEmpty, checkBoxes, ...rest }, index, scope = "field") {
+export function drawField({ name, label, hint, options, suggestions, multiple, none, value, sendsEmpty, flagIfEmpty, checkBoxes, advanced, setting, ...rest }, index, scope = "field") {
   const id = `${scope}-${name}`;
-  const common = { id, name, autofocus: index === 0, "aria-describedby": hint && `${id}-hint` };
+  const common = { id, name, disabled: rest.disabled, autofocus: index === 0, "aria-describedby": hint && `${id}-hint` };
   const text = { ...common, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...rest };
   if (checkBoxes) {
     // The option for an empty list, such as "daily", needs no box.
@@ -142,11 +171,11 @@ export function drawField({ name, label, hint, options, suggestions, multiple, n
   }
   const control = () => {
     if (options) return h("select", common, options.map(([key, title]) => h("option", { value: key, key, selected: key === (value === null ? "" : value) }, title)));
-    if (multiple) return h("textarea", { ...text, rows: 3 }, value?.join("\n"));
+    if (multiple) return h("textarea", { ...text, rows: setting ? 2 : 3 }, value?.join("\n"));
     return h("input", { ...text, value, list: suggestions && `${id}-list` });
   };
   return h("div.field", { key: name },
-    h("label", { for: id }, label, !options && !rest.required && !label.includes("(") && h("span.soft", " (optional)")),
+    h("label", { for: id }, label, !options && !setting && !rest.required && !label.includes("(") && h("span.soft", " (optional)")),
     control(),
     suggestions && h("datalist", { id: `${id}-list` }, suggestions.map((key) => h("option", { value: key, key }))),
     hint && h("p.soft", { id: `${id}-hint` }, hint));

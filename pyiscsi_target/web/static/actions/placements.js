@@ -1,7 +1,7 @@
 // Where the web UI offers an action: one row for each value of `Button.on` in `admin/actions`.
 //
-// A row takes the object that is shown, and returns the request fields that identify it, or false if
-// the action does not apply. The object's `kind` is one of:
+// A row takes the object that is shown, and returns the request fields that identify it, false if
+// the action is not for such an object, or the reason why it is unavailable. The object's `kind` is one of:
 //
 //   targets, disks, backups   a list view
 //   target, disk, backup      one of its objects
@@ -15,46 +15,47 @@
 //   lun                       a disk on one of its targets
 //   rule                      an entry in a target's access list
 //   node                      a registered initiator, or one of its ports, that is not connected
-//   problem                   an alert; `name` is the alert's kind
+//   server                    the server's own settings
 
-const STALE = ["holder_gone", "holder_removed", "registration_left"];
 const isDisk = ({ kind }) => kind === "disk";
 const isTarget = ({ kind }) => kind === "target";
-const isDenied = ({ kind, name }) => kind === "problem" && name === "initiator_refused";
+const OUTSIDE = "the web UI can use only the backups in backup_folder and in the destinations of jobs";
+export const NO_SNAPSHOTS = "only image files support snapshots and clones";
+const NO_DIRECTORY = "no backup directory is configured";
+
+// Return the first reason why the action is unavailable, or else `about`.
+const unless = (about, ...reasons) => reasons.find(Boolean) || about;
 
 export const PLACEMENTS = {
   "targets": ({ kind }) => kind === "targets" && {},
   "disks": ({ kind }) => kind === "disks" && {},
-  "backups": ({ kind }) => kind === "backups" && {},
+  "server": ({ kind }) => kind === "server" && {},
+  "remedy": () => false, // only alerts and errors offer it
+  "backups": ({ kind, hasDirectory }) => kind === "backups" && unless({}, !hasDirectory && NO_DIRECTORY),
   "snapshots": ({ kind }) => kind === "snapshots" && {},
   "target": (it) => isTarget(it) && { target: it.name },
   "target name": (it) => isTarget(it) && { name: it.name },
-  "target with disks": (it) => isTarget(it) && it.enabled && it.luns.length > 0 && { target: it.name },
+  "target with disks": (it) => isTarget(it) && unless({ target: it.name }, !it.enabled && "the target is disabled", !it.luns.length && "the target has no disks"),
   "enabled target": (it) => isTarget(it) && it.enabled && { name: it.name },
   "disabled target": (it) => isTarget(it) && !it.enabled && { name: it.name },
   "allowed initiator": ({ kind, target, initiator }) => kind === "rule" && { target, initiator },
   "disk": (it) => isDisk(it) && { disk: it.name },
-  "mappable disk": (it) => isDisk(it) && it.otherTargets.length > 0 && { disk: it.name },
+  "mappable disk": (it) => isDisk(it) && unless({ disk: it.name }, !it.otherTargets.length && (it.luns.length ? "the disk is already mapped to every target" : "create a target first")),
   "lun": ({ kind, disk, target }) => kind === "lun" && { disk, target },
-  "image": (it) => isDisk(it) && it.supports_snapshots && { disk: it.name },
-  "writable disk": (it) => isDisk(it) && it.path !== "ram:" && !it.read_only && { disk: it.name },
-  "deletable image": ({ kind, name, why_kept: why }) => kind === "detached image" && !why && { name },
+  "image": (it) => isDisk(it) && "supports_snapshots" in it && unless({ disk: it.name }, !it.supports_snapshots && NO_SNAPSHOTS),
+  "writable disk": (it) => isDisk(it) && unless({ disk: it.name }, it.path === "ram:" && "a RAM disk cannot be resized", it.read_only && "the disk is read-only"),
+  "deletable image": ({ kind, name, why_kept: why }) => kind === "detached image" && unless({ name }, why),
   "pending edits": ({ kind }) => kind === "pending edits" && {},
   "backup": ({ kind, path }) => kind === "backup" && { folder: path },
-  "backup for empty server": ({ kind, path, isForEmptyServer }) => kind === "backup" && isForEmptyServer && { folder: path },
+  "permitted backup": ({ kind, path, isPermitted }) => kind === "backup" && unless({ folder: path }, !isPermitted && OUTSIDE),
+  "backup for empty server": ({ kind, path, isForEmptyServer, isPermitted }) => kind === "backup" && isForEmptyServer && unless({ folder: path }, !isPermitted && OUTSIDE),
   "backup job": ({ kind, name }) => kind === "job" && { name },
   "idle backup job": ({ kind, name, running }) => kind === "job" && !running && { name },
   "running backup job": ({ kind, name, running }) => kind === "job" && running && { name },
-  "enabled portal": ({ kind, address, enabled, wildcard }) => kind === "portal" && enabled && !wildcard && { address },
+  "enabled portal": ({ kind, address, enabled, wildcard }) => kind === "portal" && enabled && unless({ address }, wildcard && "this stands for all other addresses; to stop listening on them, change `portals` in the server's settings"),
   "disabled portal": ({ kind, address, enabled }) => kind === "portal" && !enabled && { address },
   "notifications": ({ kind }) => kind === "notifications" && {},
   "notification": ({ kind, name }) => kind === "notification" && { name },
   "destination": ({ kind, folder }) => kind === "destination" && { folder },
-  "changed destination": ({ kind, destination }) => kind === "problem" && destination && { folder: destination },
-  "lost identity": ({ kind, name }) => kind === "problem" && name === "identity_lost" && {},
-  "refused initiator": (it) => isDenied(it) && it.command && { initiator: it.initiator, ...(it.target && { target: it.target }) },
-  "denied login": (it) => isDenied(it) && { initiator: it.initiator },
-  "dead node": ({ kind, name, initiator, initiator_port: port }) =>
-    (kind === "node" && { initiator: name }) ||
-    (kind === "problem" && STALE.includes(name) && { initiator: port ?? initiator }),
+  "dead node": ({ kind, name }) => kind === "node" && { initiator: name },
 };

@@ -1,6 +1,6 @@
 // The active alerts, each with its remedy.
 
-import { actionButton, actionsFor } from "../actions/buttons.js";
+import { formOf, remedyButtons, withoutCommands } from "../actions/buttons.js";
 import { lines } from "../copy.js";
 import { h } from "../dom.js";
 import { shorten } from "../names.js";
@@ -17,17 +17,15 @@ export function drawAlerts(status, problems = status.summary) {
 }
 
 function item(status, problem) {
-  const { kind, disk, initiator, initiator_port: port, address, target, command } = problem;
-  const buttons = actionsFor({ ...problem, kind: "problem", name: kind });
-  if (kind === "identity_lost") {
-    buttons.push(actionButton("restore-identity", { keep_current: true }, { label: "Keep current", title: "Keep the current identity" }));
-  }
+  const { kind, disk, initiator, initiator_port: port, address, target, command, actions = [] } = problem;
+  const text = withoutCommands(problem.text, actions);
+  const needsShell = command && !actions.some((one) => one.command === command && formOf(one.action));
   return h("li", { key: JSON.stringify([kind, disk, initiator, port, address, command]) },
     icon("alert"),
     h("div",
-      h("p", h("b", kind === "initiator_refused" ? problem.text : shorten(problem.text))),
+      h("p", h("b", kind === "initiator_refused" ? text : shorten(text))),
       h("p", shorten(problem.remedy)),
-      h("div.remedy", buttons, command && lines(command)),
+      h("div.remedy", remedyButtons(actions), needsShell && lines(command)),
       problem.needs_password && target
         && h("details", h("summary", "Connection commands"), connectCommands(status, target))));
 }

@@ -25,7 +25,8 @@ function detachedPanel(images, targets) {
   const describe = ({ name, path, why_kept: why }) =>
     [h("b", name), h("div.iqn", path), why && h("div.soft", `Cannot be deleted here: ${sentence(why, false)}`)];
   const buttons = (image) => [
-    targets.size > 0 && actionButton("attach", { image: image.path, size: null }, { label: "Attach", title: `Attach disk "${image.name}"` }),
+    actionButton("attach", { image: image.path, size: null, parent: null },
+      { label: "Attach", title: `Attach disk "${image.name}"`, whyUnavailable: !targets.size && "create a target first" }),
     actionsFor({ ...image, kind: "detached image" }),
   ];
   return panel("Detached images", null,
@@ -44,5 +45,5 @@ function directoryPanel(directories) {
       { title: "Directory", cell: ({ path }) => h("code", path) },
       { title: "Free space", style: "number", cell: ({ free_bytes: free }) => (free === null ? badge("bad", "Unavailable") : bytes(free)) },
     ], directories, { key: ({ path }) => path, pageRows: 10 }),
-    h("p.soft", "To add a directory, list it in ", h("code", "disk_folders"), " in the config file."));
+    h("p.soft", "To add a directory, list it in the server's setting ", h("code", "disk_folders"), ", which requires a command on the server."));
 }

@@ -3,7 +3,7 @@
 import { actionButton, actionsFor } from "../actions/buttons.js";
 import { lines } from "../copy.js";
 import { h } from "../dom.js";
-import { age, bytes, capitalized, dateTime, list, sentence, serverZone } from "../format.js";
+import { age, bytes, capitalized, dateTime, list, quoted, sentence, serverZone } from "../format.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { actionsColumn } from "../parts/lists.js";
 import { drawRecovery, isEmptyServer } from "../parts/recovery.js";
@@ -20,7 +20,7 @@ const COLUMNS = [
   { title: "Size", style: "wider number", cell: (backup) => bytes(backup.size_bytes) },
   { title: "Written", style: "wide number", cell: (backup) => bytes(backup.written_bytes) },
   { title: "Last verified", style: "wider", cell: ({ verified }) => (verified ? dateTime(verified) : none("Never")) },
-  actionsColumn((backup) => actionsFor({ ...backup, kind: "backup" }, { except: backup.isPermitted ? [] : ["restore-disk", "restore-server", "delete-backup"] })),
+  actionsColumn((backup) => actionsFor({ ...backup, kind: "backup" })),
 ];
 
 const JOB_COLUMNS = [
@@ -42,17 +42,16 @@ export function backupsView(model) {
   const main = jobs.length ? "backup" : "add-backup-job";
   const destinations = value?.destinations ?? [];
   return [
-    viewTitle("Backups", { actions: (value?.backup_folder || jobs.length > 0) && actionsFor({ kind: "backups", jobs }, { main }) }),
+    viewTitle("Backups", { actions: (value || jobs.length > 0) && actionsFor({ kind: "backups", jobs, hasDirectory: value?.backup_folder || jobs.length }, { main }) }),
     drawAlerts(status, status.summary.filter(({ kind }) => kind.startsWith("backup_") || kind === "time_zone_unknown")),
-    error && h("p.banner", `Cannot list the backups: ${sentence(error, false)}`),
     !value && !error && h("p.soft", "Loading…"),
     drawRecovery(model, value),
     value && sameFileSystem(value),
     jobs.length > 0 && panel("Backup jobs", null, table("backup jobs", JOB_COLUMNS, jobs)),
     destinations.map((one) => destination(one, value, jobs, model)),
     value && !value.backup_folder && !jobs.length && emptyState("backups", "No backup directory is configured",
-      `To run backups from the web UI, add this line to the [server] section of ${status.server.config}, and reload the configuration.`,
-      lines('backup_folder = "/path/to/backups"')),
+      "The web UI cannot choose its own directories. To run backups from it, run this command on the server.",
+      lines(`pyiscsi-target settings change ${quoted(status.server.config)} --set backup_folder=DIRECTORY`)),
   ];
 }
 
@@ -61,7 +60,7 @@ function sameFileSystem({ same_file_system: shared, permitted }) {
     h("p.caution", { key: "same file system" },
       h("b", `${folder} is on the same file system as ${shared[folder].length > 1 ? "the disks" : "disk"} ${diskNames(shared[folder].map((name) => `"${name}"`))}. `),
       "If that drive fails, the backups are lost too. ",
-      folder.startsWith("/") ? "Mount another drive or a network share there." : "Set backup_folder in the config to a folder on another drive."));
+      folder.startsWith("/") ? "Mount another drive or a network share there." : "Change the setting backup_folder to a folder on another drive."));
 }
 
 function destination(one, { backup_folder: backupFolder, permitted }, jobs, model) {

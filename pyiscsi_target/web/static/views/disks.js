@@ -1,8 +1,9 @@
 // The Disks view: the list, and one disk with its properties, reservation, activity and snapshots.
 
 import { actionsFor } from "../actions/buttons.js";
+import { NO_SNAPSHOTS } from "../actions/placements.js";
 import { h, redraw } from "../dom.js";
-import { bytes, list, number } from "../format.js";
+import { bytes, list, number, sentence } from "../format.js";
 import { choose, samplesOf, spans } from "../history.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { drawStorage } from "../parts/detached.js";
@@ -48,6 +49,7 @@ function details({ status, disks, targets, samples }, disk) {
     reservationPanel(disk),
     panel("Activity", spanButtons, graphs(name, samplesOf(name, samples))),
     disk.supports_snapshots && diskSnapshots(disk, disks),
+    disk.supports_snapshots === false && panel("Snapshots", null, h("p.soft", sentence(NO_SNAPSHOTS))),
   ];
 }
 

@@ -1,16 +1,20 @@
 // The Settings view: what applies to the whole server.
 
 import { actionsFor } from "../actions/buttons.js";
+import { settingText } from "../actions/setting_fields.js";
 import { h } from "../dom.js";
-import { sentence } from "../format.js";
+import { list, sentence } from "../format.js";
+import { configVersion } from "../model.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { actionsColumn } from "../parts/lists.js";
+import { resource } from "../resources.js";
 import { table } from "../table.js";
-import { badge, panel, viewTitle } from "../widgets.js";
+import { badge, facts, panel, viewTitle } from "../widgets.js";
 
 // One row for each section: a function from the view's context to a panel, and the kinds of alerts
 // that its settings can resolve.
 const SECTIONS = [
+  { draw: server, alerts: ["restart_required"] },
   { draw: portals, alerts: ["portal_missing"] },
   { draw: notifications, alerts: ["notification_failed"] },
 ];
@@ -23,6 +27,16 @@ export function settingsView(context) {
     drawAlerts(status, status.summary.filter(({ kind }) => kinds.includes(kind))),
     SECTIONS.map(({ draw }) => draw(context)),
   ];
+}
+
+function server({ status }) {
+  const { value } = status.server.config ? resource("api/settings", configVersion(status)) : {};
+  if (!value) return null;
+  const { settings, discovery_users: users } = value;
+  return panel("Server", actionsFor({ kind: "server" }),
+    facts(
+      ["CHAP for discovery", users.length ? [badge("info", "CHAP"), ` User ${list(users.map((user) => `"${user}"`))}`] : badge("", "No CHAP")],
+      ...settings.filter((one) => one.label || !one.is_default).map((one) => [one.label ?? one.key, settingText(one) || "Default"])));
 }
 
 const isIpv6 = (address) => address.includes(":");

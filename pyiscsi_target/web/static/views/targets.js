@@ -26,6 +26,7 @@ export function targetsView(context, name) {
   const { targets } = context;
   if (name !== null) return targets.has(name) ? details(context, targets.get(name)) : notFound(PARENT, "target", name);
   const actions = actionsFor({ kind: "targets" }, { main: "add-target" });
+  if (!targets.size && context.isIncomplete) return viewTitle("Targets", { actions });
   if (!targets.size) {
     return [viewTitle("Targets"), emptyState("targets", "No targets", "A target is the group of disks that your nodes connect to.", actions)];
   }
@@ -72,7 +73,8 @@ function lunPanel({ name, luns }, disks) {
   const mapped = new Set(luns.map(({ disk }) => disk));
   const otherDisks = [...disks.values()].filter((disk) => !mapped.has(disk.name))
     .sort((a, b) => a.luns.length - b.luns.length).map((disk) => disk.name);
-  const map = otherDisks.length > 0 && actionButton("map", { target: name }, { label: "Map disk", subject: { otherDisks } });
+  const map = actionButton("map", { target: name },
+    { label: "Map disk", subject: { otherDisks }, whyUnavailable: !otherDisks.length && "there is no other disk to map" });
   const unmap = actionsColumn((disk) => actionsFor({ kind: "lun", disk: disk.name, target: name }));
   return panel("LUNs", [actionButton("create-disk", { target: name }), actionButton("attach", { target: name }), map],
     table(`luns ${name}`, [number, DISK.nameWithState, DISK.state, DISK.capacity, DISK.type, { ...DISK.owner, style: "wide" }, unmap], rows, {
@@ -91,7 +93,10 @@ function accessPanel(target) {
       { title: "Status", cell: (row) => (isExact(row) || !row.sessions.length ? initiatorState(row) : badge("good", `${connectedTo(row).size} connected`)) },
       INITIATOR.address,
       { title: "CHAP user", style: "wider", cell: (row) => (row.chap_users.length ? row.chap_users : target.chap_users).join(", ") || none() },
-      actionsColumn((row) => actionsFor({ kind: "rule", target: target.name, initiator: row.rule })),
+      actionsColumn(({ rule }) => [
+        actionButton("change-target", { name: target.name, initiator: rule, set: [] }, { label: "Limits", title: `Change the limits of ${nameOf(rule)}` }),
+        actionsFor({ kind: "rule", target: target.name, initiator: rule }),
+      ]),
     ], rows, {
       key: ({ rule }) => rule, search: ({ rule }) => [rule], searchLabel: "Search initiators", pageRows: 10,
       empty: "No initiators are allowed, so all logins to this target are denied.",

@@ -1,0 +1,74 @@
+"""An operator action that resolves an alert or an error.
+
+The web UI shows it as a button, and everything else as a command. The server cannot import the
+actions, so their commands are repeated here, and a test compares the two.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from .shell import join
+
+COMMANDS: Mapping[str, str] = {
+    "accept-destination": "backups accept CONFIG {folder}",
+    "accept-device": "disk accept-device {disk} --config CONFIG",
+    "add-target": "target add CONFIG {name}",
+    "admit": "allow CONFIG {initiator}",
+    "attach": "disk attach {image} --config CONFIG",
+    "backup": "backup CONFIG {folder}",
+    "cancel-backup-job": "schedule cancel CONFIG {name}",
+    "change-disk": "disk change {disk} --config CONFIG",
+    "change-settings": "settings change CONFIG",
+    "change-target": "target change CONFIG {name}",
+    "clear-lost-reservations": "reservations CONFIG --clear-lost {disk}",
+    "clear-lost-writes": "reservations CONFIG --clear-lost {initiator}",
+    "dismiss": "initiator dismiss CONFIG {initiator}",
+    "enable-target": "target enable CONFIG {name}",
+    "forget-destination": "backups forget CONFIG {folder}",
+    "free": "reservations CONFIG --purge {initiator}",
+    "grow": "disk resize {disk} {size} --config CONFIG",
+    "reload": "reload CONFIG",
+    "restore-identity": "backups restore-identity CONFIG",
+    "run-backup-job": "schedule run CONFIG {name}",
+    "test-notification": "notify CONFIG",
+}
+"""The command of each action that is a remedy. Its other arguments become options."""
+
+
+@dataclass(frozen=True, slots=True)
+class Remedy:
+    """An action with its arguments. `str` returns its command."""
+
+    label: str
+    """An imperative, for the button."""
+    action: str
+    arguments: Mapping[str, Any] = field(default_factory=dict)
+    """As in an API request. The user chooses those that are None, and a setting without a value."""
+    config: str = "CONFIG"
+
+    def __str__(self) -> str:
+        rest, words = dict(self.arguments), ["pyiscsi-target"]
+        for word in COMMANDS[self.action].split():
+            if (name := word.strip("{}")) != word:
+                words.append(str(rest.pop(name, None) or name.upper()))
+            else:
+                words.append(self.config if word == "CONFIG" else word)
+        for name, value in rest.items():
+            for one in value if isinstance(value, list) else [value]:
+                words.append(f"--{name.replace('_', '-')}")
+                if name == "set" and "=" not in one:
+                    words.append(f"{one}=VALUE")
+                elif one is not True:
+                    words.append(name.upper() if one is None else str(one))
+        return join(words)
+
+    def report(self) -> dict[str, Any]:
+        """Return it as JSON."""
+        known = {name: value for name, value in self.arguments.items() if value is not None}
+        return {
+            "label": self.label,
+            "action": self.action,
+            "arguments": known,
+            "command": str(self),
+        }
