@@ -23,6 +23,7 @@ from ..util.os_errors import reason
 from ..util.permissions import copy_permissions
 from ..util.spare_space import using_spare_space
 from ..util.user_text import decode_text
+from .edit_jobs import rename_target_in_jobs, replace_disk_in_jobs
 from .iscsi_names import copied_names, normalise
 from .load import ConfigError, Problem, config_error, load_config
 from .model import Config, InitiatorRule
@@ -248,7 +249,8 @@ def add_disk(
 
 
 def remove_disk(document: TOMLDocument, name: str) -> None:
-    """Remove a disk's table and its LUNs."""
+    """Remove a disk's table and its LUNs, and remove it from snapshot jobs."""
+    replace_disk_in_jobs(document, name, None)
     for luns, lun in _luns_of(document, name):
         del luns[lun]
     remove_table(document["disks"], name)
@@ -258,9 +260,7 @@ def rename_disk(document: TOMLDocument, name: str, new: str) -> None:
     """Rename a disk, including in LUN maps and snapshot jobs."""
     for luns, lun in _luns_of(document, name):
         luns[lun] = new
-    for job in document.get("snapshot_jobs", {}).values():
-        if name in job["disks"]:
-            job["disks"] = [new if one == name else one for one in job["disks"]]
+    replace_disk_in_jobs(document, name, new)
     rename_table(document, "disks", name, new)
 
 
@@ -346,6 +346,7 @@ def rule_table(target: Any, rule: InitiatorRule) -> Any:
 
 def rename_target(document: TOMLDocument, name: str, new: str) -> None:
     """Change a target's iSCSI name. The document cannot be edited any further."""
+    rename_target_in_jobs(document, name, new)
     rename_table(document, "targets", _written_name(document, name), new)
 
 

@@ -12,7 +12,7 @@ from ...config.edit import ConfigEdit, edit_config
 from ...config.load import load_config
 from ...config.model import Config
 from ...server.reload.change import Change, Detail, Subject
-from ...server.reload.plan import DiskUse, make_plan
+from ...server.reload.plan import DiskUse, make_plan, snapshot_job_changes
 from ...util.errors import ErrorKind
 from ..control import ControlError, Json, NotRunning, ask_for_change
 from ..control.dispatcher import NOTICE_DELAY_S
@@ -188,7 +188,7 @@ class ActionContext:
         server = "no server is running" if errors is None else "the server has applied the change"
         if errors is not None and self.deferred_keys:
             server = f"a change of {', '.join(self.deferred_keys)} takes effect after a restart"
-        lines = [result, f"Saved {self.file}; {server}."]
+        lines = [result, *effects_on_jobs(edit.config, config), f"Saved {self.file}; {server}."]
         lines += release_unused(self.file, edit.config, config, delete=delete_secrets)
         return Outcome(tuple(lines), tuple(errors or ()), config=config).with_grants(grants)
 
@@ -257,6 +257,13 @@ class ActionContext:
         return change_disks(
             config, self.file, request, opens=opens, needs_server=self.needs_server, **arguments
         )
+
+
+def effects_on_jobs(before: Config, after: Config) -> list[str]:
+    """Return a result line for each snapshot job that a change of disks or targets has affected."""
+    if (before.disks, before.targets) == (after.disks, after.targets):
+        return []
+    return [f"{'. '.join(one.description('was'))}." for one in snapshot_job_changes(before, after)]
 
 
 def _describe(problem: Json) -> str:

@@ -22,6 +22,7 @@ _ENTRY_SENTENCES: Mapping[str, tuple[str, str]] = {
         'Disk "{value}" {be} mapped as LUN {key}',
         'Disk "{value}" {be} unmapped from LUN {key}',
     ),
+    "disks": ('Disk "{value}" {be} added to the job', 'Disk "{value}" {be} removed from the job'),
     "day": ("{value} {be} added to its days", "{value} {be} removed from its days"),
     "initiators": ("{value} {be} allowed", "{value} {be} removed from the allowed initiators"),
     "disabled_addresses": ("iSCSI {be} disabled on {value}", "iSCSI {be} enabled on {value}"),

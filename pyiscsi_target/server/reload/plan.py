@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
-from ...config.backup_jobs import JobConfig
+from ...config.backup_jobs import JobConfig, SnapshotJobConfig
 from ...config.fields import Effect, keys_with
 from ...config.messages import Message
 from ...config.model import Config, DiskConfig, ServerConfig
@@ -199,13 +199,24 @@ def _jobs(before: Config, after: Config) -> Iterator[Change]:
             yield Change("added", Subject("backup job", name), facts)
         elif details := compare(old, new):
             yield Change("changed", Subject("backup job", name), details)
+    yield from snapshot_job_changes(before, after)
+
+
+def snapshot_job_changes(before: Config, after: Config) -> Iterator[Change]:
+    """Compare the snapshot jobs, including the disks that they cover through a target."""
+
+    def resolved(config: Config, name: str) -> SnapshotJobConfig | None:
+        job = config.snapshot_jobs.get(name)
+        return job and job.model_copy(update={"disks": sorted(config.disks_of_job(job))})
+
     for name in {**before.snapshot_jobs, **after.snapshot_jobs}:
-        was, job = before.snapshot_jobs.get(name), after.snapshot_jobs.get(name)
+        was, job = resolved(before, name), resolved(after, name)
         subject = Subject("snapshot job", name)
         if job is None:
             yield Change("removed", subject)
         elif was is None:
-            yield Change("added", subject, (_schedule(job),))
+            disks = ", ".join(job.disks) or "no disks yet"
+            yield Change("added", subject, (_schedule(job), Fact(disks, f"It covers {disks}")))
         elif details := compare(was, job):
             yield Change("changed", subject, details)
 

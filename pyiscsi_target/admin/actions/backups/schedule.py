@@ -29,10 +29,10 @@ from ....config.backup_jobs import (
     parse_time_of_day,
 )
 from ....config.edit import ConfigEdit
+from ....config.edit_jobs import SNAPSHOT_JOBS, remove_job
 from ....config.load import config_error
 from ....config.model import Config
 from ....config.pipe import base_dir_of
-from ....config.toml_layout import remove_table
 from ....storage.images.snapshots import require_schedulable
 from ....util.errors import ExpectedError, UsageError
 from ...control import ControlError, Json, NotRunning, ask
@@ -47,7 +47,7 @@ from ..disks.snapshots import Disks, images_with_snapshots
 from ..inventory import current_status
 from .web_backups import is_permitted, outside_config
 
-_TABLE, _SNAPSHOT_TABLE = "backup_jobs", "snapshot_jobs"
+_TABLE = "backup_jobs"
 
 
 def _require_job(config: Config, file: Path, name: str) -> JobConfig:
@@ -58,7 +58,7 @@ def _require_job(config: Config, file: Path, name: str) -> JobConfig:
 
 
 def _table_of(job: JobConfig) -> str:
-    return _TABLE if isinstance(job, BackupJobConfig) else _SNAPSHOT_TABLE
+    return _TABLE if isinstance(job, BackupJobConfig) else SNAPSHOT_JOBS
 
 
 def _add_job(edit: ConfigEdit, key: str, name: str, settings: Json) -> None:
@@ -273,7 +273,7 @@ class AddSnapshotJob(Action):
         time = _time_of_day(self.time)
         settings = {"disks": [*images], "time": time, "every_hours": self.every, "keep": self.keep}
         with context.edit() as edit:
-            _add_job(edit, _SNAPSHOT_TABLE, self.name, settings)
+            _add_job(edit, SNAPSHOT_JOBS, self.name, settings)
             job = edit.draft()[1].snapshot_jobs[self.name]
             context.explain(f"The job will keep {_kept(job)}.")
             done = f'Created snapshot job "{self.name}". {_summary(edit.config, job)}'
@@ -454,10 +454,7 @@ class RemoveJob(Action):
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
             job = _require_job(edit.config, context.file, self.name)
-            remove_table(edit.document[_table_of(job)], self.name)
-            is_last = sum(type(one) is type(job) for one in edit.config.jobs.values()) == 1
-            if is_last and not edit.document[_table_of(job)]:
-                del edit.document[_table_of(job)]  # older versions reject even an empty table
+            remove_job(edit.document, _table_of(job), self.name)
             if isinstance(job, SnapshotJobConfig):
                 context.explain("The snapshots that the job has taken will not be deleted.")
                 result = f'Removed snapshot job "{self.name}". Its snapshots were not deleted.'

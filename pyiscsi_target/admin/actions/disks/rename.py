@@ -8,17 +8,18 @@ from ....config.model import Config
 from ....disks.renaming import renamed
 from ....server.identity.lun_history import remember_luns
 from ....server.reload.change import Difference, Subject
+from ....server.reload.plan import DiskUse, make_plan
 from ....state.store import is_in_use
 from ...control import ControlError
 from ..action import Action, Disk, FormField, Text
 from ..configs import require_disk
-from ..context import ActionContext, Outcome, change
+from ..context import ActionContext, Outcome, change, effects_on_jobs
 from ..locks import Lock, disk_lock
 from .new_disk import warn_of_former_disk
 
 
 class Rename(Action):
-    """Rename DISK to NAME. It keeps its serial number, WWN, LUNs and reservations.
+    """Rename DISK to NAME. It keeps its serial number, WWN, LUNs, reservations and jobs.
 
     The server must be stopped first. Initiators see the same disk when it starts again.
     """
@@ -41,17 +42,18 @@ class Rename(Action):
             if is_in_use(config.server.state_dir):
                 raise ControlError("a disk cannot be renamed while the server runs; stop it first")
             rename_disk(edit.document, disk, self.name)
-            edit.draft()  # validates the name before the stored state is changed
+            _, new = edit.draft()  # validates the name before the stored state is changed
         facts = {"disk": self.name, "old_name": disk}
         warn_of_former_disk(context, config, self.name)
         if context.dry_run:
-            details = [Difference("name", disk, self.name)]
-            return Outcome(
-                changes=(change("changed", Subject("disk", disk), details),), result=facts
-            )
+            own = change("changed", Subject("disk", disk), [Difference("name", disk, self.name)])
+            plan = make_plan(config, new, dict.fromkeys(config.disks, DiskUse(None)), ())
+            others = (it for one in plan.changes if (it := one.report())["kind"] != "disk")
+            return Outcome(changes=(own, *others), result=facts)
         with renamed(config, disk, self.name) as state, context.edit() as edit:
             rename_disk(edit.document, disk, self.name)
-            config = edit.write()
+            new = edit.write()
             if state is not None:
-                remember_luns(config, state)
-        return Outcome((f'Renamed disk "{disk}" to "{self.name}".',), result=facts)
+                remember_luns(new, state)
+        lines = (f'Renamed disk "{disk}" to "{self.name}".', *effects_on_jobs(edit.config, new))
+        return Outcome(lines, result=facts)

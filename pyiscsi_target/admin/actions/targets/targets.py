@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from ....config.edit import add_target, remove_disk, remove_target, set_enabled
+from ....config.edit_jobs import set_job_disks
 from ....config.iscsi_names import normalise
 from ....config.load import config_error
 from ....config.model import Config
@@ -182,6 +183,9 @@ class RemoveTarget(Action):
             elif not self.force:
                 context = replace(context, ignored_reservations=ignored)
             remove_target(edit.document, target)
+            for name, job in config.snapshot_jobs.items():
+                if job.target == target:  # the disks that remain keep getting snapshots
+                    set_job_disks(edit.document, name, config.disks_of_job(job))
             for disk in disks:
                 explain_removal(disk, config.disks[disk], context)
                 if not context.dry_run:
