@@ -24,6 +24,7 @@ FEATURES = (
     "close_when_unmapped",
     "ignore_reservations",
     "deferred keys",
+    "snapshot job targets",
 )
 """What `hello` reports besides the requests."""
 
@@ -175,6 +176,18 @@ class SnapshotRequest(Request):
 
     def scope(self) -> Scope:
         return Scope.of(self.disks)
+
+
+class ChangeSnapshotRequest(Request):
+    disks: Annotated[list[str], Field(min_length=1)]
+    snapshot: str
+    description: Annotated[str, Field(max_length=MAX_DESCRIPTION_LENGTH)] | None = None
+    exempt: bool | None = None
+    """Whether the job that took the snapshot must keep it. None changes nothing, as above."""
+    dry_run: bool = False
+
+    def scope(self) -> Scope:
+        return Scope.of(self.disks)  # so that the job is not about to delete it
 
 
 # Backups
@@ -375,6 +388,9 @@ REQUESTS: Mapping[str, RequestRow] = {
     "restore": RequestRow(SnapshotRequest, _CHANGES_DISKS, "reverting {disks} to a snapshot"),
     "delete-snapshot": RequestRow(
         SnapshotRequest, _CHANGES_DISKS, "deleting a snapshot of {disks}"
+    ),
+    "change-snapshot": RequestRow(
+        ChangeSnapshotRequest, _CHANGES_DISKS, "changing a snapshot of {disks}"
     ),
     "backup": RequestRow(BackupRequest, _CHANGES_DISKS, "starting a backup of {disks}"),
     "restore_disk": RequestRow(

@@ -6,7 +6,7 @@ the snapshots already taken are deleted.
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
@@ -19,13 +19,20 @@ from ...storage.images.merge import Progress
 from ...storage.images.orphans import Images
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotChange
 from ...storage.images.snapshot_deletion import Deletion, plan_deletion
-from ...storage.images.snapshot_marks import Label, read_label
-from ...storage.images.snapshots import require_schedulable, snapshot_path, snapshot_size
+from ...storage.images.snapshot_marks import Label, read_label, replace_label
+from ...storage.images.snapshot_tree import record_restore
+from ...storage.images.snapshots import (
+    existing_snapshot,
+    mapped_errors,
+    require_schedulable,
+    snapshot_path,
+    snapshot_size,
+)
 from ...storage.space import Reserves
 from ...util.errors import ErrorKind, ExpectedError
 from ..control import ControlError, Json
 from ..control.messages import on_progress
-from ..control.requests import SnapshotRequest
+from ..control.requests import ChangeSnapshotRequest, SnapshotRequest
 
 T = TypeVar("T")
 
@@ -112,7 +119,40 @@ async def change_snapshots(
         if reasons := harmful():  # an initiator has logged in meanwhile
             raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
         await _apply(disks, change, images, name, Label(request.description, request.job))
+    for disk, image in images.items() if change is RESTORE else ():
+        with suppress(ExpectedError):  # the restore has succeeded
+            await disks.read(disk, partial(record_restore, image, name))
     return response
+
+
+async def change_labels(disks: SnapshotDisks, request: ChangeSnapshotRequest) -> Json:
+    """Change a snapshot's description or exemption, and return each disk's former `labels`."""
+    name = request.snapshot
+
+    def find(image: Path) -> tuple[Path, Label]:
+        snapshot = existing_snapshot(image, name)
+        if deletion_mark(snapshot).exists():
+            raise ControlError(f'snapshot "{name}" is partly deleted; delete it again')
+        return snapshot, read_label(snapshot)
+
+    def write(snapshot: Path, label: Label) -> None:
+        if request.description is not None:
+            label = label._replace(description=request.description)
+        if request.exempt is not None and (job := label.taken_by):
+            owner, exempt_from = ("", job) if request.exempt else (job, "")
+            label = label._replace(job=owner, exempt_from=exempt_from)
+        with mapped_errors(snapshot):
+            replace_label(snapshot, label)
+
+    found = {
+        disk: await disks.read(disk, partial(find, await disks.image(disk, RESTORE)))
+        for disk in request.disks
+    }
+    if request.exempt is False and not any(label.taken_by for _, label in found.values()):
+        raise ControlError(f'snapshot "{name}" was not taken by a job, so it cannot expire')
+    for disk, (snapshot, label) in () if request.dry_run else found.items():
+        await disks.read(disk, partial(write, snapshot, label))
+    return {"labels": {disk: label._asdict() for disk, (_, label) in found.items()}}
 
 
 async def _delete(
@@ -133,7 +173,8 @@ async def _delete(
         deletions[disk] = await disks.read(disk, partial(plan_deletion, image, name, reserves))
         label = await disks.read(disk, partial(read_label, deletions[disk].snapshot))
         if request.job not in ("", label.job):
-            raise ControlError(f'disk "{disk}": snapshot "{name}" was not taken by this job')
+            message = f'disk "{disk}": snapshot "{name}" is exempt, or was not taken by this job'
+            raise ControlError(message).of_kind(ErrorKind.IN_USE)
     try:
         for disk, deletion in deletions.items():
             await disks.measure(disk, deletion, progress)

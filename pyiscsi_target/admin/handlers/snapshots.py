@@ -31,9 +31,9 @@ from ...storage.space import Reserves
 from ...util.threads import run_in_thread, shielded
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
-from ..control.requests import SnapshotRequest
+from ..control.requests import ChangeSnapshotRequest, SnapshotRequest
 from .live_deletion import LiveDeletion
-from .snapshot_request import CHANGES, change_snapshots
+from .snapshot_request import CHANGES, change_labels, change_snapshots
 
 T = TypeVar("T")
 
@@ -60,7 +60,11 @@ def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Ha
             log_event(_log, logging.INFO, event, snapshot=request.snapshot, disks=names)
         return response
 
-    return {name: partial(handle, _EVENTS[name], change) for name, change in CHANGES.items()}
+    async def relabel(request: ChangeSnapshotRequest) -> Json:
+        return await change_labels(_ServedImages(disks, others), request)
+
+    handlers = {name: partial(handle, _EVENTS[name], change) for name, change in CHANGES.items()}
+    return {**handlers, "change-snapshot": relabel}
 
 
 class _ServedImages:

@@ -52,6 +52,7 @@ from ..vhdx.relink import renew_parent
 from .merge import Merge, Progress, open_pair
 from .orphans import parent_of, unlocked
 from .snapshot_marks import label_file, protect
+from .snapshot_tree import NOW, line_of, snapshot_parents
 from .snapshots import (
     drop_unfinished,
     existing_snapshot,
@@ -188,14 +189,28 @@ def plan_deletion(image: Path, name: str, reserves: Reserves | None = None) -> D
     with mapped_errors(image):
         children = _children(image, snapshot)
     if len(children) > 1:
-        names = ", ".join(child.name for child in children)
-        message = (
-            f"{snapshot}: can be merged with only one child, but has several: {names}; first"
-            " delete the other snapshots in this list"
-        )
-        raise StorageError(StorageFault.INVALID, message)
+        raise StorageError(StorageFault.INVALID, _explain_branches(image, name))
     space = SpacePlan(snapshot, "deleting this snapshot", reserves or {}, _SPACE_ADVICE)
     return Deletion(image, snapshot, next(iter(children), None), space.temporary())
+
+
+def _explain_branches(image: Path, name: str) -> str:
+    parents = snapshot_parents(image, list_snapshots(image))
+    branches: dict[str, list[str]] = {}  # by their first snapshot
+    for one in parents:
+        if name in (line := line_of(parents, one))[1:]:
+            branches.setdefault(line[line.index(name) - 1], []).append(one)
+    others = [branch for branch in branches.values() if NOW not in branch]
+    lists = [", ".join(f'"{one}"' for one in branch) for branch in others]
+    remedy = (
+        f"those that the disk has left: {', '.join(lists)}"
+        if len(others) < len(branches)
+        else f"all but one of them: {' or '.join(lists)}"
+    )
+    return (
+        f'snapshot "{name}" has several branches, and can be merged into only one; first delete the'
+        f" snapshots of {remedy}"
+    )
 
 
 def delete_snapshot(

@@ -23,10 +23,12 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from ...util.files import open_file, read_file, remove
+from ...util.files import discard, open_file, read_file, remove, replace
 from ...util.permissions import give_to_owner
 from ..deletion_mark import deletion_mark
+from ..file.durability import sync_directory
 from ..file.modes import WRITABLE, keeps_modes
+from ..file.new_file import replacement_for
 from ..formats import ImageFormat, format_of
 from .orphans import parents_of
 
@@ -75,6 +77,13 @@ class Label(NamedTuple):
 
     description: str = ""
     job: str = ""  # the scheduled job that took it, and so may delete it
+    exempt_from: str = ""  # replaces `job`, so that not even an earlier release's job deletes it
+    switches_s: tuple[float, ...] = ()  # see `snapshot_tree`
+
+    @property
+    def taken_by(self) -> str | None:
+        """The job that took the snapshot, even if it may not delete it."""
+        return self.job or self.exempt_from or None
 
 
 def label_file(snapshot: Path) -> Path:
@@ -83,22 +92,38 @@ def label_file(snapshot: Path) -> Path:
 
 def read_label(snapshot: Path) -> Label:
     """Return the snapshot's label, which is empty if its file is missing or damaged."""
-    with suppress(OSError, ValueError, AttributeError):
+    with suppress(OSError, ValueError, AttributeError, TypeError):
         found = json.loads(read_file(label_file(snapshot)))
-        return Label(*(str(found.get(key, "")) for key in Label._fields))
+        description, job, exempt_from = (str(found.get(key, "")) for key in Label._fields[:3])
+        return Label(description, job, exempt_from, (*map(float, found.get("switches_s", ())),))
     return Label()
 
 
 def write_label(snapshot: Path, label: Label, image: Path) -> None:
     """Label a snapshot that is about to be taken, replacing any leftover. Raises OSError."""
-    path = label_file(snapshot)
-    remove(path, missing_ok=True)
+    remove(label_file(snapshot), missing_ok=True)
     if any(label):
-        with open(path, "xb", opener=open_file) as file:
-            file.write(json.dumps(label._asdict()).encode())
-            file.flush()
-            os.fsync(file.fileno())
-        give_to_owner(path, image)
+        _write(label_file(snapshot), label, image)
+
+
+def replace_label(snapshot: Path, label: Label) -> None:
+    """Replace the label of an existing snapshot, atomically and durably. Raises OSError."""
+    temporary = replacement_for(snapshot)  # which is removed with the snapshot's other leftovers
+    remove(temporary, missing_ok=True)
+    try:
+        _write(temporary, label, snapshot)
+        replace(temporary, label_file(snapshot))
+    finally:
+        discard(temporary)
+    sync_directory(snapshot.parent)
+
+
+def _write(path: Path, label: Label, owner: Path) -> None:
+    with open(path, "xb", opener=open_file) as file:
+        file.write(json.dumps(label._asdict()).encode())
+        file.flush()
+        os.fsync(file.fileno())
+    give_to_owner(path, owner)
 
 
 def is_same_file(image: Path, snapshot: Path) -> bool:

@@ -258,7 +258,7 @@ async def test_vhd_and_vhdx_snapshots_preserve_data_under_load(tmp_path, suffix)
         await request(live, "restore", disks=["data"], snapshot="s2", force=True)
         assert (await peer.command(bytes(6))).asc == (0x28, 0x00)
         assert [await read(peer, 0, lba) for lba in range(6)] == [2, 1, 2, 0, 0, 0]
-        with pytest.raises(ControlError, match=r"has several: .*delete the other snapshots"):
+        with pytest.raises(ControlError, match="has several branches"):
             await request(live, "delete-snapshot", disks=["data"], snapshot="s2")
         for name in ("s5", "s4", "s3", "s2"):  # the last is the image's parent
             await request(live, "delete-snapshot", disks=["data"], snapshot=name)

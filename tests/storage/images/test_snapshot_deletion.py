@@ -323,7 +323,7 @@ def test_snapshot_with_several_children_cannot_be_deleted(tmp_path, suffix):
     for name in ("one", "two"):
         disk.take(name)
     restore_snapshot(disk.image, "one")
-    message = rf"has several: data@two{suffix}, data{suffix}; first delete the other"
+    message = 'has several branches.* the disk has left: "two"$'
     with pytest.raises(StorageError, match=message) as raised:
         disk.delete("one")
     assert raised.value.fault is StorageFault.INVALID

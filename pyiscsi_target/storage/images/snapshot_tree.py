@@ -1,0 +1,82 @@
+"""Which snapshot each snapshot, and the disk's current data, descends from.
+
+After a restore, the newer snapshots remain as a branch. A VHD or VHDX file names its parent. Raw
+snapshots are independent copies, so each one's label records when a restore made the disk leave or
+rejoin its line of descent, which stays true when other snapshots are deleted.
+
+All functions block, and work while the image is in use.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import lru_cache
+from math import inf
+from pathlib import Path
+
+from ..base import StorageError
+from .orphans import identity, parent_of
+from .snapshot_marks import replace_label
+from .snapshots import Snapshot, list_snapshots, supports_differencing
+
+NOW = ""
+"""Stands for the disk's current data among the names of snapshots."""
+
+Parents = dict[str, str | None]
+"""The parent of each snapshot and of NOW, by name. A root has None."""
+
+
+def snapshot_parents(image: Path, snapshots: Sequence[Snapshot]) -> Parents:
+    """Return the tree of the `snapshots`, which are oldest first."""
+    if not snapshots:
+        return {NOW: None}
+    if supports_differencing(image):
+        names = {identity(one.path): one.name for one in snapshots}
+        files = {one.name: _parent_of_snapshot(one.path) for one in snapshots}
+        files[NOW] = parent_of(image)
+        return {name: names.get(identity(file)) if file else None for name, file in files.items()}
+    times_s = {**{one.name: one.taken_s for one in snapshots}, NOW: inf}
+    return {
+        name: next((one.name for one in snapshots[:index][::-1] if _leads_to(one, time_s)), None)
+        for index, (name, time_s) in enumerate(times_s.items())
+    }
+
+
+def line_of(parents: Parents, name: str | None) -> list[str]:
+    """Return `name` and its ancestors, nearest first."""
+    line: list[str] = []
+    while name is not None and name not in line:
+        line.append(name)
+        name = parents.get(name)
+    return line
+
+
+def record_restore(image: Path, name: str) -> None:
+    """Record that a raw image now descends from the snapshot `name`. Only lists depend on this."""
+    with suppress(OSError, StorageError):
+        snapshots = [] if supports_differencing(image) else list_snapshots(image)
+        line = line_of(snapshot_parents(image, snapshots), name)
+        for one in snapshots:
+            if (one.name in line) != _leads_to(one, inf):
+                switches_s: set[float] = set()  # two between the same snapshots cancel out
+                for time_s in (*one.label.switches_s, inf):
+                    before_s = (other.taken_s for other in snapshots if other.taken_s <= time_s)
+                    switches_s ^= {max(before_s, default=one.taken_s)}
+                replace_label(one.path, one.label._replace(switches_s=(*switches_s,)))
+
+
+def _leads_to(snapshot: Snapshot, time_s: float) -> bool:
+    """Return whether a raw disk descended from the snapshot at a later time."""
+    return sum(switch_s < time_s for switch_s in snapshot.label.switches_s) % 2 == 0
+
+
+def _parent_of_snapshot(path: Path) -> Path | None:
+    with suppress(OSError, StorageError):
+        status = path.stat()
+        return _cached_parent(path, status.st_ino, status.st_ctime_ns)
+    return None
+
+
+@lru_cache(maxsize=4096)
+def _cached_parent(path: Path, *version: int) -> Path | None:
+    """The web UI lists all snapshots repeatedly. A new parent implies a new `version`."""
+    return parent_of(path, strict=True)
