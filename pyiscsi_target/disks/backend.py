@@ -16,6 +16,7 @@ from ..storage.blocks.content import require_no_data
 from ..storage.devices.uses import Use
 from ..storage.file.drives import Drive
 from ..storage.file.locks import Locks
+from ..storage.kept_layers import KeptLayers
 from ..storage.schemes import DRIVE, kind_of
 from .records import DiskRecords
 
@@ -28,6 +29,7 @@ class OpenOptions:
     is_exchanged: bool = False  # this server has just changed its files
     accepted_bytes: int | None = None  # the operator accepts that it was truncated to this size
     locks: Locks | None = None  # held while it was briefly closed: see `Backend.keep_locked`
+    layers: KeptLayers | None = None  # what was kept of its chain meanwhile
 
 
 @dataclass(frozen=True, slots=True)

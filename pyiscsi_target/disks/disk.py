@@ -8,9 +8,10 @@ failure. When it succeeds, a unit attention (28h/00h) reports that the medium ma
 
 import asyncio
 import logging
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import islice
 from math import inf
 from pathlib import Path
 
@@ -20,9 +21,11 @@ from ..scsi.logical_unit import LogicalUnit
 from ..scsi.settings import DiskSettings
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.file.drives import set_drive
+from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks
+from ..storage.kept_layers import KeptLayers, image_chain
 from ..storage.unavailable import AbsentStore
-from ..util.tasks import STOP, periodically
+from ..util.tasks import STOP, periodically, uninterrupted
 from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult, backend_of
 from .change_tracker import ChangeTracker
@@ -54,6 +57,7 @@ class ServedDisk:
         self._refused_bytes = 0  # a size to which the disk could not be expanded
         self._accepted_bytes: int | None = None  # see `OpenOptions`
         self._is_exchanging = False
+        self._layers: KeptLayers | None = None  # see `keeping_layers`
         self._opening: asyncio.Task[None] | None = None
         self._began_s = 0.0  # when `_opening` was started
         self._tried = asyncio.Event()  # set after its first attempt
@@ -108,18 +112,22 @@ class ServedDisk:
         tried.set()
         return STOP
 
-    async def open_or_retry(self, locks: Locks | None = None) -> None:
+    async def open_or_retry(
+        self, locks: Locks | None = None, layers: KeptLayers | None = None
+    ) -> None:
         """Open the disk. On failure, keep retrying in the background and raise the error."""
         try:
-            await self.open(locks)
+            await self.open(locks, layers)
         except Exception as error:
             self.mark_not_ready(error)
             self.start_opening(locks)
             raise
 
-    async def open(self, locks: Locks | None = None) -> None:
+    async def open(self, locks: Locks | None = None, layers: KeptLayers | None = None) -> None:
         """Open the store and attach it to the logical unit. Raises StorageError."""
-        opening = OpenOptions(self.store is None, self._is_exchanging, self._accepted_bytes, locks)
+        opening = OpenOptions(
+            self.store is None, self._is_exchanging, self._accepted_bytes, locks, layers
+        )
         store = await self.tracker.open(self.backend, opening)
         self.store = store
         set_drive(self, self.backend.drive)
@@ -258,6 +266,25 @@ class ServedDisk:
         if not self.unit.store.is_ready:
             raise StorageError(StorageFault.GONE, self.why_not_ready or "is still being opened")
 
+    @asynccontextmanager
+    async def keeping_layers(self, but: Collection[Path] = ()) -> AsyncIterator[KeptLayers]:
+        """Let each `exchange` in the block reopen the chain without reading it again.
+
+        Enter the block before pausing the disk, and leave it afterwards. `but` are the parents that
+        will change. Raises StorageError.
+        """
+        self._layers = layers = KeptLayers()
+        parent = next(islice(image_chain(self.unit.store), 1, None), None)
+        try:
+            try:
+                await uninterrupted(run_in_thread(partial(layers.keep_open, parent, but)))
+            except OSError as error:
+                raise open_error(error, str(error.filename)) from error
+            yield layers
+        finally:
+            self._layers = None
+            await uninterrupted(layers.release(self.store and self.unit.store))
+
     async def exchange(
         self, change: Callable[[Locks], object], *, keeps_content: bool = False
     ) -> None:
@@ -284,10 +311,11 @@ class ServedDisk:
         try:
             await run_in_thread(partial(self.backend.keep_locked, self.unit.store, locks))
             await self.tracker.suspend(keeps_content=keeps_content)
-            await self.unit.store.close()
+            store = self.unit.store
+            await (store.close() if self._layers is None else self._layers.close(store))
             await run_in_thread(partial(change, locks))
         finally:
-            await self.open_or_retry(locks)
+            await self.open_or_retry(locks, self._layers)
             self._note_size()
 
     # Watch

@@ -26,6 +26,7 @@ from ..storage.formats import ImageFormat
 from ..storage.images.children import create_child, descends_from
 from ..storage.images.snapshot_marks import mark, needs_mark
 from ..storage.images.snapshots import drop_unfinished, list_snapshots, unfinished_links
+from ..storage.kept_layers import image_chain
 from ..storage.open import open_image, open_store, require_creatable
 from ..storage.request import DiskRequest
 from ..storage.schemes import image_path
@@ -45,7 +46,7 @@ from .file_checks import (
 )
 from .identity_record import IdentityRecord, ImageRecord
 from .images import describe_image, has_same_path, mark_image
-from .legacy import LegacySettings, image_chain, legacy_keys, legacy_settings
+from .legacy import LegacySettings, legacy_keys, legacy_settings
 from .records import DiskRecord, DiskRecords, last_served, state_errors
 
 _log = logging.getLogger(__name__)
@@ -124,7 +125,8 @@ class File(Backend):
         self._require_same_device(served)  # so that another disk's device is never opened
         if self._is_writable and not config.ignore_children and self._is_newly_writable(served):
             require_no_children(path, self.records.neighbors.children(path, config.image_format))
-        if config.differencing_of is not None:
+        # Snapshots do not change its ancestors, and checking would read the whole chain.
+        if config.differencing_of is not None and not opening.is_exchanged:
             is_new = served is None and not path.exists()
             if is_new and dry_run:
                 return self._absent_child(config.differencing_of)
@@ -150,6 +152,7 @@ class File(Backend):
             owner=self.records.store.directory,
             dry_run=dry_run,
             locks=opening.locks,
+            layers=opening.layers,
         )
         if self._is_writable and not dry_run and path.is_file():
             self._clean_up_failed_snapshot(opening.locks)

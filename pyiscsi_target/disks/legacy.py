@@ -5,18 +5,13 @@ their geometry. Its entries in the identities document have no `format`. Version
 the keys below preserve them.
 """
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from ..storage.base import BackingStore
-from ..storage.filters import FilterStore
-from ..storage.vhd.disk import VhdDisk
-from ..storage.vhd.fixed import FixedVhd
+from ..storage.kept_layers import image_chain
 from ..storage.vhdx.disk import VhdxDisk
 from .identity_record import IdentityRecord
-
-_Image = VhdDisk | FixedVhd | VhdxDisk
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,11 +49,3 @@ def legacy_keys(disk: BackingStore, legacy: LegacySettings) -> IdentityRecord:
         # Even if it is unambiguous: an older version may merge it into a parent with two sizes.
         more |= IdentityRecord(served_bytes=images[0].size_bytes)
     return more
-
-
-def image_chain(disk: BackingStore | None) -> Iterator[_Image]:
-    """Yield the VHD or VHDX behind a store and its parents, skipping filters and overlays."""
-    while disk is not None:
-        if isinstance(disk, _Image):
-            yield disk
-        disk = disk.inner if isinstance(disk, FilterStore) else getattr(disk, "parent", None)

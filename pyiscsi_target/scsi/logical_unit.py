@@ -7,6 +7,7 @@ needs no locks. The exception is reservation changes, which wait for a file and 
 
 import asyncio
 import logging
+from contextlib import nullcontext
 from time import time
 from typing import Any
 
@@ -160,10 +161,12 @@ class LogicalUnit:
     async def resize(self, size_bytes: int) -> None:
         """Resize the store, and notify every nexus (SBC-4 clause 4.4).
 
-        The disk is quiesced meanwhile. Raises StorageError; `block_count` then matches the store.
+        The disk is quiesced meanwhile, unless the store can expand while it is in use, which may
+        take minutes. Raises StorageError; `block_count` then matches the store.
         """
+        stays_in_use = size_bytes > self.store.size_bytes and self.store.expands_in_use
         try:
-            async with self.tasks.quiesce():
+            async with nullcontext() if stays_in_use else self.tasks.quiesce():
                 try:
                     await self.store.resize(size_bytes)
                 finally:  # after a failed flush, the new size applies but may not be durable

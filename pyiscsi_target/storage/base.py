@@ -350,6 +350,11 @@ class BackingStore(ABC):
         """
         return 0
 
+    @property
+    def expands_in_use(self) -> bool:
+        """Whether other requests may run while `resize` expands the disk."""
+        return False
+
     async def resize(self, size_bytes: int) -> None:
         """Expand the disk with zeroes, or shrink it if there is no data beyond the new end.
 

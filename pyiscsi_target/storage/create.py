@@ -42,6 +42,7 @@ class NewImage:
     sector_bytes: int = 0
     physical_sector_bytes: int = 0  # only a VHDX records it; a child always has its parent's
     stays_thick: bool = False  # of a child; see `Capabilities`
+    parent_path: Path | None = None  # of a child, if its open parent will get another name
 
 
 def require_possible(path: Path, image: NewImage) -> None:
@@ -154,7 +155,7 @@ def _fill_vhd(file: ImageFile, path: Path, image: NewImage, parent: BackingStore
 def _vhd_parent(path: Path, image: NewImage, parent: BackingStore | None) -> ParentOfNew:
     if not isinstance(parent, FixedVhd | VhdDisk):
         raise _invalid(path, "the parent of a VHD must be a VHD")
-    parent_path = Path(parent.file.name)
+    parent_path = image.parent_path or Path(parent.file.name)
     paths = paths_between(path, parent_path)
     return ParentOfNew(parent_path.name, parent.footer, paths, image.stays_thick)
 
@@ -166,7 +167,8 @@ def _fill_vhdx(file: ImageFile, path: Path, image: NewImage, parent: BackingStor
     if image.kind is ImageKind.DIFFERENCING:
         if not isinstance(parent, VhdxDisk):
             raise _invalid(path, "the parent of a VHDX must be a VHDX")
-        link = ParentLink(parent.data_write_guid, paths_between(path, Path(parent.file.name)))
+        paths = paths_between(path, image.parent_path or Path(parent.file.name))
+        link = ParentLink(parent.data_write_guid, paths)
         # [MS-VHDX] 2.6.1.2: A child copies the items that describe the virtual disk.
         disk_id, physical_bytes = parent.metadata.disk_id, parent.metadata.physical_sector_bytes
         block_bytes = block_bytes or child_block_bytes(image.size_bytes, parent.block_bytes)

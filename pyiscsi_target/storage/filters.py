@@ -59,6 +59,10 @@ class FilterStore(BackingStore):
     async def extents(self, offset_bytes: int, length_bytes: int, limit: int) -> list[Extent]:
         return await self.inner.extents(offset_bytes, length_bytes, limit)
 
+    @property
+    def expands_in_use(self) -> bool:
+        return self.inner.expands_in_use
+
     async def resize(self, size_bytes: int) -> None:
         await self.inner.resize(size_bytes)
         self.size_bytes = self.inner.size_bytes

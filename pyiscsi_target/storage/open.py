@@ -19,7 +19,7 @@ from ..log import log_event
 from ..util import shell
 from ..util.permissions import make_directories_for
 from .base import BackingStore, Capabilities, ImageKind, StorageError, StorageFault
-from .blocks.chain import Chain, ParentFolders
+from .blocks.chain import Chain, ParentFolders, ParentPaths
 from .create import NewImage, create_image, require_possible
 from .deletion_mark import require_not_partly_deleted
 from .directories import may_create, nearest_existing, require_writable
@@ -39,14 +39,16 @@ from .file.locks import Locks, open_locked, require_no_writer
 from .file.new_file import TEMPORARY_PREFIX
 from .filters import filtered
 from .formats import ImageFormat, format_of
+from .kept_layers import KeptLayers
 from .overlay import OverlayStore
 from .raw import RawStore
 from .request import DiskRequest
 from .schemes import check_scheme, invalid, split
 from .space import SpacePlan
 from .unavailable import AbsentStore
-from .vhd.open import open_vhd
-from .vhdx.disk import VhdxDisk, open_vhdx
+from .vhd.disk import VhdDisk
+from .vhd.open import open_vhd, restack_vhd
+from .vhdx.disk import VhdxDisk, open_vhdx, restack_vhdx
 
 _log = logging.getLogger(__name__)
 
@@ -78,6 +80,7 @@ def open_image(
     accepts_parent: bool = False,
     may_be_partly_deleted: bool = False,
     locks: Locks | None = None,
+    layers: KeptLayers | None = None,
 ) -> BackingStore:
     """Open and lock the existing image `path` with its parents. Blocking.
 
@@ -95,9 +98,11 @@ def open_image(
         accepts_parent=accepts_parent,
         may_be_partly_deleted=may_be_partly_deleted,
         locks=locks,
+        layers=layers,
     )
     try:
-        return _open_existing(Chain(path, parent_folders), request, parent)
+        chain = Chain(path, parent_folders)
+        return _kept_layer(chain, request) or _open_existing(chain, request, parent)
     except OSError as error:
         raise open_error(error, str(error.filename or path)) from error
 
@@ -183,6 +188,7 @@ def _open_existing(
         # Writing to an anchored range also overwrites the image's metadata, which must not fail.
         anchors = can_anchor(fd, chain.path.resolve().parent) and not is_copy_on_write(fd)
         punches = can_punch(fd, size_bytes)
+        known = request.layers and request.layers.take_tables(fd)
         io = FileIo(
             fd,
             name,
@@ -196,6 +202,7 @@ def _open_existing(
             io,
             find_parent=lambda paths: parent or _open_parent(chain.to_parent(paths), request),
             punches=punches,
+            known=known,
             accepts_parent=request.accepts_parent,
             **more,
         )
@@ -217,6 +224,8 @@ def _open_parent(chain: Chain, request: DiskRequest) -> BackingStore:
         may_be_partly_deleted=False,
     )
     try:
+        if (kept := _kept_layer(chain, request)) is not None:
+            return kept
         if request.replays_parents:  # a writer of the parent would corrupt the writable child
             require_no_writer(chain.path)
         store = _open_existing(chain, request)
@@ -227,6 +236,18 @@ def _open_parent(chain: Chain, request: DiskRequest) -> BackingStore:
         return store
     except OSError as error:
         raise open_error(error, str(chain.path)) from error
+
+
+def _kept_layer(chain: Chain, request: DiskRequest) -> BackingStore | None:
+    """Return the last image of the chain on its current parents, if its file was kept open."""
+    layer = request.layers.open_layer(chain.path) if request.layers and request.read_only else None
+
+    def find_parent(paths: ParentPaths) -> BackingStore:
+        return _open_parent(chain.to_parent(paths), request)
+
+    if isinstance(layer, VhdxDisk):
+        return restack_vhdx(layer, find_parent)
+    return restack_vhd(layer, find_parent) if isinstance(layer, VhdDisk) else layer
 
 
 def _replay_in_file(chain: Chain, request: DiskRequest) -> None:

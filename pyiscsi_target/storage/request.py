@@ -2,11 +2,15 @@
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from .base import ImageKind
 from .blocks.chain import ParentFolders
 from .file.locks import Locks
 from .formats import ImageFormat
+
+if TYPE_CHECKING:
+    from .kept_layers import KeptLayers
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,6 +32,7 @@ class DiskRequest:
     - `served_bytes`: the size with which the disk was last served (see `vhd.sizes`)
     - `accepts_parent`, `may_be_partly_deleted`: see `open_image`
     - `locks`: the images that the caller keeps locked
+    - `layers`: what the caller has kept of the chain
     """
 
     size_bytes: int | None = None
@@ -47,3 +52,4 @@ class DiskRequest:
     accepts_parent: bool = False
     may_be_partly_deleted: bool = False
     locks: Locks | None = None
+    layers: "KeptLayers | None" = None

@@ -3,13 +3,13 @@
 The chain is reopened with the snapshot writable, and the child is merged into it. That changes
 nothing that initiators read. If the child is the image itself, a dirty bitmap records what they
 write meanwhile, and those ranges are copied again, like QEMU's active commit. The disk is paused
-only to reopen the chain, at the beginning and for the final rename.
+only to reopen the chain, at the beginning and for the final rename, and neither reads a table again
+(`storage.kept_layers`).
 
 `storage.images.snapshot_deletion` describes the files, and why every step can be interrupted.
 """
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
@@ -28,8 +28,7 @@ from ...storage.file.locks import Locks
 from ...storage.images.merge import Merge, Progress
 from ...storage.images.orphans import identity
 from ...storage.images.snapshot_deletion import Deletion, in_thread
-from ...storage.images.snapshots import mapped_errors
-from ...util import files
+from ...storage.kept_layers import KeptLayers
 from ...util.errors import ExpectedError
 from ...util.tasks import uninterrupted
 from ...util.threads import run_in_thread
@@ -68,12 +67,15 @@ class LiveDeletion:
         deletion = self._deletion
         if await self._served_child() is None:  # a raw copy, or on a branch that a restore has left
             return await deletion.run(Locks(), self._progress)
-        try:
-            await self._merge()
-        except BaseException:
-            with suppress(ExpectedError):  # the chain is intact as it is, until it is reopened
-                await uninterrupted(self._back_out())
-            raise
+        assert deletion.child is not None
+        async with self._disk.keeping_layers(but=(deletion.snapshot, deletion.child)) as kept:
+            try:
+                await in_thread(partial(kept.free_last, deletion.child))
+                await self._merge(kept)
+            except BaseException:
+                with suppress(ExpectedError):  # the chain is intact as it is, until it is reopened
+                    await uninterrupted(self._back_out())
+                raise
 
     async def _served_child(self) -> BlockImage | None:
         """Return the snapshot's child if it is a part of the open chain."""
@@ -87,21 +89,21 @@ class LiveDeletion:
 
         return await run_in_thread(find)
 
-    async def _merge(self) -> None:
+    async def _merge(self, kept: KeptLayers) -> None:
         deletion, disk = self._deletion, self._disk
 
         def unlock_parent(locks: Locks) -> None:
-            deletion.begin(locks)
+            kept.headers_changed(deletion.begin(locks))
             locks.lock_parent(deletion.snapshot)  # fails if anything else is using it
 
         async with self._paused(lambda: disk.unit.store.flush()):
             await self._reopen(unlock_parent)
             if (child := await self._served_child()) is None:
                 raise StorageError(StorageFault.GONE, f"{deletion.child}: has been replaced")
-            merge = Merge(child, deletion.space)
-            await merge.begin()
-            deletion.was_intact = False
             disk.tracker.take_unmerged()
+        merge = Merge(child, deletion.space)
+        await merge.begin()  # expanding a fixed image may write all of the new space
+        deletion.was_intact = False
         await merge.copy_all(self._yielding(merge))
 
         async def report() -> None:
@@ -122,7 +124,7 @@ class LiveDeletion:
 
             return work()
 
-        async with _freed_last(child), self._paused(catch_up):
+        async with self._paused(catch_up):
             await uninterrupted(self._switch(merge))
 
     def _yielding(self, merge: Merge) -> Callable[[], Awaitable[None]]:
@@ -201,19 +203,3 @@ def _parents(store: BackingStore) -> list[BackingStore]:
     """Return the parents of the image behind a store."""
     images = (one for one in layers(store) if isinstance(one, BlockImage))
     return [one.parent for one in images if one.parent is not None]
-
-
-@asynccontextmanager
-async def _freed_last(image: BlockImage) -> AsyncIterator[None]:
-    """Keep an image's file open during the block, because freeing a large one takes seconds."""
-    if not files.REPLACES_OPEN_FILES:
-        yield
-        return
-    with mapped_errors(Path(image.file.name)):
-        descriptor = await run_in_thread(
-            partial(files.open_file, image.file.name, os.O_RDONLY), os.close
-        )
-    try:
-        yield
-    finally:
-        await in_thread(partial(os.close, descriptor))

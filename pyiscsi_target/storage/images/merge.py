@@ -137,7 +137,7 @@ class Merge:
         return max(total_bytes, 1)
 
     async def begin(self) -> None:
-        """Make the parent writable and large enough. The chain must not be in use meanwhile."""
+        """Make the parent writable and large enough."""
         await self.parent.begin_merge()
         if self.parent.size_bytes < self.child.size_bytes:
             await self.parent.resize(self.child.size_bytes)

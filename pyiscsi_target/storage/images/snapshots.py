@@ -35,10 +35,11 @@ from ..file import new_file
 from ..file.allocation import space_used
 from ..file.durability import sync_directory
 from ..file.errors import open_error
-from ..file.locks import Locks, replace_file
+from ..file.locks import Locks, replace_file, require_no_writer
 from ..file.modes import WRITABLE
 from ..file.new_file import NO_LINKS, copy_file, replacement_for
 from ..formats import ImageFormat, format_of
+from ..kept_layers import KeptLayers, image_chain
 from ..open import open_image
 from ..space import Reserves, SpacePlan
 from ..vhd.disk import VhdDisk
@@ -47,6 +48,7 @@ from ..vhd.format import DiskType
 from ..vhd.layout import read_origin
 from .children import create_child
 from .orphans import FileId, identity, parent_of, parents_of, unlocked
+from .prepared_child import PreparedChild
 from .snapshot_marks import (
     Label,
     is_same_file,
@@ -182,6 +184,17 @@ def _has_reflinks(image: Path) -> bool:
         return new_file.share_blocks(original.fileno(), copy.fileno())
 
 
+def prepare_snapshot(
+    image: Path, name: str, served: BackingStore, layers: KeptLayers
+) -> PreparedChild:
+    """Create the `child` for `take_snapshot` while a VHD or VHDX is served. Raises StorageError."""
+    with contextlib.suppress(OSError):
+        remove_snapshot_leftovers(image)
+    with mapped_errors(image):
+        parent = next(image_chain(served))
+        return PreparedChild(image, parent, snapshot_path(image, name), served.size_bytes, layers)
+
+
 def take_snapshot(
     image: Path,
     name: str,
@@ -189,6 +202,7 @@ def take_snapshot(
     *,
     size_bytes: int | None = None,
     label: Label | None = None,
+    child: PreparedChild | None = None,
 ) -> Snapshot:
     """Save the current content of the image as the snapshot `name`.
 
@@ -200,11 +214,12 @@ def take_snapshot(
         snapshot = _require_unused(image, name)
         drop_unfinished(image)
         with contextlib.suppress(OSError):  # a later snapshot will try again
-            remove_snapshot_leftovers(image)
+            if child is None:
+                remove_snapshot_leftovers(image)
         cleanup.callback(discard, label_file(snapshot))
         write_label(snapshot, label or Label(), image)  # first, so that no crash can lose it
         if supports_differencing(image):
-            _become_parent(image, snapshot, locks, size_bytes)
+            _become_parent(image, snapshot, locks, size_bytes, child)
         else:
             mode = stat.S_IMODE(image.stat().st_mode) & ~WRITABLE
             copy_file(image, snapshot, mode=mode)
@@ -233,7 +248,9 @@ def supports_differencing(image: Path) -> bool:
     return format_of(image) is not ImageFormat.RAW
 
 
-def _become_parent(image: Path, snapshot: Path, locks: Locks, size_bytes: int | None) -> None:
+def _become_parent(
+    image: Path, snapshot: Path, locks: Locks, size_bytes: int | None, child: PreparedChild | None
+) -> None:
     """Hard-link the image to the snapshot's name, then replace the image with a child."""
     locks.require_closed(image)  # otherwise Windows could not remove the link again
     mode = stat.S_IMODE(image.stat().st_mode)
@@ -242,7 +259,7 @@ def _become_parent(image: Path, snapshot: Path, locks: Locks, size_bytes: int | 
         sync_directory(image.parent)  # or the new snapshot could appear half deleted
     _link(image, snapshot, image)
     try:
-        _replace_with_child(image, snapshot, mode, locks, size_bytes)
+        _replace_with_child(image, snapshot, mode, locks, size_bytes, child)
     except BaseException:
         with contextlib.suppress(StorageError):  # a later operation removes the link
             _lock_for_snapshot(image, locks)  # the lock may have been lost
@@ -267,20 +284,26 @@ def _link(source: Path, target: Path, image: Path) -> None:
 
 
 def _replace_with_child(
-    image: Path, parent: Path, mode: int, locks: Locks, size_bytes: int | None
+    image: Path,
+    parent: Path,
+    mode: int,
+    locks: Locks,
+    size_bytes: int | None,
+    child: PreparedChild | None,
 ) -> None:
     """Replace the image with a new child of `parent`, by default of the same size."""
     temporary = replacement_for(image)
-    remove(temporary, missing_ok=True)
     try:
-        create_child(
-            temporary,
-            parent,
-            size_bytes=size_bytes,
-            parent_folders=None,
-            locks=locks,
-            is_new=False,
-        )
+        if child is None or not child.link(size_bytes):
+            remove(temporary, missing_ok=True)
+            create_child(
+                temporary,
+                parent,
+                size_bytes=size_bytes,
+                parent_folders=None,
+                locks=locks,
+                is_new=False,
+            )
         temporary.chmod(mode)
         give_to_owner(temporary, image if image.exists() else parent)
         replace_file(temporary, image, locks)
@@ -311,7 +334,24 @@ def require_restorable(image: Path, name: str, reserves: Reserves | None = None)
     return snapshot
 
 
-def restore_snapshot(image: Path, name: str, locks: Locks | None = None) -> None:
+def prepare_restore(
+    image: Path, name: str, served: BackingStore, layers: KeptLayers
+) -> PreparedChild:
+    """Like `prepare_snapshot`, for `restore_snapshot`. The snapshot's chain is kept open."""
+    snapshot = snapshot_path(image, name)
+    with (
+        mapped_errors(image),
+        open_image(snapshot, read_only=True, parent_folders=None, layers=layers) as parent,
+    ):
+        for layer in image_chain(parent):
+            require_no_writer(Path(layer.file.name))
+        layers.keep_open(parent)
+        return PreparedChild(image, parent, snapshot, _size_when_taken(image, parent), layers)
+
+
+def restore_snapshot(
+    image: Path, name: str, locks: Locks | None = None, *, child: PreparedChild | None = None
+) -> None:
     """Revert the image to the snapshot `name`, discarding its content. Raises StorageError."""
     snapshot = require_restorable(image, name)
     with mapped_errors(image), locks or Locks() as locks:
@@ -321,7 +361,8 @@ def restore_snapshot(image: Path, name: str, locks: Locks | None = None) -> None
         mode = stat.S_IMODE(image.stat().st_mode if image.exists() else 0o600)
         drop_unfinished(image)
         if supports_differencing(image):
-            _replace_with_child(image, snapshot, mode, locks, snapshot_size(image, snapshot, locks))
+            size_bytes = child.size_bytes if child else snapshot_size(image, snapshot, locks)
+            _replace_with_child(image, snapshot, mode, locks, size_bytes, child)
         else:
             copy_file(snapshot, image, mode=mode, locks=locks)
 

@@ -5,6 +5,7 @@ before the first write after opening, so that an older child is rejected afterwa
 """
 
 from collections.abc import Sequence
+from weakref import proxy
 
 from ..base import BackingStore, Capabilities, Finding
 from ..blocks.image import BlockImage
@@ -26,29 +27,29 @@ class VhdDisk(BlockImage):
         super().__init__(
             tables.file, tables.disk_bytes, tables.block_bytes, capabilities, tables.blocks, parent
         )
-        self._tables = tables
-        self._allocator = Allocator(self, tables)
+        self.tables = tables
+        self._allocator = Allocator(proxy(self), tables)  # a cycle would keep the tables in memory
         self._merging = False  # the disk is written, but its children must stay valid
 
     @property
     def footer(self) -> Footer:
-        return self._tables.footer
+        return self.tables.footer
 
     @property
     def may_be_incomplete(self) -> bool:
         """Whether the file was not closed, or not copied completely."""
-        return self._tables.layout.footer_missing
+        return self.tables.layout.footer_missing
 
     # `BlockImage` methods
 
     def _pieces(self, block: int, start: int, end: int) -> list[Piece] | None:
-        return self._tables.pieces(block, start, end)
+        return self.tables.pieces(block, start, end)
 
     async def _load(self, block: int) -> None:
-        await self._tables.load(block, self.changing)
+        await self.tables.load(block, self.changing)
 
     def _run_without_space(self, block: int) -> int:
-        return self._tables.run_without_space(block)
+        return self.tables.run_without_space(block)
 
     async def _prepare(
         self, block: int, start: int, end: int, *, becomes_zero: bool = False
@@ -59,7 +60,7 @@ class VhdDisk(BlockImage):
         await self._allocator.discard(blocks)
 
     def _metadata_is_durable(self, offset_bytes: int, length_bytes: int) -> bool:
-        return self._tables.is_durable
+        return self.tables.is_durable
 
     async def _begin_writing(self) -> None:
         async with self.changing:
@@ -68,7 +69,7 @@ class VhdDisk(BlockImage):
                 self._writes_now = True
 
     async def flush(self) -> None:
-        await self._tables.flush()
+        await self.tables.flush()
 
     async def _finish(self) -> None:
         await self._allocator.wait()
@@ -76,14 +77,19 @@ class VhdDisk(BlockImage):
             await self._cut_unused_end()
 
     async def _cut_unused_end(self) -> None:
-        await self._tables.space.close(self._tables.layout.used_end_bytes())
+        await self.tables.space.close(self.tables.used_end_bytes())
 
     # Maintenance
+
+    @property
+    def expands_in_use(self) -> bool:
+        """Not while a larger parent must be masked, which would conflict with first writes."""
+        return self.parent is None or self.parent.size_bytes <= self.size_bytes
 
     async def resize(self, size_bytes: int) -> None:
         require_size(self.file.name, size_bytes, self.block_bytes)
         self._require_writable()
-        await resize(self, self._tables, self._allocator, size_bytes, stamps=not self._merging)
+        await resize(self, self.tables, self._allocator, size_bytes, stamps=not self._merging)
 
     async def compact(self, progress: Progress) -> None:
         """Shrink the file as far as its blocks allow.
@@ -91,18 +97,18 @@ class VhdDisk(BlockImage):
         The disk must not be in use, and must be closed afterwards. Raises StorageError.
         """
         await self.begin_merge()  # the content does not change, so children stay valid
-        await compact(self, self._tables, self._allocator, progress)
+        await compact(self, self.tables, self._allocator, progress)
         await self._cut_unused_end()
 
     async def findings(self) -> list[Finding]:
         """Return the anomalies that did not prevent opening the disk. Raises StorageError."""
-        return await findings(self._tables)
+        return await findings(self.tables)
 
     async def begin_merge(self) -> None:
         """Allow writes without invalidating the disk's children, until `stamp` is called."""
         self._require_writable()
         if self.footer.without_map() != self.footer:
-            await self._tables.space.replace_footer(self.footer.without_map())
+            await self.tables.space.replace_footer(self.footer.without_map())
         self._merging = self._writes_now = True
 
     async def stamp(self) -> None:
@@ -111,8 +117,8 @@ class VhdDisk(BlockImage):
         The size is recorded too, because programs that derive it from the geometry would not show
         the end of the new data. Raises StorageError.
         """
-        footer = self.footer.stamped().without_map().shown_as(self._tables.disk_bytes)
-        await self._tables.space.replace_footer(footer)
+        footer = self.footer.stamped().without_map().shown_as(self.tables.disk_bytes)
+        await self.tables.space.replace_footer(footer)
 
     async def adopt(self, child: BackingStore) -> None:
         """Take over the child's identity durably, so that its children accept this disk.
@@ -120,5 +126,5 @@ class VhdDisk(BlockImage):
         Raises StorageError.
         """
         assert isinstance(child, VhdDisk)
-        footer = self.footer.identified_as(child.footer).shown_as(self._tables.disk_bytes)
-        await self._tables.space.replace_footer(footer)
+        footer = self.footer.identified_as(child.footer).shown_as(self.tables.disk_bytes)
+        await self.tables.space.replace_footer(footer)

@@ -32,6 +32,8 @@ class FixedVhd(RawStore):
     # Writing: the time stamp changes before the first write, as in `disk`
 
     async def _require_stamp(self) -> None:
+        if self._is_stamped:  # a long expansion holds the lock
+            return
         async with self._stamping:
             if not self._is_stamped:
                 await self._put_footer(self._with_one_size(self.footer.stamped()))
@@ -106,11 +108,17 @@ class FixedVhd(RawStore):
     def measure(self) -> int:
         return self.size_bytes  # the rest of the file is the footer
 
+    @property
+    def expands_in_use(self) -> bool:
+        return True
+
     async def resize(self, size_bytes: int) -> None:
         if problem := size_problem(size_bytes, FIXED_MAX_BYTES):
             raise StorageError(StorageFault.INVALID, f"{self.file.name}: {problem}")
         self._require_writable()
         await require_no_data(self, self.file.name, size_bytes, self.size_bytes)
+        if size_bytes > self.size_bytes:
+            await self._require_stamp()  # or the first write would wait for the expansion
         async with self._stamping:
             footer = self.footer if self._merging else self.footer.stamped()
             await self._move_footer(footer.resized(size_bytes))

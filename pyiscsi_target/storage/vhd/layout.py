@@ -111,11 +111,15 @@ class Layout:
         """Whether any block precedes the table, as after a resize. XenServer rejects such files."""
         return min(self.table, default=UNUSED) * SECTOR < self.header.table_offset
 
-    def used_end_bytes(self) -> int:
+    def last_entry(self) -> int:
+        """Return the entry of the last block in the file, or 0."""
+        return max(filter(UNUSED.__ne__, self.table), default=0)
+
+    def used_end_bytes(self, last_entry: int | None = None) -> int:
         """Return the offset at which the last structure or block ends."""
         structures = max(end for _, end in self.metadata)
-        last = max((entry for entry in self.table if entry != UNUSED), default=None)
-        if last is None:
+        last = self.last_entry() if last_entry is None else last_entry
+        if not last:
             return structures
         block_size = self.header.block_size
         return max(structures, last * SECTOR + bitmap_bytes(block_size) + block_size)

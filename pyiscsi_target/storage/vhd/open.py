@@ -23,7 +23,7 @@ from .format import (
     Header,
     stamp_of,
 )
-from .layout import Layout, read_layout
+from .layout import Layout, read_layout, read_origin
 from .sizes import choose_size
 from .tables import Tables
 
@@ -39,18 +39,22 @@ def open_vhd(
     punches: bool = True,
     served_bytes: int | None = None,
     accepts_parent: bool = False,
+    known: object = None,
 ) -> FixedVhd | VhdDisk:
     """Return the disk in an open, locked file, and take ownership of the file. Blocking.
 
     The disk is writable if the file is. `find_parent` opens the parent of a differencing disk
     read-only. `punches` indicates whether the file supports hole punching. For `served_bytes`, see
     `choose_size`. With `accepts_parent`, a modified parent is accepted, and a writable child
-    records the parent's current identity.
+    records the parent's current identity. If `known` are the tables with which the file was closed,
+    and it has not changed since, its BAT is not read.
 
     Raises StorageError: INVALID with the structure and offset, or an error from reading or from the
     parent. In that case the caller still owns the file.
     """
-    layout = read_layout(file.read_blocking, file.size_bytes, file.name)
+    tables = known if isinstance(known, Tables) else None
+    if tables is None or (layout := _known_layout(file, tables)) is None:
+        tables, layout = None, read_layout(file.read_blocking, file.size_bytes, file.name)
     if layout.footer_missing:
         log_event(_log, logging.WARNING, "image_incomplete", path=file.name, reason=FOOTER_MISSING)
     if not file.read_only:
@@ -64,7 +68,26 @@ def open_vhd(
     choose_size(file, layout, parent, served_bytes)
     granularity = ALIGNMENT_BYTES if punches else layout.header.block_size
     stays_thick = parent is not None and layout.footer.creator_version == STAYS_THICK_VERSION
-    return VhdDisk(Tables(file, layout), _capabilities(file, granularity, stays_thick), parent)
+    capabilities = _capabilities(file, granularity, stays_thick)
+    return VhdDisk(Tables(file, layout, tables), capabilities, parent)
+
+
+def _known_layout(file: ImageFile, known: Tables) -> Layout | None:
+    """Return the layout of a file unless it has changed. A write changes the time stamp first."""
+    layout = read_origin(file.read_blocking, file.size_bytes, file.name)
+    is_same = (layout.footer, file.size_bytes) == (known.footer, known.file.size_bytes)
+    if not is_same or layout.footer_offset is None:
+        return None
+    if layout.footer.disk_type != DiskType.DIFFERENCING:
+        layout.header = known.layout.header
+    layout.table, layout.metadata = known.layout.table, known.layout.metadata
+    return layout
+
+
+def restack_vhd(disk: VhdDisk, find_parent: FindParent) -> VhdDisk:
+    """Return a disk with the file and tables of a read-only one, on the parent that it has now."""
+    parent = disk.parent and _open_parent(disk.file, disk.tables.layout, find_parent, accepts=False)
+    return VhdDisk(disk.tables, disk.capabilities, parent)
 
 
 def _capabilities(
@@ -117,7 +140,7 @@ def _open_parent(
             # Equal identities mean that the child was merged into the parent but not yet deleted,
             # so both hold the same data.
             if not file.read_only:
-                _record_parent(file, layout, parent.footer)
+                record_parent(file, layout, parent.footer)
         else:
             _check_parent(file, layout.footer, layout.header, parent)
     except BaseException:
@@ -126,7 +149,7 @@ def _open_parent(
     return parent
 
 
-def _record_parent(file: ImageFile, layout: Layout, parent: Footer) -> None:
+def record_parent(file: ImageFile, layout: Layout, parent: Footer) -> None:
     """Write the parent's identity to the header, before the child's own identity changes."""
     if layout.header.parent_identity != parent.identity:
         layout.header = layout.header.with_parent(parent)

@@ -49,6 +49,8 @@ async def resize(
     async with disk.changing:
         footer = tables.footer.stamped() if stamps else tables.footer
         await tables.space.resize(footer.resized(size_bytes), blocks - tables.block_count())
+        if size_bytes > low:  # its bitmap may have gaps that were beyond the end
+            tables.forget(low // disk.block_bytes)
         disk.size_bytes = tables.disk_bytes = size_bytes
     if size_bytes == low:  # only now, because these blocks masked the parent's data
         await allocator.free(behind)
@@ -62,15 +64,18 @@ async def _clear_tail(tables: Tables, size_bytes: int) -> None:
 
 
 async def _mask_parent(disk: BlockImage, tables: Tables, size_bytes: int) -> None:
-    """Mask a larger parent's data between the old and the new size with zeroes."""
+    """Mask a larger parent's data between the old and the new size with zeroes.
+
+    `disk.size_bytes` stays as it is, because a child may be reading through this disk.
+    """
     assert disk.parent is not None
     old_bytes = disk.size_bytes
     tables.forget(old_bytes // disk.block_bytes)
-    disk.size_bytes = tables.disk_bytes = size_bytes
+    tables.disk_bytes = size_bytes
     try:
         end = min(size_bytes, disk.parent.size_bytes)
         for start in range(old_bytes, end, _MASK_BATCH_BYTES):
             await disk.deallocate(start, min(_MASK_BATCH_BYTES, end - start))
         await tables.flush()
     finally:
-        disk.size_bytes = tables.disk_bytes = old_bytes
+        tables.disk_bytes = old_bytes

@@ -66,6 +66,11 @@ class Space:
         self._missing += 1
         self._free.append(offset)
 
+    def unused(self) -> tuple[list[int], int]:
+        """Return the arguments `free` and `missing` for reopening the file."""
+        slots = self._free + self._ready
+        return [at for at in slots if at + self._block_bytes <= self._end_bytes], self._missing
+
     def drain(self) -> list[int]:
         """Remove and return all unused slots."""
         offsets = self._free + self._ready

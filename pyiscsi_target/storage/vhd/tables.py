@@ -34,7 +34,8 @@ class Tables:
     Only one task at a time may make changes.
     """
 
-    def __init__(self, file: ImageFile, layout: Layout) -> None:
+    def __init__(self, file: ImageFile, layout: Layout, known: Tables | None = None) -> None:
+        """`known` are the tables with which the file was closed, if `layout` has their BAT."""
         assert layout.footer_offset is not None or file.read_only
         self.file = file
         self.layout = layout
@@ -49,24 +50,53 @@ class Tables:
         self._entries: array[int] = layout.table
         self._bitmaps: OrderedDict[int, bytearray] = OrderedDict()
         self._bitmaps_max = max(8, _BITMAP_MEMORY_BYTES // self.bitmap_bytes)
-        self.blocks = BlockTable(len(self._entries), ABSENT)
-        missing = 0
-        shift = self.block_bytes.bit_length() - 1
-        for block, entry in enumerate(self._entries):
-            if entry != UNUSED:
-                self.blocks[block] = UNKNOWN
-            elif block << shift < self.disk_bytes:
-                missing += 1
         end = layout.footer_offset or 0
-        self.space = Space(
+        self._gaps: list[int] | None = None  # see `find_free_slots`
+        self._last_entry: int | None = None  # None if it must be searched for
+        if known is not None and (known.disk_bytes, known.footer) == (
+            self.disk_bytes,
+            layout.footer,
+        ):
+            self.blocks: BlockTable = known.blocks
+            free, missing = known.space.unused()
+            self._gaps = known._gaps if known.file.read_only else free
+            self._last_entry = known._last_entry
+        else:
+            self.blocks, missing = self._find_blocks()
+        self.space: Space = Space(
             file,
             layout.footer,
             end,
             block_bytes=self.block_bytes,
             bitmap_bytes=self.bitmap_bytes,
-            free=[] if file.read_only else free_offsets(layout, end),
+            free=[] if file.read_only else self.find_free_slots(),
             missing=missing,
         )
+        self._gaps = None
+
+    def _find_blocks(self) -> tuple[BlockTable, int]:
+        """Return `blocks`, and the number of unallocated blocks within the disk."""
+        blocks, missing, last = BlockTable(len(self._entries), ABSENT), 0, 0
+        shift = self.block_bytes.bit_length() - 1
+        for block, entry in enumerate(self._entries):
+            if entry != UNUSED:
+                blocks[block], last = UNKNOWN, max(last, entry)
+            elif block << shift < self.disk_bytes:
+                missing += 1
+        self._last_entry = last
+        return blocks, missing
+
+    def find_free_slots(self) -> list[int]:
+        """Return the gaps in an unchanged file. They are remembered for opening it for writing."""
+        if self._gaps is None:
+            self._gaps = free_offsets(self.layout, self.layout.footer_offset or 0)
+        return self._gaps
+
+    def used_end_bytes(self) -> int:
+        """Like `Layout.used_end_bytes`, and searches the BAT only if the last block was freed."""
+        if self._last_entry is None:
+            self._last_entry = self.layout.last_entry()
+        return self.layout.used_end_bytes(self._last_entry)
 
     @property
     def footer(self) -> Footer:
@@ -80,7 +110,7 @@ class Tables:
 
     def block_count(self) -> int:
         """Return the number of allocated blocks."""
-        return sum(entry != UNUSED for entry in self._entries)
+        return len(self._entries) - self._entries.count(UNUSED)
 
     def is_in_file(self, block: int) -> bool:
         return self._entries[block] != UNUSED
@@ -207,6 +237,10 @@ class Tables:
         entry = UNUSED if file_offset is None else (file_offset - self.bitmap_bytes) // SECTOR
         self._changes += 1
         await self._write(self.layout.header.table_offset + block * 4, struct.pack(">I", entry))
+        if self._entries[block] == self._last_entry:
+            self._last_entry = None
+        elif entry != UNUSED and self._last_entry is not None:
+            self._last_entry = max(self._last_entry, entry)
         self._entries[block] = entry
 
     async def _write(self, offset: int, data: bytes | bytearray) -> None:

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from uuid import UUID, uuid4
+from weakref import proxy
 
 from ...util.tasks import uninterrupted
 from ..base import BackingStore, Buffer, Capabilities, Finding, StorageError, StorageFault
@@ -45,7 +46,7 @@ class VhdxDisk(BlockImage):
             parent,
         )
         self.tables = tables
-        self._allocator = Allocator(self, tables)
+        self._allocator = Allocator(proxy(self), tables)  # a cycle would keep the tables in memory
         self._resizing = asyncio.Lock()
 
     @property
@@ -128,6 +129,10 @@ class VhdxDisk(BlockImage):
     async def flush(self) -> None:
         if not self.capabilities.read_only:
             await self.tables.flush()
+
+    @property
+    def expands_in_use(self) -> bool:
+        return True
 
     async def resize(self, size_bytes: int) -> None:
         self._require_writable()
@@ -244,20 +249,26 @@ def open_vhdx(
     find_parent: FindParent | None = None,
     punches: bool = True,
     accepts_parent: bool = False,
+    known: object = None,
 ) -> VhdxDisk:
     """Open the disk in an open, locked file, and take ownership of the file. Blocking.
 
     If the file was not closed cleanly, its log is replayed: in the file, or in memory if the file
     is read-only. `find_parent` opens the parent of a differencing disk read-only. `punches` means
     that the file supports holes. With `accepts_parent`, the parent may have changed, and `repair`
-    records it.
+    records it. See `Tables` for `known`.
 
     Raises StorageError: INVALID with the structure and offset, or an error from reading or from the
     parent. The caller must then close the file.
     """
     headers = read_headers(file)
-    tables = Tables(replay(file, headers), headers, punches=punches)
+    tables = Tables(replay(file, headers), headers, punches=punches, known=known)
     return VhdxDisk(tables, _open_parent(tables, find_parent, accepts=accepts_parent))
+
+
+def restack_vhdx(disk: VhdxDisk, find_parent: FindParent) -> VhdxDisk:
+    """Return a disk with the file and tables of a read-only one, on the parent that it has now."""
+    return VhdxDisk(disk.tables, _open_parent(disk.tables, find_parent, accepts=False))
 
 
 def _open_parent(

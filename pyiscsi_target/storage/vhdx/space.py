@@ -97,7 +97,7 @@ class Space:
         """`used` covers all structures and blocks. `punches` means that holes are supported."""
         self.punches = punches
         self._file = file
-        self._map = used
+        self.map = used
         self._punched: list[tuple[int, int]] = []  # since the last flush
         self._grown_bytes = 0
 
@@ -113,14 +113,14 @@ class Space:
 
         Any block that has moved out of that space must be durable. Raises StorageError.
         """
-        offset = self._map.take_clean(length_bytes, end_bytes)
-        if offset is None and self._map.find_free(length_bytes, end_bytes) is not None:
+        offset = self.map.take_clean(length_bytes, end_bytes)
+        if offset is None and self.map.find_free(length_bytes, end_bytes) is not None:
             await self._clean(length_bytes, end_bytes)
-            offset = self._map.take_clean(length_bytes, end_bytes)
+            offset = self.map.take_clean(length_bytes, end_bytes)
         return offset
 
     async def _grow(self, length_bytes: int) -> int:
-        offset = -(-max(self._file.size_bytes, self._map.end_bytes) // MIB) * MIB
+        offset = -(-max(self._file.size_bytes, self.map.end_bytes) // MIB) * MIB
         more_bytes = max(0, min(self._grown_bytes, GROWTH_BYTES_MAX) - length_bytes)
         try:
             await self._file.set_size(offset + length_bytes + more_bytes)
@@ -128,13 +128,13 @@ class Space:
             more_bytes = 0  # there may be space for the block alone
             await self._file.set_size(offset + length_bytes)
         self._grown_bytes += length_bytes + more_bytes
-        self._map.claim(offset, length_bytes)
-        self._map.free(offset + length_bytes, more_bytes, clean=True)
+        self.map.claim(offset, length_bytes)
+        self.map.free(offset + length_bytes, more_bytes, clean=True)
         return offset
 
     def free(self, offset: int, length_bytes: int, *, clean: bool) -> None:
         """Free unreferenced space, which is `clean` if nothing was written to it."""
-        self._map.free(offset, length_bytes, clean=clean)
+        self.map.free(offset, length_bytes, clean=clean)
 
     async def release(self, offsets: Iterable[int], length_bytes: int) -> None:
         """Free unreferenced space, and return it to the file system if that supports holes.
@@ -144,12 +144,12 @@ class Space:
         failure: StorageError | None = None
         for offset in offsets:
             if not self.punches:
-                self._map.free(offset, length_bytes, clean=False)
+                self.map.free(offset, length_bytes, clean=False)
                 continue
             try:
                 await self._file.punch(offset, length_bytes)
             except StorageError as error:
-                self._map.free(offset, length_bytes, clean=False)
+                self.map.free(offset, length_bytes, clean=False)
                 failure = error
             else:
                 self._punched.append((offset, length_bytes))
@@ -164,11 +164,11 @@ class Space:
         """
         ranges: list[tuple[int, int]] = []
         for _ in range(1 if self.punches else max(1, _ZEROED_BYTES // length_bytes)):
-            if (start := self._map.find_free(length_bytes, end_bytes)) is not None:
-                self._map.claim(start, length_bytes)  # until it is clean, as in `release`
+            if (start := self.map.find_free(length_bytes, end_bytes)) is not None:
+                self.map.claim(start, length_bytes)  # until it is clean, as in `release`
                 ranges.append((start, length_bytes))
-        for start, length in list(islice(self._map.gaps(end_bytes), _GAPS_MAX * self.punches)):
-            self._map.claim(start, length)
+        for start, length in list(islice(self.map.gaps(end_bytes), _GAPS_MAX * self.punches)):
+            self.map.claim(start, length)
             ranges.append((start, length // MIB * MIB))
         try:
             while ranges:
@@ -176,7 +176,7 @@ class Space:
                 self._punched.append(ranges.pop(0))
         finally:
             for start, length in ranges:
-                self._map.free(start, length, clean=False)
+                self.map.free(start, length, clean=False)
         await self.flush()
 
     async def flush(self) -> None:
@@ -188,12 +188,12 @@ class Space:
             self._punched += punched
             raise
         for start, length in punched:
-            self._map.free(start, length, clean=True)
+            self.map.free(start, length, clean=True)
 
     @property
     def unused_bytes(self) -> int:
         """The amount of free space whose content is unknown."""
-        return sum(length for _, length in self._map.gaps(self._file.size_bytes))
+        return sum(length for _, length in self.map.gaps(self._file.size_bytes))
 
     async def cut(self) -> None:
         """Durably truncate the free space at the end of the file.
@@ -201,8 +201,8 @@ class Space:
         The log must be closed, because it records the file's minimum length ([MS-VHDX] section
         2.3.1.1). Raises StorageError.
         """
-        end_bytes = self._map.end_bytes
+        end_bytes = self.map.end_bytes
         if end_bytes < self._file.size_bytes:
-            self._map.cut(end_bytes)
+            self.map.cut(end_bytes)
             await self._file.set_size(end_bytes)
             await self._file.flush()

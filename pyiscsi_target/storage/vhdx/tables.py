@@ -34,6 +34,7 @@ from .format import (
     HEADER_SECTION_BYTES,
     LOG_SECTOR_BYTES,
     MIB,
+    NO_GUID,
     BlockState,
 )
 from .header import Headers
@@ -55,10 +56,13 @@ class Tables:
     valid region table. Only one task at a time may make changes.
     """
 
-    def __init__(self, file: ImageFile, headers: Headers, *, punches: bool) -> None:
+    def __init__(
+        self, file: ImageFile, headers: Headers, *, punches: bool, known: object = None
+    ) -> None:
         """Read and validate the structures of a file whose log has been replayed. Blocking.
 
-        `punches` means that the file supports holes. Raises StorageError.
+        `punches` means that the file supports holes. If `known` are the tables with which the file
+        was closed, and it has not changed since, its BAT is not read. Raises StorageError.
         """
         regions = read_regions(file, headers.current)
         self.file = file
@@ -72,17 +76,31 @@ class Tables:
             self.metadata.has_parent,
         )
         self.bat = Bat(file.name, regions.bat, geometry, file.size_bytes)
-        used = SpaceMap()
-        used.claim(0, HEADER_SECTION_BYTES)
-        for span in regions.spans:
-            used.claim(span.start, span.length)
-        self.blocks, bitmap_offsets = _read_bat(file, self.bat, used)
+        if isinstance(known, Tables) and self._is_unchanged_since(known):
+            used, blocks, bitmap_offsets = known.space.map, known.blocks, known.bitmaps.offsets
+        else:
+            used = SpaceMap()
+            used.claim(0, HEADER_SECTION_BYTES)
+            for span in regions.spans:
+                used.claim(span.start, span.length)
+            blocks, bitmap_offsets = _read_bat(file, self.bat, used)
+        self.blocks: BlockTable = blocks
         if not file.read_only and used.end_bytes > file.size_bytes:
             file.set_size_blocking(used.end_bytes)  # blocks may move and grow only as a whole
-        self.bitmaps = SectorBitmaps(file, geometry, bitmap_offsets)
-        self.space = Space(file, used, punches=punches)
+        self.bitmaps: SectorBitmaps = SectorBitmaps(file, geometry, bitmap_offsets)
+        self.space: Space = Space(file, used, punches=punches)
         self.log = LogWriter(file, headers)
         self._bat_sectors: dict[int, bytes] = {}
+
+    def _is_unchanged_since(self, known: "Tables") -> bool:
+        """Every writer changes the FileWriteGuid first (section 2.2.2)."""
+        header = self.headers.current
+        return (
+            header == known.headers.current
+            and header.log_guid == NO_GUID
+            and self.file.size_bytes == known.file.size_bytes
+            and (self.bat.geometry, self.bat.region) == (known.bat.geometry, known.bat.region)
+        )
 
     # Lookups
 

@@ -272,7 +272,7 @@ async def test_fua_write_stays_durable_if_a_flush_overlaps_its_allocation():
     disk = open_blocks(file)
     await disk.write(0, (b"a" * BLOCK,))
     await disk.flush()
-    file.slow_at = disk._tables.space._ready[-1] - SECTOR
+    file.slow_at = disk.tables.space._ready[-1] - SECTOR
     writing = asyncio.ensure_future(disk.write(BLOCK, (b"F" * SECTOR,), durable=True))
     await file.waiting.wait()
     await disk.flush()  # from another command

@@ -305,7 +305,7 @@ async def test_failed_flush_allocates_no_block():
     await disk.deallocate(0, BLOCK)
     file.fail = StorageError(StorageFault.MEDIUM, "injected")
     before = await read_all(disk)
-    disk._tables.space._ready.clear()  # forces the file to grow
+    disk.tables.space._ready.clear()  # forces the file to grow
     with pytest.raises(StorageError, match="injected"):
         await disk.write(BLOCK, (b"y" * 512,))
     assert await read_all(disk) == before

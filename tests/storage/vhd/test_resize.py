@@ -177,7 +177,7 @@ async def test_blocks_beyond_the_end_read_as_zeroes_after_expanding():
     raw = bytearray(await filled(small_dynamic(SIZE, BLOCK)))
     original = open_raw(bytes(raw))
     assert isinstance(original, VhdDisk)
-    await original._tables.space.resize(original.footer.resized(BLOCK + 512), 0)
+    await original.tables.space.resize(original.footer.resized(BLOCK + 512), 0)
     disk = open_raw(file_of(original).killed())
     assert await read_all(disk) == DATA[: BLOCK + 512]
     await disk.resize(SIZE)

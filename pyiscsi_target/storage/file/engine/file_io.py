@@ -68,6 +68,7 @@ class FileIo(BlockingFile):
         self._queue: RequestQueue | None = None
         self._accepts_requests = True
         self._closed = False
+        self.stays_open = False  # closing it does nothing; see `storage.kept_layers`
         self.read_now, self.write_now = inline.read, inline.write
 
     @property
@@ -214,7 +215,7 @@ class FileIo(BlockingFile):
     # Closing
 
     async def close(self) -> None:
-        if self._closed:
+        if self._closed or self.stays_open:
             return
         self._closed, self._accepts_requests = True, False
         try:
@@ -230,7 +231,7 @@ class FileIo(BlockingFile):
                 self._release()
 
     def close_blocking(self) -> None:
-        if not self._closed:
+        if not (self._closed or self.stays_open):
             self._closed, self._accepts_requests = True, False
             self._release()
 

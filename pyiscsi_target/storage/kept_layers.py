@@ -1,0 +1,127 @@
+"""Keeps the layers of a served chain while it is closed and reopened, as for a snapshot.
+
+Reading a chain takes time in proportion to its size, use and depth, and initiators are waiting.
+Therefore:
+
+- A parent that does not change stays open. The reopened chain gets a new disk object for it, with
+  the same file and tables, because an open image's parent must never be replaced.
+- A file that is renamed or changes its mode must be closed. Its tables are kept, and are used again
+  if its header or footer shows that nothing has written to it since.
+
+The chain is still resolved and checked as usual, and any other file is read in full.
+"""
+
+import os
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+
+from ..util import files
+from ..util.threads import run_in_thread
+from .base import BackingStore
+from .file.engine import FileIo
+from .file.file_system import CIFS, SMB, SMB2, file_system_type
+from .filters import FilterStore
+from .vhd import tables as vhd
+from .vhd.disk import VhdDisk
+from .vhd.fixed import FixedVhd
+from .vhdx import tables as vhdx
+from .vhdx.disk import VhdxDisk
+from .vhdx.format import Header
+
+Layer = FixedVhd | VhdDisk | VhdxDisk
+Tables = vhd.Tables | vhdx.Tables
+_FileId = tuple[int, int]
+
+
+class KeptLayers:
+    """What one operation keeps of one disk, until `release`. Methods block unless they are async.
+
+    A thread that uses it must not be abandoned, because it could close a file that is served again.
+    """
+
+    def __init__(self) -> None:
+        self._open: dict[_FileId, tuple[Layer, FileIo]] = {}
+        self._tables: dict[_FileId, Tables] = {}
+        self._freed_last: list[int] = []
+
+    def keep_open(self, store: BackingStore | None, but: Collection[Path] = ()) -> None:
+        """Keep the read-only layers of a chain open, even when it is closed. Raises OSError.
+
+        The files in `but` will be closed, and may be reopened for writing.
+        """
+        changing = {_id_of(path.stat()) for path in but}
+        for file_id, (layer, file) in _layers_by_id(store).items():
+            if file.read_only and file_id not in changing:
+                self._open[file_id], file.stays_open = (layer, file), True
+            elif file.read_only and isinstance(layer, VhdDisk):
+                layer.tables.find_free_slots()
+
+    def keep_tables(self, fd: int, tables: Tables) -> None:
+        """Keep the tables of the file that is open as `fd`. Raises OSError."""
+        self._tables[_id_of(os.fstat(fd))] = tables
+
+    def free_last(self, path: Path) -> None:
+        """Hold a file that will be replaced until `release`: freeing it may take seconds."""
+        if files.REPLACES_OPEN_FILES:
+            with suppress(OSError):
+                self._freed_last.append(files.open_file(path, os.O_RDONLY))
+                if file_system_type(self._freed_last[-1]) in (CIFS, SMB, SMB2):  # as on Windows
+                    os.close(self._freed_last.pop())
+
+    async def close(self, store: BackingStore) -> None:
+        """Close a chain, and keep the tables of its closed layers. Raises StorageError."""
+        found = await run_in_thread(lambda: _layers_by_id(store))
+        await store.close()  # after an error, the files may differ from the tables
+        for file_id, (layer, file) in found.items():
+            if not (file.stays_open or isinstance(layer, FixedVhd)):
+                self._tables[file_id] = layer.tables
+
+    def headers_changed(self, headers: Mapping[Header, Header]) -> None:
+        """Accept the result of `renew_parent`, which changes no table."""
+        for tables in self._tables.values():
+            if isinstance(tables, vhdx.Tables):
+                tables.headers.current = headers.get(tables.headers.current, tables.headers.current)
+
+    def open_layer(self, path: Path) -> Layer | None:
+        """Return the layer that has this file open, if any. Raises OSError."""
+        found = self._open.get(_id_of(path.stat()))
+        return found and found[0]
+
+    def take_tables(self, fd: int) -> Tables | None:
+        """Return what was kept of the file that is open as `fd`, only once. Raises OSError."""
+        return self._tables.pop(_id_of(os.fstat(fd)), None)
+
+    async def release(self, served: BackingStore | None) -> None:
+        """Hand the open files to the chain that is `served` now, and close all others."""
+        in_use = {layer.file for layer in image_chain(served)}
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(run_in_thread, lambda: [*map(os.close, self._freed_last)])
+            for _, file in self._open.values():
+                file.stays_open = False
+                if file not in in_use:
+                    stack.push_async_callback(file.close)
+            self._open.clear()
+            self._tables.clear()
+
+
+def image_chain(store: BackingStore | None) -> Iterator[Layer]:
+    """Yield the VHD or VHDX behind a store and its parents, skipping filters and overlays."""
+    while store is not None:
+        if isinstance(store, Layer):
+            yield store
+        store = store.inner if isinstance(store, FilterStore) else getattr(store, "parent", None)
+
+
+def _layers_by_id(store: BackingStore | None) -> dict[_FileId, tuple[Layer, FileIo]]:
+    """Return the open layers behind a store, except those whose log was replayed in memory."""
+    found = {}
+    for layer in image_chain(store):
+        if isinstance(layer.file, FileIo):
+            with suppress(OSError):  # it is then read again
+                found[_id_of(os.fstat(layer.file.fd))] = layer, layer.file
+    return found
+
+
+def _id_of(status: os.stat_result) -> _FileId:
+    return status.st_dev, status.st_ino
