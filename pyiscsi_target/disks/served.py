@@ -172,7 +172,7 @@ class ServedDisks:
         store = AbsentStore(f"{disk.path}: is being opened")
         settings = settings_of(disk, store)
         unit = LogicalUnit(name, store, identity, settings, self._reservations, reserved)
-        unit.mode.keep_cache_off(self._cache_off_by.get(name, ()))  # a dry run stores no record
+        unit.mode.keep_cache_off(self._cache_off_by.get(name, frozenset()))  # none in a dry run
         unit.mode.save_cache_off_by = partial(store_cache_off_by, self._state, name)
         changed = self.probe_requested.set
         backend = backend_of(disk)(name, self._records, self._base_dir, changed)

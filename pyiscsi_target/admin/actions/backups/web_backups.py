@@ -75,7 +75,7 @@ def disks_by_device(config: Config, file: Path) -> dict[int | None, list[str]]:
     found: dict[int | None, list[str]] = {}
     for name, disk in config.disks.items():
         image = image_path(disk.path, base_dir_of(file))
-        if image is not None and os.path.isfile(image):
+        if image is not None and disk.is_backed_up and os.path.isfile(image):
             found.setdefault(device_of(image), []).append(name)
     return found
 

@@ -22,6 +22,10 @@ const URL_EXAMPLES = [
 const CHOICES = {
   "images": (_, { images }) => ({ suggestions: images }),
 
+  "discs": (_, { images }) => ({ suggestions: images.filter((name) => /\.iso$/i.test(name)), flagIfEmpty: "eject" }),
+
+  "device types": () => ({ options: [["", "Disk"], ["true", "DVD drive (for an ISO file)"]] }),
+
   "targets": (_, { targets }) => {
     const options = Object.keys(targets).map((name) => [name, nameOf(name)]);
     return options.length > 1 && { options };
@@ -102,7 +106,7 @@ const CHOICES = {
     return many > 0 && { label: "Change", options };
   },
 };
-const FROM_SERVER = ["images", "directories", "targets", "optional targets", "passwords", "backup folder", "job destination"];
+const FROM_SERVER = ["images", "discs", "directories", "targets", "optional targets", "passwords", "backup folder", "job destination"];
 
 // Return the path of the choices that this form needs, or null if it needs none.
 export function neededChoices({ fields }, about) {

@@ -40,6 +40,7 @@ export const PLACEMENTS = {
   "disabled target": (it) => isTarget(it) && !it.enabled && { name: it.name },
   "allowed initiator": ({ kind, target, initiator }) => kind === "rule" && { target, initiator },
   "disk": (it) => isDisk(it) && { disk: it.name },
+  "drive": (it) => isDisk(it) && it.format === "dvd" && { disk: it.name },
   "mappable disk": (it) => isDisk(it) && unless({ disk: it.name }, !it.otherTargets.length && (it.luns.length ? "the disk is already mapped to every target" : "create a target first")),
   "lun": ({ kind, disk, target }) => kind === "lun" && { disk, target },
   "image": (it) => isDisk(it) && "supports_snapshots" in it && unless({ disk: it.name }, !it.supports_snapshots && NO_SNAPSHOTS),

@@ -8,12 +8,13 @@ import { nameOf } from "../names.js";
 import { table } from "../table.js";
 import { badge, capacity, link, links, none } from "../widgets.js";
 
-const FORMATS = { raw: "Raw", vhd: "VHD", vhdx: "VHDX", device: "Block device", rbd: "Ceph RBD", ram: "RAM disk" };
+const FORMATS = { raw: "Raw", vhd: "VHD", vhdx: "VHDX", device: "Block device", rbd: "Ceph RBD", ram: "RAM disk", dvd: "DVD drive" };
 
 export function diskState(disk) {
   if (disk.restoring) return badge("info", "Restoring");
   if (!disk.ready) return badge("bad", "Not ready");
   if (disk.problem) return badge("bad", "At risk");
+  if (disk.has_disc === false) return badge("", "No disc");
   if (isSlow(disk)) return badge("warn", "Slow");
   if (!disk.luns.length) return badge("", "Not mapped");
   return badge("good", disk.read_only ? "Read-only" : "Online");
