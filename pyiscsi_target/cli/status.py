@@ -87,6 +87,9 @@ def print_status(report: Json, console: Console) -> None:
         line(text.replace(name, names.get(name, name)) if name else text)
         if problem["command"]:
             line(f"  {problem['command']}")
+        for action in problem.get("actions", ()):
+            if action["command"] != problem["command"] and action["command"] not in text:
+                line(f"  {action['label']}: {action['command']}")
     for failover in {one["disk"]: one for one in report["failovers"]}.values():
         line(_failover(failover, names))
     for fault in report["faults"]:

@@ -12,7 +12,7 @@ from ...server.access.denied_logins import DeniedLogin
 from ...server.connections import Connections
 from ...server.running_config import RunningConfig
 from ...server.sessions import Session
-from ..control.command_line import command_line
+from ...util.remedy import Remedy
 from .duplicate_names import DuplicateNames
 from .flapping import FlappingPaths
 from .lost_writes import LostWrites
@@ -28,7 +28,7 @@ _NEW_NAME = (
 
 _MORE_SESSIONS = (
     "The initiator is allowed, but the session limit has been reached. Close unused sessions, or"
-    " raise the limit in the config and reload it."
+    " raise the limit."
 )
 
 
@@ -62,8 +62,8 @@ class HostProblems:
         yield from self._flapping_paths()
         yield from self._refused()
 
-    def _command(self, command: str, *words: str) -> str:
-        return command_line(command, self._config_file, *words)
+    def _remedy(self, label: str, action: str, **arguments: object) -> Remedy:
+        return Remedy(label, action, arguments, self._config_file)
 
     def _lost_writes(self) -> Iterator[Problem]:
         for initiator in self.lost_writes:
@@ -73,7 +73,7 @@ class HostProblems:
                 " lost power.",
                 "Unless it has been restarted since, restart it or check its file systems. Then"
                 " clear this alert:",
-                self._command("reservations", "--clear-lost", initiator),
+                self._remedy("Clear alert", "clear-lost-writes", initiator=initiator),
                 initiator=initiator,
             )
 
@@ -121,31 +121,38 @@ class HostProblems:
         for login in self._running.denied_logins:
             if login.time < since:
                 continue
-            remedy, command = self._denial_remedy(login)
+            remedy, action = self._denial_remedy(login)
+            allows = action is not None and action.action == "admit"  # the others need input
+            dismiss = self._remedy("Dismiss", "dismiss", initiator=login.initiator)
             if remedy is not None:
                 yield Problem(
                     "initiator_refused",
                     f"Access denied for {login.initiator} at {login.address}: {login.reason}.",
                     remedy,
-                    command,
+                    action if allows else None,
+                    others=[dismiss] if allows or action is None else [action, dismiss],
                     initiator=login.initiator,
                     address=login.address,
                     target=login.target if login.target in targets else None,
                     needs_password=login.reason == CHAP_REQUIRED,
                 )
 
-    def _denial_remedy(self, login: DeniedLogin) -> tuple[str | None, str | None]:
-        """Return the remedy and command for a denied login, or two Nones if it is resolved."""
+    def _denial_remedy(self, login: DeniedLogin) -> tuple[str | None, Remedy | None]:
+        """Return the remedy and action for a denied login, or two Nones if it is resolved."""
         config = self._running.config
+        create = self._remedy("Create target", "add-target")
         if login.status == LoginStatus.OUT_OF_RESOURCES.name.lower():
             target = normalise(login.target)
             is_full = self._sessions.why_full(target, login.initiator, login.address) is not None
-            return _MORE_SESSIONS if is_full else None, None
+            more = self._remedy(
+                "Raise the limit", "change-target", name=target, set=["max_sessions"]
+            )
+            return _MORE_SESSIONS if is_full else None, more if target in config.targets else None
         if login.status == LoginStatus.AUTHENTICATION_FAILURE.name.lower():
             return _chap_remedy(login, self._running), None
         if login.status == LoginStatus.NOT_FOUND.name.lower():
             if not config.targets:
-                return "This server has no targets yet. Create one first.", None
+                return "This server has no targets yet. Create one first.", create
             return (
                 f"Configure the initiator with a valid target: {', '.join(config.targets)}.",
                 None,
@@ -158,8 +165,10 @@ class HostProblems:
         except ValueError as error:
             return f"Change the initiator name on that host: it {error}.", None
         if not config.targets:
-            return "Create a target first, then allow the initiator.", None
-        return "To allow it:", self._command("allow", name, *_target(config, login))
+            return "Create a target first, then allow the initiator.", create
+        return "To allow it:", self._remedy(
+            "Allow", "admit", initiator=name, **_target(config, login)
+        )
 
 
 def _chap_remedy(login: DeniedLogin, running: RunningConfig) -> str | None:
@@ -185,8 +194,8 @@ def _chap_remedy(login: DeniedLogin, running: RunningConfig) -> str | None:
     )
 
 
-def _target(config: Config, login: DeniedLogin) -> list[str]:
-    """Return the `--target` option, which `allow` needs if there are several targets."""
+def _target(config: Config, login: DeniedLogin) -> dict[str, str | None]:
+    """Return the argument that `allow` needs if there are several targets."""
     if len(config.targets) < 2:
-        return []
-    return ["--target", login.target if login.target in config.targets else "TARGET"]
+        return {}
+    return {"target": login.target if login.target in config.targets else None}

@@ -19,16 +19,17 @@ export function configVersion({ events, server }) {
   return `${started} ${lastChange}`;
 }
 
-// Return `targets`, `disks` and `initiators`, each a Map by name.
+// Return `targets`, `disks` and `initiators`, each a Map by name. While `isIncomplete`, they lack what
+// only the config has, so an empty one proves nothing.
 export function buildModel(status) {
   setServerZone(status.server.time_zone);
   // The inventory also reports which connected initiators match each access rule.
   const version = `${configVersion(status)} ${status.sessions.length}`;
-  const { value: inventory = null, error } = status.server.config ? resource("api/inventory", version) : {};
+  const inventory = status.server.config ? resource("api/inventory", version).value : null;
   const targets = targetsOf(status, inventory);
   const disks = disksOf(status, inventory, targets);
   const initiators = initiatorsOf(status, targets, disks);
-  return { status, targets, disks, initiators, inventory, inventoryError: error };
+  return { status, targets, disks, initiators, inventory, isIncomplete: Boolean(status.server.config) && !inventory };
 }
 
 function targetsOf(status, inventory) {

@@ -20,6 +20,7 @@ export function initiatorsView(context, name) {
   const { status, initiators, targets, now } = context;
   if (name !== null) return initiators.has(name) ? details(context, initiators.get(name)) : notFound(PARENT, "initiator", name);
   const actions = targets.size > 0 && addInitiatorButton(null, true);
+  if (!initiators.size && context.isIncomplete) return viewTitle("Initiators", { actions });
   if (!initiators.size) {
     const text = "Initiators appear here when you allow them on a target, or when they try to connect.";
     return [viewTitle("Initiators"), emptyState("initiators", "No initiators", text, actions || h("a.button", { href: href("targets") }, "Go to Targets"))];
