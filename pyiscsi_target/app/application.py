@@ -28,6 +28,7 @@ from ..admin.jobs.scheduler import Scheduler
 from ..admin.monitoring import microsoft_target, network_problems
 from ..admin.monitoring.certificate_problems import CertificateProblems
 from ..admin.monitoring.destination_watch import DestinationWatch
+from ..admin.monitoring.history.recorder import History
 from ..admin.monitoring.host_problems import HostProblems
 from ..admin.monitoring.last_backups import LastBackups
 from ..admin.monitoring.lost_writes import LostWrites
@@ -111,6 +112,8 @@ class Application:
         self._validations = Validations(self._peers_of)
         self._events = RecentEvents(self._validations)
         self.alerts = Problems(self.running, self._disks, file)
+        notifier = self.alerts.notifier
+        self._history = History(config.server.state_dir, self._units, self._events, notifier)
         self.faults = ActiveFaults(self._units, lambda name: self.connections.freeze(name))
         self._file = file
         self._reload_pending = False  # a reload requested by a signal is pending
@@ -200,10 +203,12 @@ class Application:
                 self._lost_writes = await run_in_thread(
                     partial(LostWrites, state.local, self._disks)
                 )
+                await self._history.start()
                 # Do not await from here on: once the port is open, a login must succeed.
                 self._begin_serving(state, require_disks=require_disks)
         except (StartError, StateError, PortalError) as error:
             self._portals.close()
+            await self._history.stop()
             await self._ownership.close()
             self._events.stop()
             if isinstance(error, StartError):
@@ -255,6 +260,7 @@ class Application:
             self._disks,
             self._events,
             self.faults,
+            history=self._history,
             problems=self.alerts,
             initiators=initiators,
             gateway=gateway,
@@ -274,6 +280,7 @@ class Application:
         self._background.start(sample_loop_lag(self.status.measure))
         self._background.start(self.alerts.notifier.run())
         self._background.start(self._lost_writes.run())
+        self._background.start(self._history.run())
 
     def _begin_serving(self, state: StateRouter, *, require_disks: bool) -> None:
         """Make the last checks, then listen. Raises StartError, StateError and PortalError."""
@@ -370,6 +377,8 @@ class Application:
     async def run_until_stopped(self) -> bool:
         """Wait for `stop`. Returns True if the server must restart, as after a takeover."""
         await self._stop.requested.wait()
+        if self._stop.must_restart:  # the process is replaced without a drain
+            await self._history.stop()
         return self._stop.must_restart
 
     def handle_signals(self) -> None:
@@ -423,6 +432,7 @@ class Application:
         if self._control.busy:
             log_event(_log, logging.WARNING, "waiting_for_control_request")
             await self._control.finished()
+        await self._history.stop()
         await self._ownership.close()  # the request may have opened one again
         log_event(_log, logging.INFO, "stopped")
         self._events.stop()

@@ -1,16 +1,22 @@
 """`pyiscsi-target notification`: manage the recipients of alerts."""
 
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import click
 
 from ..admin.actions.inventory import current_status
+from ..admin.control import Json
 from ..admin.control.command_line import command_line
 from ..config.load import load_config
+from ..config.notification_settings import settings_of
 from .actions import add_commands
 from .config_file import config_argument
 from .group import Group
-from .output import echo, echo_json, json_option, print_table
+from .output import echo, echo_json, json_option, local_time, print_table
+
+_DELIVERY = ("error", "last_attempt", "last_error")
 
 
 @click.group(cls=Group)
@@ -18,28 +24,44 @@ def notification() -> None:
     """Manage where alerts are sent. A running server applies changes immediately."""
 
 
-@notification.command("list", short_help="List notifications and their delivery errors.")
+@notification.command("list", short_help="List notifications and their last deliveries.")
 @config_argument
 @json_option
 def list_notifications(config: Path, as_json: bool) -> None:
-    """List the notifications in CONFIG, and why deliveries are failing. URLs are never shown."""
+    """List the notifications in CONFIG, and their last deliveries. Secrets are never shown."""
     loaded = load_config(config)
     status = current_status(loaded)
     running = [] if status is None else status.get("notifications", [])
-    errors = {one["name"]: one["error"] for one in running}
-    rows = [
-        (name, one.recipient.service.name, errors.get(name))
+    reports: dict[str, Mapping[str, Any]] = {one["name"]: one for one in running}
+    entries: list[Json] = [
+        {
+            "name": name,
+            "service": one.recipient.service.name,
+            "server": (settings := settings_of(one.url)).get("server"),
+            "recipients": [*settings.get("recipient", ())],
+            **{key: reports.get(name, {}).get(key) for key in _DELIVERY},
+            "warning": one.warning,
+        }
         for name, one in loaded.notifications.items()
     ]
     if as_json:
-        entries = [dict(zip(("name", "service", "error"), row, strict=True)) for row in rows]
         echo_json({"running": status is not None, "notifications": entries})
-    elif rows:
-        table = [(name, service, error or "-") for name, service, error in rows]
-        print_table(("Notification", "Service", "Delivery error"), table)
+    elif entries:
+        table = [
+            (one["name"], one["service"], ", ".join(one["recipients"]) or "-", _last_delivery(one))
+            for one in entries
+        ]
+        print_table(("Notification", "Service", "Recipients", "Last delivery"), table)
     else:
         add = command_line("notification", "add", str(config), "NAME")
         echo(f"No notifications. To add one, run: {add}")
+
+
+def _last_delivery(entry: Json) -> str:
+    when = entry["last_attempt"] and local_time(entry["last_attempt"])
+    if error := entry["last_error"] or entry["error"]:
+        return f"failed{f' at {when}' if when else ''}: {error}"
+    return str(entry["warning"] or when or "-")
 
 
 add_commands(notification)

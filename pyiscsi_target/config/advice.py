@@ -42,6 +42,9 @@ def advise(config: Config) -> Iterator[Message]:
     for name, notification in config.notifications.items():
         for why in _check_mode(notification.secret):
             yield ("notifications", name, "secret_file"), why
+        if (warning := notification.warning) is not None:
+            remedy = "Enter its settings again with `pyiscsi-target notification change`"
+            yield ("notifications", name, "secret_file"), f"{warning}. {remedy}"
     yield from _authentication(("server", "discovery"), config.server.discovery)
     for name, target in config.targets.items():
         path = ("targets", name)

@@ -17,11 +17,15 @@ from .section import Section
 from .values import Secret
 
 MAX_URL = 2000
+FORMAT_MARK = "#format="
+"""Followed by a service's key, at the end of a webhook's URL. It is not sent."""
+HOST = re.compile(r"(?!.*(?:^[-_.]|[-_]\.|\.[-_.]|[-_]$))[\w.-]+|\[[0-9a-fA-F:.]+\]", re.ASCII)
 
 
 class Service(NamedTuple):
     """A kind of recipient."""
 
+    key: str
     name: str
     schemes: tuple[str, ...]
     parameters: tuple[str, ...]
@@ -30,23 +34,39 @@ class Service(NamedTuple):
     """A pattern for the hosts of the https:// URLs that the service itself gives to its users."""
 
 
-_WEBHOOK = Service("Webhook", ("json", "jsons"), ("+", "-", ":"))  # header, query, payload
+_JSON = ("+", "-", ":")  # header, query, payload
+WEBHOOK = Service("webhook", "Webhook", ("json", "jsons"), _JSON)
+# Webhooks that need another payload, by the key in `FORMAT_MARK`
+_FORMATS = {
+    "slack": Service("slack", "Slack-compatible", (), _JSON),
+    "discord": Service("discord", "Discord", (), _JSON, r"(\w+\.)?discord(app)?\.com"),
+}
 SERVICES = (
     Service(
+        "email",
         "Email",
         ("mailto", "mailtos"),
         ("to", "cc", "bcc", "from", "name", "reply", "user", "pass", "smtp", "mode"),
     ),
-    Service("ntfy", ("ntfy", "ntfys"), ("token", "auth", "mode", "priority", "tags"), r"ntfy\.sh"),
-    Service("Slack", ("slack",), ("to", "mode"), r"hooks\.slack(-gov)?\.com"),
     Service(
+        "ntfy",
+        "ntfy",
+        ("ntfy", "ntfys"),
+        ("token", "auth", "mode", "priority", "tags"),
+        r"ntfy\.sh",
+    ),
+    Service("gotify", "Gotify", ("gotify", "gotifys"), ("priority",)),
+    Service("slack", "Slack", ("slack",), ("to", "mode"), r"hooks\.slack(-gov)?\.com"),
+    _FORMATS["discord"],
+    Service(
+        "teams",
         "Microsoft Teams",
         ("workflows",),
         ("api-version", "sp", "sv", "sig", "pa"),
         r".+\.(logic\.azure|api\.powerplatform)\.com",
     ),
-    Service("Telegram", ("tgram",), ("to", "topic", "silent")),
-    _WEBHOOK,
+    Service("telegram", "Telegram", ("tgram",), ("to", "topic", "silent")),
+    WEBHOOK,
 )
 _BY_SCHEME: Mapping[str, Service] = {scheme: one for one in SERVICES for scheme in one.schemes}
 
@@ -56,6 +76,8 @@ class Recipient(NamedTuple):
 
     service: Service
     url: str
+    path: str | None = None
+    """The path and query of an http:// or https:// webhook, which Apprise would alter."""
 
 
 def parse_url(url: str) -> Recipient:
@@ -64,14 +86,17 @@ def parse_url(url: str) -> Recipient:
         raise ValueError(f"is longer than {MAX_URL} characters")
     if not url.isprintable() or " " in url:
         raise ValueError("contains a space or a control character; write a space as %20")
+    url, chosen = split_format(url)
     scheme, found, rest = url.partition("://")
     scheme, (address, _, query) = scheme.lower(), rest.partition("?")
     if not (found and address and scheme in ("http", "https", *_BY_SCHEME)):
         known = ", ".join(f"{one}://" for one in ("https", "http", *_BY_SCHEME))
         raise ValueError(f"is not supported; it must begin with one of {known}")
-    service = _BY_SCHEME.get(scheme) or _service_at(url)
-    if service is _WEBHOOK and scheme.startswith("http"):  # its query is meant for the recipient
-        pairs = parse_qsl(query, keep_blank_values=True)
+    service, path = _BY_SCHEME.get(scheme) or _service_at(url), None
+    if service.parameters is _JSON and scheme.startswith("http"):
+        service, parts = chosen or service, urlsplit(url)
+        path = f"{parts.path}{'?' if parts.query else ''}{parts.query}"
+        pairs = parse_qsl(query, keep_blank_values=True)  # the query is meant for the recipient
         query = "&".join(f"-{quote(key, '')}={quote(value, '')}" for key, value in pairs)
         scheme = scheme.replace("http", "json")
     for pair in filter(None, re.split("[&;]", query)):  # as Apprise splits it
@@ -82,7 +107,13 @@ def parse_url(url: str) -> Recipient:
                 f"has an unsupported parameter; {service.name} accepts only {allowed} and verify."
                 " Percent-encode any ?, & or ; in a password"
             )
-    return Recipient(service, f"{scheme}://{address}{'?' if query else ''}{query}")
+    return Recipient(service, f"{scheme}://{address}{'?' if query else ''}{query}", path)
+
+
+def split_format(url: str) -> tuple[str, Service | None]:
+    """Return a URL without its `FORMAT_MARK`, and the service that this specifies."""
+    rest, _, key = url.rpartition(FORMAT_MARK)
+    return (rest, _FORMATS[key]) if rest and key in _FORMATS else (url, None)
 
 
 def _service_at(url: str) -> Service:
@@ -90,7 +121,37 @@ def _service_at(url: str) -> Service:
         host = urlsplit(url).hostname or ""
     except ValueError:  # its message may quote the URL
         raise ValueError("has an invalid host") from None
-    return next((one for one in SERVICES if one.hosts and re.fullmatch(one.hosts, host)), _WEBHOOK)
+    return next((one for one in SERVICES if one.hosts and re.fullmatch(one.hosts, host)), WEBHOOK)
+
+
+def why_ambiguous(url: str) -> str | None:
+    """Return why Apprise may not read a valid URL as its author meant it, or None."""
+    scheme, _, rest = split_format(url)[0].partition("://")
+    scheme, (address, _, query) = scheme.lower(), rest.partition("?")
+    if scheme in ("slack", "tgram"):  # these have neither a login nor a host
+        return None
+    authority, _, path = address.partition("/")
+    login, _, endpoint = authority.rpartition("@")
+    host = re.sub(r":\d+$", "", endpoint)
+    is_mail, is_ntfy = scheme.startswith("mailto"), scheme.startswith("ntfy")
+    if (
+        "@" in login
+        or login.count(":") > 1
+        or "#" in address
+        or ("@" in path and (login or is_mail))
+        or (":" in host and not host.endswith("]"))
+    ):
+        return (
+            "has an @, :, / or # that makes its user name, password or server ambiguous;"
+            " percent-encode these characters"
+        )
+    has_topic = path.strip("/") and len(host) < 254 and HOST.fullmatch(host)
+    if is_ntfy and not has_topic and "mode=" not in query.lower():
+        return (
+            "would publish to the public service ntfy.sh; write ntfy://HOST/TOPIC for your own"
+            " server, or https://ntfy.sh/TOPIC"
+        )
+    return None
 
 
 def _check_file(secret: Secret) -> Secret:
@@ -112,5 +173,16 @@ class NotificationConfig(Section):
     )
 
     @property
+    def url(self) -> str:
+        """The stored URL, which is a secret."""
+        return self.secret.reveal().decode()
+
+    @property
     def recipient(self) -> Recipient:
-        return parse_url(self.secret.reveal().decode())
+        return parse_url(self.url)
+
+    @property
+    def warning(self) -> str | None:
+        """Why the URL may not do what was meant, if it is ambiguous."""
+        why = why_ambiguous(self.url)
+        return why and f"its URL {why}"

@@ -23,7 +23,12 @@ from .disks.rename import Rename
 from .disks.reservations import PurgeRegistrations
 from .disks.resize import Resize
 from .disks.snapshots import DeleteSnapshot, RevertToSnapshot, TakeSnapshot
-from .notifications import AddNotification, RemoveNotification, SendTestNotification
+from .notifications import (
+    AddNotification,
+    ChangeNotification,
+    RemoveNotification,
+    SendTestNotification,
+)
 from .portals import DisablePortal, EnablePortal
 from .reload import Reload
 from .server_settings import ChangeServer
@@ -67,6 +72,7 @@ AnyAction = Annotated[
     | ChangeServer
     | Reload
     | AddNotification
+    | ChangeNotification
     | SendTestNotification
     | RemoveNotification
     | BackUp

@@ -1,6 +1,10 @@
-"""The actions that add, test and remove the recipients of notifications."""
+"""The actions that add, change, test and remove the recipients of notifications."""
 
-from typing import Annotated, Literal, Self
+import logging
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Annotated, Any, Literal, Self
 
 import tomlkit
 from pydantic import Field, SecretStr
@@ -8,13 +12,14 @@ from pydantic import Field, SecretStr
 from ...config.create import name_in, new_secret_file
 from ...config.load import config_error
 from ...config.model import Config
-from ...config.notifications import parse_url
+from ...config.notification_settings import FIELDS, SettingError, settings_of, url_of
+from ...config.notifications import NotificationConfig, parse_url
 from ...config.toml_layout import remove_table
 from ...server.reload.change import Predicate, Subject
 from ...util.errors import UsageError
 from ..control import ask, require_support
-from ..monitoring.delivery import digest_of, why_invalid
-from .action import Action, Button, FormField, FromStdin, Text
+from ..monitoring.delivery import ALL, TEST, Delivery, digest_of, reason_of, why_invalid
+from .action import MAX_TEXT, Action, Button, FormField, FromStdin, Text, option_of
 from .context import ActionContext, Outcome, change
 
 _TABLE = "notifications"
@@ -26,19 +31,159 @@ def _require(config: Config, context: ActionContext, name: str) -> None:
         raise UsageError(f'{context.file}: has no notification "{name}"; it has: {known}')
 
 
-class AddNotification(Action):
-    """Create the notification NAME, which sends alerts and failovers to a URL.
+def _needs_url(given: Mapping[str, Any]) -> bool:
+    return "url" in FIELDS[given.get("service") or "webhook"] and "server" not in given
 
-    The URL contains credentials, so it is read from a prompt or from standard input, and stored in
-    a private file next to CONFIG. Use `notify` to test it.
+
+def _needs_password(given: Mapping[str, Any]) -> bool:
+    return bool(given.get("user") or FIELDS[given.get("service") or "webhook"].get("password"))
+
+
+def _field(label: str, example: str = "") -> FormField:
+    return FormField(label, example, choices="notification")
+
+
+_URL = FromStdin("--stdin", "URL", "Read the URL from standard input or a prompt.")
+_PASSWORD = FromStdin(
+    "--password-stdin",
+    "Password or token",
+    "Read the password or token from standard input or a prompt.",
+)
+_Url = Annotated[
+    SecretStr | None, Field(description="The URL of a webhook or an ntfy topic."), _field("URL")
+]
+_Password = Annotated[
+    SecretStr | None, Field(description="The password or token."), _field("Password")
+]
+
+
+class _NotificationFields(Action):
+    """The settings of a notification. `FIELDS` lists those that apply to each service."""
+
+    name: Text
+    service: Annotated[
+        Literal["email", "ntfy", "gotify", "slack", "discord", "teams", "telegram", "webhook"]
+        | None,
+        Field(description="The kind of recipient."),
+        _field("Service"),
+    ] = None
+    url: Annotated[_Url, _URL] = None
+    server: Annotated[
+        Text | None,
+        Field(description="The name or address of the mail server, or Gotify's URL."),
+        _field("Server", "smtp.example.com"),
+    ] = None
+    port: Annotated[
+        int | None,
+        Field(ge=1, le=65535, description="Default: 587 for STARTTLS, 465 for TLS, otherwise 25."),
+        _field("Port"),
+    ] = None
+    security: Annotated[
+        Literal["starttls", "tls", "none"] | None,
+        Field(description="How email is encrypted. Default: STARTTLS, or TLS on port 465."),
+        _field("Security"),
+    ] = None
+    verify: Annotated[
+        Literal["yes", "no"] | None,
+        Field(description="Whether the server's certificate is verified. Default: yes."),
+        _field("Certificate"),
+    ] = None
+    user: Annotated[
+        str | None,
+        Field(max_length=MAX_TEXT, description='The user name, or "" if no login is needed.'),
+        _field("User name"),
+    ] = None
+    password: Annotated[_Password, _PASSWORD] = None
+    sender: Annotated[
+        Text | None, Field(description="The From address."), _field("Sender", "iscsi@example.com")
+    ] = None
+    recipient: Annotated[
+        tuple[Text, ...] | None,
+        Field(description="An email address or a Telegram chat ID. Can be repeated."),
+        _field("Recipients", "admin@example.com"),
+    ] = None
+    test_only: Annotated[
+        bool, Field(description="Send a test message with these settings, and save nothing.")
+    ] = False
+
+    def _given(self) -> dict[str, Any]:
+        """Return the settings that the user has specified."""
+        values = {name: getattr(self, name) for fields in FIELDS.values() for name in fields}
+        given = {name: value for name, value in values.items() if value is not None}
+        for name in given.keys() & {"url", "password", "user"}:
+            text = given[name] if name == "user" else given[name].get_secret_value()
+            given[name] = text if name == "password" else text.strip()
+            if name != "url" and not text.isprintable():
+                raise SettingError(name, "contains a control character or invalid Unicode")
+        if self.recipient is not None:
+            given["recipient"] = tuple(re.findall(r"[^\s,;]+", " ".join(self.recipient)))
+        return given
+
+    def _url(self, context: ActionContext, stored: NotificationConfig | None = None) -> str:
+        """Return the URL to store. Raises UsageError."""
+        service: str | None = self.service
+        if service is None and stored is not None:
+            service = stored.recipient.service.key
+            if self.url is not None and "url" not in FIELDS[service]:
+                service = None  # the URL replaces all fields
+        try:
+            url = url_of(service, self._given(), None if stored is None else stored.url)
+        except SettingError as error:
+            field = type(self).model_fields[error.name]
+            label = {"url": "URL", "verify": "certificate setting"}.get(error.name, error.name)
+            option = context.wording(cli=f" ({option_of(error.name, field)})", web="")
+            raise UsageError(f"the {label}{option} {error}") from None
+        recipient = parse_url(url)
+        if (why := why_invalid(recipient)) is not None:
+            raise UsageError(f"{recipient.service.name}: {why}")
+        if (settings := settings_of(url)).get("security") == "none" and settings.get("user"):
+            context.inform(logging.WARNING, "The password will be sent without encryption.")
+        return url
+
+    def _test(self, context: ActionContext, url: str) -> Outcome:
+        """Send a test message from this process, which needs no running server."""
+        if context.dry_run:
+            detail = [Predicate("will be sent a test message, and not saved")]
+            return Outcome(changes=(change("tested", Subject("notification", self.name), detail),))
+        if reason := reason_of(Delivery().to_recipient(parse_url(url), {ALL: TEST})):
+            return Outcome(errors=(f"the test failed: {reason}",)).with_result(error=reason)
+        return Outcome(("Sent a test message. Nothing was saved.",)).with_result(error=None)
+
+    def _save(self, context: ActionContext, url: str, stored: NotificationConfig | None) -> Outcome:
+        """Store the URL in a new file, so that a rejected change leaves the old one intact."""
+        service = parse_url(url).service.name
+        new_file = new_secret_file(context.file, url, use="notification", dry_run=context.dry_run)
+        with new_file as file, context.edit() as edit:
+            if edit.config.notifications.get(self.name) != stored:
+                why = "already exists" if stored is None else "has just been changed; try again"
+                raise config_error(context.file, (_TABLE, self.name), why)
+            tables = edit.document.setdefault(_TABLE, tomlkit.table(is_super_table=True))
+            if stored is None:
+                table = tomlkit.item({"secret_file": name_in(context.file, file)})
+                table.add(tomlkit.nl())
+                tables[self.name] = table
+            else:
+                tables[self.name]["secret_file"] = name_in(context.file, file)
+            result = f'{"Changed" if stored else "Added"} notification "{self.name}" ({service}).'
+            outcome = context.apply(edit, result, delete_secrets=True)
+        return outcome.with_result(notification=self.name, service=service)
+
+
+class AddNotification(_NotificationFields):
+    """Create the notification NAME, which sends alerts and failovers to a service.
+
+    Passwords, tokens and URLs are read from a prompt or from standard input, and stored in a
+    private file next to CONFIG. Without --service, the command reads the URL of any service.
 
     \b
-    Email     mailtos://USER:PASSWORD@smtp.example.com?from=ADDRESS&to=ADDRESS
-    ntfy      https://ntfy.sh/TOPIC, or ntfys://HOST/TOPIC
-    Slack     the URL of an incoming webhook
-    Teams     the URL of a Workflows webhook
-    Telegram  tgram://BOT_TOKEN/CHAT_ID
-    Webhook   any other https:// or http:// URL, which receives JSON
+    email     --server, --sender, --recipient; --user and its password for a login
+    ntfy      the URL of a topic; a token, or --user and its password for a login
+    gotify    --server and an application token
+    telegram  a bot token and --recipient
+    slack     the URL of an incoming webhook, also of Mattermost or Rocket.Chat
+    discord   the URL of a webhook
+    teams     the URL of a Workflows webhook
+    webhook   any URL that accepts JSON
     """
 
     command = "notification add"
@@ -47,31 +192,40 @@ class AddNotification(Action):
 
     action: Literal["add-notification"] = "add-notification"
     name: Annotated[Text, FormField("Name", "admins")]
-    url: Annotated[
-        SecretStr,
-        Field(description="The recipient's URL."),
-        FromStdin("--stdin", "URL", "Read the URL from standard input or a prompt (the default)."),
-        FormField("URL", choices="notification url"),
-    ]
+    url: Annotated[_Url, replace(_URL, is_implied=_needs_url)] = None
+    password: Annotated[_Password, replace(_PASSWORD, is_implied=_needs_password)] = None
 
     def run(self, context: ActionContext) -> Outcome:
-        url = self.url.get_secret_value().strip()
-        try:
-            recipient = parse_url(url)
-        except ValueError as error:
-            raise UsageError(f"the URL {error}") from None
-        if (why := why_invalid(recipient.url)) is not None:
-            raise UsageError(f"{recipient.service.name}: {why}")
-        new_file = new_secret_file(context.file, url, use="notification", dry_run=context.dry_run)
-        with new_file as file, context.edit() as edit:
-            if self.name in edit.config.notifications:
-                raise config_error(context.file, (_TABLE, self.name), "already exists")
-            table = tomlkit.item({"secret_file": name_in(context.file, file)})
-            table.add(tomlkit.nl())
-            edit.document.setdefault(_TABLE, tomlkit.table(is_super_table=True))[self.name] = table
-            result = f'Added notification "{self.name}" ({recipient.service.name}).'
-            outcome = context.apply(edit, f"{result} Send a test to check that it arrives.")
-        return outcome.with_result(notification=self.name, service=recipient.service.name)
+        url = self._url(context)
+        return self._test(context, url) if self.test_only else self._save(context, url, None)
+
+
+class ChangeNotification(_NotificationFields):
+    """Change the notification NAME. Settings that you do not specify are kept.
+
+    To change the server, the port, the TLS settings or the user, give the password or token again,
+    because a stored one is never sent anywhere else.
+    """
+
+    command = "notification change"
+    summary = "Change a notification."
+    button = Button("notification", "Edit", 'Edit notification "{name}"', "Save")
+
+    action: Literal["change-notification"] = "change-notification"
+
+    def run(self, context: ActionContext) -> Outcome:
+        config = context.load()
+        _require(config, context, self.name)
+        stored = config.notifications[self.name]
+        url = self._url(context, stored)
+        if self.test_only:
+            return self._test(context, url)
+        if url == stored.url:
+            outcome = Outcome((f'Notification "{self.name}" already has these settings.',))
+            return outcome.with_result(
+                notification=self.name, service=stored.recipient.service.name
+            )
+        return self._save(context, url, stored)
 
 
 class SendTestNotification(Action):

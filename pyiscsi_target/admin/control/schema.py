@@ -344,6 +344,12 @@ class NotificationReport(TypedDict):
     service: str
     error: str | None
     """why messages are waiting to be delivered; null if none are"""
+    last_attempt: str | None
+    """when the last message or test was sent; null if none has been since its last change"""
+    last_error: str | None
+    """why that one failed; null if it was delivered"""
+    warning: str | None
+    """why its URL is ambiguous; null if it is not"""
 
 
 class SnapshotJobReport(TypedDict):

@@ -1,116 +1,140 @@
 """The process that sends one notification with Apprise, which no other process imports.
 
-It reads a JSON object with a `url` and, unless that is only to be checked, a `title` and a `body`.
-If it fails, it prints the reason and exits with status 1. Apprise's own messages quote URLs and
-responses, so the reason is derived from status codes and the types of exceptions instead.
+It reads a JSON object with a `url`, its `format`, and the `messages` by target. A target is one of
+the URL's mailboxes, topics or chats, and "" stands for all others. Without messages, the URL is
+only checked. Before each target and at the end, it prints a JSON line with the targets that have
+not received their message and why, so that the last line is true even if the process is killed.
+
+A server of an earlier release sends a `title` and a `body` instead, and expects only a reason.
 """
 
 import json
 import logging
-import os
-import smtplib
-import socket
-import ssl
 import sys
-from http.client import responses
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 import apprise
-import requests
+from apprise.conversion import convert_between
+
+from .delivery_errors import RESPONSE_S, Diagnosis
+
+Message = Mapping[str, str]  # title, body, type and link
 
 _INVALID = "the URL is incomplete or invalid for this service"
+_DISCORD_LENGTH = 1900  # of 2000, less the link
+_TEXT, _MARKDOWN = apprise.NotifyFormat.TEXT, apprise.NotifyFormat.MARKDOWN
+# A payload extra of Apprise's JSON service removes a key if it is empty, or else renames it.
+_ONLY_MESSAGE = dict.fromkeys(("version", "title", "type", "attachments"), "")
 
 
-class _Failures(logging.Handler):
-    """Finds out why a notification failed, because Apprise reports only that it did."""
-
-    reason = "the service did not accept the message; check the recipients in the URL"
-
-    def emit(self, record: logging.LogRecord) -> None:
-        if (error := sys.exception()) is not None:  # Apprise logs while it handles an exception
-            self.reason = _describe(error) or self.reason
-
-    def watch_requests(self) -> None:
-        """Record HTTP errors. Do not follow redirects, which would reach an unchecked URL."""
-        send = requests.Session.send
-
-        def send_once(session: requests.Session, request: Any, **options: Any) -> Any:
-            response = send(session, request, **{**options, "allow_redirects": False})
-            if (status := response.status_code) >= 300:
-                self.reason = (
-                    f"the service responded with HTTP {status} {responses.get(status, '')}"
-                )
-            return response
-
-        requests.Session.send = send_once  # type: ignore[method-assign,assignment]
-
-    def watch_mail(self) -> None:
-        """Record why a mail server rejects a message, which Apprise logs only afterwards."""
-        sendmail = smtplib.SMTP.sendmail
-
-        def record(*arguments: Any, **options: Any) -> Any:
-            try:
-                return sendmail(*arguments, **options)
-            except OSError as error:
-                self.reason = _describe(error) or self.reason
-                raise
-
-        smtplib.SMTP.sendmail = record  # type: ignore[method-assign]
-
-
-def _describe(error: BaseException | None) -> str | None:
-    """Describe the innermost cause of an error that has a description."""
-    if error is None:
-        return None
-    if isinstance(error, smtplib.SMTPAuthenticationError):
-        return "the mail server rejected the user name or password"
-    if isinstance(error, smtplib.SMTPResponseException):
-        return f"the mail server responded with SMTP {error.smtp_code}"
-    if isinstance(error, smtplib.SMTPRecipientsRefused):
-        return "the mail server rejected the recipient"
-    if isinstance(error, smtplib.SMTPNotSupportedError):
-        return "the mail server does not support encryption or logins; check the port and the mode"
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return "the service's certificate is not trusted, has expired or is for another name"
-    if isinstance(error, ssl.SSLError):
-        return "the TLS handshake failed; check the scheme and the port"
-    if isinstance(error, socket.gaierror):
-        return "the host name cannot be resolved"
-    if isinstance(error, TimeoutError):
-        return "the connection timed out"
-    if isinstance(error, OSError) and error.errno:
-        return f"the connection failed: {os.strerror(error.errno)}"
-    inner = _describe(error.__cause__ or error.__context__)
-    return inner or ("the connection failed" if isinstance(error, OSError) else None)
-
-
-def send(url: str, title: str = "", body: str | None = None) -> str | None:
-    """Send a notification, or only check the URL. Return why that failed, or None."""
-    failures = _Failures()
-    failures.watch_requests()
-    failures.watch_mail()
+def _instantiate(url: str, format: str, path: str | None) -> Any:
+    """Return Apprise's service for a URL, or None. `path` is a webhook's exact path and query."""
     # Without these, messages would make their readers load icons from GitHub.
     asset = apprise.AppriseAsset(app_id="pyiscsi-target", image_url_mask="", image_url_logo="")
     asset.app_desc, asset.async_mode = asset.app_id, False
-    sender = apprise.Apprise(asset=asset)
-    # A service would reject a message that exceeds its limit, on every retry.
-    service = sender.instantiate(f"{url}{'&' if '?' in url else '?'}overflow=split", asset)
-    if service is None or not sender.add(service):
-        return _INVALID
-    logging.getLogger("apprise").addHandler(failures)
-    if body is None or sender.notify(body, title, body_format=apprise.NotifyFormat.TEXT):
+    service: Any = apprise.Apprise.instantiate(url, asset)
+    if service is None or getattr(service, "invalid_targets", None):
         return None
-    return failures.reason
+    service.overflow_mode = apprise.OverflowMode.SPLIT  # or a long message would always fail
+    service.socket_connect_timeout, service.socket_read_timeout = 15.0, RESPONSE_S
+    service.wrap = True  # or Teams shows only one line
+    if url.startswith("json"):
+        parts = service.parse_url(url)  # its own attributes have been decoded a second time
+        service.params, service.headers = parts["qsd-"], parts["qsd+"]
+        service.payload_extras = parts["qsd:"]
+        if path is not None:
+            service.fullpath, service.params = path, None
+    if format == "slack":
+        service.payload_extras = {**_ONLY_MESSAGE, "message": "text"}
+    elif format == "discord":
+        no_mentions: dict[str, list[str]] = {"parse": []}
+        service.payload_extras = {**_ONLY_MESSAGE, "message": "content"}
+        service.payload_extras["allowed_mentions"] = no_mentions
+    return service
+
+
+def _targets(service: Any) -> tuple[str | None, dict[str, Any]]:
+    """Return the attribute that lists the service's targets, and those by name."""
+    if hasattr(service, "bcc"):  # Apprise would send these a copy for each other recipient
+        known = {address for _, address in service.targets}
+        service.targets += [(False, one) for one in sorted({*service.cc, *service.bcc} - known)]
+        service.cc, service.bcc = set(), set()
+        return "targets", {one[1]: one for one in service.targets}
+    for attribute in ("topics", "targets", "channels"):
+        if found := getattr(service, attribute, None):
+            return attribute, {str(one): one for one in found}
+    return None, {"": None}
+
+
+def _render(service: Any, format: str, message: Message) -> tuple[str, str]:
+    """Return the title and the body. Names that initiators choose must not become markup."""
+    title, body, link = message["title"], message["body"], message.get("link", "")
+    if format in ("slack", "discord"):  # these have no title
+        body = f"{title.partition(': ')[0]}: {body}"
+    if format == "slack":  # Mattermost takes a plain @channel as a mention
+        body = body.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
+        body = body.replace("@", "@\N{ZERO WIDTH SPACE}").replace("](", "]\N{ZERO WIDTH SPACE}(")
+    elif format == "discord":
+        body = "".join(f"\\{one}" if one in "\\*_~`|[]<>#" else one for one in body)
+        body = body if len(body) <= _DISCORD_LENGTH else f"{body[: _DISCORD_LENGTH - 3]}..."
+    elif hasattr(service, "workflow"):  # Apprise escapes only the body
+        title = convert_between(_TEXT, _MARKDOWN, title)
+    return title, f"{body}\n\n{link}" if link else body
+
+
+def send(
+    url: str, messages: Mapping[str, Message], format: str = "", path: str | None = None
+) -> Iterator[dict[str, str]]:
+    """Send each target its message. Yield the failures so far; a pending one has no reason."""
+    diagnosis = Diagnosis()
+    service, sender = _instantiate(url, format, path), apprise.Apprise()
+    if service is None or not sender.add(service) or getattr(service, "topics", None) == []:
+        yield {"": _INVALID}
+        return
+    logging.getLogger("apprise").addHandler(diagnosis)
+    attribute, targets = _targets(service)
+    due = {name: it for name in targets if (it := messages.get(name) or messages.get(""))}
+    key: Callable[[str], str] = str if len(targets) > 1 else lambda name: ""
+    failures = dict.fromkeys(map(key, due), "")
+    for name, message in due.items():
+        yield failures
+        if not diagnosis.affects_all:
+            diagnosis.reset()
+            if attribute is not None:
+                setattr(service, attribute, [targets[name]])
+            title, body = _render(service, format, message)
+            kind = apprise.NotifyType(message.get("type", "info"))
+            if sender.notify(body, title, notify_type=kind, body_format=_TEXT):
+                del failures[key(name)]
+                continue
+        # In a malformed URL, a part of the password could be taken for an address.
+        is_named = hasattr(service, "bcc") and name in unquote(urlsplit(url).query)
+        is_own = is_named and len(targets) > 1 and not diagnosis.affects_all
+        failures[key(name)] = f"{name}: {diagnosis.reason}" if is_own else diagnosis.reason
+    yield failures
 
 
 def main() -> None:
     logging.getLogger().addHandler(logging.NullHandler())
+    request = json.loads(sys.stdin.buffer.read())
+    is_earlier_release = "messages" not in request
+    if is_earlier_release:
+        request = {"url": request["url"], "messages": {"": request} if "body" in request else {}}
+    failures: dict[str, str] = {}
     try:
-        reason = send(**json.loads(sys.stdin.buffer.read()))
+        for failures in send(**request):
+            if not is_earlier_release:
+                sys.stdout.write(f"{json.dumps(failures)}\n")
+                sys.stdout.flush()
     except Exception as error:  # a traceback could contain the URL
         reason = f"internal error: {type(error).__name__}"
-    sys.stdout.write(reason or "")
-    sys.exit(reason is not None)
+        failures = {name: why or reason for name, why in (failures or {"": ""}).items()}
+    sys.stdout.write(
+        next(iter(failures.values()), "") if is_earlier_release else json.dumps(failures)
+    )
+    sys.exit(bool(failures))
 
 
 if __name__ == "__main__":

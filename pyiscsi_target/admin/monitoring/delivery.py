@@ -12,28 +12,54 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from email.message import EmailMessage
 from email.policy import SMTP
 from email.utils import formatdate, make_msgid
+from enum import IntEnum
 from hashlib import sha256
 from threading import Thread
+from typing import NamedTuple
 
+from ...config.notifications import Recipient
 from ...util.printable import one_line
 
 TIMEOUT_S = 60.0  # for a process
 ENTRIES_MAX = 20  # per notification
 _SUBJECT_LENGTH = 120
-_OUTPUT_LENGTH = 500
+_OUTPUT_LENGTH = 500  # that is shown
+_OUTPUT_BYTES = 1 << 16  # that is kept
 _OUTPUT_GRACE_S = 1.0  # after the program exits; a background child may keep its pipe open
 _DOMAIN = re.compile(r"[\w-]+(\.[\w-]+)*")
+
+ALL = ""  # among the targets of a recipient: all that are not listed separately
+
+
+class Severity(IntEnum):
+    """The types of message that Apprise knows. A message has the highest of its entries."""
+
+    INFO = 0
+    SUCCESS = 1
+    WARNING = 2
+    FAILURE = 3
+
+
+class Entry(NamedTuple):
+    """One paragraph of a notification."""
+
+    text: str
+    severity: Severity
+
+
+TEST = [Entry("This is a test. Notifications are working.", Severity.INFO)]
 
 
 class Delivery:
     """Runs the processes. The methods that send block, and several may run at the same time."""
 
     def __init__(self) -> None:
+        self.web_url: Callable[[], str | None] = lambda: None  # without a token
         self._processes: set[subprocess.Popen[bytes]] = set()
 
     def kill(self) -> None:
@@ -41,28 +67,41 @@ class Delivery:
         for process in list(self._processes):
             _kill(process)
 
-    def to_program(self, program: Sequence[str], entries: Sequence[str]) -> tuple[int, str]:
+    def to_program(self, program: Sequence[str], entries: Sequence[Entry]) -> tuple[int, str]:
         """Run the program, and return its exit status and the end of its output."""
-        subject, text = _message(entries)
+        message = _message(entries, self.web_url())
+        text = f"{message['body']}\n\n{message['link']}".strip()
         variables = _variables(f"{one_line(socket.gethostname())}: {text}")
-        return self._run(program, _mail(subject, text), variables, subprocess.STDOUT)
+        mail = _mail(message["title"], text)
+        status, output, failure = self._run(program, mail, variables, subprocess.STDOUT)
+        return status, failure or one_line(output[-_OUTPUT_LENGTH:].strip())[-_OUTPUT_LENGTH:]
 
-    def to_url(self, url: str, entries: Sequence[str]) -> tuple[int, str]:
-        """Send the entries, or without any only check the URL. Return a status and a reason."""
-        request = {"url": url}
-        if entries:
-            request["title"], request["body"] = _message(entries)
+    def to_recipient(
+        self, recipient: Recipient, entries: Mapping[str, Sequence[Entry]]
+    ) -> dict[str, str]:
+        """Send each target its entries, or without any only check the URL.
+
+        Return the targets that have not received theirs, and why.
+        """
+        messages = {target: _message(its, self.web_url()) for target, its in entries.items()}
+        request = {"url": recipient.url, "path": recipient.path}
+        if recipient.path is not None:
+            request["format"] = recipient.service.key
         # -P: do not import from the current directory. The Windows service runs with -I.
         python = sys.executable, "-I" if sys.flags.isolated else "-P"
         command = *python, "-m", f"{__package__}.apprise_process"
-        status, reason = self._run(command, json.dumps(request).encode(), {}, subprocess.DEVNULL)
-        if status and not reason:
-            reason = f"the process exited with status {status}; check that Apprise is installed"
-        return status, reason
+        data = json.dumps({**request, "messages": messages}).encode()
+        status, output, failure = self._run(command, data, {}, subprocess.DEVNULL)
+        why = failure or f"the process exited with status {status}; check that Apprise is installed"
+        for line in reversed(output.splitlines()):
+            with suppress(ValueError):  # it may have been killed in the middle of the line
+                return {target: reason or why for target, reason in json.loads(line).items()}
+        return {ALL: why}
 
     def _run(
         self, command: Sequence[str], data: bytes, variables: Mapping[str, str], stderr: int
-    ) -> tuple[int, str]:
+    ) -> tuple[int, str, str]:
+        """Return the exit status, the end of the output, and why the process did not finish."""
         try:
             process = subprocess.Popen(
                 command,
@@ -73,29 +112,32 @@ class Delivery:
                 start_new_session=True,
             )
         except (OSError, ValueError) as error:
-            return 127, one_line(getattr(error, "strerror", None) or error)
+            return 127, "", one_line(getattr(error, "strerror", None) or error)
         self._processes.add(process)
-        output = bytearray()
+        output, failure = bytearray(), ""
+        pipes = Thread(target=_communicate, args=(process, data, output), daemon=True)
         try:
-            pipes = Thread(target=_communicate, args=(process, data, output), daemon=True)
             pipes.start()
             process.wait(TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            return 124, f"the process was terminated because it took longer than {TIMEOUT_S:.0f} s"
+            failure = f"the process was terminated because it took longer than {TIMEOUT_S:.0f} s"
         finally:
             if process.returncode is None:
                 _kill(process)
                 process.wait()
             self._processes.discard(process)
         pipes.join(_OUTPUT_GRACE_S)
-        printed = one_line(_decode(bytes(output)).strip())
-        return process.returncode, printed[-_OUTPUT_LENGTH:]
+        return 124 if failure else process.returncode, _decode(bytes(output)).strip(), failure
 
 
-def why_invalid(url: str) -> str | None:
+def reason_of(failures: Mapping[str, str]) -> str:
+    """Combine the reasons why targets have failed."""
+    return "; ".join(dict.fromkeys(failures.values()))[:_OUTPUT_LENGTH]
+
+
+def why_invalid(recipient: Recipient) -> str | None:
     """Return why Apprise rejects a URL, or None. Sends nothing. Blocking."""
-    status, reason = Delivery().to_url(url, ())
-    return reason if status else None
+    return reason_of(Delivery().to_recipient(recipient, {})) or None
 
 
 def digest_of(url: str) -> str:
@@ -123,18 +165,23 @@ def _communicate(process: subprocess.Popen[bytes], data: bytes, output: bytearra
     with process.stdout:
         while part := os.read(process.stdout.fileno(), 65536):
             output += part
-            del output[: -4 * _OUTPUT_LENGTH]
+            del output[:-_OUTPUT_BYTES]
 
 
-def _message(entries: Sequence[str]) -> tuple[str, str]:
-    """Return the subject and the text of a notification."""
-    shown = [*entries[:ENTRIES_MAX]]
+def _message(entries: Sequence[Entry], web_url: str | None) -> dict[str, str]:
+    """Return a notification in the form that `apprise_process` takes."""
+    shown = [one.text for one in entries[:ENTRIES_MAX]]
     if len(entries) > ENTRIES_MAX:
         shown.append(f"And {len(entries) - ENTRIES_MAX} more: see `pyiscsi-target status`.")
-    first = one_line(entries[0].partition("\n")[0])
+    first = one_line(shown[0].partition("\n")[0])
     if len(first) > _SUBJECT_LENGTH:
         first = f"{first[:_SUBJECT_LENGTH]}..."
-    return f"{one_line(socket.gethostname())}: {first}", "\n\n".join(shown)
+    return {
+        "title": f"{one_line(socket.gethostname())}: {first}",
+        "body": "\n\n".join(shown),
+        "type": max(one.severity for one in entries).name.lower(),
+        "link": f"Web UI: {web_url}" if web_url else "",
+    }
 
 
 def _mail(subject: str, text: str) -> bytes:

@@ -2,19 +2,21 @@
 
 Alerts that arrive within a few seconds share one notification, and at most one is sent per minute,
 so neither a node with many disks nor repeated denied logins cause a flood. A failed notification is
-retried with exponential backoff, only for the recipients that have not received it. Deliveries run
-in threads with a timeout, so the server never waits for them.
+retried with exponential backoff, only for the mailboxes or chats that have not received it.
+Deliveries run in threads with a timeout, so the server never waits for them.
 """
 
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from ...config.model import Config
-from ...log import log_event
+from ...log import iso_time, log_event
 from ...util.printable import one_line
 from ...util.tasks import periodically
 from ...util.threads import run_in_thread
@@ -22,28 +24,66 @@ from ..control import ControlError, Json
 from ..control.command_line import command_line
 from ..control.requests import NotificationRequest, NotifyRequest
 from ..control.schema import Event, NotificationReport
-from .delivery import ENTRIES_MAX, Delivery, digest_of
+from .delivery import ALL, ENTRIES_MAX, TEST, Delivery, Entry, Severity, digest_of, reason_of
+from .history.last_run import LastRun
 from .problem import Problem, summary
+from .short_names import shorten
 
 COLLECT_S = 5.0  # alerts within this time share a notification
 INTERVAL_S = 60.0  # minimum time between two notifications
 RETRY_MAX_S = 3600.0
 KEPT_MAX = 1000  # alerts that wait for the next notification
+_NOTE_S = 5.0  # for the state directory, whose failure may be what the alert is about
 _FAILED = "notification_failed"
 _PROGRAM = ""  # the name of `on_problem` among the recipients
-_TEST = ["This is a test. Notifications are working."]
-
-_Send = Callable[[Sequence[str]], tuple[int, str]]
 
 _log = logging.getLogger(__name__)
 
 
+class LastDelivery(NamedTuple):
+    """The latest message or test that a notification was given."""
+
+    time: str
+    error: str | None
+
+
 @dataclass(frozen=True, slots=True)
 class _Backlog:
-    """What one recipient has not received, and why."""
+    """What the targets of one recipient have not received, and why."""
 
-    entries: list[str]  # newest first
+    entries: dict[str, list[Entry]]  # newest first
     failure: str
+
+
+@dataclass(slots=True)
+class _Queue:
+    """What has happened since the last notification."""
+
+    begun: list[Problem] = field(default_factory=list)
+    ended: list[Problem] = field(default_factory=list)
+    takeovers: dict[tuple[str, str], list[str]] = field(default_factory=dict)  # by old, new owner
+    unclean_stop: str | None = None
+
+    def initiators(self) -> set[str]:
+        named = {one.initiator for one in (*self.begun, *self.ended) if one.initiator}
+        return named.union(*self.takeovers)
+
+    def entries(self, name: str, names: Mapping[str, str]) -> list[Entry]:
+        """Return the entries for a recipient, except those about its own failures."""
+        entries = [Entry(self.unclean_stop, Severity.FAILURE)] if self.unclean_stop else []
+        for (old, new), what in self.takeovers.items():
+            text = f"{new} has taken over {', '.join(what[:ENTRIES_MAX])} from {old}."
+            entries.append(Entry(one_line(shorten(text, names)), Severity.WARNING))
+        begun, ended = (
+            summary(one for one in queue if (one.kind, one.cause) != (_FAILED, name))
+            for queue in (self.begun, self.ended)
+        )
+        for one in begun:
+            command = f"\n  {one_line(one.command)}" if one.command else ""
+            text = one_line(shorten(f"{one.text} {one.remedy}", names))
+            entries.append(Entry(f"{text}{command}", Severity.FAILURE))
+        resolved = (one_line(shorten(one.text, names)) for one in ended)
+        return entries + [Entry(f"Resolved: {text}", Severity.SUCCESS) for text in resolved]
 
 
 class Notifier:
@@ -51,45 +91,66 @@ class Notifier:
 
     def __init__(self, config: Callable[[], Config]) -> None:
         self._config = config
-        self._delivery = Delivery()
-        self._begun: list[Problem] = []
-        self._ended: list[Problem] = []
-        self._takeovers: dict[tuple[str, str], list[str]] = {}  # disks by old and new owner
+        self.delivery = Delivery()
+        self.last_deliveries: dict[str, LastDelivery] = {}  # by notification
+        self.last_run: LastRun | None = None
+        self.short_names: Callable[[set[str]], Mapping[str, str]] = lambda names: {}
+        """Returns the short names of these initiators, and of all that the web UI shows."""
+        self._queue = _Queue()
         self._pending = asyncio.Event()
         self._backlogs: dict[str, _Backlog] = {}  # by recipient
         self._backoff_s: float | None = None
+        self._notifications = config().notifications  # to which `last_deliveries` refer
 
     def add(
         self, begun: Iterable[Problem], ended: Iterable[Problem], events: Iterable[Event]
     ) -> None:
         """Queue alerts that began or ended, and the failovers among the new log `events`."""
-        config = self._config()
-        if not (names := {*config.notifications, *[_PROGRAM] * bool(config.server.on_problem)}):
+        self._follow_config()
+        if not (names := self.recipients()):
             return
-        for queue, problems in ((self._begun, begun), (self._ended, ended)):
-            queue.extend(one for one in problems if one.kind != _FAILED or names - {one.cause})
-            del queue[KEPT_MAX:]
+        queue, last_run = self._queue, self.last_run
+        begun = [one for one in begun if not (last_run and last_run.is_repeat(one.kind))]
+        for queued, problems in ((queue.begun, begun), (queue.ended, ended)):
+            queued.extend(one for one in problems if one.kind != _FAILED or names - {one.cause})
+            del queued[KEPT_MAX:]
         for event in events:
             if event["event"] == "failover":
                 ends = str(event["from"]), str(event["to"])
-                self._takeovers.setdefault(ends, []).append(f'disk "{event["disk"]}"')
+                queue.takeovers.setdefault(ends, []).append(f'disk "{event["disk"]}"')
             elif event["event"] == "active" and event.get("instead_of"):
                 ends = f'gateway "{event["instead_of"]}"', f'Gateway "{event["gateway"]}"'
-                self._takeovers.setdefault(ends, []).append("all disks")
-        if self._begun or self._ended or self._takeovers:
+                queue.takeovers.setdefault(ends, []).append("all disks")
+        if queue != _Queue() or (last_run and last_run.is_report_due()):
             self._pending.set()
+
+    def recipients(self) -> set[str]:
+        """Return the names of the notifications, and "" if there is a program."""
+        config = self._config()
+        return {*config.notifications, *[_PROGRAM] * bool(config.server.on_problem)}
+
+    def _follow_config(self) -> None:
+        """Forget the last delivery of a notification that has changed, and retry its backlog."""
+        before, now = self._notifications, self._config().notifications
+        if before is not now:
+            self._notifications = now
+            for name in before:
+                if before[name] != now.get(name):
+                    self.last_deliveries.pop(name, None)
+                    if name in self._backlogs:
+                        self._pending.set()
+        for name in self.last_deliveries.keys() - now.keys():
+            del self.last_deliveries[name]
 
     def problems(self, config_file: str) -> Iterator[Problem]:
         """Yield an alert for each recipient to which notifications cannot be delivered."""
-        for name in self._recipients() if self._backlogs else ():
-            if name not in self._backlogs:
-                continue
+        for name in sorted(self._backlogs.keys() & self.recipients()):
             failure = self._backlogs[name].failure.removesuffix(".")
             if name == _PROGRAM:
                 text, remedy = "Notifications cannot be delivered", "Fix the on_problem program"
             else:
                 text = f'Notification "{name}" cannot be delivered'
-                remedy = "Check the service and the URL"
+                remedy = "Check the service and the settings"
             yield Problem(
                 _FAILED,
                 f"{text}: {failure}.",
@@ -100,57 +161,91 @@ class Notifier:
 
     def report(self) -> list[NotificationReport]:
         """Describe the config's notifications, without their URLs."""
-        failures = {name: backlog.failure for name, backlog in self._backlogs.items()}
-        return [
-            {"name": name, "service": one.recipient.service.name, "error": failures.get(name)}
-            for name, one in self._config().notifications.items()
-        ]
+        self._follow_config()
+        reports: list[NotificationReport] = []
+        for name, one in self._config().notifications.items():
+            backlog, last = self._backlogs.get(name), self.last_deliveries.get(name)
+            reports.append(
+                {
+                    "name": name,
+                    "service": one.recipient.service.name,
+                    "error": backlog.failure if backlog else None,
+                    "last_attempt": last.time if last else None,
+                    "last_error": last.error if last else None,
+                    "warning": one.warning,
+                }
+            )
+        return reports
 
     async def run(self) -> None:
         """Deliver notifications until cancelled."""
         try:
             await periodically(self._deliver, lambda: self._backoff_s, wake=self._pending)
         finally:
-            self._delivery.kill()
-
-    def _recipients(self) -> dict[str, _Send]:
-        config = self._config()
-        found: dict[str, _Send] = {
-            name: partial(self._delivery.to_url, one.recipient.url)
-            for name, one in config.notifications.items()
-        }
-        if config.server.on_problem:
-            found[_PROGRAM] = partial(self._delivery.to_program, config.server.on_problem)
-        return found
+            self.delivery.kill()
 
     async def _deliver(self) -> None:
         await asyncio.sleep(COLLECT_S)
-        recipients, program = self._recipients(), self._config().server.on_problem
-        new = {name: self._entries(name) for name in recipients}
-        self._begun, self._ended, self._takeovers = [], [], {}
-        self._pending.clear()
-
-        async def deliver(name: str) -> None:
-            old = self._backlogs[name].entries if name in self._backlogs else []
-            if not (entries := [*new[name], *old]):
-                return
-            status, failure = await _send(recipients[name], entries)
-            if not status:
-                self._backlogs.pop(name, None)
-                return
-            if name == _PROGRAM:  # a command line written as one string may contain a webhook URL
-                failure = f"{program[0].partition(' ')[0]}: {failure or f'exit status {status}'}"
-            log_event(_log, logging.WARNING, "not_told", notification=name or None, reason=failure)
-            since = time.strftime("%Y-%m-%d %H:%M %Z")
-            delayed = [f"Delayed since {since}: {entry}" for entry in new[name]]
-            self._backlogs[name] = _Backlog([*delayed, *old][:KEPT_MAX], failure)
-
-        await asyncio.gather(*map(deliver, recipients))
+        queue, self._queue = self._queue, _Queue()
+        if self.last_run is not None:
+            kinds = {one.kind for one in queue.begun}
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_NOTE_S):
+                    queue.unclean_stop = await run_in_thread(partial(self.last_run.report, kinds))
+        if self._queue == _Queue():
+            self._pending.clear()
+        recipients, names = self.recipients(), self.short_names(queue.initiators())
+        await asyncio.gather(*(self._deliver_to(it, queue.entries(it, names)) for it in recipients))
         self._backlogs = {name: one for name, one in self._backlogs.items() if name in recipients}
         last_s = self._backoff_s
         next_s = 0.0 if last_s is None else min(2 * last_s + INTERVAL_S, RETRY_MAX_S)
         self._backoff_s = next_s if self._backlogs else None
         await asyncio.sleep(INTERVAL_S)
+
+    async def _deliver_to(self, name: str, new: list[Entry]) -> None:
+        """Send each target of a recipient the new entries and its own backlog."""
+        old = {ALL: [], **(self._backlogs[name].entries if name in self._backlogs else {})}
+        if not (entries := {target: [*new, *its] for target, its in old.items() if new or its}):
+            return
+        if not (failures := await self._send(name, entries)):
+            self._backlogs.pop(name, None)
+            return
+        failure = reason_of(failures)
+        log_event(_log, logging.WARNING, "not_told", notification=name or None, reason=failure)
+        since = time.strftime("%Y-%m-%d %H:%M %Z")
+        delayed = [one._replace(text=f"Delayed since {since}: {one.text}") for one in new]
+        failed = old if ALL in failures else failures
+        missed = {target: [*delayed, *old.get(target, old[ALL])][:KEPT_MAX] for target in failed}
+        self._backlogs[name] = _Backlog(missed, failure)
+
+    async def _send(self, name: str, entries: Mapping[str, list[Entry]]) -> Mapping[str, str]:
+        """Send the entries of each target. Return the targets that failed, and why."""
+        config = self._config()
+        if name == _PROGRAM:
+            program = config.server.on_problem
+            status, output = await self._run_program(entries[ALL])
+            # A command line that is written as one string may contain a webhook URL.
+            failure = f"{program[0].partition(' ')[0]}: {output or f'exit status {status}'}"
+            return {ALL: failure} if status else {}
+        if (notification := config.notifications.get(name)) is None:
+            return {}
+        try:
+            send = partial(self.delivery.to_recipient, notification.recipient, entries)
+            failures = await run_in_thread(send)
+        except Exception as error:  # whatever the cause, the notification must be retried
+            failures = {ALL: f"internal error: {type(error).__name__}"}
+        self._follow_config()
+        if notification == self._notifications.get(name):
+            last = LastDelivery(iso_time(time.time()), reason_of(failures) or None)
+            self.last_deliveries[name] = last
+        return failures
+
+    async def _run_program(self, entries: list[Entry]) -> tuple[int, str]:
+        program = self._config().server.on_problem
+        try:
+            return await run_in_thread(partial(self.delivery.to_program, program, entries))
+        except Exception as error:
+            return 126, one_line(f"{type(error).__name__}: {error}")
 
     async def answer_test(self, request: NotifyRequest) -> Json:
         """Test the program, and return its exit `status` and `output`."""
@@ -162,7 +257,9 @@ class Notifier:
                 "no notifications are configured; add one with `pyiscsi-target notification add`,"
                 " or set on_problem under [server]"
             )
-        status, output = await self._test(_PROGRAM)
+        status, output = await self._run_program(TEST)
+        if not status and _PROGRAM in self._backlogs:
+            self._pending.set()
         return {"status": status, "output": output}
 
     async def answer_test_notification(self, request: NotificationRequest) -> Json:
@@ -172,34 +269,7 @@ class Notifier:
             raise ControlError(
                 f'notification "{request.name}" has changed; reload the config and try again'
             )
-        status, reason = await self._test(request.name)
-        return {"failure": reason if status else None}
-
-    async def _test(self, name: str) -> tuple[int, str]:
-        status, output = await _send(self._recipients()[name], _TEST)
-        if not status and name in self._backlogs:
+        failures = await self._send(request.name, {ALL: TEST})
+        if not failures and request.name in self._backlogs:
             self._pending.set()
-        return status, output
-
-    def _entries(self, name: str) -> list[str]:
-        """Return the queued entries for a recipient, except those about its own failures."""
-        entries = [
-            f"{new} has taken over {', '.join(what[:ENTRIES_MAX])} from {old}."
-            for (old, new), what in self._takeovers.items()
-        ]
-        begun, ended = (
-            summary(one for one in queue if (one.kind, one.cause) != (_FAILED, name))
-            for queue in (self._begun, self._ended)
-        )
-        for one in begun:
-            command = f"\n  {one_line(one.command)}" if one.command else ""
-            entries.append(f"{one_line(one.text)} {one_line(one.remedy)}{command}")
-        entries += [f"Resolved: {one_line(one.text)}" for one in ended]
-        return entries
-
-
-async def _send(send: _Send, entries: Sequence[str]) -> tuple[int, str]:
-    try:
-        return await run_in_thread(partial(send, entries))
-    except Exception as error:  # whatever the cause, the notification must be retried
-        return 126, one_line(f"{type(error).__name__}: {error}")
+        return {"failure": reason_of(failures) or None}

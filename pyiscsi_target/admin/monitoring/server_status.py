@@ -43,6 +43,7 @@ from ..control.schema import (
 from ..handlers.disks import report_of
 from ..handlers.faults import ActiveFaults
 from ..handlers.snapshots import unknown_disk
+from .history.recorder import History
 from .host_problems import HostProblems
 from .logged_problems import LoggedProblems
 from .problem import summary
@@ -51,7 +52,7 @@ from .problems import Problems
 from .rates import Counters, Rates, disk_counters
 from .recent_events import RecentEvents
 from .restart import if_stopped
-from .samples import SPANS, Samples
+from .samples import SPANS
 from .short_names import short_names_in
 
 ALIASES_KEPT = 1000
@@ -71,6 +72,7 @@ class ServerStatus:
         events: RecentEvents,
         faults: ActiveFaults,
         *,
+        history: History,
         problems: Problems,
         initiators: HostProblems,
         gateway: Gateway | None,
@@ -84,6 +86,7 @@ class ServerStatus:
         self._disks = disks
         self._events = events
         self._faults = faults
+        self._history = history
         self.problems = problems
         self._initiators = initiators
         self._gateway = gateway
@@ -95,7 +98,9 @@ class ServerStatus:
         self._problem_log = ProblemLog()
         self._aliases: dict[str, str] = {}  # including those of disconnected initiators
         self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start
-        self._last_event = 0  # the number of the last event passed to the notifier
+        self._last_event = (
+            events.last_restored
+        )  # the number of the last event passed to the notifier
         self.web: str | None = None  # the URL of the web UI
         self.allows_faults = False
         is_file = config_file is not None and not is_pipe(config_file)
@@ -106,7 +111,11 @@ class ServerStatus:
         self._loop = asyncio.get_running_loop()
         initiators.update([], self._loop.time())  # a session may drop before `measure`
         self.loop_lag = Durations(FINE_DURATIONS_S)
-        self.samples = Samples(disks.units, self._loop.time())
+        self.samples = history.samples
+        problems.notifier.delivery.web_url = lambda: self.web
+        problems.notifier.short_names = lambda more: short_names_in(
+            self.report(), running.config, more
+        )
         self._rates = Rates(self._counters, self._loop.time())
 
     def measure(self, lag_s: float) -> None:
@@ -276,15 +285,16 @@ class ServerStatus:
         }
 
     def _failovers(self) -> list[FailoverReport]:
-        found = [
+        disks = self._running.config.disks
+        found = {(one, name) for name, one in self._history.failovers if name in disks} | {
             (one, name)
             for name, unit in self._disks.units.items()
             for one in unit.failovers()
             # The initiators of a disabled target log out one by one, which looks like a failover.
             if one.gap_s is not None or name not in self._running.offline
-        ]
-        found.sort(key=lambda one: one[0].steps[-1].time_s)
-        return [_describe(failover, name) for failover, name in found[-KEPT:]]
+        }
+        by_time = sorted(found, key=lambda one: (one[0].steps[-1].time_s, one[1]))
+        return [_describe(failover, name) for failover, name in by_time[-KEPT:]]
 
     def _missing(self, connected: set[str]) -> list[str]:
         if self._gateway is not None and not self._gateway.is_active:

@@ -73,7 +73,7 @@ def test_config_rejects_a_file_with_an_unsupported_url(tmp_path):
 )
 def test_url_of_a_public_service_passes_validation(url, service):
     recipient = parse_url(url)
-    assert (recipient.service.name, why_invalid(recipient.url)) == (service, None)
+    assert (recipient.service.name, why_invalid(recipient)) == (service, None)
 
 
 @pytest.mark.slow

@@ -56,7 +56,7 @@ async def test_alerts_with_the_same_cause_are_merged_into_one_entry(tmp_path):
     async with serving(config_of(tmp_path, server={"on_problem": program}), tmp_path) as live:
         sender = live.app.status.problems.notifier
         sender.add([gone("one"), gone("two")], [full], [failover])
-        await live.until(lambda: (tmp_path / "mail").exists() and not sender._delivery._processes)
+        await live.until(lambda: (tmp_path / "mail").exists() and not sender.delivery._processes)
     mail: Any = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=default)
     text = mail.get_content().strip().replace("\r", "")
     assert mail["Subject"].endswith('b has taken over disk "data" from a.')

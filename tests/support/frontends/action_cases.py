@@ -280,6 +280,7 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
     "notifications": [
         do("add-notification", name="admins", url=lambda lab: lab.webhook()),
         do("test-notification", Effect.OTHER, name="admins"),
+        do("change-notification", name="admins", url=lambda lab: f"{lab.webhook()}/new"),
         do("remove-notification", name="admins"),
     ],
     "devices": [

@@ -36,7 +36,7 @@ export function drawFailovers(status, now) {
   const onclick = () => { showsAll = !showsAll; redraw(); };
   return panel("Failovers",
     disks.length > FEW && h("button", { onclick }, showsAll ? "Show fewer" : `Show all ${disks.length}`),
-    status.failovers.length === 0 && h("p.soft", "No failovers since the server started."),
+    status.failovers.length === 0 && h("p.soft", "No failovers have been recorded."),
     disks.slice(0, showsAll ? undefined : FEW).map((last, index) => {
       const all = status.failovers.filter((one) => one.disk === last.disk).reverse();
       const shown = all.find((one) => startOf(one) === chosen.get(last.disk)) ?? last;

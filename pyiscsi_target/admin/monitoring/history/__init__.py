@@ -1,0 +1,4 @@
+"""What the server remembers across restarts: events, failovers, graphs, and how it last stopped.
+
+Unlike the state store, the history is expendable. The server starts and serves without it.
+"""

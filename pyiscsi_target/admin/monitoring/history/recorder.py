@@ -1,0 +1,214 @@
+"""Loads the history at the start, and saves the parts of it that have changed, in a thread."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from threading import Lock
+from typing import Any, TypeVar
+
+from ....log import iso_time, log_event
+from ....scsi.logical_unit import LogicalUnit
+from ....scsi.monitoring.failovers import Failover, Step, StepType
+from ....util.os_errors import reason
+from ....util.tasks import periodically
+from ....util.threads import run_in_thread
+from ...control.schema import Event
+from ..notifier import LastDelivery, Notifier
+from ..recent_events import RecentEvents
+from ..samples import Samples
+from .files import DAMAGE, read_records, write_records
+from .last_run import LastRun
+
+EVENTS_FILE, GRAPHS_FILE = "history-events.gz", "history-graphs.gz"
+EVENTS_S = 2.0  # between two saves
+GRAPHS_S = 120.0
+RETRY_S = 60.0  # after a failed save
+WAIT_S = 5.0  # for the state directory, at a stop
+FAILOVERS_MAX = 200
+
+T = TypeVar("T")
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Stored:
+    """The content of the events file. A later version may add other kinds of record."""
+
+    events: list[Event] = field(default_factory=list)
+    failovers: dict[tuple[str, Failover], None] = field(default_factory=dict)  # oldest first
+    deliveries: dict[str, LastDelivery] = field(default_factory=dict)
+
+    @classmethod
+    def parse(cls, records: Iterable[Any]) -> "_Stored":
+        stored = cls()
+        for kind, value in records:
+            if kind == "event":
+                datetime.fromisoformat(value["time"])  # these three are relied on
+                names = {"event": str(value["event"]), "level": str(value["level"])}
+                stored.events.append({**value, **names, "number": int(value["number"])})
+            elif kind == "failover":
+                disk, old, new, (first, *rest) = value
+                steps = (Step(float(at), StepType(what), by) for at, what, by in (first, *rest))
+                stored.failovers[disk, Failover(old, new, tuple(steps))] = None
+            elif kind == "delivery":
+                stored.deliveries[value[0]] = LastDelivery(*value[1:])
+        return stored
+
+    def records(self) -> Iterable[object]:
+        """Yield the records other than events."""
+        for disk, one in self.failovers:
+            steps = [(step.time_s, step.type, step.initiator) for step in one.steps]
+            yield "failover", (disk, one.old, one.new, steps)
+        yield from (("delivery", (name, *one)) for name, one in self.deliveries.items())
+
+
+@dataclass(slots=True)
+class _File:
+    """A history file, and when it needs to be saved."""
+
+    path: Path
+    interval_s: float
+    version: Callable[[], object]
+    """Returns a value that changes with the content."""
+    snapshot: Callable[[], Iterable[object]]
+    """Returns the records. The event loop calls it, and a thread iterates over the result."""
+    saved: object = None  # the version
+    due_s: float = 0.0
+    is_failing: bool = False
+    lock: Lock = field(default_factory=Lock)  # a cancelled save continues in its thread
+
+    async def save(self) -> None:
+        """Save the file if its content has changed."""
+        if (version := self.version()) == self.saved:
+            return
+        try:
+            await run_in_thread(partial(self._write, self.snapshot()))
+        except OSError as error:
+            if not self.is_failing:
+                why = reason(error)
+                log_event(_log, logging.WARNING, "history_not_saved", path=self.path, reason=why)
+            self.is_failing, self.due_s = True, time.monotonic() + RETRY_S
+        else:
+            self.is_failing, self.due_s = False, time.monotonic() + self.interval_s
+            self.saved = version
+
+    def _write(self, records: Iterable[object]) -> None:
+        with self.lock:
+            write_records(self.path, records)
+
+
+class History:
+    """Keeps the events, failovers and graphs of a server in its state directory."""
+
+    samples: Samples  # from `start` on
+
+    def __init__(
+        self,
+        state_dir: Path,
+        units: Mapping[str, LogicalUnit],
+        events: RecentEvents,
+        notifier: Notifier,
+    ) -> None:
+        self._directory, self._units = state_dir, units
+        self._events, self._notifier = events, notifier
+        self._last_run = notifier.last_run = LastRun(state_dir)
+        self._stored = _Stored()
+        self._newest: dict[str, Failover] = {}  # by disk: the last one that was collected
+        self._files: list[_File] = []
+
+    @property
+    def failovers(self) -> Iterable[tuple[str, Failover]]:
+        """The disks and their completed failovers, except those of the last seconds."""
+        return self._stored.failovers
+
+    async def _read(self, name: str, parse: Callable[[list[Any]], T]) -> T:
+        path = self._directory / name
+        try:
+            return await run_in_thread(lambda: parse(read_records(path)))
+        except (OSError, *DAMAGE) as error:
+            why = getattr(error, "strerror", None) or "the file is damaged"
+            log_event(_log, logging.WARNING, "history_not_loaded", path=path, reason=why)
+            return parse([])
+
+    async def start(self) -> None:
+        """Load the history, and report an unclean stop. The state directory must be locked."""
+        self._stored = await self._read(EVENTS_FILE, _Stored.parse)
+        samples = await self._read(GRAPHS_FILE, Samples.parse)
+        events, self._stored.events = self._stored.events, []
+        self._events.restore(events)
+        self._notifier.last_deliveries.update(self._stored.deliveries)
+        times_s = [sample.time_s for _, sample in samples]
+        times_s += (datetime.fromisoformat(str(one["time"])).timestamp() for one in events[-1:])
+        has_recipients = bool(self._notifier.recipients())
+        last_s = await run_in_thread(
+            partial(self._last_run.begin, max(times_s, default=0.0), has_recipients=has_recipients)
+        )
+        if last_s is not None:
+            log_event(_log, logging.WARNING, "unclean_stop", last_activity=iso_time(last_s))
+        now = asyncio.get_running_loop().time
+        self.samples = Samples(self._units, now())
+        self.samples.restore(samples, time.time())
+        self._files = [
+            _File(self._directory / EVENTS_FILE, 0.0, self._version, self._snapshot),
+            _File(
+                self._directory / GRAPHS_FILE,
+                GRAPHS_S,
+                self.samples.activity,
+                lambda: self.samples.records(now(), time.time()),
+                saved=self.samples.activity(),
+            ),
+        ]
+
+    async def run(self) -> None:
+        """Save what changes, until cancelled."""
+
+        async def save() -> None:
+            self._collect_failovers()
+            for file in self._files:
+                if time.monotonic() >= file.due_s:
+                    await file.save()
+
+        try:
+            await periodically(save, EVENTS_S)
+        finally:
+            self._collect_failovers()  # the disks are about to be closed
+
+    async def stop(self) -> None:
+        """Save everything, and record a clean stop. Call this while the directory is locked."""
+        files, self._files = self._files, []
+        if files:
+            self._collect_failovers()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(WAIT_S):
+                    await asyncio.gather(
+                        run_in_thread(self._last_run.end), *(file.save() for file in files)
+                    )
+
+    def _collect_failovers(self) -> None:
+        failovers = self._stored.failovers
+        for disk, unit in self._units.items():
+            past = unit.failover_watch.past
+            if past and past[-1] is not self._newest.get(disk):
+                failovers.update(dict.fromkeys((disk, one) for one in past))
+                self._newest[disk] = past[-1]
+        if len(failovers) > FAILOVERS_MAX:
+            by_time = sorted(failovers, key=lambda one: one[1].steps[-1].time_s)
+            self._stored.failovers = dict.fromkeys(by_time[-FAILOVERS_MAX:])
+        self._newest = {disk: one for disk, one in self._newest.items() if disk in self._units}
+
+    def _version(self) -> object:
+        newest = next(reversed(self._stored.failovers), None)
+        return self._events.last_important, newest, {**self._notifier.last_deliveries}
+
+    def _snapshot(self) -> Iterable[object]:
+        failovers, deliveries = {**self._stored.failovers}, {**self._notifier.last_deliveries}
+        events = (("event", event) for event in self._events.important())
+        return chain(events, _Stored([], failovers, deliveries).records())
