@@ -22,6 +22,7 @@ FEATURES = (
     "snapshot descriptions",
     "disabled addresses",
     "close_when_unmapped",
+    "cdrom",
     "ignore_reservations",
     "deferred keys",
     "snapshot job targets",

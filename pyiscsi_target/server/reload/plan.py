@@ -12,7 +12,7 @@ from ...config.backup_jobs import JobConfig, SnapshotJobConfig
 from ...config.fields import Effect, keys_with
 from ...config.messages import Message
 from ...config.model import Config, DiskConfig, ServerConfig
-from ...disks.changes import reopens
+from ...disks.changes import changes_only_disc, reopens
 from ...util.times import time_zone_name
 from ..access.acl import ConfiguredTargets
 from .change import Change, Detail, Fact, Subject, compare
@@ -280,4 +280,6 @@ def _in_use(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Iter
 
 
 def _needs_reopening(before: Config, after: DiskConfig, name: str, use: DiskUse) -> bool:
-    return use.is_replaced or reopens(before.disks[name], after)
+    """Return whether the disk is reopened in a way that closes its sessions."""
+    old = before.disks[name]
+    return (use.is_replaced or reopens(old, after)) and not changes_only_disc(old, after)
