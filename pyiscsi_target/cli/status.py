@@ -109,12 +109,13 @@ def _print_disks(disks: list[Json], names: Mapping[str, str], console: Console) 
         others = [one for one in registrations if not one["holder"]]
         reserved_by = disk["reservations"]["reserved_by"]
         is_ready = disk.get("ready", not disk["problem"])
+        size = "no disc" if disk.get("has_disc") is False else format_size(disk["size_bytes"])
         not_ready = "RESTORING" if disk.get("restoring") else "NOT READY"
         owner = names[_initiator(reserved_by)] if reserved_by else _nodes(owners, names)
         rows.append(
             (
                 disk["name"],
-                format_size(disk["size_bytes"]) if is_ready else not_ready,
+                size if is_ready else not_ready,
                 _size(disk["allocated_bytes"]),
                 _size(disk["available_bytes"]),
                 _disk_latency(disk.get("latency_s")),

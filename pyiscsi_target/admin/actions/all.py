@@ -17,6 +17,7 @@ from .backups.schedule import AddJob, AddSnapshotJob, CancelJob, ChangeJob, Remo
 from .disks.attach import Attach
 from .disks.clone import CloneDisk
 from .disks.detached_images import DeleteImage
+from .disks.discs import ChangeDisc
 from .disks.disks import AcceptDevice, CreateDisk, DescribeDisk, Detach
 from .disks.mappings import MapDisk, UnmapDisk
 from .disks.rename import Rename
@@ -42,6 +43,7 @@ from .targets.validate import Validate
 AnyAction = Annotated[
     CreateDisk
     | Attach
+    | ChangeDisc
     | MapDisk
     | UnmapDisk
     | Resize

@@ -128,6 +128,10 @@ class DiskReport(Activity):
     """whether writes are acknowledged before they are durable (WCE)"""
     write_cache_off_by: list[str]
     """the initiators that have turned the write cache off"""
+    has_disc: bool | None
+    """whether a DVD drive has a disc that no initiator has ejected; null for other disks"""
+    locked_by: list[str]
+    """the initiators that prevent the removal of its medium"""
     max_iops: int | None
     max_throughput: int | None
     """in bytes per second"""

@@ -251,6 +251,8 @@ class ServerStatus:
             "problem": self.problems.harm(disk),
             "ready": disk.why_not_ready is None and not (unit.reservations.lost or is_restoring),
             "restoring": is_restoring,
+            "has_disc": unit.why_not_ready() is None if disk.config.cdrom else None,
+            "locked_by": sorted({nexus.initiator_name for nexus in unit.prevented_by}),
             "write_cache": unit.mode.write_cache_enabled,
             "write_cache_off_by": sorted(unit.mode.cache_off_by),
             "max_iops": disk.config.max_iops,

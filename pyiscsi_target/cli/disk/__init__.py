@@ -22,6 +22,7 @@ _SECTIONS = {
         "list",
         "add",
         "attach",
+        "change-disc",
         "map",
         "unmap",
         "clone",

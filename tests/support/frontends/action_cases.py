@@ -174,6 +174,11 @@ async def move_backups_away(lab: Lab) -> None:
     (lab.directory / "backups").rename(lab.directory / "elsewhere")
 
 
+async def write_discs(lab: Lab) -> None:
+    for name, size_bytes in (("first", 2 * MIB), ("second", MIB)):
+        (lab.directory / f"disks/{name}.iso").write_bytes(bytes(size_bytes))
+
+
 async def deny_login(lab: Lab) -> None:
     with pytest.raises(LoginRefused):
         await Session.connect(lab.portal, TARGET, Initiator(NODE))
@@ -215,6 +220,13 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         *(do("detach", disk=disk, force=True) for disk in (*IMAGES, "new")),
         # Not a disk with data: in Wine, a write changes the creation time that identifies a file.
         do("delete-image", name="new", confirm="new"),
+    ],
+    "drives": [
+        write_discs,
+        do("attach", image=at("disks/first.iso"), cdrom=True),
+        do("change-disc", disk="dvd", image=at("disks/second.iso")),
+        do("change-disc", disk="dvd", eject=True),
+        do("change-disc", Effect.REJECTED, disk="raw", eject=True),
     ],
     "access": [
         edit_config,
