@@ -28,6 +28,7 @@ from pyiscsi_target.scsi.reservations import ReservationType
 from tests.support.ceph.cluster import running_ceph
 from tests.support.ceph.pair import ACTIVE, STANDBY, Pair, block, write_until_lost
 from tests.support.protocol.peer import PATIENCE_S
+from tests.support.protocol.write_cache import has_write_cache, set_write_cache
 from tests.support.servers.server import ROOT, TARGET
 from tests.support.system.archives import unpack
 from tests.support.system.clock import FakeClock
@@ -349,3 +350,21 @@ def test_gateway_that_loses_either_network_hands_over_its_disks():
     done = run_tool(command, timeout_s=300, env={"PYTHONPATH": str(ROOT)})
     assert "lost the cluster: the other gateway has the disks" in done.stdout
     assert "lost its hosts: the other gateway has the disks" in done.stdout
+
+
+@pytest.mark.exhaustive
+async def test_state_of_the_write_cache_survives_failovers(pair):
+    active, standby = pair.start_both()
+    async with pair.connect("a") as host:
+        await set_write_cache(host, False)
+    active.stop()
+    standby.wait_for_line(ACTIVE)
+    async with pair.connect("b") as host:
+        assert not await has_write_cache(host)
+        await set_write_cache(host, True)
+    active = pair.start("a")  # its own state directory still lists the host
+    active.wait_for_line(STANDBY)
+    standby.stop()
+    active.wait_for_line(ACTIVE)
+    async with pair.connect("a") as host:
+        assert await has_write_cache(host)

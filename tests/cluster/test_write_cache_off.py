@@ -10,7 +10,7 @@ from pyiscsi_target.client import Initiator, Portal, Session
 from pyiscsi_target.iscsi.constants import TaskManagement
 from pyiscsi_target.scsi.task import Status
 from tests.releases.test_going_back import BEFORE, source_of
-from tests.support.frontends.commands import change, result_of, succeeds
+from tests.support.frontends.commands import change, error_kind, result_of, succeeds
 from tests.support.protocol.write_cache import has_write_cache, set_write_cache
 from tests.support.servers.server import TARGET, Setup, serving
 from tests.support.storage.images import MIB
@@ -25,14 +25,8 @@ def setup_in(directory, name="data.vhdx"):
     return Setup({"data": {"path": directory / name, "size": "8 MiB"}})
 
 
-@asynccontextmanager
-async def host_of(server, name):
-    host = Session(Portal(*server.address), TARGET, Initiator(name))
-    await host.reconnect()
-    try:
-        yield host
-    finally:
-        await host.close()
+def host_of(server, name):
+    return Session.connect(Portal(*server.address), TARGET, Initiator(name))
 
 
 async def turn_off(server, name=ONE, *, save=False):
@@ -75,6 +69,25 @@ async def test_cache_stays_off_until_every_host_has_turned_it_on(tmp_path):
             await set_write_cache(two, True)
             assert await has_write_cache(one)
         server.process.wait_for_line(rf"warning event=write_cache_changed.*initiators={ONE}")
+    with serving(setup_in(tmp_path), tmp_path):
+        assert await off_by(config) == {"data": []}
+
+
+async def test_operator_overrides_a_host_only_with_force(tmp_path):
+    config = tmp_path / "config.toml"
+    turn_on = "disk", "change", "data", "--set", "write_cache=true"
+    with serving(setup_in(tmp_path), tmp_path) as server:
+        await turn_off(server)
+        for words in ["--set", "write_cache=false"], ["--reset", "write_cache"]:
+            await change(config, "disk", "change", "data", *words)
+        assert await error_kind(config, *turn_on) == "in_use"
+        preview = await succeeds(*turn_on, "--force", "--dry-run", "--config", config)
+        assert f"Reboot {ONE}" in preview.output
+        assert await off_by(config) == {"data": [ONE]}
+        assert "reboot" in (await succeeds(*turn_on, "--force", "--config", config)).stderr
+        assert await off_by(config) == {"data": []}
+        await turn_off(server)
+    await change(config, *turn_on, "--force")  # without a server
     with serving(setup_in(tmp_path), tmp_path):
         assert await off_by(config) == {"data": []}
 

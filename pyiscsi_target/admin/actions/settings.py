@@ -20,6 +20,7 @@ from .action import Action, Button, Disk, Force, FormField, Value, check_storabl
 from .configs import full_initiator_name, listed, require_disk, require_target
 from .context import ActionContext, Outcome
 from .disks.web_images import require_permitted_directories
+from .disks.write_cache import CacheOverride
 
 Changes = Mapping[Setting, object]
 """The new TOML value of each setting, or None to reset it."""
@@ -91,7 +92,8 @@ class ChangeDisk(Action):
     """Change settings of DISK, such as `--set multi_writer=true` or `--set max_iops=500`.
 
     Most settings apply immediately. If one reopens the disk while initiators use it or have
-    reserved it, --force is required, and their sessions are closed.
+    reserved it, --force is required, and their sessions are closed. It is also required for
+    `--set write_cache=true` if an initiator has turned the cache off. Reboot that host afterwards.
     """
 
     command = "disk change"
@@ -115,7 +117,12 @@ class ChangeDisk(Action):
             confine(
                 context, edit, new, new_paths(changes, edit.config.disks[name], new.disks[name])
             )
+            override = None
+            if any(one.key == "write_cache" and value for one, value in changes.items()):
+                override = CacheOverride(context, new, name, force=self.force)
             outcome = context.apply(edit, f'Changed disk "{name}".', force=self.force)
+            if override is not None:
+                outcome = override.finish(outcome)
         return outcome.with_result(disk=name)
 
 

@@ -149,6 +149,12 @@ def _server(before: Config, after: Config, cut_off: Iterable[OpenSession]) -> It
         yield Change("changed", "server", details, tuple(ends))
 
 
+_CACHE_UNNOTICED = Fact(
+    "connected initiators must be rebooted",
+    "Reboot the connected initiators afterwards, because they do not flush the cache until then",
+)
+
+
 def _disks(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Iterator[Change]:
     for name in before.disks:
         if name not in after.disks:
@@ -165,6 +171,8 @@ def _disks(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Itera
         if details:
             if _needs_reopening(before, disk, name, disks[name]):
                 details = (*details, Fact("requires reopening the disk", "This reopens the disk"))
+            if disk.write_cache and not before.disks[name].write_cache and disks[name].initiators:
+                details = (*details, _CACHE_UNNOTICED)
             yield Change("changed", Subject("disk", name), details, disks[name].initiators)
 
 

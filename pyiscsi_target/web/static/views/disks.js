@@ -1,6 +1,6 @@
 // The Disks view: the list, and one disk with its properties, reservation, activity and snapshots.
 
-import { actionsFor } from "../actions/buttons.js";
+import { actionButton, actionsFor } from "../actions/buttons.js";
 import { NO_SNAPSHOTS } from "../actions/placements.js";
 import { h, redraw } from "../dom.js";
 import { bytes, list, number, sentence } from "../format.js";
@@ -68,7 +68,8 @@ function properties(disk, faults) {
     ["Connected initiators", links("initiators", disk.users, 8)],
     disk.block_size && ["Sector size", `${disk.block_size} bytes`],
     ["Write cache", disk.write_cache_off_by?.length
-      ? ["Turned off by ", links("initiators", disk.write_cache_off_by, 8)]
+      ? ["Turned off by ", links("initiators", disk.write_cache_off_by, 8), " ",
+        actionButton("change-disk", { disk: disk.name, set: ["write_cache=true"], reset: [] }, { label: "Turn on" })]
       : disk.write_cache !== undefined && (disk.write_cache ? "On" : "Off")],
     ["Limits", limits.filter(Boolean).join(", ")],
     disk.total.copied_bytes > 0 && ["Offloaded copies", bytes(disk.total.copied_bytes)],

@@ -1,0 +1,47 @@
+"""The operator's override of the initiators that keep a disk's write cache off."""
+
+import logging
+from dataclasses import replace
+
+from ....config.model import Config
+from ....disks.identity_record import IdentityRecord, load_records
+from ....disks.state_router import state_to_read
+from ....server.reload.change import Subject
+from ....util.errors import ErrorKind, ExpectedError
+from ...control import ControlError
+from ...control.messages import OR_FORCE
+from ..context import ActionContext, Outcome, change
+
+
+class CacheOverride:
+    """Turns on a write cache that initiators have turned off, after a change of the config."""
+
+    def __init__(self, context: ActionContext, config: Config, disk: str, *, force: bool) -> None:
+        """Blocking. Raises ExpectedError if this needs `force`, unless it is a dry run."""
+        self._context, self._config, self._disk = context, config, disk
+        with state_to_read(config) as state:
+            record = load_records(state).get(disk, IdentityRecord())
+        self._hosts = " and ".join(sorted(record.cache_off_by))
+        self._warning = (
+            f'{self._hosts} turned off the write cache of disk "{disk}" and stopped flushing it,'
+            " so a power failure of the server would lose writes until you reboot each such host"
+        )
+        reason = f"{self._warning}; turn the cache on there{OR_FORCE}"
+        self._harmful = (reason,) if self._hosts and not force else ()
+        if self._harmful and not context.dry_run:
+            raise ControlError(reason).of_kind(ErrorKind.IN_USE)
+
+    def finish(self, outcome: Outcome) -> Outcome:
+        """Apply or preview the override, and add it to the `outcome` of the config change."""
+        if not self._hosts:
+            return outcome
+        if self._context.dry_run:
+            details = ["Its write cache will be turned on", f"Reboot {self._hosts} afterwards"]
+            changes = (*outcome.changes, change("changed", Subject("disk", self._disk), details))
+            return replace(outcome, changes=changes, harmful=outcome.harmful + self._harmful)
+        try:
+            self._context.ask(self._config, "enable_write_cache", disk=self._disk)
+        except ExpectedError as error:
+            return replace(outcome, errors=(*outcome.errors, f"the cache is still off: {error}"))
+        self._context.inform(logging.WARNING, f"{self._warning}.")
+        return replace(outcome, lines=(*outcome.lines, "Turned its write cache on."))
