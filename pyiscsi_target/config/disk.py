@@ -136,7 +136,8 @@ class DiskConfig(Section):
     multi_writer: bool = Field(
         default=False,
         description="Set this if initiators write concurrently without a reservation, as `sbd` and"
-        " cluster file systems (GFS2, OCFS2, VMFS) do. Otherwise, such writes raise an alert.",
+        " cluster file systems (GFS2, OCFS2) do. Otherwise, such writes raise an alert, unless all"
+        " writers lock with COMPARE AND WRITE, as on VMFS.",
     )
     write_cache: bool = Field(
         default=True,
