@@ -30,6 +30,7 @@ from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks, open_locked
 from ..storage.formats import ImageFormat, format_of
 from ..storage.images.orphans import listed
+from ..storage.kept_layers import image_chain
 from ..storage.probe import require_format
 from ..storage.schemes import image_path
 from ..storage.vhd import resize as vhd_resize
@@ -43,7 +44,6 @@ from ..util.remedy import Remedy
 from ..util.similar_names import SimilarNames
 from ..util.threads import run_in_thread
 from .identity_record import ImageRecord
-from .legacy import image_chain
 from .records import DiskRecord
 
 

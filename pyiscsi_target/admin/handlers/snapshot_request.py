@@ -5,18 +5,20 @@ the snapshots already taken are deleted.
 """
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from ...disks.in_parallel import for_each
 from ...log import log_event
 from ...storage.base import StorageError
 from ...storage.deletion_mark import deletion_mark
 from ...storage.file.locks import Locks
 from ...storage.images.merge import Progress
 from ...storage.images.orphans import Images
+from ...storage.images.prepared_child import PreparedChild
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotChange
 from ...storage.images.snapshot_deletion import Deletion, plan_deletion
 from ...storage.images.snapshot_marks import Label, read_label, replace_label
@@ -30,6 +32,7 @@ from ...storage.images.snapshots import (
 )
 from ...storage.space import Reserves
 from ...util.errors import ErrorKind, ExpectedError
+from ...util.tasks import uninterrupted
 from ..control import ControlError, Json
 from ..control.messages import on_progress
 from ..control.requests import ChangeSnapshotRequest, SnapshotRequest
@@ -40,6 +43,9 @@ _log = logging.getLogger(__name__)
 
 CHANGES = {"snapshot": TAKE, "restore": RESTORE, "delete-snapshot": DELETE}
 """By the name of the request."""
+
+Children = Mapping[str, PreparedChild]
+"""By the name of the disk, for those that have one."""
 
 
 class SnapshotDisks(Protocol):
@@ -70,8 +76,8 @@ class SnapshotDisks(Protocol):
         """Make a blocking call that changes nothing. Raises ExpectedError."""
 
     def paused(
-        self, disks: Sequence[str], change: SnapshotChange
-    ) -> AbstractAsyncContextManager[object]:
+        self, images: Mapping[str, Path], change: SnapshotChange, name: str
+    ) -> AbstractAsyncContextManager[Children]:
         """Make the images consistent, and keep them so during the block. Raises ExpectedError."""
 
     async def exchange(
@@ -115,10 +121,10 @@ async def change_snapshots(
         return response
     if reasons := harmful():
         raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
-    async with disks.paused([*images], change):
+    async with disks.paused(images, change, name) as children:
         if reasons := harmful():  # an initiator has logged in meanwhile
             raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
-        await _apply(disks, change, images, name, Label(request.description, request.job))
+        await _apply(disks, change, images, children, request)
     for disk, image in images.items() if change is RESTORE else ():
         with suppress(ExpectedError):  # the restore has succeeded
             await disks.read(disk, partial(record_restore, image, name))
@@ -212,27 +218,41 @@ async def _apply(
     disks: SnapshotDisks,
     change: SnapshotChange,
     images: Mapping[str, Path],
-    name: str,
-    label: Label,
+    children: Children,
+    request: SnapshotRequest,
 ) -> None:
-    """Change the files of each disk in turn. Raises ControlError."""
+    """Change the files of the paused disks. Raises ControlError."""
+    name, label = request.snapshot, Label(request.description, request.job)
     done: list[str] = []
-    for disk, image in images.items():
+    errors: dict[str, StorageError] = {}
+
+    async def apply(disk: str) -> None:
+        if errors:
+            return
         # The file alone may not determine the size: see `storage.vhd.sizes`.
         options = {"size_bytes": disks.size_bytes(disk), "label": label} if change is TAKE else {}
-        step = partial(change.apply, image, name, **options)
+        step = partial(change.apply, images[disk], name, child=children.get(disk), **options)
         try:
             await disks.exchange(disk, step, keeps_content=change is not RESTORE)
+            done.append(disk)
         except StorageError as error:
-            if (undo := change.undo) is not None:
-                done = [
-                    other
-                    for other in done
-                    if not await _undo(disks, other, partial(undo, images[other], name))
-                ]
-            others = f"; disks already changed: {', '.join(done)}" if done else ""
-            raise ControlError(f'disk "{disk}": {error}{others}') from error
-        done.append(disk)
+            errors[disk] = error
+
+    # These mostly wait for flushes. A restore cannot be undone, so it stops at the first error.
+    together = [*children] if change is TAKE else []
+    if together:  # image files have no event loop
+        await uninterrupted(for_each(together, apply))
+    for disk in images:
+        if disk not in together:
+            await apply(disk)
+    if errors:
+        if (undo := change.undo) is not None:
+            done = [
+                one for one in done if not await _undo(disks, one, partial(undo, images[one], name))
+            ]
+        disk, error = next(iter(errors.items()))
+        others = f"; disks already changed: {', '.join(done)}" if done else ""
+        raise ControlError(f'disk "{disk}": {error}{others}') from error
 
 
 async def _undo(disks: SnapshotDisks, disk: str, undo: Callable[[Locks], object]) -> bool:

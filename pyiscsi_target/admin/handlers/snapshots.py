@@ -7,7 +7,7 @@ VHDX, and lasts as long as the copy for raw files. `snapshot_request` has the st
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -21,19 +21,22 @@ from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
 from ...scsi.scheduling.task_set import IO_IN_PROGRESS, QUIESCE_TIMEOUT_S, quiesce_together
 from ...scsi.transport_ids import device_name
-from ...storage.base import StorageError
+from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.file.locks import Locks
 from ...storage.images.merge import Progress
 from ...storage.images.orphans import Images
+from ...storage.images.prepared_child import PreparedChild
 from ...storage.images.snapshot_changes import RESTORE, SnapshotChange
-from ...storage.images.snapshot_deletion import Deletion
+from ...storage.images.snapshot_deletion import Deletion, in_thread
+from ...storage.images.snapshots import supports_differencing
+from ...storage.kept_layers import KeptLayers
 from ...storage.space import Reserves
 from ...util.threads import run_in_thread, shielded
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import ChangeSnapshotRequest, SnapshotRequest
 from .live_deletion import LiveDeletion
-from .snapshot_request import CHANGES, change_labels, change_snapshots
+from .snapshot_request import CHANGES, Children, change_labels, change_snapshots
 
 T = TypeVar("T")
 
@@ -123,15 +126,53 @@ class _ServedImages:
             raise ControlError(f'disk "{disk}": {error}') from error
 
     @asynccontextmanager
-    async def paused(self, disks: Sequence[str], change: SnapshotChange) -> AsyncIterator[None]:
+    async def paused(
+        self, images: Mapping[str, Path], change: SnapshotChange, name: str
+    ) -> AsyncIterator[Children]:
         units = self._disks.units
-        flushed = [disk for disk in disks if change is not RESTORE or units[disk].store.is_ready]
-        async with quiesced(self._disks, disks, flushed):
+        flushed = [disk for disk in images if change is not RESTORE or units[disk].store.is_ready]
+        async with (
+            self._prepared(images, change, name) as children,
+            quiesced(self._disks, [*images], flushed),
+        ):
             try:
-                yield
+                yield children
             finally:  # last, so that it covers every write that arrived during the pause
                 for disk in self._replaced:
                     units[disk].content_replaced()
+
+    @asynccontextmanager
+    async def _prepared(
+        self, images: Mapping[str, Path], change: SnapshotChange, name: str
+    ) -> AsyncIterator[Children]:
+        """Do all that depends on the size of a VHD or VHDX before the block, or after it."""
+        children: dict[str, PreparedChild] = {}
+        kept: dict[str, KeptLayers] = {}
+
+        def discard() -> None:
+            for child in children.values():
+                child.discard()
+
+        def prepare(disk: str, store: BackingStore) -> None:
+            assert change.prepare is not None
+            children[disk] = change.prepare(images[disk], name, store, kept[disk])
+
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(in_thread, discard)
+            for disk, image in images.items():
+                served = self._disks.by_name[disk]
+                if not (served.unit.store.is_ready and supports_differencing(image)):
+                    continue
+                try:
+                    kept[disk] = await stack.enter_async_context(served.keeping_layers())
+                    await in_thread(partial(prepare, disk, served.unit.store))
+                except StorageError as error:
+                    # On a full drive, restoring one disk makes room for the next one's child.
+                    if change is not RESTORE or error.fault is not StorageFault.OUT_OF_SPACE:
+                        raise ControlError(f'disk "{disk}": {error}') from error
+            for disk in kept if change is RESTORE and len(children) == len(kept) else ():
+                await in_thread(partial(kept[disk].free_last, images[disk]))
+            yield children
 
     async def exchange(
         self, disk: str, step: Callable[[Locks], object], *, keeps_content: bool

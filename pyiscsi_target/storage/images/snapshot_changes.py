@@ -4,12 +4,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..base import StorageError, StorageFault
+from ..base import BackingStore, StorageError, StorageFault
 from ..file.locks import Locks
+from ..kept_layers import KeptLayers
 from .orphans import NO_IMAGES, Images, require_no_orphans
+from .prepared_child import PreparedChild
 from .snapshot_deletion import delete_snapshot, plan_deletion
 from .snapshots import (
     list_snapshots,
+    prepare_restore,
+    prepare_snapshot,
     require_restorable,
     require_takeable,
     restore_snapshot,
@@ -33,6 +37,7 @@ class SnapshotChange:
     apply: Apply
     undo: Step | None = None
     loses: Callable[[Path, str], Path] | None = None  # returns the file whose content is lost
+    prepare: Callable[[Path, str, BackingStore, KeptLayers], PreparedChild] | None = None
 
     def check(self, image: Path, name: str, disks: Images = NO_IMAGES, **options: object) -> None:
         """Raise StorageError if the change is not possible. Works while the image is served.
@@ -53,6 +58,10 @@ class SnapshotChange:
             require_no_orphans(lost, but=its_own, disks=disks)
 
 
-TAKE = SnapshotChange(require_takeable, take_snapshot, undo=delete_snapshot)
-RESTORE = SnapshotChange(require_restorable, restore_snapshot, loses=lambda image, name: image)
+TAKE = SnapshotChange(
+    require_takeable, take_snapshot, undo=delete_snapshot, prepare=prepare_snapshot
+)
+RESTORE = SnapshotChange(
+    require_restorable, restore_snapshot, loses=lambda image, name: image, prepare=prepare_restore
+)
 DELETE = SnapshotChange(plan_deletion, delete_snapshot, loses=snapshot_path)

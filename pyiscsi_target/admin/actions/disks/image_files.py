@@ -1,7 +1,7 @@
 """Runs actions on image files that are given without a config."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +22,7 @@ from ....storage.space import Reserves
 from ....util.tasks import run_inline
 from ...control import Json
 from ...control.requests import ResizeRequest, SnapshotRequest
-from ...handlers.snapshot_request import CHANGES, change_snapshots
+from ...handlers.snapshot_request import CHANGES, Children, change_snapshots
 from ..context import ActionContext
 
 T = TypeVar("T")
@@ -120,10 +120,12 @@ class _Files:
         return call()
 
     @asynccontextmanager
-    async def paused(self, disks: Sequence[str], change: SnapshotChange) -> AsyncIterator[None]:
-        for disk in disks if change is TAKE else ():
-            settle(self._images[disk], self._locks)
-        yield
+    async def paused(
+        self, images: Mapping[str, Path], change: SnapshotChange, name: str
+    ) -> AsyncIterator[Children]:
+        for image in images.values() if change is TAKE else ():
+            settle(image, self._locks)
+        yield {}
 
     async def exchange(
         self, disk: str, step: Callable[[Locks], object], *, keeps_content: bool
