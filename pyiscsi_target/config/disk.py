@@ -39,9 +39,11 @@ from .section import Section
 _OF_DRIVE = {
     "format": "raw",
     "block_size": 2048,
+    "physical_block_size": 2048,
+    "space_warning": 0,
     "read_only": True,
     "removable": True,
-    **dict.fromkeys(("physical_block_size", "size_bytes", "differencing_of", "space_limit")),
+    **dict.fromkeys(("size_bytes", "differencing_of", "space_limit")),
     **dict.fromkeys(("discard_on_exit", "write_cache", "thin", "copy_offload", "odx"), False),
 }
 
