@@ -103,7 +103,8 @@ function Start-Process {
         }
         if ($words[1] -eq 'preempt') { Reserve-Witness }
         # What happens to the simulated volume follows below.
-        if ($real.ExitCode -or $FilePath.StartsWith($env:ProgramFiles) -or ($words[0] -notin 'disk' -and $words[1] -ne 'mapped')) { return $real }
+        $isSimulated = $words[0] -eq 'disk' -or $words[1] -eq 'mapped' -or "$($words[0..1])" -eq 'status --config'
+        if ($real.ExitCode -or $FilePath.StartsWith($env:ProgramFiles) -or -not $isSimulated) { return $real }
     }
     $text = switch ($words[0]) {
         '-c1G' { 'load' | Set-Content $words[-1] }
@@ -113,6 +114,11 @@ function Start-Process {
         'disk' {
             $global:resized = $words[1] -eq 'resize'
             if ($words[1] -eq 'restore') { Remove-Item (Join-Path "${global:volume}:" 'later.txt') }
+            if ($words[1] -eq 'change-disc') { $global:disc = $words[-1] -replace '\.iso$' }
+        }
+        'status' {
+            if (-not (Test-Broken 'the offload')) { $global:copied += 1MB }
+            "{`"disks`": [{`"name`": `"data`", `"total`": {`"copied_bytes`": $([int] $global:copied)}}]}"
         }
         'initiator' { if ($words[1] -eq 'mapped') { $global:mapped -= 10MB; $global:mapped } else { $words[1] } }
         'reservations' {
@@ -263,6 +269,12 @@ function Get-FileHash {
     $global:hashed = $global:hashed -or $isData
     if ($broken) { return @{ Hash = 'other' } }
     Microsoft.PowerShell.Utility\Get-FileHash $Path
+}
+function Get-Volume {
+    param($FileSystemLabel, $ErrorAction)
+    if ($FileSystemLabel -ne $global:disc) { return }
+    Set-Content "${global:volume}:/LABEL.TXT" $(if (Test-Broken 'the disc') { 'other' } else { $global:disc })
+    [pscustomobject] @{ DriveLetter = $global:volume }
 }
 function Get-PartitionSupportedSize { param($DriveLetter) @{ SizeMax = 12GB } }
 function Resize-Partition {
