@@ -43,11 +43,20 @@ class ManifestError(ExpectedError):
     """A backup's manifest is missing, damaged, or from a newer version."""
 
 
+class Origin(BaseModel):
+    """The image file that a disk was served from. Earlier releases recorded none of this."""
+
+    file_marks: list[str] = []  # of the image, and then of its snapshots
+    modified_ns: int | None = None
+    disk_id: str | None = None  # the virtual disk ID of a VHDX
+
+
 class DiskEntry(BaseModel):
     """One disk in a backup."""
 
     size_bytes: int = Field(gt=0, lt=1 << 63)
     was: str  # its path in the config
+    origin: Origin = Origin()
     format: BackupFormat = "raw"
     original_format: Literal["raw", "vhd", "vhdx"] = "raw"
     block_size: Literal[512, 4096] | None = None  # None in the first format

@@ -39,6 +39,7 @@ from .manifest import (
     write_private,
 )
 from .merging import require_room_to_merge
+from .origin import origin_of
 from .output_file import FileSystem, backup_space
 from .point_in_time import DiskLost, PointInTime, PointInTimeDisk
 from .portable import persistent_disks, portable_config, portable_jobs, portable_state
@@ -166,7 +167,8 @@ class Job:
             raise StorageError(
                 StorageFault.INVALID,
                 f"{self.destination}: has backups of another server (config {then.config} on"
-                f" {then.host}); use another directory",
+                f" {then.host}); use another directory, or if this is that server and it has lost"
+                " its state, set backup_folder and run `pyiscsi-target backups restore-identity`",
             )
 
 
@@ -252,6 +254,7 @@ def _entry(job: Job, served: PointInTime, disk: PointInTimeDisk, written: Writte
     return DiskEntry(
         size_bytes=disk.size_bytes,
         was=disk.path,
+        origin=origin_of(image_path(disk.path, Path()), ImageFormat[disk.format.upper()]),
         format=job.format,
         original_format=disk.format,
         block_size=disk.block_size,

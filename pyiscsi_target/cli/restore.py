@@ -66,7 +66,10 @@ def restore(
     yes: bool,
     dry_run: bool,
 ) -> None:
-    """Restore a server from FOLDER into the directory INTO, by default the current one.
+    """Write a backup in FOLDER as a separate server to INTO, by default the current directory.
+
+    To recover a lost server, use `backups restore-server` instead. It keeps the images that have
+    survived, and does not trust the programs and paths in the backup's config.
 
     FOLDER is a single backup, or a destination, whose newest complete and intact backup is used.
     If there is none, the intact disks of the best one are restored, and the exit status is 1.

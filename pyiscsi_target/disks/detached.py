@@ -105,6 +105,13 @@ def announce_new_image(image: Path, state_dir: Path) -> None:
         give_to_owner(note, state_dir)
 
 
+def is_announced(image: Path, state_dir: Path) -> bool:
+    """Return whether a command has created an image that has not been served yet. Blocking."""
+    with suppress(OSError):
+        return _note_for(image, state_dir).exists()
+    return False
+
+
 def take_announcement(image: Path, state_dir: Path) -> bool:
     """Remove the note of `announce_new_image`, and return whether there was one. Blocking."""
     try:

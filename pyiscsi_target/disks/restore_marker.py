@@ -120,6 +120,11 @@ class RestoreMarker:
             raise open_error(error, str(self._file)) from error
 
 
+def has_marker(state_dir: Path, disk: str) -> bool:
+    """Return whether the restore of a disk in this state directory was interrupted."""
+    return os.path.exists(_marker_file(state_dir, disk))
+
+
 def delete_marker(state_dir: Path, disk: str) -> None:
     """Delete the marker of a disk whose file was restored anew. Raises StorageError."""
     file = _marker_file(state_dir, disk)

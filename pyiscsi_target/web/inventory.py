@@ -10,7 +10,12 @@ from typing import TypeVar, get_args
 from fastapi import APIRouter
 from typing_extensions import TypedDict
 
-from ..admin.actions.backups.restore_server import FoundBackup, found_backups
+from ..admin.actions.backups.after_recovery import (
+    FoundBackup,
+    LastRecovery,
+    found_backups,
+    last_recovery,
+)
 from ..admin.actions.backups.web_backups import device_of, disks_by_device, is_permitted
 from ..admin.actions.context import ActionContext
 from ..admin.actions.disk_inventory import Inventory, read_inventory
@@ -31,6 +36,7 @@ class InventoryReport(Inventory):
     """The inventory. `rescan_commands` has the rescan command of each initiator `os`, if any."""
 
     rescan_commands: dict[str, str | None]
+    recovery: LastRecovery | None
 
 
 class ImageList(TypedDict):
@@ -101,7 +107,7 @@ def _list_inventory(context: ActionContext, status: bytes) -> InventoryReport:
     config = running_config(context.file, _state_dir(context))
     inventory = read_inventory(config, context.file, json.loads(status))
     commands = {system: rescan_command(system) for system in get_args(OperatingSystem)}
-    return {**inventory, "rescan_commands": commands}
+    return {**inventory, "rescan_commands": commands, "recovery": last_recovery(config)}
 
 
 def _list_settings(context: ActionContext, *subject: str | None) -> SettingList:

@@ -1,25 +1,68 @@
 """Copies the content of an image in a backup to a new image file."""
 
 import asyncio
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from pathlib import Path
 
 from crc32c import crc32c
 
+from ...config.values import format_size
 from ...storage.base import ImageKind
 from ...storage.blocks.content import read_into
 from ...storage.create import NewImage, new_image
 from ...storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap, runs
+from ...storage.formats import ImageFormat
 from ...storage.images.convert import open_writer
 from ...storage.open import open_image
 from ...storage.space import SpacePlan
+from ...storage.vhdx.format import DISK_BYTES_MAX
+from ...util.errors import ExpectedError
 from ..checksums import ZERO, read_records
 from ..destination import Image
-from ..output_file import unreliable
+from ..output_file import FileSystem, unreliable
 from ..reading import drop_caches
 from ..verification import Inform, Progress, record
 from .recovery import Content
+
+
+def new_images(
+    images: Sequence[Image],
+    file_system: FileSystem,
+    space: SpacePlan,
+    inform: Inform,
+    *,
+    original_format: bool,
+) -> Iterator[NewImage]:
+    """Yield the image to create for each copy: a dynamic VHDX if a raw one does not fit.
+
+    Raises ExpectedError.
+    """
+    # Without sparse files, each raw image takes space from the next.
+    taken_bytes = space.reserves.get(file_system.device, 0)
+    for image in images:
+        entry = image.entry
+        image_format = ImageFormat[entry.original_format.upper() if original_format else "RAW"]
+        kind = ImageKind.FIXED if entry.fixed else ImageKind.DYNAMIC
+        if image_format is ImageFormat.RAW:
+            if file_system.fits_raw(entry.size_bytes, taken_bytes):
+                taken_bytes += entry.size_bytes
+            else:
+                inform(logging.WARNING, _explain_vhdx(image, space.path))
+                image_format, kind = ImageFormat.VHDX, ImageKind.DYNAMIC
+        physical_bytes = entry.physical_block_size or 0
+        yield NewImage(image_format, kind, entry.size_bytes, physical_sector_bytes=physical_bytes)
+
+
+def _explain_vhdx(image: Image, into: Path) -> str:
+    """Return why a disk becomes a VHDX image. Raises ExpectedError if it is too large."""
+    size = format_size(image.entry.size_bytes)
+    problem = f'disk "{image.disk}": a raw image of {size} does not fit in {into}'
+    if image.entry.size_bytes > DISK_BYTES_MAX:
+        remedy = "restore it to a file system such as XFS"
+        raise ExpectedError(f"{problem}, and VHDX is limited to 64 TiB; {remedy}")
+    return f"{problem}, so it becomes a dynamic VHDX image"
 
 
 def require_space(space: SpacePlan, copies: Sequence[tuple[Image, NewImage]]) -> None:

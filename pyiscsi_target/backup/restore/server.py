@@ -4,24 +4,22 @@ import logging
 import os
 import re
 import tomllib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from ...config.create import numbers
 from ...config.load import load_config
 from ...config.model import Config
-from ...config.values import format_size
 from ...state.store import StateError, is_in_use
-from ...storage.base import ImageKind, StorageError, StorageFault
+from ...storage.base import StorageError, StorageFault
 from ...storage.create import NewImage
 from ...storage.file.durability import sync_directory
 from ...storage.formats import ImageFormat
 from ...storage.space import SpacePlan
-from ...storage.vhdx.format import DISK_BYTES_MAX
+from ...util import shell
 from ...util.errors import ExpectedError, UsageError
 from ...util.files import LONG_RETRY_S, remove, remove_tree, rename
 from ...util.permissions import make_private_directory
@@ -46,9 +44,10 @@ from ..output_file import FileSystem
 from ..pruning import StillNeeded, require_unlocked
 from ..verification import Inform, Progress
 from .config import write_config
-from .extraction import extracted, require_space
+from .extraction import extracted, new_images, require_space
 from .recovery import Content, Inspector
 from .selection import Candidate, candidates_in
+from .survivors import FormerImage
 
 _REPLACED = "config.replaced"
 
@@ -75,15 +74,10 @@ class Restored:
     disks: Sequence[str]
     problems: Sequence[str]
     newer_copies: Mapping[str, Path]  # by disk: a later backup that has it, but was not usable
-    formats: Mapping[str, ImageFormat]  # of the new images
 
     @property
     def backup(self) -> Path:
         return self.source.backup.path
-
-
-Configure = Callable[[Backup, Mapping[str, ImageFormat], Inform], Config]
-"""Prepares the directory for a backup whose disks get these formats, and returns their config."""
 
 
 def restore(source: Path, options: RestoreOptions, inform: Inform, progress: Progress) -> Restored:
@@ -100,9 +94,7 @@ def restore(source: Path, options: RestoreOptions, inform: Inform, progress: Pro
     space = SpacePlan(options.into, "the restored disks")
 
     def restore_in(new: Path) -> Restored:
-        configure = partial(_write_small_files, new, options)
-        images = ImageRestore(new, options, file_system, space, configure, inform, progress)
-        return images.best_of(candidates)
+        return _ImageRestore(new, options, file_system, space, inform, progress).best_of(candidates)
 
     if options.dry_run:
         require_unused(options.into)
@@ -132,7 +124,24 @@ def _write_small_files(
     return load_config(new / CONFIG)
 
 
-class ImageRestore:
+def _cautions(backup: Backup, config: Config, options: RestoreOptions) -> Iterator[str]:
+    """Point out where `backups restore-server` would not have trusted or used the backup."""
+    if config.server.on_problem:
+        program = shell.join(config.server.on_problem)
+        yield (
+            f"The restored config will run a program (server.on_problem): {program!r}. Anyone who"
+            f" can write to the backup can have changed it, so check {options.into / CONFIG}."
+        )
+    for disk, image in () if options.as_copy else backup.images.items():
+        former = FormerImage.of(backup, disk, image)
+        for path in [*filter(former.may_be_at, former.locations(backup, options.into))][:1]:
+            yield (
+                f'{path} may have newer data of disk "{disk}" than the backup. To keep it, use'
+                " `pyiscsi-target backups restore-server` instead."
+            )
+
+
+class _ImageRestore:
     """Chooses a backup, and writes its images to the temporary directory `new`."""
 
     def __init__(
@@ -141,14 +150,13 @@ class ImageRestore:
         options: RestoreOptions,
         file_system: FileSystem,
         space: SpacePlan,
-        configure: Configure,
         inform: Inform,
         progress: Progress,
     ) -> None:
         self._new, self._options, self._file_system = new, options, file_system
         self._inform, self._progress = inform, progress
         self._inspector = Inspector(inform, progress)
-        self._space, self._configure = space, configure
+        self._space = space
         self._formats: dict[str, ImageFormat] = {}
 
     def best_of(self, candidates: Sequence[Candidate]) -> Restored:
@@ -172,11 +180,6 @@ class ImageRestore:
             problems_text = "; ".join(result.problems)
             raise ExpectedError(f"{best.backup.path}: no disk is intact: {problems_text}")
         return result
-
-    def plan(self, candidate: Candidate) -> Restored:
-        """Check that a candidate fits, without reading its images. Raises ExpectedError."""
-        self._prepare(candidate, self._inform)
-        return self._result(candidate, [candidate])
 
     def _problems(self, candidate: Candidate) -> list[str]:
         known = self._inspector.known_problems
@@ -203,13 +206,17 @@ class ImageRestore:
             for image in candidate.images
             if not self._inspector.known_problems(image)
         }
-        return Restored(chosen, disks, problems, newer, self._formats)
+        return Restored(chosen, disks, problems, newer)
 
     def _prepare(self, candidate: Candidate, inform: Inform) -> dict[str, NewImage]:
         """Choose the formats and check the space. Returns the image to create for each disk."""
         images = candidate.backup.images
         self._formats = {name: self._usual_format(image) for name, image in images.items()}
-        wanted = dict(self._new_images(candidate.images, inform))
+        original = self._options.original_format
+        new = new_images(
+            candidate.images, self._file_system, self._space, inform, original_format=original
+        )
+        wanted = {image.disk: one for image, one in zip(candidate.images, new, strict=True)}
         copies = [(one, wanted[one.disk]) for one in candidate.images if self._is_wanted(one)]
         require_space(self._space, copies)
         self._formats |= {name: one.format for name, one in wanted.items()}
@@ -226,7 +233,10 @@ class ImageRestore:
             messages.append((level, text))
 
         wanted = self._prepare(candidate, note)
-        disks = self._configure(backup, self._formats, note).disks
+        config = _write_small_files(self._new, options, backup, self._formats, note)
+        disks = config.disks
+        for text in _cautions(backup, config, options):
+            note(logging.WARNING, text)
         total_bytes, done_bytes = sum(image.entry.size_bytes for image in candidate.images), 0
         for image in candidate.images:
             if image.disk not in disks:
@@ -265,32 +275,6 @@ class ImageRestore:
     def _usual_format(self, image: Image) -> ImageFormat:
         name = image.entry.original_format if self._options.original_format else "raw"
         return ImageFormat[name.upper()]
-
-    def _new_images(
-        self, images: Sequence[Image], inform: Inform
-    ) -> Iterator[tuple[str, NewImage]]:
-        """Yield the image to create for each disk: a dynamic VHDX if a raw one does not fit."""
-        # Without sparse files, each raw image takes space from the next.
-        taken_bytes = self._space.reserves.get(self._file_system.device, 0)
-        for image in images:
-            size_bytes, image_format = image.entry.size_bytes, self._usual_format(image)
-            kind = ImageKind.FIXED if image.entry.fixed else ImageKind.DYNAMIC
-            if image_format is ImageFormat.RAW:
-                if self._file_system.fits_raw(size_bytes, taken_bytes):
-                    taken_bytes += size_bytes
-                else:
-                    inform(logging.WARNING, self._explain_vhdx(image))
-                    image_format, kind = ImageFormat.VHDX, ImageKind.DYNAMIC
-            yield image.disk, NewImage(image_format, kind, size_bytes)
-
-    def _explain_vhdx(self, image: Image) -> str:
-        """Return why a disk becomes a VHDX image. Raises ExpectedError if it is too large."""
-        size, into = format_size(image.entry.size_bytes), self._options.into
-        problem = f'disk "{image.disk}": a raw image of {size} does not fit in {into}'
-        if image.entry.size_bytes > DISK_BYTES_MAX:
-            remedy = "restore to a file system such as XFS, or select the other disks with --disk"
-            raise ExpectedError(f"{problem}, and VHDX is limited to 64 TiB; {remedy}")
-        return f"{problem}, so it becomes a dynamic VHDX image"
 
 
 # The target directory

@@ -54,7 +54,8 @@ def _number(keys: Sequence[str], document: str, store: StateStore) -> dict[str, 
     for key in keys:
         if key not in numbers:
             numbers[key] = next(free)
-    if numbers != stored:
+    # An empty server keeps them for the reservations, in case only the config was lost.
+    if numbers and numbers != stored:
         store.save(document, {"numbers": numbers})
     return numbers
 

@@ -1,113 +1,216 @@
 """Adds disks from a backup to a server: a deleted disk, a copy, or all disks of a lost server.
 
-The images are written to a temporary directory next to the other images. One edit of the config
-then adds everything, so a recovery that is interrupted has added nothing and can be repeated.
+Each image is written to a temporary directory inside its final one. One edit of the config then
+adds everything, so a recovery that is interrupted has added nothing and can be repeated.
 """
 
 import logging
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ....backup.destination import UNFINISHED, Backup, Image, is_backup, local_directory, locked
-from ....backup.manifest import DISKS
 from ....backup.output_file import FileSystem
+from ....backup.restore.extraction import extracted, new_images, require_space
+from ....backup.restore.recovery import Content, Inspector
 from ....backup.restore.saved_config import UNIQUE_KEYS, SavedConfig, Table
-from ....backup.restore.selection import Candidate, most_complete
-from ....backup.restore.server import ImageRestore, Restored, RestoreOptions
+from ....backup.restore.survivors import FormerImage, Survivor
 from ....backup.verification import Progress, problems_of
 from ....config.create import numbers
 from ....config.edit import ConfigEdit, add_disk
-from ....config.model import Config
 from ....config.pipe import base_dir_of
+from ....config.values import format_size
 from ....disks.detached import announce_new_image, take_announcement
 from ....disks.reserves import least_reserves
 from ....state.store import StateStore, require_state_dir
+from ....storage.create import NewImage
 from ....storage.directories import nearest_existing
+from ....storage.dirty_bitmap import BLOCK_BYTES
 from ....storage.file.allocation import space_used
 from ....storage.file.durability import sync_directory
 from ....storage.file.errors import open_error
 from ....storage.file.new_file import TEMPORARY_PREFIX
-from ....storage.formats import ImageFormat
+from ....storage.formats import ImageFormat, format_of
+from ....storage.images.orphans import parents_of
 from ....storage.open import require_creatable
+from ....storage.schemes import is_in_ceph
 from ....storage.space import SpacePlan
 from ....util.errors import ExpectedError
 from ....util.files import LONG_RETRY_S, discard, remove_tree, rename
 from ....util.permissions import make_directories_for
 from ....util.times import local_datetime
 from ...control import Json
+from ...hosting.grants import Needs
 from ...jobs.backup_client import server_reserves
 from ..configs import relative_path
-from ..context import ActionContext, Inform, Outcome
-from ..disks.new_disk import directories_for_new_images, take_name
+from ..context import ActionContext, Outcome
+from ..disks.new_disk import take_name
 from ..locks import Lock, backups_lock
 
 
 @dataclass(frozen=True, slots=True)
+class Plan:
+    """Where each disk comes from. The keys are the names in `saved`, the config of `backup`."""
+
+    backup: Backup
+    saved: SavedConfig
+    copies: dict[str, Image] = field(default_factory=dict)
+    directories: dict[str, Path] = field(default_factory=dict)  # to which the copies are written
+    kept: dict[str, Survivor] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)  # what is missing or damaged in the result
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """The copy to restore a disk from, if any, with entries for a `Plan`."""
+
+    copy: Image | None
+    notes: list[str]
+    problems: list[str]
+
+
+def choose_copy(
+    copies: Sequence[Image], inspector: Inspector, context: ActionContext, *, damaged: bool = False
+) -> Choice:
+    """Select the first copy that may be intact, or else with `damaged`, that may have any data.
+
+    A command reads a copy with recorded damage, because it may recover all of its data. The web UI
+    must restore what it has previewed without reading, so it prefers the others.
+    """
+    intact, problems = [one for one in copies if not inspector.known_problems(one)], []
+    chosen = min(intact, key=lambda one: context.from_web_ui and not one.is_good, default=None)
+    if chosen is None and copies:
+        chosen = next((one for one in copies if damaged and not inspector.is_lost(one)), None)
+        problems = [*inspector.known_problems(chosen or copies[0])]
+        problems += (
+            [] if damaged else ["damaged and incomplete disks are restored only with --damaged"]
+        )
+    notes = [
+        f"{one.backup.path}: skipped, because {problem}"
+        for one in (copies[: copies.index(chosen)] if chosen else ())
+        for problem in inspector.known_problems(one) or problems_of(one)
+    ]
+    return Choice(chosen, notes, problems)
+
+
+def old_directory(
+    former: FormerImage, backup: Backup, config: Path, permitted: Iterable[Path]
+) -> Path | None:
+    """Return the one of the `permitted` directories that had a disk's image. Blocking."""
+    by_real_path = {os.path.realpath(one): one for one in permitted}
+    old = (
+        os.path.realpath(one.parent) for one in former.locations(backup, config.absolute().parent)
+    )
+    return next((by_real_path[one] for one in old if one in by_real_path), None)
+
+
+def local_time(time_s: float) -> str:
+    return f"{local_datetime(time_s):%Y-%m-%d %H:%M:%S %Z}"
+
+
+@dataclass(frozen=True, slots=True)
+class _Staged:
+    """A copy that is written to a temporary `file`, and later moved to `directory`."""
+
+    copy: Image
+    image: NewImage
+    directory: Path
+    file: Path
+    space: SpacePlan
+
+
+@dataclass(frozen=True, slots=True)
 class Additions:
-    """An edit that adds restored disks. `files` is closed when it has ended."""
+    """An edit that adds recovered disks. `files` is closed when it has ended."""
 
     context: ActionContext
     edit: ConfigEdit
-    saved: SavedConfig
-    restored: Restored
+    plan: Plan
     files: ExitStack
-    _directory: Path
-    _moves: dict[str, tuple[Image, Path, Json | None]]  # by new name, with the identity to adopt
+    _staged: Mapping[str, _Staged]
+    _moves: dict[Path, Path] = field(default_factory=dict)  # the temporary file of each new image
+    _states: dict[str, Json | None] = field(default_factory=dict)  # by new name; see `set_state`
+    sources: dict[str, str] = field(default_factory=dict)  # by new name, for the preview
 
-    def add_disk(self, image: Image, name: str, table: Table, state: Json | None) -> Path:
-        """Add a disk with the settings in `table`, and return the path of its image.
+    def add_disk(self, disk: str, name: str, table: Table) -> Path:
+        """Add the plan's `disk` with the settings in `table`, and return the path of its image."""
+        keys = {key: one for key, one in table.items() if key not in ("path", "block_size")}
+        block_size = table.get("block_size", 512)
+        if (kept := self.plan.kept.get(disk)) is not None:
+            path, image_format = kept.path, kept.format
+            # A parent in another directory must be permitted.
+            if parent := next((it for it in parents_of(path) if it.parent != path.parent), None):
+                keys["differencing_of"] = relative_path(parent, self.context.file)
+            modified = f", last modified {local_time(kept.modified_s)}" if kept.modified_s else ""
+            self.sources[name] = f"its existing image {path}{modified}"
+        else:
+            staged = self._staged[disk]
+            entry, image_format = staged.copy.entry, staged.image.format
+            path = self._unused_path(staged.directory, name, image_format)
+            block_size, self._moves[path] = staged.image.sector_bytes, staged.file
+            if image_format is not ImageFormat.RAW and entry.physical_block_size is not None:
+                keys["physical_block_size"] = entry.physical_block_size
+            if entry.fixed and not entry.thin:
+                keys["thin"] = False
+            is_sparse = not entry.fixed and entry.whole_digest is None
+            most_bytes = min(
+                entry.size_bytes, entry.records * BLOCK_BYTES if is_sparse else 1 << 63
+            )
+            self.sources[name] = (
+                f"the backup of {local_time(staged.copy.manifest.time_s)}, as {path} with up to"
+                f" {format_size(most_bytes)} of data"
+            )
+        # The data of a raw disk may look like an image.
+        is_evident = image_format is format_of(path) and image_format is not ImageFormat.RAW
+        is_file = not is_in_ceph(str(path))
+        add_disk(
+            self.edit.document,
+            name,
+            relative_path(path, self.context.file) if is_file else str(path),
+            block_size,
+            image_format.name.lower() if is_file and not is_evident else None,
+            other_keys=keys,
+        )
+        return path
+
+    def set_state(self, disk: str, name: str, state: Json | None) -> None:
+        """Give the disk `name` the identity that the plan's `disk` has in the backup.
 
         `state` has the optional arguments of `adopt_identity`, or is None for a new identity.
         """
-        image_format, entry = self.restored.formats[image.disk], image.entry
-        path = self._unused_path(name, image_format)
-        keys = {key: one for key, one in table.items() if key not in ("path", "block_size")}
-        if image_format is not ImageFormat.RAW and entry.physical_block_size is not None:
-            keys["physical_block_size"] = entry.physical_block_size
-        if entry.fixed and not entry.thin:
-            keys["thin"] = False
         if state is None:
-            keys = {key: one for key, one in keys.items() if key not in UNIQUE_KEYS}
-        elif (identity := self.saved.identities.get(image.disk)) is None:
+            for key in UNIQUE_KEYS:
+                self.edit.document["disks"][name].pop(key, None)
+        elif (identity := self.plan.saved.identities.get(disk)) is None:
             text = f'The backup has no record of the WWN of disk "{name}", so it gets a new one.'
             self.context.inform(logging.WARNING, text)
             state = None
         else:
             state = {**state, "identity": identity}
-        add_disk(
-            self.edit.document,
-            name,
-            relative_path(path, self.context.file),
-            table.get("block_size", 512),
-            "raw" if image_format is ImageFormat.RAW else None,  # its data may look like an image
-            other_keys=keys,
-        )
-        self._moves[name] = image, path, state
-        return path
+        self._states[name] = state
 
-    def _unused_path(self, name: str, image_format: ImageFormat) -> Path:
-        paths = (self._directory / f"{name}{one}{image_format.value}" for one in numbers())
-        used = {disk.path for disk in self.edit.config.disks.values()}
-        used |= {str(path) for _, path, _ in self._moves.values()}
+    def _unused_path(self, directory: Path, name: str, image_format: ImageFormat) -> Path:
+        paths = (directory / f"{name}{one}{image_format.value}" for one in numbers())
+        used = {disk.path for disk in self.edit.config.disks.values()} | {*map(str, self._moves)}
         while os.path.lexists(path := next(paths)) or str(path) in used:
-            text = f"{path} already exists and is not replaced. It may have newer data."
-            self.context.inform(logging.WARNING, text)
+            self.context.inform(logging.WARNING, f"{path} already exists and is not replaced.")
         return path
 
-    def commit(self, staged: Path, undo: ExitStack) -> None:
-        """Move the images out of `staged`, and store the identities. A dry run only checks."""
+    def commit(self, undo: ExitStack) -> None:
+        """Move the new images into place, and store the identities. A dry run only checks."""
         context, config = self.context, self.edit.config
-        for name, (image, path, state) in self._moves.items():
-            if not context.dry_run:
-                suffix = self.restored.formats[image.disk].value
-                rename(staged / DISKS / f"{image.disk}{suffix}", path, LONG_RETRY_S)
-                undo.callback(discard, path)
-                sync_directory(path.parent)
-                announce_new_image(path, config.server.state_dir)
-                undo.callback(take_announcement, path, config.server.state_dir)
+        for path, staged in () if context.dry_run else self._moves.items():
+            # Before the rename, so that a repeated recovery never takes it for a survivor
+            announce_new_image(staged, config.server.state_dir)
+            undo.callback(take_announcement, staged, config.server.state_dir)
+            rename(staged, path, LONG_RETRY_S)
+            undo.callback(discard, path)
+            undo.callback(take_announcement, path, config.server.state_dir)
+            sync_directory(path.parent)
+        for name, state in self._states.items():
             if state is None:
                 take_name(context, config, name)
             else:
@@ -121,95 +224,170 @@ def source_lock(folder: str) -> Lock:
 
 
 class Recovery:
-    """Restores the best of several backups. `add` edits the config, and describes the result."""
+    """Carries out a plan, and makes a new one whenever a copy turns out to be damaged.
+
+    `add` edits the config, and describes the result. `named` is as in `ActionContext.apply`.
+    """
 
     def __init__(
-        self, context: ActionContext, add: Callable[[Additions], Outcome], *, damaged: bool
+        self,
+        context: ActionContext,
+        plan: Callable[[Inspector], Plan],
+        add: Callable[[Additions], Outcome],
+        named: Needs | None = None,
     ) -> None:
-        self._context, self._add, self._damaged = context, add, damaged
+        self._context, self._plan, self._add, self._named = context, plan, add, named or {}
         self._config = context.load()
-        self._directory = directories_for_new_images(self._config, context.file)[0]
-        self._staged = self._directory / f"{TEMPORARY_PREFIX}{context.file.stem}" / UNFINISHED
+        self._inspector = Inspector(context.inform, lambda done, total: None)
+        self._written: dict[str, _Staged] = {}
+        self._locked: set[Path] = set()
 
-    def run(self, candidates: Sequence[Candidate]) -> Outcome:
-        """Restore, or preview that in a dry run. Raises ExpectedError."""
-        context, likely = self._context, most_complete(candidates)
-        for one in candidates:
-            one.backup.verification.stores = "nothing" if context.dry_run else "damage"
+    def run(self, backups: Iterable[Backup]) -> Outcome:
+        """Recover from these backups, or preview that in a dry run. Raises ExpectedError."""
+        context = self._context
+        for backup in backups:
+            backup.verification.stores = "nothing" if context.dry_run else "damage"
+        plan = self._plan(self._inspector)
         if context.dry_run and context.from_web_ui:  # it cannot wait for the images to be read
-            problems = (text for image in likely.images for text in problems_of(image))
-            for problem in (*likely.gaps, *problems):
+            damage = (text for image in plan.copies.values() for text in problems_of(image))
+            for problem in dict.fromkeys((*plan.problems, *damage)):
                 context.explain(f"In this backup, {problem}")
-            return self._commit(context, self._images(context).plan(likely))
+            return self._commit(context, plan, self._prepare(plan, context))
         quiet = replace(context, dry_run=True, inform=lambda level, text: None)
-        self._commit(quiet, self._images(quiet).plan(likely))  # fail before reading for hours
-        previewed = {image.disk for image in likely.images if image.is_good}
-        with nullcontext() if context.dry_run else self._staging():
+        self._commit(quiet, plan, self._prepare(plan, quiet))  # fail before reading for hours
+        previewed = {image.path for image in plan.copies.values() if image.is_good}
+        with ExitStack() as staging:
             with context.progress("verifying" if context.dry_run else "copying") as progress:
-                restored = self._images(context, progress).best_of(candidates)
-            # The damage is now recorded, so the next preview can select an older backup.
-            if context.from_web_ui and not previewed.issubset(restored.disks):
-                why = "; ".join(restored.problems)
-                raise ExpectedError(f"{restored.backup}: nothing was restored: {why}")
-            return self._commit(context, restored)
+                while (damaged := self._write(plan, staging, progress)) is not None:
+                    # The damage is now recorded, so the next preview can select an older backup.
+                    if context.from_web_ui and damaged.image.path in previewed:
+                        why = "; ".join(damaged.problems)
+                        raise ExpectedError(
+                            f"{damaged.image.backup.path}: nothing was restored: {why}"
+                        )
+                    plan = self._plan(self._inspector)
+            return self._commit(context, plan, self._written)
 
-    def _images(self, context: ActionContext, progress: Progress = lambda *_: None) -> ImageRestore:
-        def configure(backup: Backup, formats: Mapping[str, ImageFormat], _: Inform) -> Config:
-            if not context.dry_run:
-                make_directories_for(self._staged / DISKS, self._config.server.state_dir)
-            return SavedConfig.of(backup).config
+    def _prepare(self, plan: Plan, context: ActionContext) -> dict[str, _Staged]:
+        """Choose the formats of the copies that are not written yet, and check that they fit."""
+        drives: dict[int, dict[str, Path]] = {}
+        for disk in [disk for disk in plan.copies if disk not in self._written]:
+            directory = plan.directories[disk]
+            require_creatable(directory / disk, base_dir_of(context.file))
+            drives.setdefault(nearest_existing(directory).stat().st_dev, {})[disk] = directory
+        staged = {}
+        for device, disks in drives.items():
+            first, copies = next(iter(disks.values())), [plan.copies[disk] for disk in disks]
+            file = first / "image"
+            reserves = {**least_reserves(file), **server_reserves(self._config, file)}
+            for directory in {*disks.values()} - self._locked:
+                with suppress(OSError, KeyError):  # a real run deletes what an earlier one has left
+                    leftovers = filter(Path.is_file, self._temporary(directory).rglob("*"))
+                    reserves[device] -= sum(space_used(one, one.stat()) for one in leftovers)
+            space = SpacePlan(first, "the restored disks", reserves)
+            file_system = FileSystem.probe(nearest_existing(first))
+            images = [*new_images(copies, file_system, space, context.inform, original_format=True)]
+            require_space(space, [*zip(copies, images, strict=True)])
+            for (disk, directory), copy, image in zip(disks.items(), copies, images, strict=True):
+                block_size = copy.entry.block_size or plan.saved.config.disks[disk].block_size
+                file = self._temporary(directory) / f"{disk}{image.format.value}"
+                sized = replace(image, sector_bytes=block_size)
+                staged[disk] = _Staged(copy, sized, directory, file, space)
+        return staged
 
-        directory, image = self._directory, self._directory / DISKS
-        require_creatable(image, base_dir_of(context.file))
-        file_system = FileSystem.probe(nearest_existing(directory))
-        reserves = {**least_reserves(image), **server_reserves(self._config, image)}
-        with suppress(OSError, KeyError):  # a real run deletes what an interrupted one has left
-            leftovers = (self._staged / DISKS).iterdir()
-            reserves[file_system.device] -= sum(space_used(one, one.stat()) for one in leftovers)
-        space = SpacePlan(directory, "the restored disks", reserves)
-        options = RestoreOptions(
-            directory, original_format=True, includes_damaged=self._damaged, dry_run=context.dry_run
-        )
-        return ImageRestore(
-            self._staged, options, file_system, space, configure, context.inform, progress
-        )
+    def _write(self, plan: Plan, staging: ExitStack, progress: Progress) -> Content | None:
+        """Write the copies that are still missing. Stops at new damage, and returns that copy."""
+        for disk, old in [*self._written.items()]:
+            if disk not in plan.copies or plan.copies[disk].path != old.copy.path:
+                del self._written[disk]
+                if not self._context.dry_run:
+                    discard(old.file)
+        pending, done_bytes = self._prepare(plan, self._context), 0
+        total_bytes = sum(one.copy.entry.size_bytes for one in pending.values())
+        for disk, staged in pending.items():
 
-    def _commit(self, context: ActionContext, restored: Restored) -> Outcome:
-        backup = restored.source.backup
-        assert backup.manifest is not None
-        made = f"{local_datetime(backup.manifest.time_s):%Y-%m-%d %H:%M %Z}"
-        context.explain(f"The backup of {made} will be verified and restored: {backup.path}")
-        saved = SavedConfig.of(backup)
+            def advance(position: int, size_bytes: int, before: int = done_bytes) -> None:
+                progress(before + position, total_bytes)
+
+            expected = self._verdict(staged.copy)
+            content = self._extract(staged, staging, advance)
+            self._written[disk] = staged
+            done_bytes += staged.copy.entry.size_bytes
+            if self._verdict(staged.copy) != expected:
+                return content
+            if content.recovery_warning:
+                self._context.inform(logging.WARNING, content.recovery_warning)
+        return None
+
+    def _verdict(self, copy: Image) -> tuple[list[str], bool]:
+        return self._inspector.known_problems(copy), self._inspector.is_lost(copy)
+
+    def _extract(self, staged: _Staged, staging: ExitStack, progress: Progress) -> Content:
+        if self._context.dry_run:
+            return self._inspector.read(staged.copy, progress)
+        if staged.directory not in self._locked:
+            staging.enter_context(self._staging(staged.file.parent))
+            self._locked.add(staged.directory)
+        inform, owner = self._context.inform, staged.file.parent
+        with extracted(
+            staged.copy, staged.file, staged.image, staged.space, inform, progress, owner=owner
+        ) as content:
+            self._inspector.add(content)
+        return content
+
+    def _commit(self, context: ActionContext, plan: Plan, staged: Mapping[str, _Staged]) -> Outcome:
+        if not context.dry_run:
+            self._create_state_dir()
         with ExitStack() as undo, ExitStack() as files, context.edit() as edit:
-            additions = Additions(context, edit, saved, restored, files, self._directory, {})
+            additions = Additions(context, edit, plan, files, staged)
             result = self._add(additions)
+            for note in plan.notes:
+                context.inform(logging.WARNING, note)
             if not context.dry_run:  # a detached disk must not lose its identity for nothing
-                replace(context, dry_run=True).apply(edit, "")
-            additions.commit(self._staged, undo)
+                replace(context, dry_run=True).apply(edit, "", named=self._named)
+            additions.commit(undo)
             try:
-                outcome = context.apply(edit, result.lines[0])
+                outcome = context.apply(edit, result.lines[0], named=self._named)
             except KeyboardInterrupt:  # the server may be serving the images already
                 undo.pop_all()
                 raise
             undo.pop_all()
         if not context.dry_run:
             outcome = replace(outcome, lines=(*outcome.lines, *result.lines[1:]))
-        errors = (f"{backup.path}: {problem}" for problem in restored.problems)
-        outcome = replace(outcome, errors=(*errors, *outcome.errors))
-        return outcome.with_result(backup=str(backup.path), **result.result)
+        errors = (f"{plan.backup.path}: {problem}" for problem in dict.fromkeys(plan.problems))
+        changes = tuple(_with_source(one, additions.sources) for one in outcome.changes)
+        outcome = replace(outcome, errors=(*errors, *outcome.errors), changes=changes)
+        return outcome.with_result(backup=str(plan.backup.path), **result.result)
 
-    @contextmanager
-    def _staging(self) -> Iterator[None]:
-        """Lock the temporary directory, which removes what an interrupted recovery has left."""
-        state_dir, directory = self._config.server.state_dir, self._staged.parent
+    def _temporary(self, directory: Path) -> Path:
+        return directory / f"{TEMPORARY_PREFIX}{self._context.file.stem}" / UNFINISHED
+
+    def _create_state_dir(self) -> None:
+        state_dir = self._config.server.state_dir
         if not state_dir.is_dir():  # the first server must find the identities
             base_dir = base_dir_of(self._context.file)
             require_state_dir(state_dir, base_dir, is_first_start=not self._config.disks)
             StateStore(state_dir).close()
+
+    @contextmanager
+    def _staging(self, temporary: Path) -> Iterator[None]:
+        """Lock a temporary directory, which removes what an interrupted recovery has left."""
+        self._create_state_dir()
+        state_dir, directory = self._config.server.state_dir, temporary.parent
         try:
             make_directories_for(directory, state_dir)
             with ExitStack() as cleanup, locked(directory):
                 cleanup.callback(remove_tree, directory)
+                make_directories_for(temporary, state_dir)
                 yield
         except OSError as error:
             raise open_error(error, str(directory)) from error
+
+
+def _with_source(change: Json, sources: Mapping[str, str]) -> Json:
+    """Add to the preview of a new disk where its data will come from."""
+    if change.get("kind") != "disk" or change["name"] not in sources:
+        return change
+    text = f"from {sources[change['name']]}"
+    description = [*change["description"], f"Its data will come {text}"]
+    return {**change, "details": [*change["details"], text], "description": description}

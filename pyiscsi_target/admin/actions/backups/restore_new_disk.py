@@ -5,19 +5,21 @@ from collections.abc import Sequence
 from functools import partial
 
 from ....backup.destination import Image
-from ....backup.restore.selection import Candidate
+from ....backup.restore.recovery import Inspector
+from ....backup.restore.saved_config import SavedConfig
+from ....backup.restore.survivors import FormerImage
 from ....config.edit import add_lun
 from ....config.load import config_error
 from ....disks.adoption import owner_of
 from ....disks.detached import recorded_images
 from ....disks.identity_record import seeds_of
 from ....state.store import StateReader
-from ....util.errors import ErrorKind
+from ....util.errors import ErrorKind, ExpectedError
 from ..context import ActionContext, Outcome
 from ..disks.luns import free_lun
 from ..disks.mappings import describe_mapping, explain_rescan
-from ..disks.new_disk import require_unused_name, warn_of_former_disk
-from .recovery import Additions, Recovery
+from ..disks.new_disk import directories_for_new_images, require_unused_name, warn_of_former_disk
+from .recovery import Additions, Plan, Recovery, choose_copy, old_directory
 
 _NOT_IN_COPIES = ("description", "read_only", "discard_on_exit")
 
@@ -26,27 +28,45 @@ def restore_new_disk(
     context: ActionContext, images: Sequence[Image], name: str, *, as_copy: bool, damaged: bool
 ) -> Outcome:
     """Add the disk `name` from the first intact one of `images`. Raises ExpectedError."""
-    candidates = [Candidate(one.backup, [one], []) for one in images if one.seed == images[0].seed]
+    copies = [one for one in images if one.seed == images[0].seed]
+    permitted = directories_for_new_images(context.load(), context.file)
+
+    def plan(inspector: Inspector) -> Plan:
+        choice = choose_copy(copies, inspector, context, damaged=damaged)
+        if (copy := choice.copy) is None:
+            why = "; ".join(choice.problems)
+            raise ExpectedError(f"{copies[0].backup.path}: no copy is intact: {why}")
+        former = FormerImage.of(copy.backup, copy.disk, copy)
+        directory = old_directory(former, copy.backup, context.file, permitted) or permitted[0]
+        return Plan(
+            copy.backup,
+            SavedConfig.of(copy.backup),
+            copies={copy.disk: copy},
+            directories={copy.disk: permitted[0] if as_copy else directory},
+            notes=choice.notes,
+            problems=choice.problems,
+        )
+
     add = partial(_add_copy if as_copy else _add_original, name=name)
-    outcome = Recovery(context, add, damaged=damaged).run(candidates)
+    outcome = Recovery(context, plan, add).run(one.backup for one in copies)
     explain_rescan(outcome, context)
     return outcome.with_result(disk=name)
 
 
 def _image(new: Additions, name: str) -> Image:
     require_unused_name(new.edit.config, new.context.file, name)
-    (image,) = new.restored.source.images
-    if left_out := new.saved.left_out_of("disks", image.disk):
+    (image,) = new.plan.copies.values()
+    if left_out := new.plan.saved.left_out_of("disks", image.disk):
         new.context.inform(logging.WARNING, f"These settings are left out: {', '.join(left_out)}")
     return image
 
 
 def _add_copy(new: Additions, name: str) -> Outcome:
     image = _image(new, name)
-    table = new.saved.tables["disks"][image.disk]
-    path = new.add_disk(
-        image, name, {key: table[key] for key in table if key not in _NOT_IN_COPIES}, None
-    )
+    table = new.plan.saved.tables["disks"][image.disk]
+    table = {key: one for key, one in table.items() if key not in _NOT_IN_COPIES}
+    path = new.add_disk(image.disk, name, table)
+    new.set_state(image.disk, name, None)
     new.context.inform(
         logging.WARNING,
         "The copy has a new WWN, but the same partition and file system IDs as the original. Map it"
@@ -58,21 +78,26 @@ def _add_copy(new: Additions, name: str) -> Outcome:
 
 def _add_original(new: Additions, name: str) -> Outcome:
     context, config, image = new.context, new.edit.config, _image(new, name)
-    identity, state = new.saved.identities.get(image.disk), StateReader(config.server.state_dir)
-    disk = new.saved.config.disks[image.disk]
+    identity, state = (
+        new.plan.saved.identities.get(image.disk),
+        StateReader(config.server.state_dir),
+    )
+    disk = new.plan.saved.config.disks[image.disk]
     if identity and (owner := owner_of(identity, disk, config.disks, state)):
         remedy = context.wording(cli="use --as-copy", web="restore a copy")
         message = f"already has the WWN of this backup; overwrite that disk, or {remedy}"
         raise config_error(context.file, ("disks", owner), message, ErrorKind.EXISTS)
+    seeds = seeds_of(state)
     for former in recorded_images(state.directory):
-        if identity and seeds_of(state)[former.name] == identity["seed"]:
+        if identity and seeds.get(former.name) == identity["seed"]:
             text = "this detached image of the disk is kept, and gets a new WWN"
             context.inform(logging.WARNING, f"{former.path}: {text}")
         elif former.name == name:
             warn_of_former_disk(context, config, name)
-    path = new.add_disk(image, name, new.saved.tables["disks"][image.disk], {})
+    path = new.add_disk(image.disk, name, new.plan.saved.tables["disks"][image.disk])
+    new.set_state(image.disk, name, {})
     mappings = []
-    for target, old in new.saved.config.targets.items():
+    for target, old in new.plan.saved.config.targets.items():
         luns = [lun for lun, mapped in old.luns.items() if mapped == image.disk]
         if luns and target in config.targets:
             wanted = None if luns[0] in config.targets[target].luns else luns[0]

@@ -1,19 +1,19 @@
 """The action that turns an empty server into the one that made a backup."""
 
 import logging
-from collections.abc import Iterator
-from contextlib import suppress
+import os
+from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
 import tomlkit
-from pydantic import Field, ValidationError
-from typing_extensions import TypedDict
+from pydantic import Field
 
-from ....backup.destination import Backup, local_directory
+from ....backup.destination import backups_in, is_backup, local_directory
 from ....backup.manifest import STATE
 from ....backup.restore.saved_config import small_file, state_document
-from ....backup.restore.selection import candidates_in, most_complete
+from ....backup.restore.survivors import SurvivingState
 from ....config.create import name_in, new_secret_file
 from ....config.edit import add_disk, add_target, remove_luns
 from ....config.messages import spell
@@ -21,16 +21,22 @@ from ....config.model import Config
 from ....disks.reservations import document_name
 from ....log import iso_time
 from ....server.identity.port_numbers import PORTS
-from ....util.errors import ErrorKind, ExpectedError, UsageError
+from ....storage.schemes import is_in_ceph
+from ....util.errors import ErrorKind, UsageError
 from ...control import Json
-from ...jobs.backup_report import current_seeds, known_destinations
-from ..action import Action, Button
+from ...control.command_line import command_line
+from ...hosting.grants import image_needs
+from ..action import Action, Button, FormField, Text
+from ..configs import listed
 from ..context import ActionContext, Outcome
+from ..disks.new_disk import fresh_name
+from ..disks.web_images import usable_directory, usable_image
 from ..locks import Lock
+from .after_recovery import old_jobs, remember_recovery, request_of
 from .backups import Folder
 from .recovery import Additions, Recovery, source_lock
-from .schedule import AddJob, AddSnapshotJob
-from .web_backups import is_permitted, require_permitted_backup
+from .recovery_sources import BACKUP, IMAGE, Choices, Sources
+from .web_backups import is_permitted, outside_config, require_permitted_backup
 
 _NEVER_AGAIN = (
     "The old server must never run again. A host that sees both servers would treat the old and the"
@@ -40,16 +46,21 @@ _NEVER_AGAIN = (
 
 
 class RestoreServer(Action):
-    """Restore a lost server from the newest intact backup in FOLDER. CONFIG must have no disks yet.
+    """Recover a lost server from FOLDER and from whatever has survived. CONFIG must be empty.
 
-    This restores the disks with their formats, serial numbers, WWNs and reservations, and the
-    targets with their access rules and CHAP secrets. The server may be running, and keeps its own
-    addresses, directories and web UI. The result lists the settings that were left out, and the
-    commands that resume the old jobs. The old server must never run again.
+    Each disk gets its newest intact data: its own image, if that has survived in a permitted
+    directory, or else its newest copy in FOLDER. If that is in doubt, nothing is changed, and the
+    error lists the choices. No existing image is overwritten. If FOLDER is a single backup, that is
+    used as given.
+
+    The disks keep their formats, serial numbers and WWNs, and the targets their access rules and
+    CHAP secrets. The server may be running, and keeps its own addresses, directories and web UI.
+    The result lists the settings that were left out, and the commands that resume the old jobs. The
+    old server must never run again.
     """
 
     command = "backups restore-server"
-    summary = "Restore a lost server's disks and targets into an empty config."
+    summary = "Recover a lost server, and keep the images that have survived."
     button = Button(
         "backup for empty server", "Restore this server", "Restore this server", "Restore"
     )
@@ -57,54 +68,188 @@ class RestoreServer(Action):
 
     action: Literal["restore-server"] = "restore-server"
     folder: Folder
+    copies: Annotated[
+        Literal["newest", "same-time"] | None,
+        Field(
+            description="If the newest copies of the disks are in different backups: use those, or"
+            " restore all disks from the newest complete backup."
+        ),
+        FormField("If the newest copies are in different backups", choices="recovery copies"),
+    ] = None
+    use: Annotated[
+        tuple[Text, ...],
+        Field(
+            description="DISK=image keeps the image that was found, DISK=PATH keeps this image or"
+            " device, and DISK=backup restores a copy instead. Can be repeated."
+        ),
+        FormField("Data", choices="recovery sources"),
+    ] = ()
+    directory: Annotated[
+        tuple[Text, ...],
+        Field(
+            description="DIR permits finding and restoring images there, like disk_folders."
+            " DISK=DIR selects the directory of one disk. Can be repeated."
+        ),
+        FormField("Directory", choices="recovery directories"),
+    ] = ()
     damaged: Annotated[
-        bool, Field(description="If no backup is intact, restore damaged disks too.")
+        bool, Field(description="If a disk has no intact copy, restore a damaged one.")
     ] = False
 
     def for_web_ui(self, context: ActionContext) -> Self:
-        """Also select one backup, so that no older one than the previewed one is restored."""
-        config, folder = context.load(), Path(self.folder)
-        if is_permitted(config, folder):
-            folder = _best_backup(local_directory(self.folder)).path
-        require_permitted_backup(config, folder, self.command)
-        return self.model_copy(update={"folder": str(folder)})
+        config, folder, choices = context.load(), Path(self.folder), self._choices(context)
+        is_destination = is_permitted(config, folder) and not is_backup(folder)
+        for backup in [one.path for one in backups_in(folder)] if is_destination else [folder]:
+            require_permitted_backup(config, backup, self.command)
+        for directory in (*choices.permitted, *choices.directories.values()):
+            usable_directory(config, context.file, str(directory))
+        for path in {*choices.use.values()} - {IMAGE, BACKUP}:
+            if is_in_ceph(path):
+                raise outside_config(path, self.command)
+            usable_image(config, context.file, path)
+        return self
 
     def locks(self, config: Config) -> list[Lock]:
         return [source_lock(self.folder)]
 
     def run(self, context: ActionContext) -> Outcome:
         _require_empty(context.load(), context.file)
-        candidates = candidates_in(local_directory(self.folder), (), context.inform)
-        return Recovery(context, _add_server, damaged=self.damaged).run(candidates)
+        choices = self._choices(context)
+        sources = Sources(context, local_directory(self.folder), choices)
+        files = [Path(one) for one in choices.use.values() if os.path.isabs(one)]
+        files += [one / "image" for one in (*choices.permitted, *choices.directories.values())]
+        named = {path: access for file in files for path, access in image_needs(file).items()}
+        add = partial(_add_server, state=sources.state)
+        return Recovery(context, sources.plan, add, named).run(sources.backups)
 
-
-def _best_backup(folder: Path) -> Backup:
-    return most_complete(candidates_in(folder, (), lambda level, text: None)).backup
+    def _choices(self, context: ActionContext) -> Choices:
+        use, directories, permitted = {}, {}, []
+        for text in self.use:
+            disk, _, source = text.partition("=")
+            if not (disk and source):
+                raise UsageError(f'--use "{text}": must be DISK=image, DISK=backup or DISK=PATH')
+            is_file = source not in (IMAGE, BACKUP) and not is_in_ceph(source)
+            use[disk] = os.path.abspath(os.path.expanduser(source)) if is_file else source
+        for text in self.directory:
+            disk, _, directory = text.partition("=")
+            if directory and os.path.basename(disk) == disk:
+                directories[disk] = local_directory(directory)
+            else:
+                permitted.append(local_directory(text))
+        for path in () if context.from_web_ui else (*permitted, *directories.values()):
+            if not os.path.isdir(path):  # a misspelled one would hide the images that have survived
+                raise UsageError(f"{path}: no such directory").of_kind(ErrorKind.NOT_FOUND)
+        return Choices(self.copies, use, directories, permitted, self.damaged)
 
 
 def _require_empty(config: Config, file: Path) -> None:
     if config.disks or config.targets:
+        parts = [f'disk "{name}"' for name in config.disks] + [
+            f"target {it}" for it in config.targets
+        ]
         raise UsageError(
-            f"{file}: already has disks or targets, but a server can be restored only into an empty"
-            " config; remove them, or restore single disks"
+            f"{file}: already has {listed(parts)}, but a server can be restored only into an empty"
+            " config; remove them first, or restore single disks with `backups restore`"
         ).of_kind(ErrorKind.EXISTS)
 
 
-def _add_server(new: Additions) -> Outcome:
-    context, document, saved = new.context, new.edit.document, new.saved
-    backup = new.restored.source.backup
+def _add_server(new: Additions, state: SurvivingState) -> Outcome:
+    context, plan = new.context, new.plan
     _require_empty(new.edit.config, context.file)
+    context.inform(logging.WARNING, _NEVER_AGAIN)
+    names = _names(new, state)
+    sources = dict(_add_disks(new, names, state))
+    left_out = _add_targets(new, names)
+    if plan.kept and plan.copies:
+        context.inform(
+            logging.WARNING,
+            "The images that have survived are newer than the restored copies. If a database spans"
+            " both, restore all of its disks from one point in time instead"
+            + context.wording(cli=" (--copies same-time).", web="."),
+        )
+    if left_out:
+        text = f"These settings of the old server are left out: {', '.join(sorted(left_out))}"
+        context.inform(logging.WARNING, text)
+    lines = [f"Restored the disks and targets with the config of {plan.backup.path}."]
+    lines += [f'Disk "{name}" has the data of {text}.' for name, text in new.sources.items()]
+    jobs = [*old_jobs(plan.backup, new.edit.config, names)]
+    had_notifications = not {"notifications", "server.on_problem"}.isdisjoint(left_out)
+    if not context.from_web_ui:  # the Overview offers them
+        lines += [f"To resume an old job, run: {job.command_line(context.file)}" for job in jobs]
+        if had_notifications and not new.edit.config.notifications:
+            command = command_line("notification", "add", "--help")
+            lines.append(f"The old server's notifications are not restored. See: {command}")
+    if not jobs:
+        lines.append("The backup lists no jobs. Schedule backups for the restored server.")
+    if not context.dry_run:
+        remember = partial(remember_recovery, new.edit.config, plan.backup, jobs, had_notifications)
+        new.files.push(lambda error, *_: None if error else remember())
+    facts = {"disks": [*sources], "sources": sources, "left_out": left_out}
+    return Outcome(tuple(lines), result={**facts, "jobs": [*map(request_of, jobs)]})
+
+
+def _names(new: Additions, state: SurvivingState) -> dict[str, str]:
+    """Return the name of each disk of the backup. A surviving state knows of later renames."""
+    plan, disks = new.plan, new.plan.saved.tables["disks"]
+    known = {
+        disk: state.name_of(plan.backup.seeds.get(disk), plan.kept.get(disk)) for disk in disks
+    }
+    names = {disk: name for disk, name in known.items() if name is not None}
+    taken = {*names.values()}
+    for disk in [disk for disk in disks if disk not in names]:
+        names[disk] = fresh_name(disk, taken | {*disks}) if disk in taken else disk
+    for disk, name in names.items():
+        if name != disk:
+            new.context.inform(logging.INFO, f'Disk "{disk}" of the backup is now named "{name}".')
+    return names
+
+
+def _add_disks(
+    new: Additions, names: Mapping[str, str], state: SurvivingState
+) -> Iterator[tuple[str, Json]]:
+    """Add the disks with their state, and yield where the data of each comes from."""
+    plan, backup = new.plan, new.plan.backup
+    has_state = any(map(state.name_of, backup.seeds.values()))
+    ports = None if has_state else (state_document(backup, PORTS) or {}).get("numbers")
+    for disk, table in plan.saved.tables["disks"].items():
+        name, seed = names[disk], backup.seeds.get(disk)
+        source: Json
+        if (copy := plan.copies.get(disk)) is not None:
+            path, time_s = new.add_disk(disk, name, table), copy.manifest.time_s
+            reservations = state.reservations(seed) or state_document(backup, document_name(disk))
+            new.set_state(disk, name, {"reservations": reservations, "ports": ports})
+            source = {"kind": BACKUP, "backup": str(copy.backup.path), "time": iso_time(time_s)}
+        elif (kept := plan.kept.get(disk)) is not None:
+            path, modified_s = new.add_disk(disk, name, table), kept.modified_s
+            if state.name_of(seed, kept) != name or not state.describes(name, kept):
+                # With the backup's reservations, a node that was fenced since would regain its key.
+                new.set_state(disk, name, {"ports": ports})
+            if kept.doubt:
+                new.context.inform(logging.WARNING, f"{path} is used, although it {kept.doubt}.")
+            source = {"kind": IMAGE, "backup": None, "time": modified_s and iso_time(modified_s)}
+        else:
+            if table["path"] == "ram:":
+                add_disk(new.edit.document, name, "ram:", 512, other_keys=table)
+            continue
+        ports = None
+        yield name, {**source, "path": str(path)}
+
+
+def _add_targets(new: Additions, names: Mapping[str, str]) -> list[str]:
+    """Add the targets and the server's settings. Returns the keys that were left out."""
+    context, document, saved = new.context, new.edit.document, new.plan.saved
     secret_files: dict[str, str] = {}
 
     def converted(value: Any, key: str = "") -> Any:
         """Return a value for the config, with inline tables and with copies of its secrets."""
         if key == "secret_file" and value not in secret_files:
-            secret = small_file(backup, value)
+            secret = small_file(new.plan.backup, value)
             file = new_secret_file(context.file, secret, dry_run=context.dry_run)
             secret_files[value] = name_in(context.file, new.files.enter_context(file))
         if isinstance(value, dict):
             table = tomlkit.inline_table()
-            table.update({name: converted(one, name) for name, one in value.items()})
+            for name, one in value.items():
+                table[name] = names[one] if key == "luns" else converted(one, name)
             return table
         if isinstance(value, list):
             array = tomlkit.array()
@@ -112,85 +257,16 @@ def _add_server(new: Additions) -> Outcome:
             return array.multiline(multiline=True)
         return secret_files[value] if key == "secret_file" else value
 
-    images, ports = backup.images, (state_document(backup, PORTS) or {}).get("numbers")
-    for name, table in saved.tables["disks"].items():
-        if name in new.restored.disks:
-            reservations = state_document(backup, document_name(name))
-            new.add_disk(images[name], name, table, {"reservations": reservations, "ports": ports})
-            ports = None
-        elif table["path"] == "ram:":
-            add_disk(document, name, "ram:", 512, other_keys=table)
     for key, value in saved.tables["server"].items():
         document.setdefault("server", tomlkit.table())[key] = converted(value)
     for name, table in saved.tables["targets"].items():
         add_target(document, name, ())
-        document["targets"][name].update({key: converted(one) for key, one in table.items()})
+        document["targets"][name].update({key: converted(one, key) for key, one in table.items()})
     own = document.unwrap().get("server", {}) | {"state_dir": STATE}
     same: dict[object, object] = {("server", key): value for key, value in own.items()}
     left_out = [spell(key) for key, value in saved.left_out.items() if same.get(key) != value]
-    for name in saved.tables["disks"].keys() - document.get("disks", {}).keys():
+    for name in {*names.values()} - document.get("disks", {}).keys():
         for target in saved.config.targets:
             remove_luns(document, target, name)
         left_out.append(f"disks.{name}")
-    if left_out:
-        text = f"These settings of the old server are left out: {', '.join(sorted(left_out))}"
-        context.inform(logging.WARNING, text)
-    context.inform(logging.WARNING, _NEVER_AGAIN)
-    jobs = [*old_jobs(backup, new.edit.config)]
-    lines = [f"Restored the disks and targets from {backup.path}."]
-    if not context.from_web_ui:  # the Overview offers them
-        lines += [f"To resume an old job, run: {job.command_line(context.file)}" for job in jobs]
-    if not jobs:
-        lines.append("The backup lists no jobs. Schedule backups for the restored server.")
-    facts = {"disks": [*new.restored.disks], "left_out": left_out, "jobs": [*map(_request, jobs)]}
-    return Outcome(tuple(lines), result=facts)
-
-
-def old_jobs(backup: Backup, config: Config) -> Iterator[AddJob | AddSnapshotJob]:
-    """Yield an action for each job of a backup's server that the config does not have."""
-    destinations = {str(job.destination) for job in config.backup_jobs.values()}
-    for name, job in backup.manifest.jobs.items() if backup.manifest else ():
-        keys = {**job, "name": name}
-        with suppress(ValidationError, KeyError):
-            if name in config.jobs:
-                continue
-            if "disks" in keys:
-                yield AddSnapshotJob(every=keys.pop("every_hours"), **keys)
-            elif (folder := keys.pop("destination") or str(backup.path.parent)) not in destinations:
-                yield AddJob(folder=folder, **keys)
-
-
-def _request(job: Action) -> Json:
-    return job.model_dump(mode="json", by_alias=True)
-
-
-class FoundBackup(TypedDict):
-    """The backup to restore from a `folder` to which this server has never backed up."""
-
-    folder: str
-    time: str
-    host: str
-    disks: list[str]
-    jobs: list[Json]
-    """If this server has those disks, the requests that resume the old server's jobs."""
-
-
-def found_backups(config: Config) -> Iterator[FoundBackup]:
-    """Search `backup_folder` and its subdirectories for another server's backups. Blocking."""
-    root, known = config.server.backup_folder, known_destinations(config)
-    folders = [] if root is None else [root]
-    with suppress(OSError):
-        folders += [one for root in folders for one in sorted(root.iterdir()) if one.is_dir()]
-    for folder in folders:
-        with suppress(ExpectedError):
-            if is_permitted(config, folder) and not (folder in known and known[folder].times_s):
-                backup = _best_backup(folder)
-                assert backup.manifest is not None
-                is_restored = {*backup.seeds.values()} & {*current_seeds(config).values()}
-                yield {
-                    "folder": str(folder),
-                    "time": iso_time(backup.manifest.time_s),
-                    "host": backup.manifest.host,
-                    "disks": [*backup.images],
-                    "jobs": [*map(_request, old_jobs(backup, config))] if is_restored else [],
-                }
+    return left_out

@@ -43,7 +43,13 @@ def restore(lab, disk, *options, status=0):
     return run("backups", "restore", lab.config, lab.destination, disk, *options, status=status)
 
 
+def lose_images(lab):
+    for image in lab.directory.glob("*.img"):
+        image.unlink()
+
+
 def restore_server(lab, config, *options, status=0):
+    lose_images(lab)
     return run("backups", "restore-server", config, lab.destination, *options, status=status)
 
 
@@ -197,6 +203,7 @@ def test_a_backup_cannot_set_a_program_a_path_or_a_cluster(lab, empty):
     more = '[disks.c]\npath = "rbd:x/y"\n[notifications.n]\nsecret_file = "/x"\n'
     edit_backup(lab, "[disks.b]", f"{more}[disks.b]")
     before = load_config(empty).server
+    lose_images(lab)
     outcome = RestoreServer(folder=str(lab.destination)).run(ActionContext(empty))
     assert {*outcome.result["left_out"]} >= {
         *("server.on_problem", "server.disk_folders", "server.ceph_conf", "server.future"),
@@ -255,6 +262,7 @@ def test_an_interrupted_recovery_can_be_repeated_and_leaves_the_backup_as_it_was
             raise KeyboardInterrupt
         calls.append(original(*arguments))
 
+    lose_images(lab)
     before, calls, original = files_in(lab.destination), [], getattr(recovery, step)
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
         patch.setattr(recovery, step, interrupt_second_call)
@@ -272,6 +280,7 @@ def test_an_interrupted_recovery_can_be_repeated_and_leaves_the_backup_as_it_was
 
 
 def empty_web_api(lab, directory):
+    lose_images(lab)
     server = {"backup_folder": str(lab.destination)}
     return serving_web_api(directory, server=server, disks={}, targets={})
 
@@ -311,7 +320,9 @@ async def test_the_web_ui_restores_nothing_if_the_previewed_backup_is_damaged(tm
         preview = await page.preview("restore-server", folder=str(lab.destination))
         status, response = await page.ask(f"/api/actions/{preview['id']}", {})
         assert (status, "nothing was restored" in response["detail"]) == (400, True)
-        done = await page.do(await page.preview("restore-server", folder=str(lab.destination)))
+        request = {"folder": str(lab.destination)}
+        assert "One point in time" in await page.refused("restore-server", **request)
+        done = await page.do(await page.preview("restore-server", copies="same-time", **request))
         assert done["result"]["backup"] == str(lab.backups()[0])
 
 
@@ -322,7 +333,7 @@ async def test_the_web_ui_restores_only_from_permitted_directories(tmp_path, emp
     other = shutil.copytree(lab.destination, tmp_path / "other")
     image = lab.backups()[0] / "config.disks" / "a.img"
     image.unlink()
-    image.symlink_to(lab.directory / "a.img")
+    image.symlink_to(other / image.relative_to(lab.destination))
     async with empty_web_api(lab, empty.parent) as page:
         for folder in map(str, (other, lab.destination)):
             assert "can use only" in await page.refused("restore-server", folder=folder)

@@ -1,0 +1,132 @@
+"""What the web UI offers around a recovery: the backups that it has found, and what is left to do.
+
+A recovery leaves a note in the state directory, because the backups cannot tell which jobs are
+still to be resumed: the first backup of the restored server no longer lists them.
+"""
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+
+from pydantic import TypeAdapter, ValidationError
+from typing_extensions import TypedDict
+
+from ....backup.destination import Backup, directories_in
+from ....backup.manifest import read_small, write_private
+from ....config.model import Config
+from ....log import iso_time
+from ....util.errors import ExpectedError
+from ...control import Json
+from ...jobs.backup_report import current_seeds, known_destinations
+from ..action import Action
+from .schedule import AddJob, AddSnapshotJob
+from .web_backups import is_permitted
+
+_NOTE = "recovery"
+_NOTE_S = 30 * 86400  # by then, whatever has not been resumed is not wanted
+
+
+class LastRecovery(TypedDict):
+    """The recovery of this server within the last 30 days, from a backup of `backup_time`."""
+
+    backup_time: str
+    jobs: list[Json]
+    """The requests that resume those of the old server's jobs that the config does not have."""
+    needs_notifications: bool
+    """Whether the old server sent notifications, and this one does not."""
+
+
+class FoundBackup(TypedDict):
+    """The newest backup in a `folder` that has the backups of a lost or recovered server."""
+
+    folder: str
+    time: str
+    host: str
+    disks: list[str]
+    jobs: list[Json]
+    """If this server has those disks, the requests that resume the old server's jobs."""
+    is_restored: bool
+    """Whether this server has any of those disks."""
+
+
+def old_jobs(
+    backup: Backup, config: Config, names: Mapping[str, str]
+) -> Iterator[AddJob | AddSnapshotJob]:
+    """Yield an action for each job of a backup's server that the config does not have.
+
+    `names` has the current names of the disks that have been renamed.
+    """
+    destinations = {str(job.destination) for job in config.backup_jobs.values()}
+    for name, job in backup.manifest.jobs.items() if backup.manifest else ():
+        keys = {**job, "name": name}
+        with suppress(ValidationError, KeyError, TypeError):
+            if name in config.jobs:
+                continue
+            if "disks" in keys:
+                keys["disks"] = [names.get(disk, disk) for disk in keys["disks"]]
+                yield AddSnapshotJob(every=keys.pop("every_hours"), **keys)
+            elif (folder := keys.pop("destination") or str(backup.path.parent)) not in destinations:
+                yield AddJob(folder=folder, **keys)
+
+
+def request_of(job: Action) -> Json:
+    """Return the API request for an action."""
+    return job.model_dump(mode="json", by_alias=True)
+
+
+def remember_recovery(
+    config: Config, backup: Backup, jobs: Sequence[Action], had_notifications: bool
+) -> None:
+    """Leave the note for `last_recovery`, if possible. Blocking."""
+    assert backup.manifest is not None
+    note: LastRecovery = {
+        "backup_time": iso_time(backup.manifest.time_s),
+        "jobs": [*map(request_of, jobs)],
+        "needs_notifications": had_notifications,
+    }
+    with suppress(OSError):
+        write_private(config.server.state_dir / _NOTE, TypeAdapter(LastRecovery).dump_json(note))
+
+
+def last_recovery(config: Config) -> LastRecovery | None:
+    """Return what is left to do after a recent recovery. Blocking."""
+    file = config.server.state_dir / _NOTE
+    try:
+        if time.time() - file.stat().st_mtime > _NOTE_S:
+            return None
+        note = TypeAdapter(LastRecovery).validate_json(read_small(file))
+    except (OSError, ValueError):
+        return None
+    destinations = {str(job.destination) for job in config.backup_jobs.values()}
+    jobs = (job for job in note["jobs"] if job.get("name") not in config.jobs)
+    note["jobs"] = [job for job in jobs if job.get("folder") not in destinations]
+    note["needs_notifications"] &= not (config.notifications or config.server.on_problem)
+    return note
+
+
+def found_backups(config: Config) -> Iterator[FoundBackup]:
+    """Search `backup_folder` and its subdirectories for a lost server's backups. Blocking.
+
+    This server may have made them itself, if it has lost its config but not its state.
+    """
+    root, known = config.server.backup_folder, known_destinations(config)
+    folders = [] if root is None else [root]
+    with suppress(OSError):
+        folders += [one for root in folders for one in sorted(root.iterdir()) if one.is_dir()]
+    for folder in filter(lambda one: is_permitted(config, one), folders):
+        with suppress(ExpectedError):
+            backup = next(
+                (it for it in map(Backup.load, directories_in(folder)) if it.manifest), None
+            )
+            if backup is None or (manifest := backup.manifest) is None:
+                continue
+            is_restored = bool({*backup.seeds.values()} & {*current_seeds(config).values()})
+            if not (is_restored and folder in known and known[folder].times_s):
+                yield {
+                    "folder": str(folder),
+                    "time": iso_time(manifest.time_s),
+                    "host": manifest.host,
+                    "disks": sorted({*backup.images, *manifest.missing, *manifest.excluded}),
+                    "jobs": [*map(request_of, old_jobs(backup, config, {}))] if is_restored else [],
+                    "is_restored": is_restored,
+                }

@@ -1,0 +1,258 @@
+"""`backups restore-server` uses the newest intact data of each disk, and asks if in doubt."""
+
+import asyncio
+import json
+import os
+import shutil
+
+import pytest
+
+from pyiscsi_target.backup.destination import Backup
+from pyiscsi_target.backup.manifest import Origin, write_manifest
+from pyiscsi_target.client import Reservations
+from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks.identity_record import seeds_of
+from pyiscsi_target.disks.reservations import document_name
+from pyiscsi_target.scsi.reservations import ReservationType
+from pyiscsi_target.state.store import StateReader
+from tests.support.servers.server import TARGET, Setup
+from tests.support.storage.backups import Lab, content, damage, read_image, run
+from tests.support.storage.images import MIB
+
+NEW = b"new." * 128
+
+
+class EmptySetup(Setup):
+    def document(self, directory):
+        return super().document(directory).partition("[targets.")[0]
+
+
+class Loss(Lab):
+    """A server with the disk "a" on one drive and "b" on another, and a backup of both."""
+
+    def __init__(self, directory):
+        self.drives = {"a": directory / "drive1", "b": directory / "drive2"}
+        self.images = {name: drive / f"{name}.img" for name, drive in self.drives.items()}
+        super().__init__(directory, {name: {"path": str(it)} for name, it in self.images.items()})
+        for name, image in self.images.items():
+            image.parent.mkdir()
+            image.write_bytes(self.disks.setdefault(name, content(name)))
+        self.back_up()
+        self.backed_up = {name: data.copy() for name, data in self.disks.items()}
+        self.seeds = seeds_of(StateReader(self.state_dir))
+
+    def change(self, *disks):
+        for disk in disks:
+            with open(self.images[disk], "r+b") as file:
+                file.write(NEW)
+            self.disks[disk][: len(NEW)] = NEW
+
+    def lose(self, *disks, state=True, permitted="ab"):
+        """Lose the config and these images, and install an empty server."""
+        for disk in disks:
+            self.images[disk].unlink()
+        if state:
+            shutil.rmtree(self.state_dir)
+        folders = [str(self.drives[disk]) for disk in permitted]
+        self.setup = EmptySetup({}, server={"disk_folders": folders})
+        self.setup.write(self.directory)
+
+    def recover(self, *options, folder=None, status=0):
+        folder = folder or self.destination
+        return run("backups", "restore-server", self.config, folder, *options, status=status)
+
+    def result(self, *options):
+        output = self.recover("--json", *options)
+        return json.loads(output[output.index("{") :])  # after the warnings
+
+    def paths(self):
+        disks = load_config(self.config).disks
+        return {name: self.directory / disk.path for name, disk in disks.items()}
+
+    def data(self):
+        return {name: read_image(path) for name, path in self.paths().items()}
+
+    def keys(self, disk):
+        document = StateReader(self.state_dir).load(document_name(disk)) or {}
+        return [int(one["key"], 16) for one in document.get("registrations", ())]
+
+
+@pytest.fixture
+def lab(tmp_path):
+    return Loss(tmp_path)
+
+
+def test_surviving_images_are_kept_with_their_identities(lab):
+    lab.change("a")
+    lab.lose()
+    result = lab.result()
+    assert {one["kind"] for one in result["sources"].values()} == {"image"}
+    assert (lab.paths(), lab.data()) == (lab.images, lab.disks)
+    assert [*lab.drives["a"].iterdir()] == [lab.images["a"]]
+    assert seeds_of(StateReader(lab.state_dir)) == lab.seeds
+    lab.back_up("--keep", 1)
+    assert lab.restored() == lab.disks
+
+
+@pytest.mark.slow
+def test_vhdx_is_recognized_by_a_snapshot_taken_or_deleted_since_the_backup(tmp_path):
+    lab = Lab(tmp_path, {"a": {"path": "a.vhdx", "size": MIB}})
+    with lab.serving():
+        run("disk", "snapshot", "first", "a", "--config", lab.config)
+        lab.back_up()
+        run("disk", "snapshot", "second", "a", "--config", lab.config)
+        run("disk", "delete-snapshot", "second", "a", "--config", lab.config)
+        run("disk", "snapshot", "third", "a", "--config", lab.config)
+        lab.write("a", 0, NEW)
+    shutil.rmtree(lab.state_dir)
+    EmptySetup({}).write(lab.directory)
+    run("backups", "restore-server", lab.config, lab.destination)
+    assert read_image(lab.directory / load_config(lab.config).disks["a"].path).startswith(NEW)
+    assert "third" in run("disk", "snapshots", "a", "--config", lab.config)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("loses_state", "keys"), [(True, {"a": [], "b": [1]}), (False, {"a": [2], "b": [2]})]
+)
+def test_fenced_key_never_returns_to_a_newer_image(lab, loses_state, keys):
+    async def register(key):
+        async with lab.session() as session:
+            for lun in (0, 1):
+                await session.ready(lun)
+                await Reservations(session, lun).register(key, aptpl=True)
+                await Reservations(session, lun).reserve(key, ReservationType.WRITE_EXCLUSIVE)
+
+    with lab.serving():
+        asyncio.run(register(1))
+        lab.back_up()
+    for disk in "ab":
+        for file in lab.state_dir.glob(f"{document_name(disk)}*"):
+            file.unlink()
+    with lab.serving():
+        asyncio.run(register(2))
+    lab.lose("b", state=loses_state)
+    with lab.serving():
+        lab.recover()
+    assert {disk: lab.keys(disk) for disk in "ab"} == keys
+
+
+def test_surviving_state_keeps_a_later_rename(lab):
+    run("disk", "rename", "a", "c", "--config", lab.config)
+    lab.lose(state=False)
+    lab.recover()
+    assert load_config(lab.config).targets[TARGET].luns == {0: "c", 1: "b"}
+    assert seeds_of(StateReader(lab.state_dir))["c"] == lab.seeds["a"]
+
+
+def test_lost_drive_is_restored_next_to_a_surviving_one(lab):
+    lab.change("a", "b")
+    lab.lose("b")
+    assert "--copies same-time" in lab.recover()
+    assert (lab.paths(), lab.data()) == (lab.images, {**lab.disks, "b": lab.backed_up["b"]})
+
+
+def test_images_are_found_on_a_drive_that_is_mounted_elsewhere(lab, tmp_path):
+    lab.lose(permitted="b")
+    moved = lab.drives["a"].rename(tmp_path / "moved")
+    lab.recover("--directory", moved)
+    assert lab.paths() == {"a": moved / "a.img", "b": lab.images["b"]}
+
+
+def test_image_outside_the_permitted_directories_is_neither_adopted_nor_ignored(lab):
+    lab.lose(permitted="b")
+    assert f"--directory {lab.drives['a']}" in lab.recover(status=2)
+    lab.recover("--use", "a=image", status=2)
+    lab.recover("--use", f"a={lab.images['a']}")
+    assert lab.paths() == lab.images
+
+
+def replace_with_a_copy(image):
+    shutil.copy(image, image.with_suffix(".tmp")).rename(image)
+
+
+def roll_back(image):
+    with open(image, "r+b") as file:
+        file.write(b"old.")
+    os.utime(image, (1e9, 1e9))
+
+
+def truncate(image):
+    os.truncate(image, MIB)
+
+
+@pytest.mark.parametrize("harm", [replace_with_a_copy, roll_back, truncate])
+@pytest.mark.parametrize("use", ["backup", pytest.param("image", marks=pytest.mark.slow)])
+def test_doubtful_image_needs_a_decision_and_is_never_overwritten(lab, harm, use):
+    harm(lab.images["a"])
+    survivor = lab.images["a"].read_bytes()
+    lab.lose()
+    refusal = lab.recover(status=2)
+    assert ("--use a=image" in refusal, "--use a=backup" in refusal) == (True, True)
+    assert "--use b=" not in refusal
+    lab.recover("--use", f"a={use}")
+    assert lab.data()["a"] == (survivor if use == "image" else lab.backed_up["a"])
+    assert lab.images["a"].read_bytes() == survivor
+
+
+@pytest.mark.slow
+def test_idle_image_is_compared_with_a_backup_of_an_earlier_release(lab):
+    backup = Backup.load(lab.backups()[0])
+    for entry in backup.manifest.disks.values():
+        entry.origin = Origin()
+    write_manifest(backup.path, backup.manifest)
+    roll_back(lab.images["a"])
+    lab.lose()
+    refusal = lab.recover(status=2)
+    assert ("older than the backup" in refusal, "--use b=" in refusal) == (True, False)
+
+
+def test_named_backup_is_used_as_given(lab):
+    lab.change("a")
+    lab.lose()
+    assert "may have newer data" in lab.recover(folder=lab.backups()[0])
+    assert (lab.data(), read_image(lab.images["a"])) == (lab.backed_up, lab.disks["a"])
+
+
+@pytest.mark.parametrize("copies", ["newest", "same-time"])
+def test_copies_from_different_times_need_a_decision(lab, copies):
+    lab.change("a")
+    lab.images["b"].unlink()
+    lab.back_up(status=1)
+    lab.lose("a")
+    refusal = lab.recover(status=2)
+    assert ("--copies newest" in refusal, "--copies same-time" in refusal) == (True, True)
+    output = lab.recover("--copies", copies)
+    assert lab.data() == (lab.disks if copies == "newest" else lab.backed_up)
+    assert str(lab.backups()[1]) in output
+
+
+@pytest.mark.slow
+def test_damage_found_during_the_recovery_affects_only_that_disk(lab):
+    lab.change("a", "b")
+    lab.back_up("--full")
+    damage(lab.backups()[1] / "config.disks/b.img", NEW)
+    lab.lose("a", "b")
+    assert "--copies newest" in lab.recover(status=2)
+    assert not [*lab.drives["a"].iterdir()]
+    lab.recover("--copies", "newest")
+    assert lab.data() == {**lab.disks, "b": lab.backed_up["b"]}
+
+
+def test_each_disk_returns_to_its_directory_or_to_a_chosen_one(lab, tmp_path):
+    lab.lose("a", "b")
+    preview = lab.result("--dry-run")
+    assert {disk: one["path"] for disk, one in preview["sources"].items()} == {
+        disk: str(image) for disk, image in lab.images.items()
+    }
+    assert "up to 3 MiB" in str(preview["changes"])
+    lab.recover("--directory", f"a={tmp_path / 'typo'}", status=2)
+    lab.recover("--directory", f"a={lab.drives['b']}")
+    assert lab.paths() == {disk: lab.drives["b"] / f"{disk}.img" for disk in "ab"}
+
+
+def test_restore_points_out_a_program_and_a_surviving_image(tmp_path):
+    lab = Lab(tmp_path, server={"on_problem": ["/bin/true", "x"]})
+    lab.back_up()
+    lab.restored()
+    assert ("/bin/true x" in lab.output, "restore-server" in lab.output) == (True, True)
