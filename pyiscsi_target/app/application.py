@@ -247,7 +247,8 @@ class Application:
         self.alerts.add(
             lambda _: certificate.find(),
             lambda _: network_problems.of_ceph(self._ownership.why_waiting()),
-            lambda _: network_problems.of_portals(self._portals),
+            partial(network_problems.of_portals, self._portals),
+            lambda _: network_problems.of_deferred_keys(self.running.config),
             lambda _: microsoft_target.find(self.running.config),
             partial(network_problems.of_gateways, gateway),
             lambda _: initiators.find(),

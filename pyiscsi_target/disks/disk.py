@@ -8,7 +8,7 @@ failure. When it succeeds, a unit attention (28h/00h) reports that the medium ma
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import islice
@@ -25,6 +25,8 @@ from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers, image_chain
 from ..storage.unavailable import AbsentStore
+from ..util.errors import remedies_of
+from ..util.remedy import Remedy
 from ..util.tasks import STOP, periodically, uninterrupted
 from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult, backend_of
@@ -50,6 +52,7 @@ class ServedDisk:
         self.tracker = ChangeTracker(unit, backend.records.store.directory)
         self.store: BackingStore | None = None  # None until it has been opened
         self.why_not_ready: str | None = None  # None if it is ready or still being opened
+        self.remedies: Sequence[Remedy] = ()  # for `why_not_ready`
         self.configure(config, full_config)
         self._record_probe(ProbeResult(0))
         self.hangs = False  # a command has been outstanding for too long
@@ -142,7 +145,7 @@ class ServedDisk:
         reason = str(error) or repr(error)
         if self.why_not_ready == reason:
             return
-        self.why_not_ready = reason
+        self.why_not_ready, self.remedies = reason, remedies_of(error)
         self.tracker.invalidate(reason)
         fault = error.fault if isinstance(error, StorageError) else StorageFault.INVALID
         store = AbsentStore(reason, like=self.unit.store, fault=fault)

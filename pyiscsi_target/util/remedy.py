@@ -15,6 +15,7 @@ COMMANDS: Mapping[str, str] = {
     "accept-device": "disk accept-device {disk} --config CONFIG",
     "add-target": "target add CONFIG {name}",
     "admit": "allow CONFIG {initiator}",
+    "allow": "allow CONFIG {initiators}",
     "attach": "disk attach {image} --config CONFIG",
     "backup": "backup CONFIG {folder}",
     "cancel-backup-job": "schedule cancel CONFIG {name}",

@@ -197,7 +197,7 @@ def test_a_restore_that_does_not_fit_leaves_the_reserve_and_a_way_out(tmp_path, 
 
             # The drive may also fill up after the estimate.
             monkeypatch.setattr(RestoreDisk, "_require_space", lambda *_: None)
-            assert "`disk restore`" in restore(lab, "--force", status=1)
+            assert "has a snapshot" in restore(lab, "--force", status=1)
             usage = shutil.disk_usage(mounted)
             assert usage.free > usage.total // 12
             run("disk", "restore", "before", "a", "--config", lab.config)

@@ -19,6 +19,7 @@ from pyiscsi_target.cli import main
 from pyiscsi_target.cli.powershell import MODULE_DIRECTORY
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.config.values import parse_disk_size
+from pyiscsi_target.storage.images.children import create_child
 from tests.powershell.session import environment, pwsh_command, running_powershell
 from tests.support.servers.server import TARGET, Setup, serving
 from tests.support.system.process import child, run_tool, tool
@@ -227,6 +228,20 @@ def test_removed_disk_keeps_its_file_and_serial_number(powershell, config, tmp_p
     powershell.fails("New-IscsiVirtualDisk T:/base.vhdx 1GB", "ResourceExists")
     assert powershell.run("Import-IscsiVirtualDisk T:\\base.vhdx -PassThru") == [disk]
     assert disk["SerialNumber"]
+
+
+@pytest.mark.exhaustive
+def test_child_is_imported_only_with_the_path_of_its_parent_elsewhere(powershell, tmp_path):
+    for directory in ("golden", "copied"):
+        (tmp_path / directory).mkdir()
+    run_tool(["qemu-img", "create", "-f", "vhdx", tmp_path / "golden/parent.vhdx", "8M"])
+    create_child(
+        tmp_path / "copied/child.vhdx", tmp_path / "golden/parent.vhdx", parent_folders=None
+    )
+    command = "Import-IscsiVirtualDisk T:/copied/child.vhdx"
+    assert "-ParentPath" in str(powershell.run(f'try {{ {command} -ea Stop }} catch {{ "$_" }}'))
+    (disk,) = powershell.run(f"{command} -ParentPath T:/golden/parent.vhdx -PassThru")
+    assert disk["ParentPath"].endswith("parent.vhdx")
 
 
 @pytest.mark.exhaustive

@@ -40,7 +40,7 @@ REFERENCE = {
         "SizeBytes/Size@1< ParentPath<!",
         "SizeBytes/Size@1<! LogicalSectorSizeBytes UseFixed/Fixed! DoNotClearData",
     ],
-    "Import-IscsiVirtualDisk": ["Description< Path/DevicePath@0<! PassThru"],
+    "Import-IscsiVirtualDisk": ["Description< Path/DevicePath@0<! ParentPath PassThru"],
     "Get-IscsiVirtualDisk": [
         "ClusterGroupName",
         "Path/DevicePath@0<",
@@ -79,7 +79,8 @@ UNSUPPORTED = [
     "Stop-IscsiVirtualDiskOperation",
 ]
 
-# Prints each parameter set of $name in the notation above. -Force is an addition of this module.
+# Prints each parameter set of $name in the notation above. -Force is an addition of this module,
+# and so is the -ParentPath of Import-IscsiVirtualDisk.
 DESCRIBE = """
 $common = [Management.Automation.Cmdlet]::CommonParameters + 'Force'
 (Get-Command $name).ParameterSets | Sort-Object { -not $_.IsDefault } | ForEach-Object {

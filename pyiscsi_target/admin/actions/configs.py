@@ -9,7 +9,7 @@ from ...config.model import Config, DiskConfig
 from ...config.pipe import base_dir_of
 from ...storage.schemes import image_path, is_in_ceph, without_filters
 from ...util.errors import ErrorKind, UsageError
-from ..control.command_line import command_line
+from ...util.remedy import Remedy
 from ..control.config_detection import disks_by_file
 from ..control.names import display_name, expand_name, initiator_name
 from .inventory import current_status
@@ -24,10 +24,11 @@ def require_target(config: Config, path: Path, wanted: str | None) -> str:
     if wanted is None:
         if len(names) == 1:
             return names[0]
-        message = f"there are {len(names)} targets; choose one with --target: {listed(names)}"
         if not names:
-            command = command_line("target", "add", str(path), "NAME")
-            message = f"there are no targets; to add one, run: {command}"
+            add = Remedy("Create target", "add-target", config=str(path))
+            message = f"there are no targets; to add one, run: {add}"
+            raise config_error(path, ("targets",), message).with_remedy(add)
+        message = f"there are {len(names)} targets; choose one with --target: {listed(names)}"
         raise config_error(path, ("targets",), message)
     try:
         name = find_target(config, wanted)

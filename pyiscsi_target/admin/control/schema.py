@@ -279,6 +279,9 @@ class ProblemReport(TypedDict):
     """what to do, in sentences"""
     command: str | None
     """a shell command that applies the remedy"""
+    actions: list[dict[str, object]]
+    """the remedies that are [actions](reference/http-api.md), each with its `label`, `action`,
+    `arguments` and `command`"""
 
 
 @_described

@@ -221,7 +221,7 @@ class _Restore(_Transfer):
     async def _run(self, reader: asyncio.StreamReader) -> None:
         disk, store = self._disk, self._store
         if self._room is not None:
-            self._room.plan.advice += ", or if the disk has a snapshot, use `disk restore`"
+            self._room.plan.advice += ", or if the disk has a snapshot, restore that instead"
         try:
             await run_in_thread(partial(_drop_caches, store))
             await self._receive(reader, Overwriter(disk, store, self._room))

@@ -138,7 +138,7 @@ def kept_backups(
             remedy = f"If you no longer need them, run `{command_line(*words)}`."
         elif last.seed is None:
             about = f'a disk "{last.disk}" of unknown identity'
-            remedy = "If you no longer need them, use `backups delete`."
+            remedy = "If you no longer need them, delete these backups."
         else:
             about = f'disk "{last.disk}", of which the newest backup has no good copy'
             remedy = "They expire when the disk is backed up again."

@@ -51,6 +51,7 @@ class DiskProblems:
                 "It will come online as soon as it can be opened. If you change the config, reload"
                 " it:",
                 self._remedy("Reload the config", "reload"),
+                others=disk.remedies,
                 disk=name,
                 harm=disk.why_not_ready,
                 cause=_without_file_name(disk.why_not_ready, disk),

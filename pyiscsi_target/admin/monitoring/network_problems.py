@@ -1,9 +1,11 @@
-"""Alerts about the server's network: its portals, Ceph, and the other gateway."""
+"""Alerts about the server itself: its portals, Ceph, the other gateway, and its settings."""
 
 from collections.abc import Iterator
 
+from ...config.model import Config
 from ...pair.gateway import Gateway
 from ...server.portal import Portals
+from ...util.remedy import Remedy
 from ..control.command_line import command_line
 from .problem import Problem
 
@@ -18,7 +20,14 @@ def of_ceph(reason: str | None) -> Iterator[Problem]:
         )
 
 
-def of_portals(portals: Portals) -> Iterator[Problem]:
+def of_deferred_keys(config: Config) -> Iterator[Problem]:
+    """Yield an alert if changed settings await a restart."""
+    if keys := ", ".join(config.source.deferred):
+        text = f"The server is still using the old value of {keys}."
+        yield Problem("restart_required", text, "Restart the server to apply the change.")
+
+
+def of_portals(portals: Portals, config_file: str) -> Iterator[Problem]:
     """Yield an alert for each portal that is not listening."""
     for portal, reason in portals.missing.items():
         if portal.host != "::":
@@ -26,7 +35,10 @@ def of_portals(portals: Portals) -> Iterator[Problem]:
                 "portal_missing",
                 f"Portal {portal} is unavailable: {reason}.",
                 "The server will listen on it as soon as it can. Check the cable and the"
-                " network settings, or correct portals in the config.",
+                " network settings, or correct the portals.",
+                others=[
+                    Remedy("Change portals", "change-settings", {"set": ["portals"]}, config_file)
+                ],
                 cause=str(portal),
             )
 
@@ -47,7 +59,7 @@ def of_gateways(gateway: Gateway | None, config_file: str) -> Iterator[Problem]:
             "gateways_differ",
             f"The configs of the two gateways differ in {state.differs.key}.{harm}",
             "Copy the correct file to both gateways, then reload both:",
-            command_line("reload", config_file),
+            Remedy("Reload the config", "reload", {}, config_file),
         )
     if state.states[other] == "silent":
         is_refusing = state.differs is not None and state.differs.is_harmful

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from ...config.model import Config
 from ...log import iso_time, log_event
 from ...util.printable import one_line
+from ...util.remedy import Remedy
 from ...util.tasks import periodically
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json
@@ -79,7 +80,7 @@ class _Queue:
             for queue in (self.begun, self.ended)
         )
         for one in begun:
-            command = f"\n  {one_line(one.command)}" if one.command else ""
+            command = f"\n  {one_line(str(one.command))}" if one.command else ""
             text = one_line(shorten(f"{one.text} {one.remedy}", names))
             entries.append(Entry(f"{text}{command}", Severity.FAILURE))
         resolved = (one_line(shorten(one.text, names)) for one in ended)
@@ -155,7 +156,9 @@ class Notifier:
                 _FAILED,
                 f"{text}: {failure}.",
                 f"The server keeps retrying. {remedy}, then test it:",
-                command_line("notify", config_file, *(("--name", name) if name else ())),
+                Remedy("Send test", "test-notification", {"name": name}, config_file)
+                if name
+                else command_line("notify", config_file),  # the web UI may not run the program
                 cause=name,
             )
 

@@ -75,6 +75,8 @@ function Import-IscsiVirtualDisk {
         [Parameter(Mandatory, Position = 0, ValueFromPipelineByPropertyName)] [Alias('DevicePath')] [string] $Path,
         # A note for administrators.
         [Parameter(ValueFromPipelineByPropertyName)] [string] $Description,
+        # The parent of a differencing image. It is required if the parent is in another directory.
+        [string] $ParentPath,
         # Returns the disk.
         [switch] $PassThru,
         # Must be this computer.
@@ -84,6 +86,7 @@ function Import-IscsiVirtualDisk {
     )
     process {
         $options = @{ 'no-target' = $true; 'close-when-unmapped' = $true }
+        if ($ParentPath) { $options.parent = [FilePath] $ParentPath }
         if ($Description) { $options.description = $Description }
         $result = Invoke-Cli $PSCmdlet 'disk attach' ([FilePath] $Path) $options
         if ($result -and $PassThru) { ConvertTo-Disk $result.disk_info }

@@ -38,6 +38,14 @@ class ParentPaths:
         return next((_file_name(text) for text in (*self.relative, *self.absolute)), "?")
 
 
+class ForbiddenParent(StorageError):
+    """The `parent` of the image `child` exists, but not in an allowed directory."""
+
+    def __init__(self, message: str, child: Path, parent: Path) -> None:
+        super().__init__(StorageFault.INVALID, message)
+        self.child, self.parent = child, parent
+
+
 class Chain:
     """The image at `path`, and the children that led to it.
 
@@ -76,8 +84,7 @@ class Chain:
         if self.depth >= MAX_DEPTH:
             message = (
                 f"{self.path}: more than {MAX_DEPTH} files in the chain of parents; each snapshot"
-                " adds one: delete an old one (`disk delete-snapshot`), or flatten"
-                " the disk (`disk convert`)"
+                " adds one: delete an old one, or flatten the disk (`disk convert`)"
             )
             raise StorageError(StorageFault.INVALID, message)
         tried: list[Path] = []
@@ -112,7 +119,7 @@ class Chain:
             f" the image may read it, add {folder!r} to parent_folders in the [server] section of"
             f" the config, or pass this to a disk command: --parent-folder {shell.quote(folder)}"
         )
-        return StorageError(StorageFault.INVALID, message)
+        return ForbiddenParent(message, self.path, parent)
 
     def _descend(self, parent: Path) -> "Chain":
         if _identity(parent) in self._seen:

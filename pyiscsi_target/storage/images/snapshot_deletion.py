@@ -66,7 +66,7 @@ T = TypeVar("T")
 
 _SPACE_ADVICE = (
     "the space is returned afterwards, so free some and try again; to remove the whole disk, detach"
-    " it and use `disk delete-image --snapshots`"
+    " it and delete its image with the snapshots"
 )
 
 

@@ -134,7 +134,7 @@ def require_takeable(
     if len(parents_of(image)) + 1 >= MAX_DEPTH:
         message = (
             f"{image}: the chain already has the maximum of {MAX_DEPTH} files; delete an old"
-            " snapshot first (`disk delete-snapshot`)"
+            " snapshot first"
         )
         raise StorageError(StorageFault.INVALID, message)
     try:

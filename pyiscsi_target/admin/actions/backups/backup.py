@@ -52,7 +52,7 @@ from ....storage.file.errors import open_error
 from ....storage.schemes import is_volatile
 from ....util.errors import ExpectedError, UsageError
 from ....util.permissions import give_to_owner, make_private_directory
-from ...control.command_line import command_line
+from ....util.remedy import Remedy
 from ...control.requests import describe_disks
 from ...hosting.grants import show_backups
 from ...jobs.backup_client import ServerStarting, create_state_dir, point_in_time_of
@@ -200,12 +200,13 @@ class BackUp(Action):
             ids = {backup.manifest.destination for backup in backups if backup.manifest}
             is_same_mount = known.mount_point in (None, mount_point(folder))  # None: not recorded
             if not is_same_mount and not (backups if known.id is None else known.id in ids):
-                forget = command_line("backups", "forget", str(context.file), str(folder))
+                file, arguments = str(context.file.absolute()), {"folder": str(folder)}
+                forget = Remedy("Forget destination", "forget-destination", arguments, file)
                 raise StorageError(
                     StorageFault.MISSING,
                     f"{folder}: the earlier backups are missing, so its drive is probably not"
-                    f" mounted; mount it, or to start over in this directory, run `{forget}`",
-                )
+                    f" mounted; mount it, or to start over in this directory, run: {forget}",
+                ).with_remedy(forget)
             if not (any(map(known.expects, ids)) if known.id and any(ids) else backups):
                 text = "are no longer there; check that the right drive is mounted"
                 context.inform(logging.WARNING, f"The earlier backups in {folder} {text}.")

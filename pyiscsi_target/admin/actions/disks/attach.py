@@ -2,7 +2,8 @@
 
 import logging
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
@@ -17,7 +18,8 @@ from ....config.values import format_size, parse_disk_size, parse_size
 from ....disks.detached import recorded_images
 from ....disks.images import KnownDisks
 from ....state.store import is_in_use
-from ....storage.base import ImageKind
+from ....storage.base import ImageKind, StorageError
+from ....storage.blocks.chain import ForbiddenParent
 from ....storage.ceph.image import Login
 from ....storage.create import SECTOR_BYTES, NewImage
 from ....storage.directories import folders_of
@@ -26,6 +28,7 @@ from ....storage.images.neighbors import Neighbors
 from ....storage.images.orphans import identity, parents_of
 from ....storage.schemes import NO_DISC, is_volatile, split
 from ....util.errors import ErrorKind, UsageError
+from ....util.remedy import Remedy
 from ...control import ControlError, NotRunning, require_support
 from ...control.messages import OutdatedServer
 from ...hosting.grants import Needs, image_needs
@@ -121,6 +124,7 @@ class Attach(Action):
     parent: Annotated[
         Text | None,
         Field(description="The parent of a differencing image, which may be in any directory."),
+        FormField("Parent image (only if it is in another directory)", advanced=True),
     ] = None
     block_size: Annotated[
         Text | None,
@@ -202,7 +206,8 @@ class Attach(Action):
             if self.cdrom:  # several drives may have the same disc
                 disk, named = self._add_drive(context, edit)
             elif disk is None:
-                disk = self._add_image(context, edit)
+                with self._offering_parent(context):
+                    disk = self._add_image(context, edit)
             elif target is None or self._describes_new_disk():
                 message = "is already in the config"
                 if target is not None:
@@ -225,6 +230,24 @@ class Attach(Action):
         assert outcome.config is not None
         path = disk_path(outcome.config.disks[disk], context.file)
         return outcome.with_result(disk=disk, path=path, target=target, lun=lun)
+
+    @contextmanager
+    def _offering_parent(self, context: ActionContext) -> Iterator[None]:
+        """Offer to name a parent in another directory. An image alone must not choose that file."""
+        try:
+            yield
+        except ForbiddenParent as error:
+            if self.parent or not os.path.samefile(error.child, self.disk):
+                raise
+            arguments = self.model_dump(by_alias=True, exclude_defaults=True, exclude={"action"})
+            arguments["parent"] = os.path.abspath(error.parent)
+            remedy = Remedy("Attach with this parent", "attach", arguments, str(context.file))
+            powershell = context.wording(cli=" (-ParentPath in PowerShell)", web="")
+            message = (
+                f"{self.disk}: its parent {arguments['parent']} is in another directory; if the"
+                f" disk may read it, specify it as the parent{powershell}, or run: {remedy}"
+            )
+            raise StorageError(error.fault, message).with_remedy(remedy) from None
 
     def _describes_new_disk(self) -> bool:
         mapping = {"action", "disk", "target", "lun", "ignore_children"}

@@ -50,6 +50,8 @@ class DetachedImageInfo(TypedDict):
     """Null if the time was not recorded."""
     why_kept: str | None
     """Why the image cannot be deleted; null if it can."""
+    deletable_with_snapshots: bool
+    """Whether its snapshots are all that keeps it, so that it can be deleted with them."""
 
 
 class DetachedImages:
@@ -82,16 +84,24 @@ class DetachedImages:
         found: list[DetachedImageInfo] = []
         for name, image in sorted(self.by_name.items()):
             with suppress(OSError):  # it has just been deleted
+                why = self.why_kept(image)
                 found.append(
                     {
                         "name": name,
                         "path": str(image.path),
                         "allocated_bytes": space_used(image.path, image.path.stat()),
                         "detached": iso_time(image.detached_s) if image.detached_s else None,
-                        "why_kept": self.why_kept(image) or _why_locked(image.path),
+                        "why_kept": why or _why_locked(image.path),
+                        "deletable_with_snapshots": bool(why) and self._has_only_snapshots(image),
                     }
                 )
         return found
+
+    def _has_only_snapshots(self, image: DetachedImage) -> bool:
+        with suppress(StorageError):
+            if self._neighbors.named_like_snapshots(image.path):
+                return not self.why_kept(image, [one.path for one in list_snapshots(image.path)])
+        return False
 
     def why_kept(self, image: DetachedImage, snapshots: Sequence[Path] = ()) -> str | None:
         """Return why the image must not be deleted even if it is not locked, or None.
@@ -104,7 +114,7 @@ class DetachedImages:
         if image.detached_s is None:
             return "this server has no record of having detached it"
         if not snapshots and self._neighbors.named_like_snapshots(path):
-            return "it has snapshots; use `disk delete-image --snapshots` to delete them too"
+            return "it has snapshots; use --snapshots to delete them too"
         files = {orphans.identity(one): one for one in (path, *snapshots)}
         if not self._used_ids.isdisjoint(files):
             return "one of its snapshots is configured as a disk"

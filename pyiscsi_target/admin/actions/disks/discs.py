@@ -71,7 +71,8 @@ class ChangeDisc(Action):
         config = context.load()
         name = require_disk(config, context.file, self.disk)
         if not config.disks[name].cdrom:
-            message = "is not a DVD drive; to add one, use `disk attach --cdrom`"
+            advice = context.wording(cli="; to add one, use `disk attach --cdrom`", web="")
+            message = f"is not a DVD drive{advice}"
             raise config_error(context.file, ("disks", name), message)
         path, needs = checked_disc(self.image or NO_DISC, config, context)
         status = current_status(config)

@@ -197,8 +197,8 @@ def new_image_path(
     require_valid_name(image)
     if os.path.lexists(image) or any(disk.path == str(image) for disk in config.disks.values()):
         message = (
-            f"{image}: already exists; attach it, delete it with `disk delete-image` if it is a"
-            " detached disk, or choose a different name"
+            f"{image}: already exists; attach it, delete it if it is the image of a detached"
+            " disk, or choose a different name"
         )
         raise UsageError(message).of_kind(ErrorKind.EXISTS)
     return image

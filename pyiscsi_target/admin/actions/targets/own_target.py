@@ -16,6 +16,7 @@ from ....config.values import Endpoint, parse_endpoint
 from ....server.access.acl import ConfiguredTargets, credentials
 from ....server.local_addresses import address, enabled_portals
 from ....util.errors import UsageError
+from ....util.remedy import Remedy
 from ...control.command_line import command_line
 from ..configs import require_target
 from ..inventory import current_status
@@ -55,8 +56,10 @@ def find_access(
     config = load_config(file)
     target = require_target(config, file, wanted)
     if not config.targets[target].enabled:
-        command = command_line("target", "enable", str(file), target)
-        raise UsageError(f"target {target} is disabled; to enable it, run: {command}")
+        enable = Remedy("Enable target", "enable-target", {"name": target}, str(file))
+        raise UsageError(f"target {target} is disabled; to enable it, run: {enable}").with_remedy(
+            enable
+        )
     status = current_status(config)
     if status is None:
         command = command_line("serve", str(file))
@@ -83,11 +86,12 @@ def find_access(
         return TargetAccess(TargetUrl(portals[0], target), tuple(names), None, needs_rule=True)
     if may_add_rule and not config.targets[target].initiators:
         raise UsageError(f"target {target} allows no initiators yet; add the nodes first")
-    command = command_line("allow", str(file), portals[0].host, "--target", target)
+    arguments = {"initiators": portals[0].host, "target": target}
+    allow = Remedy("Allow the server", "allow", arguments, str(file))
     raise UsageError(
         f"target {target} does not allow logins from the server itself; run this command on an"
-        f" initiator with the target's URL, or allow the server with: {command}"
-    )
+        f" initiator with the target's URL, or to allow the server, run: {allow}"
+    ).with_remedy(allow)
 
 
 def _local_portals(endpoints: Sequence[Endpoint]) -> Iterator[Portal]:

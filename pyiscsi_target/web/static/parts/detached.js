@@ -22,12 +22,14 @@ export function drawStorage({ status, targets }) {
 }
 
 function detachedPanel(images, targets) {
-  const describe = ({ name, path, why_kept: why }) =>
-    [h("b", name), h("div.iqn", path), why && h("div.soft", `Cannot be deleted here: ${sentence(why, false)}`)];
+  const describe = ({ name, path, why_kept: why, deletable_with_snapshots: hasSnapshots }) =>
+    [h("b", name), h("div.iqn", path), why && !hasSnapshots && h("div.soft", `Cannot be deleted here: ${sentence(why, false)}`)];
   const buttons = (image) => [
     actionButton("attach", { image: image.path, size: null, parent: null },
       { label: "Attach", title: `Attach disk "${image.name}"`, whyUnavailable: !targets.size && "create a target first" }),
-    actionsFor({ ...image, kind: "detached image" }),
+    image.deletable_with_snapshots
+      ? actionButton("delete-image", { name: image.name, snapshots: true }, { label: "Delete with snapshots" })
+      : actionsFor({ ...image, kind: "detached image" }),
   ];
   return panel("Detached images", null,
     !targets.size && h("p.soft", "To attach an image, create a target first."),

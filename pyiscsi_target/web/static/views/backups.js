@@ -1,6 +1,6 @@
 // The Backups view: the backup jobs, and each backup directory with its last result and its backups.
 
-import { actionButton, actionsFor } from "../actions/buttons.js";
+import { actionButton, actionsFor, withoutCommands } from "../actions/buttons.js";
 import { lines } from "../copy.js";
 import { h } from "../dom.js";
 import { age, bytes, capitalized, dateTime, list, quoted, sentence, serverZone } from "../format.js";
@@ -82,7 +82,7 @@ function destination(one, { backup_folder: backupFolder, permitted }, jobs, mode
       ["Last result", lastResult(one)],
       ["Last successful backup", last ? `${dateTime(last)} (${age(last, model.now)} ago)` : "Never"],
       ["Format", { raw: "Raw images", vhdx: "VHDX images" }[one.format]]),
-    [one.error, one.unavailable].filter(Boolean).map((text) => h("p.problem", sentence(text))),
+    [one.error, one.unavailable].filter(Boolean).map((text) => h("p.problem", sentence(withoutCommands(text, model.status.summary.flatMap(({ actions }) => actions ?? []))))),
     one.kept.map((kept) => whyKept(kept, folder, permitted.includes(folder))),
     table(`backups ${folder}`, COLUMNS, backups, { empty: one.unavailable ? null : "This directory has no backups yet.", pageRows: 10 }));
 }
