@@ -180,24 +180,24 @@ def require_not_truncated(
     if served is None or served.size_bytes is None or disk.image_format is not ImageFormat.RAW:
         return
     if size_bytes < served.size_bytes and size_bytes != accepted:
-        remedy = Remedy("Accept the size", "grow", {"disk": name, "size": str(size_bytes)})
+        command = shell.join(["pyiscsi-target", "disk", "resize", name, str(size_bytes)])
         message = (
             f"{disk.path}: has been truncated to {size_bytes} bytes from {served.size_bytes} since"
             " it was last served; restore the complete file, or to accept the smaller size, run:"
-            f" {remedy}"
+            f" {command} --config CONFIG"
         )
-        raise StorageError(StorageFault.INVALID, message).with_remedy(remedy)
+        raise StorageError(StorageFault.INVALID, message)
 
 
 def require_configured_size(name: str, disk: DiskConfig, size_bytes: int) -> None:
     """Raise StorageError if the disk is larger than configured. A smaller one is expanded."""
     if disk.size_bytes is not None and size_bytes > disk.size_bytes:
-        remedy = Remedy("Shrink the disk", "grow", {"disk": name, "size": str(disk.size_bytes)})
+        command = shell.join(["pyiscsi-target", "disk", "resize", name, str(disk.size_bytes)])
         message = (
             f"{disk.path}: has {size_bytes} bytes, but the configured size is {disk.size_bytes}"
-            f" bytes; correct the size, or to shrink the disk, run: {remedy}"
+            f" bytes; correct the size, or to shrink the disk, run: {command} --config CONFIG"
         )
-        raise StorageError(StorageFault.INVALID, message).with_remedy(remedy)
+        raise StorageError(StorageFault.INVALID, message)
 
 
 async def require_resizable(

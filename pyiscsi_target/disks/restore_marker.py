@@ -95,8 +95,8 @@ class RestoreMarker:
             await store.close()
         raise StorageError(
             StorageFault.INVALID,
-            "restoring it from a backup was interrupted; run `pyiscsi-target backups restore`"
-            f" again, or delete {self._file} to serve it as it is",
+            "restoring it from a backup was interrupted; restore it again,"
+            f" or delete {self._file} to serve it as it is",
         )
 
     def _is_replaced(self) -> bool:

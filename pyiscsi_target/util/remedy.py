@@ -28,7 +28,6 @@ COMMANDS: Mapping[str, str] = {
     "enable-target": "target enable CONFIG {name}",
     "forget-destination": "backups forget CONFIG {folder}",
     "free": "reservations CONFIG --purge {initiator}",
-    "grow": "disk resize {disk} {size} --config CONFIG",
     "reload": "reload CONFIG",
     "restore-identity": "backups restore-identity CONFIG",
     "run-backup-job": "schedule run CONFIG {name}",
