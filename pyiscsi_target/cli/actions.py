@@ -132,8 +132,9 @@ def _parameters(
     common = {"type": kind, "shell_complete": completer}
     if option is None:
         metavar = f"{name.removesuffix('s').upper()}..." if is_list else None
-        nargs = -1 if is_list else 1
-        yield click.argument(name, required=True, nargs=nargs, metavar=metavar, **common)
+        nargs, required = -1 if is_list else 1, field.is_required()
+        metavar = metavar if required else f"[{name.removesuffix('s').upper()}]..."
+        yield click.argument(name, required=required, nargs=nargs, metavar=metavar, **common)
     elif field.annotation is bool:
         yield click.option(option, is_flag=True, help=field.description)
     else:

@@ -70,6 +70,11 @@ class Value:
 
 
 @dataclass(frozen=True, slots=True)
+class Positional:
+    """Marks an optional field that is the last argument of the command, rather than an option."""
+
+
+@dataclass(frozen=True, slots=True)
 class Flags:
     """Maps each value of a field, except the default, to its command-line flag and help text."""
 
@@ -179,7 +184,7 @@ class Action(BaseModel, ABC):
         """Return what must not change while `run` runs: by default, the disks in its arguments."""
         disks: list[str] = []
         for name, field in fields_of(type(self)):
-            if name in ("disk", "disks") and field.is_required() and self.locks_disks:
+            if name in ("disk", "disks") and option_of(name, field) is None and self.locks_disks:
                 value = getattr(self, name)
                 disks += value if isinstance(value, tuple) else [value]
         return [disk_lock(config, disk) for disk in disks]
@@ -250,4 +255,5 @@ def option_of(name: str, field: FieldInfo) -> str | None:
     """Return the field's command-line option, or None if it is a positional argument."""
     if (secret := annotation_of(field, FromStdin)) is not None:
         return secret.flag
-    return None if field.is_required() else f"--{name.replace('_', '-')}"
+    is_argument = field.is_required() or annotation_of(field, Positional) is not None
+    return None if is_argument else f"--{name.replace('_', '-')}"

@@ -23,7 +23,7 @@ from .disks.mappings import MapDisk, UnmapDisk
 from .disks.rename import Rename
 from .disks.reservations import PurgeRegistrations
 from .disks.resize import Resize
-from .disks.snapshots import DeleteSnapshot, RevertToSnapshot, TakeSnapshot
+from .disks.snapshots import ChangeSnapshot, DeleteSnapshot, RevertToSnapshot, TakeSnapshot
 from .notifications import (
     AddNotification,
     ChangeNotification,
@@ -49,6 +49,7 @@ AnyAction = Annotated[
     | Resize
     | TakeSnapshot
     | RevertToSnapshot
+    | ChangeSnapshot
     | DeleteSnapshot
     | CloneDisk
     | Rename

@@ -24,6 +24,7 @@ from ...storage.base import StorageError
 from ...storage.file.allocation import space_used
 from ...storage.formats import ImageFormat
 from ...storage.images.orphans import parent_of, unlocked
+from ...storage.images.snapshot_tree import NOW, snapshot_parents
 from ...storage.images.snapshots import list_snapshots
 from ...storage.schemes import image_path, split, without_filters
 from ...storage.vhd.format import DiskType
@@ -69,6 +70,12 @@ class SnapshotInfo(TypedDict):
     description: str
     job: str | None
     """The scheduled job that took it."""
+    exempt: bool
+    """Whether that job must keep it."""
+    parent: str | None
+    """The snapshot that it descends from."""
+    current: bool
+    """Whether the disk's current data descends directly from it."""
 
 
 class DiskInfo(TypedDict):
@@ -211,6 +218,7 @@ def _add_image(
     info["supports_snapshots"] = True
     try:
         snapshots = list_snapshots(image, entries=candidates)
+        parents = snapshot_parents(image, snapshots)
         info["snapshots"] = [
             {
                 "id": str(uuid5(_SNAPSHOT_IDS, f"{info['name']}@{one.name} {one.taken_s:.3f}")),
@@ -219,7 +227,10 @@ def _add_image(
                 "file_bytes": one.file_bytes,
                 "complete": one.is_intact,
                 "description": one.label.description,
-                "job": one.label.job or None,
+                "job": one.label.taken_by,
+                "exempt": bool(one.label.exempt_from),
+                "parent": parents[one.name],
+                "current": one.name == parents[NOW],
             }
             for one in snapshots
         ]

@@ -1,5 +1,6 @@
 """`pyiscsi-target disk snapshots`: list the snapshots of disks or image files."""
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -11,6 +12,7 @@ from ...admin.control import Json
 from ...config.values import format_size
 from ...log import iso_time
 from ...storage.images.neighbors import Neighbors
+from ...storage.images.snapshot_tree import NOW, Parents, snapshot_parents
 from ...storage.images.snapshots import Snapshot, list_snapshots, mapped_errors, snapshot_sizes
 from ...util.printable import one_line
 from .. import completion
@@ -25,7 +27,11 @@ from ..output import echo, echo_json, json_option, local_time, print_table
 )
 @json_option
 def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> None:
-    """List the snapshots of each DISK, oldest first."""
+    """List the snapshots of each DISK as a tree, in which "Now" is the disk's current data.
+
+    Each snapshot descends from the one above it, unless it starts a branch. Restoring an older
+    snapshot creates a branch.
+    """
     config = config or config_for_disks(disks)
     context = ImageFiles(Path(), names=disks) if config is None else ActionContext(config)
     images = images_with_snapshots(context.load(), context.file, disks)
@@ -34,18 +40,7 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
     if as_json:
         echo_json(found)
         return
-    rows = [
-        (
-            disk,
-            one["name"],
-            local_time(one["taken"]),
-            "-" if one["size_bytes"] is None else format_size(one["size_bytes"]),
-            format_size(one["file_bytes"]),
-            one_line(one["description"]) if one["whole"] else "partly deleted; delete it again",
-        )
-        for disk, ones in found.items()
-        for one in ones
-    ]
+    rows = [(disk, *row) for disk, ones in found.items() if ones for row in _rows(ones)]
     if rows:
         print_table(("Disk", "Snapshot", "Created", "Size", "Used", "Description"), rows)
     for disk, ones in found.items():
@@ -53,14 +48,44 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
             echo(f"{disk}: no snapshots")
 
 
+def _rows(found: list[Json]) -> Iterator[tuple[str, ...]]:
+    by_name = {one["name"]: one for one in found}
+    parents = {name: one["parent"] for name, one in by_name.items()}
+    parents[NOW] = next((one["name"] for one in found if one["current"]), None)
+    for indent, name in _tree(parents):
+        if (one := by_name.get(name)) is None:
+            yield f"{indent}Now", "", "", "", ""
+            continue
+        note = f"(exempt) {one['description']}" if one["exempt"] else one["description"]
+        yield (
+            f"{indent}{name}",
+            local_time(one["taken"]),
+            "-" if one["size_bytes"] is None else format_size(one["size_bytes"]),
+            format_size(one["file_bytes"]),
+            one_line(note) if one["whole"] else "partly deleted; delete it again",
+        )
+
+
+def _tree(
+    parents: Parents, parent: str | None = None, indent: str = ""
+) -> Iterator[tuple[str, str]]:
+    """Yield (indentation, name) of the descendants. Only branches indent, as chains are long."""
+    while len(children := [name for name in parents if parents[name] == parent]) == 1:
+        yield indent, (parent := children[0])
+    for name in children:
+        first, rest = ("`- ", "   ") if name == children[-1] else ("|- ", "|  ")
+        yield indent + first, name
+        yield from _tree(parents, name, indent + rest)
+
+
 def _describe_all(image: Path, neighbors: Neighbors) -> list[Json]:
     with mapped_errors(image.parent):
         found = list_snapshots(image, entries=neighbors.named_like_snapshots(image))
-    sizes = snapshot_sizes(found)
-    return [_describe(one, sizes.get(one.name)) for one in found]
+    sizes, parents = snapshot_sizes(found), snapshot_parents(image, found)
+    return [_describe(one, sizes.get(one.name), parents) for one in found]
 
 
-def _describe(snapshot: Snapshot, size_bytes: int | None) -> Json:
+def _describe(snapshot: Snapshot, size_bytes: int | None, parents: Parents) -> Json:
     return {
         "name": snapshot.name,
         "path": str(snapshot.path),
@@ -70,5 +95,8 @@ def _describe(snapshot: Snapshot, size_bytes: int | None) -> Json:
         "file_bytes": snapshot.file_bytes,
         "whole": snapshot.is_intact,
         "description": snapshot.label.description,
-        "job": snapshot.label.job or None,
+        "job": snapshot.label.taken_by,
+        "exempt": bool(snapshot.label.exempt_from),
+        "parent": parents[snapshot.name],
+        "current": snapshot.name == parents[NOW],
     }

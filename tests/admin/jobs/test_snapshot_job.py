@@ -6,13 +6,17 @@ from datetime import datetime
 import pytest
 
 from pyiscsi_target.admin.jobs.history import next_time_s
+from pyiscsi_target.config.advice import advise
 from pyiscsi_target.config.backup_jobs import SnapshotJobConfig
+from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.file import new_file
 from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.children import create_child
+from pyiscsi_target.storage.images.snapshot_marks import label_file
 from pyiscsi_target.storage.images.snapshots import list_snapshots
-from tests.support.frontends.commands import fails, succeeds
+from tests.support.frontends.commands import change, fails, succeeds
 from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 
 DISKS = {name: {"path": f"{name}.vhdx", "size": 4 * MIB} for name in ("data", "log")}
 
@@ -82,3 +86,86 @@ async def test_job_is_changed_listed_and_removed_like_a_backup_job(tmp_path, mon
     assert "every 2 hours" in (await succeeds("schedule", "list", *config)).stdout
     await succeeds("schedule", "remove", "auto", *config)
     assert "snapshot_jobs" not in config[1].read_text()
+
+
+def snapshot_names(directory, disk):
+    return [one.name for one in list_snapshots(directory / f"{disk}.vhdx")]
+
+
+async def test_detached_disk_leaves_its_jobs_and_the_preview_says_so(tmp_path):
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path):
+        await change(file, "schedule", "add-snapshots", "both", "data", "log")
+        await change(file, "schedule", "add-snapshots", "only", "log")
+        preview = await change(file, "disk", "detach", "log", "--dry-run")
+        jobs = {one["name"]: one["action"] for one in preview["changes"] if "job" in one["kind"]}
+        assert jobs == {"both": "changed", "only": "removed"}
+        result = await succeeds("disk", "detach", "log", "--config", file)
+        assert 'Snapshot job "only" was removed' in result.stdout
+        assert load_config(file).snapshot_jobs.keys() == {"both"}
+        await change(file, "schedule", "run", "both")
+        assert len(snapshot_names(tmp_path, "data")) == 1
+
+
+@pytest.mark.slow
+async def test_disk_that_cannot_have_a_snapshot_does_not_stop_the_others(tmp_path):
+    """An earlier release left detached disks in their jobs."""
+    file = tmp_path / "config.toml"
+    config_of(tmp_path, disks=DISKS)
+    file.write_text(file.read_text() + '\n[snapshot_jobs.auto]\ndisks = ["old", "data", "log"]\n')
+    assert ("snapshot_jobs", "auto", "disks") in dict(advise(load_config(file)))
+    async with serving(load_config(file), tmp_path) as live:
+        live.allowed_error = "problem"
+        assert '"old"' in await fails("schedule", "run", "auto", "--config", file, status=1)
+        assert snapshot_names(tmp_path, "data") == snapshot_names(tmp_path, "log") != []
+        await change(file, "schedule", "change", "auto", "--disk", "data", "--disk", "log")
+        await change(file, "schedule", "run", "auto")
+
+
+@pytest.mark.slow
+async def test_job_for_a_target_follows_its_disks_and_its_name(tmp_path):
+    file, disks = tmp_path / "config.toml", {**DISKS, "scratch": {"path": "ram:", "size": MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
+        add = "schedule", "add-snapshots", "auto", "--config", file
+        await fails(*add, status=2)
+        await fails(*add, "data", "--target", TARGET, status=2)
+        await succeeds(*add, "--target", TARGET)
+        assert (
+            "added to the job"
+            in (await succeeds("disk", "add", "new", "4MiB", "--config", file)).stdout
+        )
+        await change(file, "disk", "unmap", "log")
+        await change(file, "target", "change", TARGET, "--iqn", f"{TARGET}-2")
+        assert (await change(file, "schedule", "run", "auto"))["disks"] == ["data", "new"]
+        assert [len(snapshot_names(tmp_path, disk)) for disk in ("data", "log", "new")] == [1, 0, 1]
+        await change(file, "target", "remove", f"{TARGET}-2", "--keep-disks")
+        job = load_config(file).snapshot_jobs["auto"]
+        assert (job.disks, job.target) == (("data", "new"), None)
+
+
+@pytest.mark.slow
+async def test_renamed_disk_stays_in_its_job_and_the_preview_says_so(tmp_path):
+    file = tmp_path / "config.toml"
+    config_of(tmp_path, disks=DISKS)
+    await change(file, "schedule", "add-snapshots", "auto", "data", "log")
+    preview = await change(file, "disk", "rename", "log", "journal", "--dry-run")
+    assert [one["kind"] for one in preview["changes"]] == ["disk", "target", "snapshot job"]
+    await change(file, "disk", "rename", "log", "journal")
+    assert load_config(file).snapshot_jobs["auto"].disks == ("data", "journal")
+
+
+async def test_exempt_snapshot_is_neither_deleted_nor_counted(tmp_path):
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path):
+        await change(file, "schedule", "add-snapshots", "auto", "data", "--keep", 1)
+        await change(file, "schedule", "run", "auto")
+        (first,) = snapshot_names(tmp_path, "data")
+        await change(file, "disk", "change-snapshot", first, "data", "--keep")
+        label = json.loads(label_file(tmp_path / f"data@{first}.vhdx").read_text())
+        assert not label["job"]  # which is all that an earlier release reads
+        await change(file, "schedule", "run", "auto")
+        assert len(snapshot_names(tmp_path, "data")) == 2
+        await change(file, "disk", "change-snapshot", first, "data", "--expire")
+        await change(file, "schedule", "run", "auto")
+        assert len(left := snapshot_names(tmp_path, "data")) == 1
+        assert first not in left

@@ -195,6 +195,7 @@ BACKUPS = at("backups")
 SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
     "snapshots": [
         do("snapshot", **SNAPSHOT),
+        do("change-snapshot", Effect.OTHER, **SNAPSHOT, description="it is $x", retention="keep"),
         do("grow", disk="vhdx", size="16 MiB"),
         do("restore", **SNAPSHOT, force=True),
         do("delete-snapshot", **SNAPSHOT),
@@ -288,6 +289,7 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         do("cancel-backup-job", name="nightly"),
         do("remove-backup-job", name="nightly"),
         do("add-snapshot-job", name="regular", disk=["vhdx", "vhd"], every=6, keep=2),
+        do("change-backup-job", name="regular", disk=["vhdx"]),
     ],
     "notifications": [
         do("add-notification", name="admins", url=lambda lab: lab.webhook()),

@@ -3,6 +3,7 @@
 import logging
 import os
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -29,21 +30,22 @@ from ....config.backup_jobs import (
     parse_time_of_day,
 )
 from ....config.edit import ConfigEdit
-from ....config.edit_jobs import SNAPSHOT_JOBS, remove_job
+from ....config.edit_jobs import SNAPSHOT_JOBS, remove_job, set_job_disks
 from ....config.load import config_error
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....storage.images.snapshots import require_schedulable
 from ....util.errors import ExpectedError, UsageError
-from ...control import ControlError, Json, NotRunning, ask
+from ...control import ControlError, Json, NotRunning, ask, require_support
 from ...control.command_line import command_line
 from ...hosting.grants import directory_needs
 from ...jobs.backup_report import current_seeds, known_destinations
 from ...jobs.destination import check_destination
 from ...jobs.history import server_time_zone
 from ..action import Action, Button, FormField, Text, Value
+from ..configs import require_disk, require_target
 from ..context import ActionContext, Outcome, change
-from ..disks.snapshots import Disks, images_with_snapshots
+from ..disks.snapshots import OptionalDisks, images_with_snapshots
 from ..inventory import current_status
 from .web_backups import is_permitted, outside_config
 
@@ -229,11 +231,39 @@ def _as_in_config(folder: Path, file: Path) -> str:
     return str(folder)
 
 
+_JobTarget = Annotated[
+    Text | None,
+    Field(description="Cover all disks of this target instead, including those added later."),
+    FormField("Covers", choices="job target"),
+]
+
+
+def _coverage(
+    context: ActionContext, edit: ConfigEdit, disks: Sequence[str], target: str | None, job: str
+) -> tuple[list[str], str | None]:
+    """Return the full names of a job's disks or target, after checking the disks that it gains."""
+    if bool(disks) == bool(target):
+        raise UsageError(
+            f"specify either disks or {context.wording(cli='--target', web='a target')}"
+        )
+    config, old = edit.config, edit.config.snapshot_jobs.get(job)
+    if target is not None:
+        target = require_target(config, context.file, target)
+        with suppress(NotRunning):
+            require_support(config.server.state_dir, "snapshot job targets")
+    names = [require_disk(config, context.file, disk) for disk in disks]
+    covered = names or config.disks_of_job(SnapshotJobConfig(target=target))
+    new = [disk for disk in covered if old is None or disk not in config.disks_of_job(old)]
+    for image in images_with_snapshots(config, context.file, new).values():
+        require_schedulable(image, {})
+    return [*dict.fromkeys(names)], target
+
+
 class AddSnapshotJob(Action):
     """Create the job NAME, which takes a snapshot of each DISK at the same point in time.
 
     The job deletes only snapshots that it has taken, and none that something depends on. If space
-    is low or a chain is nearly full, it skips the snapshot and raises an alert. Disks whose
+    is low or a chain is nearly full, it skips that disk and raises an alert. Disks whose
     snapshots are full copies are rejected.
     """
 
@@ -243,7 +273,8 @@ class AddSnapshotJob(Action):
 
     action: Literal["add-snapshot-job"] = "add-snapshot-job"
     name: Annotated[Text, FormField("Name", choices="new snapshot job")]
-    disks: Annotated[Disks, FormField("Disks", choices="job disks")]
+    target: _JobTarget = None
+    disks: Annotated[OptionalDisks, FormField("Disks", choices="job disks")] = ()
     every: Annotated[
         int,
         Field(description="Hours between runs.  [default: 24]"),
@@ -267,12 +298,10 @@ class AddSnapshotJob(Action):
     ] = DEFAULT_SNAPSHOTS
 
     def run(self, context: ActionContext) -> Outcome:
-        images = images_with_snapshots(context.load(), context.file, self.disks)
-        for image in images.values():
-            require_schedulable(image, {})
-        time = _time_of_day(self.time)
-        settings = {"disks": [*images], "time": time, "every_hours": self.every, "keep": self.keep}
+        times = {"time": _time_of_day(self.time), "every_hours": self.every}
         with context.edit() as edit:
+            disks, target = _coverage(context, edit, self.disks, self.target, self.name)
+            settings = {"disks": disks or None, "target": target, **times, "keep": self.keep}
             _add_job(edit, SNAPSHOT_JOBS, self.name, settings)
             job = edit.draft()[1].snapshot_jobs[self.name]
             context.explain(f"The job will keep {_kept(job)}.")
@@ -282,17 +311,24 @@ class AddSnapshotJob(Action):
 
 
 class ChangeJob(Action):
-    """Change the schedule or the retention of the job NAME. Other settings are kept.
+    """Change the schedule, the retention or the disks of the job NAME. Other settings are kept.
 
-    Changing --keep stops a run that is in progress. Backups are deleted only by the next run.
+    Changing --keep or the disks stops a run that is in progress. Backups are deleted only by the
+    next run, and a disk that leaves a job keeps its snapshots.
     """
 
     command = "schedule change"
-    summary = "Change the schedule or the retention of a job."
+    summary = "Change the schedule, the retention or the disks of a job."
     button = Button("backup job", "Edit", 'Edit backup job "{name}"', "Save")
 
     action: Literal["change-backup-job"] = "change-backup-job"
     name: Text
+    target: _JobTarget = None
+    disk: Annotated[
+        tuple[Text, ...] | None,
+        Field(description="Replace the disks of a snapshot job with these. Can be repeated."),
+        FormField("Disks", choices="job disks"),
+    ] = None
     time: Annotated[
         Text | None,
         Field(description="Time of day, in the server's time zone."),
@@ -325,7 +361,7 @@ class ChangeJob(Action):
     def run(self, context: ActionContext) -> Outcome:
         given = self.model_dump(exclude={"action", "name"}, exclude_none=True)
         if not given:
-            raise UsageError("specify at least one of --time, --day, --keep, --verify and --every")
+            raise UsageError("specify at least one setting to change, such as --time or --keep")
         if self.time is not None:
             given["time"] = _time_of_day(self.time)
         if self.day is not None:
@@ -334,12 +370,16 @@ class ChangeJob(Action):
             old = _require_job(edit.config, context.file, self.name)
             table = edit.document[_table_of(old)][self.name]
             is_backup = isinstance(old, BackupJobConfig)
-            for option in given.keys() & ({"every"} if is_backup else {"day", "verify"}):
+            foreign = {"every", "disk", "target"} if is_backup else {"day", "verify"}
+            for option in given.keys() & foreign:
                 raise UsageError(f'{job_kind(old)} "{self.name}" has no setting --{option}')
             if self.keep == "all" and not is_backup:
                 raise UsageError(f"a snapshot job can keep at most {MAX_SNAPSHOTS} snapshots")
             if self.every is not None:
                 given["every_hours"] = given.pop("every")
+            if (given.pop("disk", None), given.pop("target", None)) != (None, None):
+                coverage = _coverage(context, edit, self.disk or (), self.target, self.name)
+                set_job_disks(edit.document, self.name, *coverage)
             for key, value in given.items():
                 if value in ("daily", "all"):  # the defaults, which TOML cannot express
                     table.pop(key, None)
@@ -376,7 +416,9 @@ class RunJob(Action):
     def run(self, context: ActionContext) -> Outcome:
         config = context.load()
         job = _require_job(config, context.file, self.name)
-        facts = job.model_dump(mode="json", include={"destination", "disks"})
+        facts = job.model_dump(mode="json", include={"destination"})
+        if isinstance(job, SnapshotJobConfig):
+            facts["disks"] = [*config.disks_of_job(job)]
         return self._request(context, config, job).with_result(job=self.name, **facts)
 
     def _request(self, context: ActionContext, config: Config, job: JobConfig) -> Outcome:

@@ -21,8 +21,8 @@ from ....storage.open import open_image
 from ....storage.space import Reserves
 from ....util.tasks import run_inline
 from ...control import Json
-from ...control.requests import ResizeRequest, SnapshotRequest
-from ...handlers.snapshot_request import CHANGES, Children, change_snapshots
+from ...control.requests import ChangeSnapshotRequest, ResizeRequest, SnapshotRequest
+from ...handlers.snapshot_request import CHANGES, Children, change_labels, change_snapshots
 from ..context import ActionContext
 
 T = TypeVar("T")
@@ -49,9 +49,12 @@ class ImageFiles(ActionContext):
                 message = f"{resize.disk}: no such file; to resize a disk by name, add --config"
                 raise StorageError(StorageFault.MISSING, message)
             return asyncio.run(self._resize(resize))
-        wanted = SnapshotRequest.model_validate(arguments)
+        model = SnapshotRequest if request in CHANGES else ChangeSnapshotRequest
+        wanted = model.model_validate(arguments)
         with ExitStack() as held:
             files = _Files(wanted.disks, held, self.parent_folders, wanted.dry_run)
+            if isinstance(wanted, ChangeSnapshotRequest):
+                return run_inline(change_labels(files, wanted))
             # Not in an event loop, which would keep Ctrl-C from interrupting a long copy.
             return run_inline(change_snapshots(files, CHANGES[request], wanted))
 

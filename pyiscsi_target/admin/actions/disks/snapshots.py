@@ -1,7 +1,7 @@
 """Actions that create, restore and delete snapshots, with or without a running server."""
 
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
@@ -12,7 +12,7 @@ from ....config.load import config_error
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
-from ....server.reload.change import Fact, Predicate, Subject
+from ....server.reload.change import Detail, Difference, Fact, Predicate, Subject
 from ....storage.base import StorageError, StorageFault
 from ....storage.formats import ImageFormat
 from ....storage.images.snapshots import Snapshot, existing_snapshot, list_snapshots, snapshot_size
@@ -22,20 +22,20 @@ from ....util.times import time_in_message
 from ...control import Json, OutdatedServer
 from ...control.messages import on_progress
 from ...control.requests import MAX_DESCRIPTION_LENGTH
-from ..action import Action, Button, Force, FormField, Text
+from ..action import Action, Button, Description, Flags, Force, FormField, Positional, Text
 from ..configs import reject_drive, require_disk
 from ..context import ActionContext, Outcome, change
 from .resize import check_sizes_in_config, sizes_in_config
 
-Disks = Annotated[
-    tuple[Text, ...],
-    Field(min_length=1),
-    BeforeValidator(
-        lambda value: [value] if isinstance(value, str) else value,
-        json_schema_input_type=str | list[str],
-    ),
-    Field(alias="disk", description="The name of a disk in the config, or a list of names."),
-]
+_ONE_OR_MORE = BeforeValidator(
+    lambda value: [value] if isinstance(value, str) else value,
+    json_schema_input_type=str | list[str],
+)
+_DISK_OR_LIST = Field(
+    alias="disk", description="The name of a disk in the config, or a list of names."
+)
+Disks = Annotated[tuple[Text, ...], Field(min_length=1), _ONE_OR_MORE, _DISK_OR_LIST]
+OptionalDisks = Annotated[tuple[Text, ...], _ONE_OR_MORE, _DISK_OR_LIST, Positional()]
 
 
 class _SnapshotAction(Action):
@@ -222,6 +222,71 @@ class DeleteSnapshot(_SnapshotAction):
         age = Fact(f"created {taken}", f"It was created on {taken}")
         effect = "the disk and its other snapshots will not be affected"
         return change("removed", self._subject(disk), [age, effect])
+
+
+class ChangeSnapshot(Action):
+    """Change the description of SNAPSHOT of each DISK, or exempt it from its job's retention.
+
+    A job never deletes an exempt snapshot, and does not count it among those that it keeps.
+    """
+
+    command = "disk change-snapshot"
+    summary = "Change a snapshot's description, or keep a scheduled snapshot."
+    takes_files = True
+    button = Button("image", "Edit snapshot", 'Edit a snapshot of "{disk}"', "Save")
+
+    action: Literal["change-snapshot"] = "change-snapshot"
+    snapshot: Annotated[Text, FormField("Snapshot", choices="snapshots")]
+    disks: Disks
+    description: Annotated[
+        Description,
+        Field(description="The new description. An empty one removes it."),
+        FormField("Description", choices="description"),
+    ] = None
+    retention: Annotated[
+        Literal["keep", "expire"] | None,
+        Flags(
+            {
+                "keep": ("--keep", "Do not let the job that took the snapshot delete it."),
+                "expire": ("--expire", "Let the job delete the snapshot again."),
+            }
+        ),
+        FormField("Retention", choices="snapshot retention"),
+    ] = None
+
+    def run(self, context: ActionContext) -> Outcome:
+        if self.description is None and self.retention is None:
+            raise UsageError("specify --description, --keep or --expire")
+        config = context.load()
+        disks = [*images_with_snapshots(config, context.file, self.disks)]
+        response = context.ask(
+            config,
+            self.action,
+            opens=disks,
+            disks=disks,
+            snapshot=self.snapshot,
+            description=self.description,
+            exempt=self.retention and self.retention == "keep",
+            dry_run=context.dry_run,
+        )
+        facts = {"snapshot": self.snapshot, "disks": disks}
+        if not context.dry_run:
+            lines = (f'Changed snapshot "{self.snapshot}" of disk "{disk}".' for disk in disks)
+            return Outcome(tuple(lines), result=facts)
+        changes = (
+            change("changed", Subject("snapshot", self.snapshot, Subject("disk", disk)), details)
+            for disk, label in response["labels"].items()
+            if (details := [*self._differences(label)])
+        )
+        return Outcome(changes=tuple(changes), result=facts)
+
+    def _differences(self, label: Json) -> Iterator[Detail]:
+        if self.description not in (None, label["description"]):
+            yield Difference("description", after=f'"{self.description}"')
+        if self.retention == "keep" and label["job"]:
+            yield f'job "{label["job"]}" will not delete it'
+        elif self.retention == "expire" and label["exempt_from"]:
+            yield f'job "{label["exempt_from"]}" may delete it on its next run'
 
 
 def _format_time(time_s: float | None) -> str:

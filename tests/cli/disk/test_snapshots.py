@@ -1,0 +1,61 @@
+"""`disk snapshots` shows a tree, and `disk change-snapshot` edits an entry."""
+
+import json
+import re
+
+import pytest
+
+from tests.support.frontends.commands import fails, succeeds
+
+
+@pytest.fixture(params=["data.vhdx", "data.img", "data.vhd"])
+async def image(request, tmp_path):
+    await succeeds("disk", "create", tmp_path / request.param, "--size", "1MiB")
+    return tmp_path / request.param
+
+
+async def run(image, *steps):
+    for step in steps:
+        await succeeds("disk", *step.split(), image)
+
+
+async def tree(image):
+    lines = (await succeeds("disk", "snapshots", image)).stdout.splitlines()
+    start, end = lines[0].index("Snapshot"), lines[0].index("Created")
+    return [line[start:end].rstrip() for line in lines[1:]]
+
+
+@pytest.mark.slow(after=2)
+async def test_tree_shows_the_branches_and_the_current_position(image):
+    await run(image, "snapshot a", "snapshot b", "snapshot c")
+    assert await tree(image) == ["a", "b", "c", "Now"]
+    await run(image, "restore a", "snapshot d")
+    assert await tree(image) == ["a", "|- b", "|  c", "`- d", "   Now"]
+    await run(image, "restore b")
+    assert await tree(image) == ["a", "|- b", "|  |- c", "|  `- Now", "`- d"]
+    await run(image, "delete-snapshot c", "delete-snapshot b")
+    assert await tree(image) == ["a", "|- d", "`- Now"]
+
+
+@pytest.mark.parametrize("image", ["data.vhdx"], indirect=True)
+async def test_refused_deletion_names_the_snapshots_of_the_other_branch(image):
+    await run(image, "snapshot a", "snapshot b", "snapshot c", "restore a", "snapshot d")
+    error = await fails("disk", "delete-snapshot", "a", image, status=1)
+    assert re.findall(r'"(\w)"', error) == ["a", "b", "c"]
+    assert "@" not in error
+
+
+@pytest.mark.parametrize("image", ["data.vhdx"], indirect=True)
+async def test_description_changes_and_nothing_else_does(image):
+    async def listed():
+        return json.loads((await succeeds("disk", "snapshots", image, "--json")).stdout)[str(image)]
+
+    await run(image, "snapshot a --description old")
+    (before,), edit = await listed(), ("disk", "change-snapshot", "a", image)
+    await succeeds(*edit, "--description", "new", "--dry-run")
+    await fails(*edit, status=2)
+    assert "not taken by a job" in await fails(*edit, "--description", "new", "--expire", status=1)
+    assert await listed() == [before]
+    for text in ("new", ""):
+        await succeeds(*edit, "--description", text)
+        assert await listed() == [{**before, "description": text}]
