@@ -13,11 +13,12 @@ from tests.support.servers.server import TARGET
 BLOCK = 512
 
 
-def config_with(directory, connections=4, server=None, **target):
+def config_with(directory, connections=4, **target):
     """Return a config whose RAM disk completes each command as soon as it starts."""
     disks = {"disk": {"path": "ram:", "size": 64 * MIB}}
-    targets = {TARGET: {"connections_per_session": connections, **target}}
-    return config_of(directory, server=server, disks=disks, targets=targets)
+    if connections is not None:
+        target["connections_per_session"] = connections
+    return config_of(directory, disks=disks, targets={TARGET: target})
 
 
 class SessionPeer(Peer):
