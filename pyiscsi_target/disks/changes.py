@@ -121,6 +121,11 @@ class DiskChanges:
             if disk.config.write_cache and not config.disks[disk.name].write_cache
         ]
         closing = [*self._removed, *self._reopened] if self._reopened or self._in_use else []
+        layers = {}
+        for disk in self._reopened:
+            if disk.config.path == config.disks[disk.name].path and disk not in self._replaced:
+                self._current = disk.name
+                layers[disk] = await held.enter_async_context(disk.keeping_layers())
         for disk in (*through, *closing):  # before quiescing any, because a flush may hang
             await self._flush(disk)
         for disk in (*through, *closing):
@@ -131,7 +136,7 @@ class DiskChanges:
             disk.configure(config.disks[disk.name], config)
         for disk in (*self._reopened, *self._in_use):
             self._current = disk.name
-            await disk.open(self._locks)
+            await disk.open(self._locks, layers.get(disk))
 
     async def _quiesce(self, disk: ServedDisk, held: AsyncExitStack) -> None:
         """Pause the disk's commands until `held` is closed, and flush it."""

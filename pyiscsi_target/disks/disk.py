@@ -9,7 +9,7 @@ failure. When it succeeds, a unit attention (28h/00h) reports that the medium ma
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from itertools import islice
 from math import inf
@@ -23,7 +23,7 @@ from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.file.drives import set_drive
 from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks
-from ..storage.kept_layers import KeptLayers, image_chain
+from ..storage.kept_layers import KeptLayers, image_chain, unchanging_layers
 from ..storage.unavailable import AbsentStore
 from ..util.errors import remedies_of
 from ..util.remedy import Remedy
@@ -271,18 +271,19 @@ class ServedDisk:
 
     @asynccontextmanager
     async def keeping_layers(self, but: Collection[Path] = ()) -> AsyncIterator[KeptLayers]:
-        """Let each `exchange` in the block reopen the chain without reading it again.
+        """Let `exchange`, or `close` and `open`, reopen the chain without reading it again.
 
         Enter the block before pausing the disk, and leave it afterwards. `but` are the parents that
         will change. Raises StorageError.
         """
-        self._layers = layers = KeptLayers()
         parent = next(islice(image_chain(self.unit.store), 1, None), None)
         try:
-            try:
-                await uninterrupted(run_in_thread(partial(layers.keep_open, parent, but)))
-            except OSError as error:
-                raise open_error(error, str(error.filename)) from error
+            unchanging = await run_in_thread(partial(unchanging_layers, parent, but))
+        except OSError as error:
+            raise open_error(error, str(error.filename)) from error
+        self._layers = layers = KeptLayers()
+        layers.keep_open(unchanging)
+        try:
             yield layers
         finally:
             self._layers = None
@@ -314,8 +315,8 @@ class ServedDisk:
         try:
             await run_in_thread(partial(self.backend.keep_locked, self.unit.store, locks))
             await self.tracker.suspend(keeps_content=keeps_content)
-            store = self.unit.store
-            await (store.close() if self._layers is None else self._layers.close(store))
+            async with self._closing(self.unit.store):
+                await self.unit.store.close()
             await run_in_thread(partial(change, locks))
         finally:
             await self.open_or_retry(locks, self._layers)
@@ -360,6 +361,9 @@ class ServedDisk:
 
     # Close
 
+    def _closing(self, store: BackingStore) -> AbstractAsyncContextManager[None]:
+        return nullcontext() if self._layers is None else self._layers.closing(store)
+
     async def stop_opening(self) -> None:
         if self._opening is not None:
             self._opening.cancel()
@@ -377,7 +381,8 @@ class ServedDisk:
         set_drive(self, None)
         if store is not None:
             try:
-                await self.tracker.close(self.backend, store)
+                async with self._closing(store):
+                    await self.tracker.close(self.backend, store)
             except (StorageError, OSError) as error:
                 log_event(_log, logging.ERROR, "disk_close_failed", disk=self.name, reason=error)
 

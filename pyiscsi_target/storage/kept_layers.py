@@ -12,8 +12,8 @@ The chain is still resolved and checked as usual, and any other file is read in 
 """
 
 import os
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 from ..util import files
@@ -32,30 +32,26 @@ from .vhdx.format import Header
 Layer = FixedVhd | VhdDisk | VhdxDisk
 Tables = vhd.Tables | vhdx.Tables
 _FileId = tuple[int, int]
+OpenLayers = dict[_FileId, tuple[Layer, FileIo]]
 
 
 class KeptLayers:
     """What one operation keeps of one disk, until `release`. Methods block unless they are async.
 
-    A thread that uses it must not be abandoned, because it could close a file that is served again.
+    Do not abandon a thread that opens a chain with it while the disk stays on these files: the
+    thread could close them after `release`.
     """
 
     def __init__(self) -> None:
-        self._open: dict[_FileId, tuple[Layer, FileIo]] = {}
+        self._open: OpenLayers = {}
         self._tables: dict[_FileId, Tables] = {}
         self._freed_last: list[int] = []
 
-    def keep_open(self, store: BackingStore | None, but: Collection[Path] = ()) -> None:
-        """Keep the read-only layers of a chain open, even when it is closed. Raises OSError.
-
-        The files in `but` will be closed, and may be reopened for writing.
-        """
-        changing = {_id_of(path.stat()) for path in but}
-        for file_id, (layer, file) in _layers_by_id(store).items():
-            if file.read_only and file_id not in changing:
-                self._open[file_id], file.stays_open = (layer, file), True
-            elif file.read_only and isinstance(layer, VhdDisk):
-                layer.tables.find_free_slots()
+    def keep_open(self, layers: OpenLayers) -> None:
+        """Keep the result of `unchanging_layers` open, even when its chain is closed."""
+        self._open |= layers
+        for _, file in layers.values():
+            file.stays_open = True
 
     def keep_tables(self, fd: int, tables: Tables) -> None:
         """Keep the tables of the file that is open as `fd`. Raises OSError."""
@@ -69,10 +65,11 @@ class KeptLayers:
                 if file_system_type(self._freed_last[-1]) in (CIFS, SMB, SMB2):  # as on Windows
                     os.close(self._freed_last.pop())
 
-    async def close(self, store: BackingStore) -> None:
-        """Close a chain, and keep the tables of its closed layers. Raises StorageError."""
+    @asynccontextmanager
+    async def closing(self, store: BackingStore) -> AsyncIterator[None]:
+        """Keep the tables of a chain that the block closes."""
         found = await run_in_thread(lambda: _layers_by_id(store))
-        await store.close()  # after an error, the files may differ from the tables
+        yield  # after an error, the files may differ from the tables
         for file_id, (layer, file) in found.items():
             if not (file.stays_open or isinstance(layer, FixedVhd)):
                 self._tables[file_id] = layer.tables
@@ -113,7 +110,21 @@ def image_chain(store: BackingStore | None) -> Iterator[Layer]:
         store = store.inner if isinstance(store, FilterStore) else getattr(store, "parent", None)
 
 
-def _layers_by_id(store: BackingStore | None) -> dict[_FileId, tuple[Layer, FileIo]]:
+def unchanging_layers(store: BackingStore | None, but: Collection[Path] = ()) -> OpenLayers:
+    """Return the read-only layers of a chain. Blocking. Raises OSError.
+
+    Those in `but` are left out, and prepared for being reopened for writing.
+    """
+    changing, found = {_id_of(path.stat()) for path in but}, {}
+    for file_id, (layer, file) in _layers_by_id(store).items():
+        if file.read_only and file_id not in changing:
+            found[file_id] = layer, file
+        elif file.read_only and isinstance(layer, VhdDisk):
+            layer.tables.find_free_slots()
+    return found
+
+
+def _layers_by_id(store: BackingStore | None) -> OpenLayers:
     """Return the open layers behind a store, except those whose log was replayed in memory."""
     found = {}
     for layer in image_chain(store):

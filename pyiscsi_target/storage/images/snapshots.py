@@ -39,7 +39,7 @@ from ..file.locks import Locks, replace_file, require_no_writer
 from ..file.modes import WRITABLE
 from ..file.new_file import NO_LINKS, copy_file, replacement_for
 from ..formats import ImageFormat, format_of
-from ..kept_layers import KeptLayers, image_chain
+from ..kept_layers import KeptLayers, image_chain, unchanging_layers
 from ..open import open_image
 from ..space import Reserves, SpacePlan
 from ..vhd.disk import VhdDisk
@@ -345,7 +345,7 @@ def prepare_restore(
     ):
         for layer in image_chain(parent):
             require_no_writer(Path(layer.file.name))
-        layers.keep_open(parent)
+        layers.keep_open(unchanging_layers(parent))
         return PreparedChild(image, parent, snapshot, _size_when_taken(image, parent), layers)
 
 
