@@ -21,7 +21,7 @@ from .disks.discs import ChangeDisc
 from .disks.disks import AcceptDevice, CreateDisk, DescribeDisk, Detach
 from .disks.mappings import MapDisk, UnmapDisk
 from .disks.rename import Rename
-from .disks.reservations import PurgeRegistrations
+from .disks.reservations import ClearLostReservations, ClearLostWrites, PurgeRegistrations
 from .disks.resize import Resize
 from .disks.snapshots import ChangeSnapshot, DeleteSnapshot, RevertToSnapshot, TakeSnapshot
 from .notifications import (
@@ -63,6 +63,8 @@ AnyAction = Annotated[
     | Deny
     | DismissDeniedLogin
     | PurgeRegistrations
+    | ClearLostReservations
+    | ClearLostWrites
     | SetChapSecret
     | AddTarget
     | ChangeTarget

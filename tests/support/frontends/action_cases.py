@@ -238,6 +238,8 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         do("allow", initiators=["node1.lab.example", "192.0.2.0/24"], target="disks"),
         do("deny", initiator=INITIATOR),
         do("free", initiator=INITIATOR),
+        do("clear-lost-reservations", Effect.REJECTED, disk="raw"),  # needs a damaged state
+        do("clear-lost-writes", Effect.REJECTED, initiator=INITIATOR),  # needs a power loss
         do("password"),
         do("password", Effect.OTHER, old="replaced"),
         do("password", old="kept", target=TARGET),

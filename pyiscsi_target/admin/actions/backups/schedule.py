@@ -510,6 +510,7 @@ class RemoveJob(Action):
         results = known_destinations(edit.config).get(folder)
         if context.dry_run or results is None or not (results.times_s or results.error):
             return outcome
-        forget = command_line("backups", "forget", str(context.file), str(folder))
-        hint = f"If you no longer use this destination, turn off its alerts with: {forget}"
+        forget = ("backups", "forget", str(context.file), str(folder))
+        how = context.wording(cli=f": {command_line(*forget)}", web=' "Forget"')
+        hint = f"If you no longer use this destination, turn off its alerts with{how}"
         return replace(outcome, lines=(*outcome.lines, hint))
