@@ -169,9 +169,10 @@ class Application:
 
     def _peers_of(self, initiator_port: str) -> list[str]:
         return [
-            str(session.connection.peer)
+            str(connection.peer)
             for session in self.connections.sessions.by_tsih.values()
             if session.login_result.initiator_port_name == initiator_port
+            for connection in session.connections.values()
         ]
 
     async def _running_config(self, request: Request) -> Json:

@@ -1,8 +1,9 @@
 """Warnings about settings that are valid but probably unintended."""
 
+import ipaddress
 import os
 import shutil
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from ..storage.formats import VHD_DYNAMIC_MAX_BYTES, ImageFormat
@@ -16,6 +17,7 @@ from .model import Authentication, ChapConfig, Config, TargetConfig
 from .values import (
     MAX_WINDOWS_SECRET_BYTES,
     MIN_SECRET_BYTES,
+    Endpoint,
     Secret,
     disk_size_warning,
     likely_typo,
@@ -53,6 +55,7 @@ def advise(config: Config) -> Iterator[Message]:
             yield from _authentication((*path, "initiators", index), rule)
         yield from advise_acl(path, target, config.server.portals)
         yield from _luns(path, target)
+        yield from _connections(path, target, config.server.portals)
     if config.jobs and (problem := time_zone_problem()):
         yield (), f"has jobs that would run at the wrong time, because {problem}"
     yield from _unused_disks(config)
@@ -92,6 +95,20 @@ def _ambiguous_values(data: Any, path: KeyPath) -> Iterator[Message]:
             yield from _ambiguous_values(value, here)
         elif key in _VALUE_CHECKS and (why := _VALUE_CHECKS[key](value)) is not None:
             yield here, why
+
+
+def _connections(
+    path: KeyPath, target: TargetConfig, portals: Sequence[Endpoint]
+) -> Iterator[Message]:
+    """Warn if a session cannot use several networks (RFC 7143 section 4.4.1)."""
+    has_wildcard = any(ipaddress.ip_address(portal.host).is_unspecified for portal in portals)
+    if target.connections_per_session > 1 and len(portals) > 1 and not has_wildcard:
+        yield (
+            (*path, "connections_per_session"),
+            "cannot combine two networks, because each listed portal is a separate portal group,"
+            " and a session stays within one. Use the wildcard portal, portals = ['0.0.0.0:3260'],"
+            " while the hosts are disconnected, or use multipath I/O",
+        )
 
 
 def _notification_program(words: tuple[str, ...]) -> Iterator[Message]:

@@ -14,6 +14,7 @@ To learn the protocol, read the modules in this order:
     target.session_queue     ordering across several connections
     target.data_out          receiving the data of a write
     target.responses         sending the data of a read and the status of a command
+    target.task_management   aborts and resets
     target.login_responses   sending Login Responses
     target.text_exchange     text requests after the login, such as SendTargets
     target.connection        all of the above for one connection, reported as `target.events`

@@ -25,6 +25,11 @@ def serial_distance(later: int, earlier: int) -> int:
     return (later - earlier) & SERIAL_MASK
 
 
+def precedes(earlier: int, later: int) -> bool:
+    """Return whether one serial number is lower than another."""
+    return 0 < serial_distance(later, earlier) < 1 << 31
+
+
 class CommandWindow:
     """ExpCmdSN, MaxCmdSN, and the requests that have arrived ahead of ExpCmdSN."""
 

@@ -1,11 +1,15 @@
-# The steps for features that are off by default: ODX and DVD drives.
+# The steps for features that are off by default: ODX, DVD drives and MC/S.
 
-function Set-Odx($Lab, [string] $Value) {
-    # Windows reads a disk's limits for ODX only when the disk starts.
-    $null = Invoke-Target $Lab @('disk', 'change', 'data', '--set', "odx=$Value", '--config', 'proof.toml')
+function Set-Setting($Lab, [string] $Kind, [string] $Name, [string] $Setting) {
+    # Windows reads a disk's limits when the disk starts, and negotiates a session's at login.
+    $null = Invoke-Target $Lab @($Kind, 'change', $Name, '--set', $Setting, '--config', 'proof.toml')
     Disconnect-Disks $Lab
     Connect-Paths $Lab $Lab.Portal
     Open-Volume $Lab
+}
+
+function Get-OwnSession {
+    Get-IscsiSession | Where-Object TargetNodeAddress -EQ $target
 }
 
 function Get-CopiedBytes($Lab) {
@@ -36,16 +40,34 @@ $optionalSteps = @(
         Do = {
             param($lab)
             try {
-                Set-Odx $lab 'true'
+                Set-Setting $lab disk data 'odx=true'
                 $before = Get-CopiedBytes $lab
                 Copy-Item (Join-Path $lab.Drive 'data.bin') (Join-Path $lab.Drive 'copy.bin')
                 Reset-Cache $lab
                 Compare-Data $lab 'copy.bin' $lab.Hash
                 $copied = (Get-CopiedBytes $lab) - $before
             }
-            finally { Set-Odx $lab 'false' }
+            finally { Set-Setting $lab disk data 'odx=false' }
             if (-not $copied) { throw 'Windows did not offload the copy; a file system filter may prevent that (fltmc instances)' }
             "the server copied $([int] ($copied / 1MB)) MiB"
+        }
+    }
+    @{
+        Name = 'Use two connections in one session'
+        Needs = 'Write data and read it back'
+        Do = {
+            param($lab)
+            try {
+                Set-Setting $lab target $target 'connections_per_session=2'
+                # No cmdlet adds a connection. An asterisk selects the default.
+                $portal = $lab.Portal.TargetPortalAddress, $lab.Port
+                $said = iscsicli @(@('AddConnection', (Get-OwnSession).SessionIdentifier, '*', '*') + $portal + @('*') * 11)
+                if ((Get-OwnSession).NumberOfConnections -ne 2) { throw "Windows added no connection: $(Get-LastLine $said)" }
+                $hash = Write-Data $lab 'connections.bin'
+                Reset-Cache $lab
+                Compare-Data $lab 'connections.bin' $hash
+            }
+            finally { Set-Setting $lab target $target 'connections_per_session=1' }
         }
     }
     @{

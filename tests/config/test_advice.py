@@ -130,3 +130,12 @@ def test_stray_characters_in_a_secret_get_a_warning(tmp_path, secret, expected):
     assert [expected is not None and expected in warning for warning in found] == (
         [True] if expected else []
     )
+
+
+@pytest.mark.parametrize(
+    ("portals", "is_split"),
+    [('"192.0.2.1", "198.51.100.1"', True), ('"0.0.0.0", "[::]"', False), ('"192.0.2.1"', False)],
+)
+def test_several_connections_need_the_wildcard_portal_for_two_networks(tmp_path, portals, is_split):
+    text = f"[server]\nportals = [{portals}]\n{VALID}connections_per_session = 2\n"
+    assert any("portal group" in warning for warning in warnings(tmp_path, text)) == is_split

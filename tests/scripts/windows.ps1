@@ -186,6 +186,7 @@ function Connect-IscsiTarget {
     }
     $global:sessions += [pscustomobject] @{
         TargetNodeAddress = $NodeAddress; SessionIdentifier = "session $($global:sessions.Count)"; Multipath = $IsMultipathEnabled
+        NumberOfConnections = 1
     }
     $names = if ($NodeAddress -match 'password') { @('locked') } else { 'data', 'witness' }
     foreach ($name in $names) {
@@ -200,6 +201,11 @@ function Connect-IscsiTarget {
     [pscustomobject] @{ IsConnected = $true }
 }
 function Get-IscsiSession { $global:sessions; @{ TargetNodeAddress = 'iqn.2026-11.example.test:of-somebody-else' } }
+function iscsicli($Words) {
+    if ($Words.Count -ne 17 -or $Words[0] -ne 'AddConnection') { throw "Wrong arguments: $Words" }
+    if (Test-Broken 'the second connection') { return 'Too many connections.' }
+    $global:sessions | Where-Object SessionIdentifier -EQ $Words[1] | ForEach-Object { $_.NumberOfConnections += 1 }
+}
 function Disconnect-IscsiTarget {
     param($NodeAddress, $SessionIdentifier, [switch] $Confirm)
     if ($NodeAddress -match ':proof$') { Fail-If Disconnect-IscsiTarget }

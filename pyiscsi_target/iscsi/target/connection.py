@@ -44,8 +44,6 @@ from ..constants import (
     LogoutResponseCode,
     Opcode,
     RejectReason,
-    TaskManagement,
-    TaskManagementResponse,
 )
 from ..digest import digest
 from ..framing import BAD_DIGEST, BufferPool, Framer
@@ -61,7 +59,6 @@ from ..pdu import (
     Reject,
     ScsiCommand,
     TaskManagementRequest,
-    TaskManagementResult,
     TextRequest,
     data_segment_length,
 )
@@ -92,6 +89,7 @@ from .login_responses import LoginPhase
 from .responses import Buffer, ResponseWriter
 from .session import TargetSession
 from .session_queue import ABORTS_TASK_SETS, Request
+from .task_management import TaskManager
 from .text_exchange import TextExchange
 
 CHECK_CONDITION = 0x02  # the SCSI status for transport errors
@@ -127,7 +125,7 @@ class TargetConnection:
         self.session = TargetSession(Parameters())  # an empty one until `accept_session`
         self._immediate_length = 0  # the most data that may come with a command
         self._transfers = TransferQueue()
-        self._management: set[int] = set()  # tags of task management requests without a response
+        self._management: TaskManager | None = None
         self._text: TextExchange | None = None
         self._ping_ttt = RESERVED_TAG  # of the ping that has no reply yet
         self._ping_stat_sn = 0
@@ -306,6 +304,7 @@ class TargetConnection:
         )
         if parameters.immediate_data:
             self._immediate_length = parameters.first_burst_length
+        self._management = TaskManager(session, self.cid, self._writer)
         self._text = TextExchange(self._policy, login_result, self._writer)
         self._readers = _DISCOVERY_READERS if login_result.discovery else _NORMAL_READERS
         self._frame_limit = 1 if login_result.discovery else PDUS_PER_BATCH
@@ -482,63 +481,15 @@ class TargetConnection:
             self._reject(RejectReason.IMMEDIATE_COMMAND_REJECT, position)
 
     def _manage_tasks(self, request: TaskManagementRequest) -> None:
-        event = TaskManagementRequested(
-            request.itt,
-            request.flags & 0x7F,
-            request.lun,
-            request.referenced_task_tag,
-            0 if request.opcode & IMMEDIATE else 1,
-            self.session.covered_by(request),
-        )
-        response = self._respond_without_tasks(request, event.function)
-        if response is None:
-            self._management.add(request.itt)
+        assert self._management is not None
+        skip = partial(self._enqueue, _SCSI_COMMAND, request=None)
+        if (event := self._management.receive(request, skip)) is not None:
             self._events.append(event)
-        else:
-            self.task_management_response(event, response)
-
-    def _respond_without_tasks(
-        self, request: TaskManagementRequest, function: int
-    ) -> TaskManagementResponse | None:
-        """Return the response if it does not depend on SCSI tasks (section 11.6.1)."""
-        if function == TaskManagement.TASK_REASSIGN:
-            return TaskManagementResponse.ALLEGIANCE_REASSIGNMENT_NOT_SUPPORTED
-        if function >= TaskManagement.QUERY_TASK and self.session.parameters.protocol_level < 2:
-            return TaskManagementResponse.NOT_SUPPORTED  # these functions need RFC 7144
-        if function != TaskManagement.ABORT_TASK:
-            return None
-        if request.referenced_task_tag in self._management:
-            return TaskManagementResponse.FUNCTION_REJECTED  # the tag belongs to no SCSI task
-        if (
-            request.referenced_task_tag in self.session.commands
-            or request.ref_cmd_sn == request.cmd_sn
-            or serial_distance(request.cmd_sn, request.ref_cmd_sn) >= 1 << 31
-            or not self.session.window.accepts(request.ref_cmd_sn)
-        ):
-            return None
-        # The command was lost in transit. Count it as received, so that later ones need not wait.
-        self._enqueue(_SCSI_COMMAND, request.ref_cmd_sn, None)
-        return TaskManagementResponse.FUNCTION_COMPLETE
 
     def task_management_response(self, request: TaskManagementRequested, response: int) -> None:
         """Respond to a task management request (section 11.6)."""
-        self._management.discard(request.itt)
-        self._writer.window.complete(request.credit)
-        send = partial(self._send_management_response, request.itt, response)
-        if (queue := self.session.queue) is None:
-            send()
-            return
-        queue.overtaking.clear()
-        self._writer.window.skip_aborted()  # so that the response reopens the window
-        # A cold reset closes the connections, which needs no fence.
-        if request.function in ABORTS_TASK_SETS - {TaskManagement.TARGET_COLD_RESET}:
-            queue.fence(self.cid, send)
-        else:
-            send()
-
-    def _send_management_response(self, itt: int, response: int) -> None:
-        stat_sn = self._writer.next_stat_sn()
-        self._writer.queue(TaskManagementResult(response=response, itt=itt, stat_sn=stat_sn))
+        assert self._management is not None
+        self._management.respond(request, response)
 
     def _read_nop_out(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         request = NopOut.unpack(self._framer.memory, position)

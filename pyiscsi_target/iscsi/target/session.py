@@ -11,14 +11,12 @@ consult only this table.
 
 from dataclasses import replace
 
-from ..command_window import CommandWindow, serial_distance
+from ..command_window import CommandWindow, precedes, serial_distance
 from ..constants import IMMEDIATE, RESERVED_TAG, TaskManagement
 from ..keys import Parameters
 from ..pdu import TaskManagementRequest
 from .data_out import Command
 from .session_queue import ABORTS_TASK_SETS, Pingable, Request, SessionQueue
-
-_HALF = 1 << 31  # serial numbers that are further ahead than this are behind (RFC 1982)
 
 
 class TargetSession:
@@ -79,7 +77,7 @@ class TargetSession:
         self.queue.overtaking = later = {
             command
             for command in self.commands.values()
-            if command.credit and serial_distance(command.cmd_sn, request.cmd_sn) < _HALF
+            if command.credit and not precedes(command.cmd_sn, request.cmd_sn)
         }
         return [one for one in self.commands.values() if not (one in later and self.is_early(one))]
 
