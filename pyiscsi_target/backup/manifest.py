@@ -16,6 +16,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, Field, ValidationError
 
+from ..storage.file.durability import sync_directory
 from ..storage.formats import format_of
 from ..util.errors import ExpectedError
 from ..util.files import discard, replace
@@ -198,11 +199,12 @@ def read_verification(backup: Path) -> Verification:
 
 
 def write_verification(backup: Path, verification: Verification) -> None:
-    """Replace the record atomically. Raises OSError."""
+    """Replace the record atomically and durably. Raises OSError."""
     temporary = backup / f"{VERIFICATION}.{os.getpid()}"
     try:
         write_private(temporary, verification.model_dump_json(indent=1).encode())
         replace(temporary, backup / VERIFICATION)
+        sync_directory(backup)
     finally:
         discard(temporary)
 

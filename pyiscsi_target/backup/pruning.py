@@ -234,6 +234,7 @@ class Pruner:
             removed = path
         self._forget(path)
         remove_tree(removed)
+        sync_directory(path.parent)
         return merges
 
     def _remove_files(self, path: Path, merges: Merges) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ...config.authentication import Authentication, ChapConfig
 from ...config.model import Config
+from ...storage.file.durability import sync_directory
 from ...util.files import remove
 
 
@@ -24,6 +25,7 @@ def release_unused(file: Path, before: Config, after: Config, *, delete: bool) -
         if delete and _is_generated(secret, file) and not _is_mentioned(secret.name, file):
             with suppress(OSError):
                 remove(secret)
+                sync_directory(secret.parent)
                 yield f"Deleted {secret}."
                 continue
         yield f"{secret} is no longer used by this config. Delete it if nothing else needs it."

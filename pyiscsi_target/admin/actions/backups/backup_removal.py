@@ -21,6 +21,7 @@ from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....server.reload.change import Fact, Predicate
 from ....storage.base import StorageError, StorageFault
+from ....storage.file.durability import sync_directory
 from ....storage.space import Reserves
 from ....util.errors import ExpectedError, UsageError
 from ...jobs.backup_client import point_in_time_of
@@ -98,6 +99,7 @@ def release_disk(context: ActionContext, config: Config, folder: Path, disk: str
             return Outcome(changes=tuple(changes)).with_result(folder=str(folder))
         for image in images:
             write_private(image.release_marker, b"")
+            sync_directory(image.backup.path)
     lines = [f'Released the copy of disk "{disk}" in {one.backup.path}.' for one in images]
     lines.append("The next backup with --keep removes the backups that no other disk needs.")
     return Outcome(tuple(lines)).with_result(folder=str(folder))
