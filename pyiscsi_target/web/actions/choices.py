@@ -5,6 +5,8 @@ from typing_extensions import TypedDict
 from ...admin.actions.context import ActionContext
 from ...admin.actions.disks.snapshots import images_with_snapshots
 from ...admin.actions.disks.web_images import DirectoryInfo, free_images, list_directories
+from ...admin.control import Json
+from ...config.notification_settings import FIELDS, settings_of
 from ...log import iso_time
 from ...storage.images.snapshots import list_snapshots
 
@@ -23,6 +25,8 @@ class Choices(TypedDict):
     `targets` has the number of CHAP secrets of each target. `images` lists image files that are not
     attached. `snapshots` lists those of the requested disk, newest first. `backup_folder` is the
     directory to which the web UI may write backups, and `directories` are those for new images.
+    `notifications` has the settings of each, except its secrets. `notification_fields` has the
+    fields of each service, and whether they are required.
     """
 
     targets: dict[str, int]
@@ -30,6 +34,8 @@ class Choices(TypedDict):
     directories: list[DirectoryInfo]
     snapshots: list[SnapshotReport]
     backup_folder: str | None
+    notifications: dict[str, Json]
+    notification_fields: dict[str, dict[str, bool]]
 
 
 def choices_of(context: ActionContext, disk: str | None) -> Choices:
@@ -43,6 +49,10 @@ def choices_of(context: ActionContext, disk: str | None) -> Choices:
             "directories": list_directories(config, context.file),
             "snapshots": [],
             "backup_folder": None if folder is None else str(folder),
+            "notifications": {
+                name: settings_of(it.url) for name, it in config.notifications.items()
+            },
+            "notification_fields": {service: {**fields} for service, fields in FIELDS.items()},
         }
     (image,) = images_with_snapshots(config, context.file, [disk]).values()
     found = reversed(list_snapshots(image))
@@ -56,4 +66,6 @@ def choices_of(context: ActionContext, disk: str | None) -> Choices:
         "directories": [],
         "snapshots": snapshots,
         "backup_folder": None,
+        "notifications": {},
+        "notification_fields": {},
     }

@@ -112,6 +112,7 @@ async def be_notified_of_failed_backup(page, webhook, break_destination):
     """Add a notification, and run the only backup job after its destination has become unusable."""
     await go_to(page, "Settings")
     await press(page, "Add notification")
+    await page.get_by_label("Service").select_option("webhook")
     await confirm(page, {"Name": "admins", "URL": f"http://127.0.0.1:{webhook.port}/hook"})
     await press(page, "Close")
     await press(page, "Send test")

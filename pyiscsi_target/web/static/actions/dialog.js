@@ -19,7 +19,7 @@ import { invalidate } from "../resources.js";
 import { href, route } from "../router.js";
 import { icon, withCode } from "../widgets.js";
 import { remedyButtons, withoutCommands } from "./buttons.js";
-import { drawFields, fieldsOf, filled, neededChoices, valuesOf } from "./fields.js";
+import { drawFields, fieldsOf, filled, neededChoices, shownFields, valuesOf } from "./fields.js";
 
 const PATH = "api/actions";
 const WAIT_S = 1; // for the result of an action, before the server responds with its progress
@@ -58,6 +58,7 @@ export function openDialog(form, subject, about) {
     preview: null,
     operation: null, // the last report about an action that is still running
     result: null,
+    tested: null, // the result of a successful test of the form's values
     error: null,
     advice: {}, // the `actions` or the `command` that the last error suggests
     isForced: false,
@@ -174,6 +175,16 @@ function loadPreview(error = null) {
   }, (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
 }
 
+// Try the form's values without saving them, and stay in the form.
+function test(flag) {
+  const done = ({ text, errors }) => {
+    current.tested = text;
+    backToForm(errors.join("\n"));
+  };
+  current.error = null;
+  call("POST", PATH, { ...current.request, [flag]: true }, ({ id }) => call("POST", `${PATH}/${id}`, {}, done, backToForm), backToForm);
+}
+
 function apply() {
   call("POST", `${PATH}/${current.preview.id}?wait_s=${WAIT_S}`, {}, (result) => {
     if (result.operation) return follow(result.operation);
@@ -229,20 +240,36 @@ const STEPS = {
     return [heading(title), h("p", withCode(sentence(form.whyUnavailable))), buttons(cancel("Close"))];
   },
 
-  form({ title, request, fields, error, isBusy }) {
+  form({ title, request, fields: all, error, tested, isBusy }) {
+    const fields = shownFields(all, request);
+    const selector = all.find(({ isSelector }) => isSelector)?.name;
+    const testFlag = all.find((one) => one.testFlag)?.testFlag;
     const onsubmit = (event) => {
       event.preventDefault();
-      Object.assign(current, { request: { ...request, ...valuesOf(event.target, fields) }, isForced: false });
-      loadPreview();
+      Object.assign(current, { request: { ...request, ...valuesOf(event.target, fields) }, isForced: false, tested: null });
+      if (event.submitter?.value === "test") test(testFlag);
+      else loadPreview();
+    };
+    // What was entered for one choice, such as a password, is not passed on to another.
+    const onchange = ({ target }) => {
+      if (!selector || target.name !== selector) return;
+      const kept = Object.entries({ ...request, ...valuesOf(target.form, fields) }).filter(([key]) => !all.some(({ name, variant }) => variant && name === key));
+      Object.assign(current, { request: Object.fromEntries(kept), error: null, tested: null });
+      show();
+      dialog.querySelector(`[name=${selector}]`).focus();
     };
     const unavailable = fields.find(({ none, options }) => none && !options.length);
     if (unavailable) return [heading(title), h("p", unavailable.none), buttons(cancel("Close"))];
-    return h("form", { onsubmit },
+    return h("form", { onsubmit, onchange, key: request[selector] ?? all.find(({ isSelector }) => isSelector)?.value },
       heading(title),
       drawFields(fields, request),
       drawError(error),
       drawAdvice(),
-      buttons(h("button.main", { disabled: isBusy }, "Continue"), cancel()));
+      tested && h("p", { role: "status", key: "tested" }, tested),
+      buttons(
+        h("button.main", { disabled: isBusy }, "Continue"),
+        testFlag && h("button", { value: "test", disabled: isBusy }, "Send test"),
+        cancel()));
   },
 
   preview({ title, form, fields, preview, error, isBusy, isForced }) {

@@ -4,21 +4,17 @@ import { h } from "../dom.js";
 import { bytes, clock, dateTime, day } from "../format.js";
 import { nameOf } from "../names.js";
 import { BACKUP_CHOICES } from "./backup_fields.js";
+import { notificationField } from "./notification_fields.js";
 import { changedSettings, settingFields, settingValue } from "./setting_fields.js";
 
 const IS_LOCAL = /^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname);
 const IS_PRIVATE = IS_LOCAL || location.protocol === "https:";
 const REMOTE_SECRET = " Over HTTP, a generated secret is not shown to remote browsers, so you would have to read it on the server."
   + " A secret that you enter is sent unencrypted.";
-const URL_EXAMPLES = [
-  ["Email", "mailtos://USER:PASSWORD@smtp.example.com?from=ADDRESS&to=ADDRESS"],
-  ["ntfy", "https://ntfy.sh/TOPIC"],
-  ["Telegram", "tgram://BOT_TOKEN/CHAT_ID"],
-];
 
 // One row for each value of `FormField.choices` in `admin/actions`. A row takes the object that the
-// action is about and the response of GET /api/actions. It returns more properties for the field, or
-// false to omit the field.
+// action is about, the response of GET /api/actions and the field. It returns more properties for the
+// field, or false to omit the field.
 const CHOICES = {
   "images": (_, { images }) => ({ suggestions: images }),
 
@@ -87,14 +83,7 @@ const CHOICES = {
     hint: `Windows requires 12 to 16 characters.${IS_PRIVATE ? "" : " Over HTTP, it is sent unencrypted."}`,
   }),
 
-  "notification url": () => ({
-    placeholder: null,
-    hint: [
-      "Paste the webhook URL from Slack, Teams or another service, or use one of these forms. It is stored as a secret and never shown again.",
-      IS_PRIVATE ? "" : " Over HTTP, it is sent unencrypted.",
-      URL_EXAMPLES.map(([service, url]) => [h("br"), h("b", `${service}: `), h("code", url)]),
-    ],
-  }),
+  "notification": (subject, choices, field) => notificationField(field, subject, choices, IS_PRIVATE),
 
   "passwords": ({ target }, { targets }) => {
     const many = targets[target];
@@ -106,7 +95,7 @@ const CHOICES = {
     return many > 0 && { label: "Change", options };
   },
 };
-const FROM_SERVER = ["images", "discs", "directories", "targets", "optional targets", "passwords", "backup folder", "job destination"];
+const FROM_SERVER = ["images", "discs", "directories", "targets", "optional targets", "passwords", "backup folder", "job destination", "notification"];
 
 // Return the path of the choices that this form needs, or null if it needs none.
 export function neededChoices({ fields }, about) {
@@ -125,9 +114,18 @@ export function fieldsOf(form, about, subject, choices) {
   if (about.set) return settingFields(choices.settings, about);
   return form.fields.filter(({ name }) => !(name in about)).flatMap((field) => {
     if (field.choices === "settings") return settingFields(choices.settings.filter(({ key }) => form.fields.every(({ name }) => name !== key)), about);
-    const more = CHOICES[field.choices]?.(subject, choices) ?? {};
+    const more = CHOICES[field.choices]?.(subject, choices, field) ?? {};
     const { name, label, example: placeholder, required, multiple, options, advanced } = field;
     return more ? [{ name, label: filled(label, subject), placeholder, required, multiple, options, advanced, ...more }] : [];
+  });
+}
+
+// Return the fields that apply to a request. One with a `variant` depends on the field that `isSelector`.
+export function shownFields(fields, request) {
+  const selected = request[fields.find(({ isSelector }) => isSelector)?.name];
+  return fields.flatMap(({ variant, isSelector, testFlag, ...field }) => {
+    const more = variant?.(selected) ?? {};
+    return more ? [{ ...field, ...more }] : [];
   });
 }
 

@@ -1,4 +1,5 @@
-// The first-run checklist, which leads from an empty server to a validated target with connected nodes and backups.
+// The first-run checklist, which leads from an empty server to a validated target with connected nodes, backups
+// and notifications.
 
 import { actionButton, canChange } from "../actions/buttons.js";
 import { lines } from "../copy.js";
@@ -16,7 +17,7 @@ import { drawValidation } from "./validation.js";
 const STATE = "pyiscsi-target setup";
 
 // Each takes the model and the first target. In its result, `form` has the arguments of `setupForm`.
-const STEPS = [targetStep, disksStep, nodesStep, chapStep, connectStep, validateStep, backupStep];
+const STEPS = [targetStep, disksStep, nodesStep, chapStep, connectStep, validateStep, backupStep, notificationStep];
 
 export function drawSetup(model) {
   const [target] = model.targets.values();
@@ -26,11 +27,11 @@ export function drawSetup(model) {
   if (!target && ["create-disk", "allow", "password", "validate"].some((action) => lastRun(action).done)) forgetRuns(); // they belong to a removed target
   const steps = STEPS.map((step) => step(model, target));
   const next = steps.find(({ isDone }) => !isDone);
-  const canFinish = steps.slice(-3, -1).some(({ isDone }) => isDone);
+  const canFinish = [connectStep, validateStep].some((step) => steps[STEPS.indexOf(step)].isDone);
   const close = () => { sessionStorage.setItem(STATE, "closed"); forgetRuns(); redraw(); };
   const drawForm = ([action, options], isMain) => setupForm(action, { ...options, isMain });
   return panel("Set up shared storage",
-    target && h("button", { onclick: close, class: steps.slice(-2).every(({ isDone }) => isDone) && "main" }, canFinish ? "Finish setup" : "Hide"),
+    target && h("button", { onclick: close, class: steps.slice(STEPS.indexOf(validateStep)).every(({ isDone }) => isDone) && "main" }, canFinish ? "Finish setup" : "Hide"),
     h("ol.setup", steps.map((step, index) => h("li", { class: step.isDone ? "done" : step === next && "next" },
       h("span.step", step.isDone ? [icon("check"), h("span.unseen", "Done:")] : index + 1),
       h("div", h("h3", step.title), h("p.soft", step.text)),
@@ -116,6 +117,17 @@ function backupStep({ status, disks, now }) {
     isDone: jobs.length > 0,
     text: jobs.length ? [state, " ", h("a", { href: href("backups") }, "View backups")] : `${state} A job backs up all disks while they stay online.`,
     more: !jobs.length && disks.size > 0 && h("div.tools", actionButton("add-backup-job", {}, { subject: { jobs } })),
+  };
+}
+
+function notificationStep({ status: { notifications = [] } }) {
+  const names = notifications.map(({ name }) => `"${name}"`);
+  return {
+    title: "Set up notifications",
+    isDone: names.length > 0,
+    text: names.length ? [`Alerts are sent to ${list(names)}. `, h("a", { href: href("settings") }, "View settings")]
+      : "Get an email or a chat message after a failover, a crash or a failed backup.",
+    more: !names.length && h("div.tools", actionButton("add-notification", {})),
   };
 }
 

@@ -3,7 +3,7 @@
 import { actionsFor } from "../actions/buttons.js";
 import { settingText } from "../actions/setting_fields.js";
 import { h } from "../dom.js";
-import { list, sentence } from "../format.js";
+import { dateTime, list, sentence } from "../format.js";
 import { configVersion } from "../model.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { actionsColumn } from "../parts/lists.js";
@@ -57,13 +57,19 @@ function portals({ inventory }) {
 const NOTIFICATION_COLUMNS = [
   { title: "Name", cell: ({ name, service }) => [name, h("div.narrow.soft", service)] },
   { title: "Service", style: "wide", cell: ({ service }) => service },
-  { title: "Status", cell: ({ error }) => (error ? [badge("bad", "Failing"), h("div.wide.soft", sentence(error))] : badge("good", "Enabled")) },
+  { title: "Last delivery", cell: lastDelivery },
   actionsColumn((one) => actionsFor({ ...one, kind: "notification" })),
 ];
+
+function lastDelivery({ error, last_attempt: time, last_error: lastError, warning }) {
+  const why = lastError ?? error;
+  const state = why ? badge("bad", "Failed") : warning ? badge("warn", "Check the settings") : time ? badge("good", "Delivered") : badge("", "None yet");
+  return [state, time && h("span.soft", ` ${dateTime(time)}`), [why, warning].filter(Boolean).map((text) => h("div.soft", sentence(text)))];
+}
 
 function notifications({ status }) {
   const rows = status.notifications ?? []; // a server that has not been restarted since an upgrade has none
   return panel("Notifications", actionsFor({ kind: "notifications" }, { main: !rows.length && "add-notification" }),
-    h("p.soft", "The server sends a message when an alert is raised or cleared, such as for a failed backup or a full drive, and after a failover."),
+    h("p.soft", "The server sends a message when an alert is raised or cleared, such as for a failed backup or a full drive, and after a failover or a crash."),
     table("notifications", NOTIFICATION_COLUMNS, rows, { empty: "No notifications are configured." }));
 }
