@@ -6,10 +6,16 @@ from playwright.async_api import expect
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.config.load import load_config
 from tests.support.frontends.browser import confirm, go_to, open_page, press
+from tests.support.frontends.commands import succeeds
+from tests.support.servers.server import TARGET
 from tests.support.storage.backups import Lab
 from tests.support.storage.images import MIB
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+def row_of(page, text):
+    return page.get_by_role("row").filter(has_text=text)
 
 
 async def act(page, label, fields=None):
@@ -29,9 +35,36 @@ async def test_snapshots_are_described_scheduled_and_deleted(tmp_path, browser):
             await go_to(page, "Disks")
             await act(page, "Snapshot all disks", {"Description": "Before <b>the patch"})
             await expect(page.get_by_text("Before <b>the patch", exact=True)).to_be_visible()
+            await act(page, "Edit", {"Description": "Patched"})
+            await expect(row_of(page, "Patched")).to_be_visible()
             await act(page, "Schedule snapshots", {"Time": "22:30"})
-            await act(page, "Edit", {"Snapshots to keep": "2"})
+            await press(row_of(page, "keeps 7"), "Edit")
+            await confirm(page, {"Snapshots to keep": "2"})
+            await press(page, "Close")
             job = load_config(lab.config).snapshot_jobs["snapshots"]
             assert (job.disks, job.time, job.every_hours, job.keep) == (("data",), "22:30", 24, 2)
+            await press(row_of(page, "keeps 2"), "Edit")
+            await page.get_by_label("Covers").select_option(TARGET)
+            await expect(page.get_by_role("checkbox", name="data")).to_be_hidden()
+            await confirm(page, {})
+            await press(page, "Close")
+            assert load_config(lab.config).snapshot_jobs["snapshots"].target == TARGET
             await act(page, "Delete")
             await expect(page.get_by_text("No snapshots.")).to_be_visible()
+
+
+@pytest.mark.timeout(300)
+async def test_tree_shows_the_position_and_a_dialog_uses_its_time_zone(tmp_path, browser):
+    disks = {"data": {"path": "data.vhdx", "size": 8 * MIB}}
+    lab = Lab(tmp_path, disks, server={"web": "127.0.0.1:0"})
+    with lab.serving() as server:
+        for step in ("snapshot base", "snapshot patch", "restore base"):
+            await succeeds("disk", *step.split(), "data", "--config", lab.config)
+        url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
+        async with open_page(browser, url, timezone_id="America/St_Johns") as page:
+            await go_to(page, "Disks", "data")
+            nodes = ["base", "patch, based on base", "Now, based on base"]
+            await expect(page.locator("tbody .tree")).to_have_text(nodes)
+            created = await row_of(page, "patch").get_by_role("cell").first.inner_text()
+            await press(row_of(page, "patch"), "Restore")
+            await expect(page.get_by_role("dialog")).to_contain_text(f"created {created}")

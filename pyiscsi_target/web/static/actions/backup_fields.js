@@ -1,6 +1,7 @@
 // The rows of `CHOICES` in fields.js for backups and their jobs.
 
 import { bytes, serverZone } from "../format.js";
+import { nameOf } from "../names.js";
 
 const NO_FOLDER = "No backup directory is configured. The Backups view shows how to set one.";
 
@@ -37,13 +38,27 @@ export const BACKUP_CHOICES = {
   "job day": ({ every_hours: hours, day, days = day ? [day] : [] }) => !hours && ({ value: days, checkBoxes: true, hint: "Select none to run every day." }),
   "job verify": ({ verify }) => Boolean(verify) && { value: verify },
 
-  // Only a snapshot job has `every_hours`. The subject for a new one has the `images` to choose from.
+  // Only a snapshot job has `every_hours`. Its subject has the `images` and `targets` to choose from.
   "job interval": ({ every_hours: hours }) => Boolean(hours) && {
     value: String(hours),
     options: [24, 12, 8, 6, 4, 3, 2, 1].map((one) => [String(one), interval(one)]),
   },
   "new snapshot job": ({ jobs }) => ({ value: jobs.length ? `snapshots${jobs.length + 1}` : "snapshots" }),
-  "job disks": ({ images }) => ({ value: images, options: images.map((name) => [name, name]), checkBoxes: true, hint: "They are captured at the same point in time." }),
+  "job target": ({ target, targets = [] }) => targets.length > 0 && {
+    value: target,
+    options: [["", "The selected disks"], ...targets.map((name) => [name, `All disks of target ${nameOf(name)}, including future ones`])],
+  },
+  "job disks": ({ images, disks = images }) => Boolean(images) && {
+    value: disks,
+    options: images.map((name) => [name, name]),
+    checkBoxes: true,
+    unless: "target",
+    hint: "They are captured at the same point in time.",
+  },
+  "snapshot retention": ({ job, exempt }) => Boolean(job) && {
+    value: exempt ? "keep" : "expire",
+    options: [["expire", `Let job "${job}" delete it`], ["keep", "Keep it until it is deleted manually"]],
+  },
   "snapshots to keep": snapshotsToKeep,
 
   // The subject has a `keep` only if the job exists.

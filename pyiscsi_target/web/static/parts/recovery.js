@@ -18,7 +18,7 @@ const FOUND_COLUMNS = [
 ];
 
 const JOB_COLUMNS = [
-  { title: "Job", cell: (job) => [job.name, h("div.iqn", job.folder ?? `Snapshots of ${job.disk.join(", ")}`)] },
+  { title: "Job", cell: (job) => [job.name, h("div.iqn", job.folder ?? `Snapshots of ${job.target ?? job.disk.join(", ")}`)] },
   { title: "Time", style: "wide", cell: ({ time }) => `${time}${serverZone()}` },
   { title: "Keeps", style: "wide", cell: ({ keep }) => keep ?? "All" },
   actionsColumn((job) => actionButton(job.action, job, { label: "Resume", title: `Resume job "${job.name}"` })),

@@ -6,12 +6,13 @@ import { h } from "../dom.js";
 import { bytes, count, dateTime, serverZone } from "../format.js";
 import { sum } from "../model.js";
 import { table } from "../table.js";
-import { badge, links, none, panel } from "../widgets.js";
+import { badge, link, links, none, panel } from "../widgets.js";
 import { actionsColumn } from "./lists.js";
 
 const NAME = {
   title: "Snapshot",
-  cell: ({ name, complete, description }) => [name, !complete && [" ", badge("warn", "Partly deleted")], description && h("div.soft", description)],
+  cell: ({ name, complete, exempt, description }) =>
+    [name, !complete && [" ", badge("warn", "Partly deleted")], exempt && [" ", badge("", "Kept")], description && h("div.soft", description)],
   sort: ({ name }) => name,
 };
 const TAKEN = { title: "Created", style: "wide", cell: ({ taken }) => dateTime(taken), sort: ({ taken }) => Date.parse(taken) };
@@ -19,35 +20,70 @@ const SIZE = { title: "Size", style: "number", cell: (one) => bytes(one.file_byt
 
 const JOB_COLUMNS = [
   { title: "Job", cell: (job) => [job.name, h("div.soft", `${interval(job.every_hours)} ${job.every_hours < 24 ? "from" : "at"} ${job.time}${serverZone()}, keeps ${job.keep}`)] },
-  { title: "Disks", style: "wide", cell: (job) => links("disks", job.disks) },
+  { title: "Disks", style: "wide", cell: (job) => [links("disks", job.disks), job.target && h("div.soft", "All of target ", link("targets", job.target))] },
   { title: "Last run", cell: jobState },
   { title: "Next run", style: "wider", cell: (job) => (job.next_run ? dateTime(job.next_run) : none()) },
-  actionsColumn(jobButtons),
 ];
 
 const newestFirst = (snapshots) => snapshots.toSorted((a, b) => Date.parse(b.taken) - Date.parse(a.taken));
 
 export function diskSnapshots(disk, disks) {
   const sets = snapshotSets(disks);
-  const buttons = ({ name }) => {
+  const buttons = (snapshot) => {
+    const { name } = snapshot;
     const about = { disk: disk.name, snapshot: name };
     const all = sets.get(name).disks;
     return [
       actionButton("restore", about, { label: "Restore", title: `Restore disk "${disk.name}" from snapshot "${name}"` }),
       all.length > 1 && restoreAll(name, all),
       actionButton("clone", about, { label: "Clone", subject: { luns: disk.luns }, title: `Clone snapshot "${name}" of disk "${disk.name}"` }),
+      editButton(about, snapshot, `disk "${disk.name}"`),
       actionButton("delete-snapshot", about, { label: "Delete", title: `Delete snapshot "${name}" of disk "${disk.name}"` }),
     ];
   };
+  const columns = [TAKEN, SIZE, actionsColumn(buttons)].map(({ cell, sort, ...column }) => ({ ...column, cell: (row) => !row.isNow && cell(row) }));
+  const now = { name: "", isNow: true, parent: disk.snapshots.find((one) => one.current)?.name };
+  const rows = disk.snapshots.length ? treeRows([...disk.snapshots, now]) : [];
   return panel("Snapshots", actionButton("snapshot", { disk: disk.name }),
-    table(`snapshots ${disk.name}`, [NAME, TAKEN, SIZE, actionsColumn(buttons)], newestFirst(disk.snapshots),
-      { empty: "This disk has no snapshots.", pageRows: 10 }));
+    table(`snapshots ${disk.name}`, [{ title: "Snapshot", style: "tree", cell: drawNode }, ...columns], rows,
+      { empty: "This disk has no snapshots.", pageRows: rows.length }));
 }
 
-export function allSnapshots(disks, jobs) {
+// Order the nodes as a tree. Only branches are indented, because a job's chain is long. `rails` are the
+// depths at which a line passes a row on its way to a later branch.
+function treeRows(nodes) {
+  const childrenOf = Map.groupBy(nodes, (one) => one.parent ?? null);
+  const rows = (node, depth, rails, isBranch) => {
+    const children = childrenOf.get(node.name) ?? [];
+    const isFork = children.length > 1;
+    return [{ ...node, depth, rails, isBranch, hasChildren: children.length > 0 },
+      ...children.flatMap((child) => rows(child, depth + isFork, child === children.at(-1) ? rails : [...rails, depth], isFork))];
+  };
+  return (childrenOf.get(null) ?? []).flatMap((root) => rows(root, 0, [], false));
+}
+
+function drawNode(row) {
+  const { depth, rails, parent, isBranch, isNow, hasChildren } = row;
+  const line = (kind, at) => h(`i.${kind}`, { style: { "--at": at } });
+  return h("div", { style: { "--at": depth } },
+    rails.map((at) => line("rail", at)),
+    parent && (isBranch ? line("elbow", depth - 1) : line("up", depth)),
+    hasChildren && line("down", depth),
+    line(isNow ? "dot.now" : "dot", depth),
+    isNow ? badge("info", "Now") : NAME.cell(row),
+    parent && (isBranch || isNow) && h("span.unseen", `, based on ${parent}`));
+}
+
+function editButton(about, subject, owner) {
+  return subject.complete && actionButton("change-snapshot", about, { label: "Edit", subject, title: `Edit snapshot "${about.snapshot}" of ${owner}` });
+}
+
+export function allSnapshots(disks, jobs, targets) {
   const images = [...disks.values()].filter((disk) => disk.supports_snapshots).map(({ name }) => name);
-  const buttons = ({ name, disks: all }) => [
+  const choices = { images, targets: [...targets.keys()] };
+  const buttons = ({ name, disks: all, ...set }) => [
     restoreAll(name, all),
+    editButton({ disk: all, snapshot: name }, set, count(all.length, "disk")),
     actionButton("delete-snapshot", { disk: all, snapshot: name },
       { label: "Delete", title: `Delete snapshot "${name}" of ${count(all.length, "disk")}` }),
   ];
@@ -55,10 +91,10 @@ export function allSnapshots(disks, jobs) {
   const title = "Create a crash-consistent snapshot of all disks";
   return [
     images.length > 0 && panel("Snapshots",
-      [actionButton("snapshot", { disk: images }, { label: "Snapshot all disks", title }), actionsFor({ kind: "snapshots", images, jobs, every_hours: 24 })],
+      [actionButton("snapshot", { disk: images }, { label: "Snapshot all disks", title }), actionsFor({ kind: "snapshots", ...choices, jobs, every_hours: 24 })],
       table("snapshots", [NAME, members, TAKEN, SIZE, actionsColumn(buttons)], newestFirst([...snapshotSets(disks).values()]),
         { empty: "No snapshots.", pageRows: 10 })),
-    jobs.length > 0 && panel("Snapshot jobs", null, table("snapshot jobs", JOB_COLUMNS, jobs)),
+    jobs.length > 0 && panel("Snapshot jobs", null, table("snapshot jobs", [...JOB_COLUMNS, actionsColumn((job) => jobButtons({ ...job, ...choices }))], jobs)),
   ];
 }
 
@@ -86,6 +122,8 @@ function snapshotSets(disks) {
     name,
     taken: all[0].taken,
     description: all[0].description,
+    job: all[0].job,
+    exempt: all.every((one) => one.exempt),
     complete: all.every((one) => one.complete),
     disks: all.map((one) => one.disk),
     file_bytes: sum(all, (one) => one.file_bytes),

@@ -28,7 +28,7 @@ export function disksView(context, name) {
   return [
     viewTitle("Disks", { actions }),
     h("div.card", { key: "list" }, table("disks", COLUMNS, [...disks.values()], { search, searchLabel: "Search by name, path, serial or initiator" })),
-    allSnapshots(disks, context.status.snapshot_jobs ?? []),
+    allSnapshots(disks, context.status.snapshot_jobs ?? [], context.targets),
     drawStorage(context),
   ];
 }
@@ -38,7 +38,7 @@ function details({ status, disks, targets, samples }, disk) {
   const alerts = status.problems.filter((one) => one.disk === name);
   const otherTargets = [...targets.keys()].filter((target) => !disk.luns.some((one) => one.target === target));
   const actions = actionsFor({ ...disk, kind: "disk", otherTargets },
-    { main: !disk.luns.length && "map", except: ["snapshot", "restore", "delete-snapshot"] });
+    { main: !disk.luns.length && "map", except: ["snapshot", "restore", "change-snapshot", "delete-snapshot"] });
   const spanButtons = h("div.segments", { role: "group", "aria-label": "Time range" }, spans().map(({ name: span, text, isChosen }) =>
     h("button", { onclick: () => { choose(span); redraw(); }, "aria-pressed": String(isChosen) }, text)));
   return [
