@@ -41,9 +41,18 @@ def unconfirmed_disks(config: Config, state: StateReader) -> set[str]:
 
 
 def lost_identities(
-    config: Config, state: StateReader, destinations: Iterable[Path], disks: Collection[str]
+    config: Config,
+    state: StateReader,
+    destinations: Iterable[Path],
+    disks: Collection[str],
+    *,
+    by_name: bool = False,
 ) -> dict[str, LostIdentity]:
-    """Return the identities that these disks have lost. Blocking. Raises StateError."""
+    """Return the identities that these disks have lost. Blocking. Raises StateError.
+
+    A copy belongs to a disk if it was made from the same file, or if it has the same name and path.
+    With `by_name`, the name is enough.
+    """
     stored = load_records(state)
     seeds, wanted = {entry.seed for entry in stored.values()}, stored.keys() & disks
     backups: list[Backup] = []
@@ -51,14 +60,26 @@ def lost_identities(
         with suppress(StorageError):
             backups += backups_in(destination)
     lost = {}
+    by_mark = {
+        stored[name].last_image.file: name for name in wanted if stored[name].last_image.file
+    }
     for backup in sorted(backups, key=lambda backup: backup.path.name):
-        for name, image in backup.images.items():
-            if name not in wanted or image.seed is None or image.seed in seeds:
+        for old, image in backup.images.items():
+            if image.seed is None or image.seed in seeds:
                 continue
-            disk = config.disks[name]
-            if os.path.normcase(image.entry.was) == os.path.normcase(disk.path):
-                entry = backup.records[name]
+            entry = backup.records[old]
+            marks = (*image.entry.origin.file_marks, entry.last_image.file)
+            name = next((by_mark[mark] for mark in marks if mark in by_mark), None)
+            if name is None and old in wanted:
+                is_there = os.path.normcase(image.entry.was) == os.path.normcase(
+                    config.disks[old].path
+                )
+                if by_name or is_there:
+                    name = old
+            if name is not None:
                 with suppress(StateError):
-                    both = (identity_of(name, one, disk) for one in (entry, stored[name]))
+                    both = (
+                        identity_of(name, one, config.disks[name]) for one in (entry, stored[name])
+                    )
                     lost[name] = LostIdentity(backup.path, entry.identity_keys, *both)
     return {name: one for name, one in lost.items() if one.former != one.current}

@@ -60,8 +60,8 @@ _COMMANDS = {
     "Backup Commands": {
         "backup": "Back up the disks, the config and the state.",
         "schedule": "Create, list, run and remove backup jobs.",
-        "backups": "List, verify and delete backups, or restore one disk.",
-        "restore": "Restore a whole server from a backup.",
+        "backups": "Recover a lost server or a disk; list and verify backups.",
+        "restore": "Write a backup to a new directory, as a separate server.",
     },
     "Test Commands": {
         "validate": "Check whether a target is ready for a cluster.",

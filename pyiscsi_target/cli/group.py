@@ -59,8 +59,8 @@ _RELATED = (
     {
         "disk restore": "Revert disks to a snapshot.",
         "backups restore": "Restore one disk of this server from its backup.",
-        "backups restore-server": "Restore a lost server into an existing, empty config.",
-        "restore": "Rebuild a whole server from a backup, in a new directory.",
+        "backups restore-server": "Recover a lost server, and keep what has survived.",
+        "restore": "Write a backup to a new directory, as a separate server.",
     },
 )
 

@@ -51,6 +51,7 @@ KINDS: dict[str, Kind] = {
     "control_unavailable": Kind(begins=True),  # no_control_socket
     "backup_failed":     Kind(),
     "backup_destination_changed": Kind(),
+    "backup_denied":     Kind(),
     "backup_late":       Kind(),
     "snapshot_job_failed": Kind(),
     "time_zone_unknown": Kind(),

@@ -197,3 +197,14 @@ async def test_former_wwn_is_not_restored_if_another_disk_has_it(site):
         generated = identities(live)
         assert 'disk "a"' in await site.run("backups", "restore-identity", status=1)
         assert identities(live) == generated
+
+
+async def test_lost_identities_are_found_after_the_server_directory_has_moved(site):
+    before = await site.lose_state()
+    site.directory = site.directory.rename(site.directory.with_name("moved"))
+    site.file = site.directory / "config.toml"
+    config_of(site.directory, disks=DISKS, server={"backup_folder": str(site.folder)})
+    async with site.serving() as live:
+        assert len(await checked_alerts(live)) == len(DISKS)
+        await site.run("backups", "restore-identity")
+        assert identities(live) == before

@@ -42,10 +42,15 @@ class RestoreIdentity(Action):
         names = [require_disk(config, context.file, name) for name in self.disk]
         state = StateReader(config.server.state_dir)
         disks = names or unconfirmed_disks(config, state)
-        lost = lost_identities(config, state, known_destinations(config), disks)
+        lost = lost_identities(
+            config, state, known_destinations(config), disks, by_name=bool(names)
+        )
         if (missing := [name for name in names if name not in lost]) or not lost:
             which = describe_disks(missing) if missing else "any disk"
-            raise UsageError(f"no backup in a known destination has a lost identity of {which}")
+            raise UsageError(
+                f"no backup in a known destination has a lost identity of {which}; if"
+                f" the backups are elsewhere, set backup_folder"
+            )
         identities = {name: {} if self.keep_current else one.entry for name, one in lost.items()}
         response = context.ask(
             config,

@@ -43,15 +43,20 @@ from ...handlers.restore import PIECE
 from ...jobs.backup_client import server_reserves
 from ...jobs.backup_report import current_seeds, is_removed
 from ..action import Action, Button, Disk, FormField, Text
-from ..configs import listed
+from ..configs import listed, require_disk
 from ..context import ActionContext, Outcome, change
 from ..disks.new_disk import fresh_name
 from ..disks.resize import sizes_in_config
 from ..locks import Lock, disk_lock
 from .backups import Folder, existing_backups
 from .recovery import source_lock
-from .restore_new_disk import restore_new_disk
+from .restore_new_disk import restore_copy, restore_deleted
 from .web_backups import is_permitted, require_permitted_backup
+
+_LOST_STATE = (
+    ". If this disk was created empty after the state directory was lost, detach it first: the"
+    " restore then brings back the WWN too"
+)
 
 
 class RestoreDisk(Action):
@@ -145,23 +150,56 @@ class RestoreDisk(Action):
         config, backups = context.load(), existing_backups(local_directory(self.folder))
         for backup in backups if context.dry_run else ():
             backup.verification.stores = "nothing"
-        images, seeds = self._copies(config, backups), current_seeds(config)
-        is_new = self.as_copy or self.name is not None
-        if not is_new and self.disk not in config.disks and (name := _name_now(images[0], seeds)):
-            context.inform(logging.INFO, f'Disk "{self.disk}" is now named "{name}".')
-            is_locked = name.casefold() == self.disk.casefold()
-            return self.model_copy(update={"disk": name}).run(replace(context, has_locks=is_locked))
-        if is_new or self.disk not in config.disks:
-            name = self._changed_disk(config)
-            return restore_new_disk(
-                context, images, name, as_copy=self.as_copy, damaged=self.damaged
-            )
-        seed = seeds[self.disk]
+        images = self._copies(config, backups)
+        if self.as_copy:
+            return restore_copy(context, images, self._changed_disk(config), damaged=self.damaged)
+        if self.name is None and self.disk in config.disks:
+            return self._restore_existing(context, config, images)
+        if self.name is None and (name := _name_now(images[0], current_seeds(config))):
+            return self._restore_renamed(context, config, images, name)
+        return restore_deleted(context, images, self._changed_disk(config), damaged=self.damaged)
+
+    def _restore_renamed(
+        self, context: ActionContext, config: Config, images: list[Image], name: str
+    ) -> Outcome:
+        context.inform(logging.INFO, f'Disk "{self.disk}" is now named "{name}".')
+        is_locked = name.casefold() == self.disk.casefold()
+        with context.holding(config, [] if is_locked else [disk_lock(config, name)]):
+            config, renamed = context.load(), self.model_copy(update={"disk": name})
+            require_disk(config, context.file, name)  # it may have changed during the wait
+            copies = renamed._copies(config, [image.backup for image in images])
+            return renamed._restore_existing(context, config, copies)
+
+    def _restore_existing(
+        self, context: ActionContext, config: Config, images: list[Image]
+    ) -> Outcome:
+        """Restore a disk of the config: overwrite it, or recreate its missing `file`."""
+        seed = current_seeds(config)[self.disk]
         file = image_path(config.disks[self.disk].path, base_dir_of(context.file))
         if file is None or os.path.lexists(file) or file.is_relative_to("/dev"):
-            file = None  # the disk is overwritten in place
+            file = None
         if context.dry_run and context.from_web_ui:
             return self._preview_unread(context, config, images[0], seed, file)
+        content, response = self._verified_copy(context, config, images, seed, file)
+        image = content.image
+        if context.dry_run:
+            outcome = self._preview(image, response)
+        else:
+            outcome = self._restore(context, config, content, file, response)
+        errors = tuple(f"{image.backup.path}: {problem}" for problem in content.problems)
+        return replace(outcome, errors=errors).with_result(
+            disk=self.disk, backup=str(image.backup.path), size_bytes=image.entry.size_bytes
+        )
+
+    def _verified_copy(
+        self,
+        context: ActionContext,
+        config: Config,
+        images: list[Image],
+        seed: str | None,
+        file: Path | None,
+    ) -> tuple[Content, Json]:
+        """Return the copy to restore, and the server's response to the last check."""
         self._check_identity(images[0], seed)  # fail before reading for hours
         response = self._check(context, config, images[0], file)
         if response["harmful"] and not context.dry_run:
@@ -177,22 +215,16 @@ class RestoreDisk(Action):
         if file is None:
             self._require_space(context, config, content, response)
         response = self._check(context, config, image, file)
-        if context.dry_run:
-            outcome = self._preview(image, response)
-        elif response["harmful"]:  # an initiator has connected meanwhile
+        if response["harmful"] and not context.dry_run:  # an initiator has connected meanwhile
             raise ControlError(response["harmful"])
-        else:
-            outcome = self._restore(context, config, content, file, response)
-        errors = tuple(f"{image.backup.path}: {problem}" for problem in content.problems)
-        return replace(outcome, errors=errors).with_result(
-            disk=self.disk, backup=str(image.backup.path), size_bytes=image.entry.size_bytes
-        )
+        return content, response
 
     def _check_identity(self, image: Image, seed: str | None) -> str | None:
         """Describe a copy with another identity. Raises ExpectedError unless it is forced."""
         if (text := _other_identity(image, seed)) and not self.force:
             raise ExpectedError(
                 f"{text}; use --force to restore it anyway, or --name to add it as a separate disk"
+                f"{_LOST_STATE}"
             )
         return text
 
@@ -304,7 +336,7 @@ class RestoreDisk(Action):
             context.explain(f"In this backup, {problem}")
         if foreign := _other_identity(image, seed):
             if not self.force:
-                reason = f"{foreign}; to keep both disks, go back and enter a new name"
+                reason = f"{foreign}; to keep both disks, go back and enter a new name{_LOST_STATE}"
                 return replace(outcome, harmful=(*outcome.harmful, reason))
             context.explain(foreign)
         return outcome
@@ -322,12 +354,7 @@ class RestoreDisk(Action):
         if file is None:
             self._overwrite(context, config, content, largest)
         else:
-            self._recreate(context, config, content, file, largest)
-            if response["is_open"]:  # the server still has the deleted file open
-                context.reload(config, force=True)
-            else:  # this opens the disk without waiting for the server's next attempt
-                with suppress(ControlError):
-                    ask(config.server.state_dir, "resize", disk=self.disk, size_bytes=largest)
+            self._recreate(context, config, content, file, largest, is_open=response["is_open"])
         if largest > size_bytes:
             self._shrink(context, size_bytes)
         return Outcome((f'Restored disk "{self.disk}" from {content.image.backup.path}.',))
@@ -363,10 +390,23 @@ class RestoreDisk(Action):
     def _new_image(self, config: Config, image: Image, size_bytes: int) -> NewImage:
         disk = config.disks[self.disk]
         kind = ImageKind.FIXED if image.entry.fixed else ImageKind.DYNAMIC
-        return NewImage(disk.image_format, kind, size_bytes, sector_bytes=disk.block_size)
+        return NewImage(
+            disk.image_format,
+            kind,
+            size_bytes,
+            sector_bytes=disk.block_size,
+            physical_sector_bytes=image.entry.physical_block_size or 0,
+        )
 
     def _recreate(
-        self, context: ActionContext, config: Config, chosen: Content, file: Path, size_bytes: int
+        self,
+        context: ActionContext,
+        config: Config,
+        chosen: Content,
+        file: Path,
+        size_bytes: int,
+        *,
+        is_open: bool,
     ) -> None:
         """Create the missing file of the disk."""
         wanted = self._new_image(config, chosen.image, size_bytes)
@@ -382,6 +422,11 @@ class RestoreDisk(Action):
             _require_unchanged(chosen, content)
             resized.enter_context(sizes_in_config(context.file, config, {self.disk: size_bytes}))
         delete_marker(config.server.state_dir, self.disk)
+        if is_open:  # the server still has the deleted file open
+            context.reload(config, force=True)
+        else:  # this opens the disk without waiting for the server's next attempt
+            with suppress(ControlError):
+                ask(config.server.state_dir, "resize", disk=self.disk, size_bytes=size_bytes)
 
     def _shrink(self, context: ActionContext, size_bytes: int) -> None:
         config = context.load()

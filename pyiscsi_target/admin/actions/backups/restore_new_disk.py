@@ -1,7 +1,7 @@
 """Restores a disk that is not in the config: one that was deleted, or a copy."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from ....backup.destination import Image
@@ -24,10 +24,28 @@ from .recovery import Additions, Plan, Recovery, choose_copy, old_directory
 _NOT_IN_COPIES = ("description", "read_only", "discard_on_exit")
 
 
-def restore_new_disk(
-    context: ActionContext, images: Sequence[Image], name: str, *, as_copy: bool, damaged: bool
+def restore_copy(
+    context: ActionContext, images: Sequence[Image], name: str, *, damaged: bool
 ) -> Outcome:
-    """Add the disk `name` from the first intact one of `images`. Raises ExpectedError."""
+    """Add a disk with a new identity from the first intact one of `images`."""
+    return _restore(context, images, partial(_add_copy, name=name), damaged).with_result(disk=name)
+
+
+def restore_deleted(
+    context: ActionContext, images: Sequence[Image], name: str, *, damaged: bool
+) -> Outcome:
+    """Add a deleted disk with its identity and its LUNs from the first intact one of `images`."""
+    outcome = _restore(context, images, partial(_add_original, name=name), damaged)
+    explain_rescan(outcome, context)
+    return outcome.with_result(disk=name)
+
+
+def _restore(
+    context: ActionContext,
+    images: Sequence[Image],
+    add: Callable[[Additions], Outcome],
+    damaged: bool,
+) -> Outcome:
     copies = [one for one in images if one.seed == images[0].seed]
     permitted = directories_for_new_images(context.load(), context.file)
 
@@ -42,15 +60,12 @@ def restore_new_disk(
             copy.backup,
             SavedConfig.of(copy.backup),
             copies={copy.disk: copy},
-            directories={copy.disk: permitted[0] if as_copy else directory},
+            directories={copy.disk: directory},
             notes=choice.notes,
             problems=choice.problems,
         )
 
-    add = partial(_add_copy if as_copy else _add_original, name=name)
-    outcome = Recovery(context, plan, add).run(one.backup for one in copies)
-    explain_rescan(outcome, context)
-    return outcome.with_result(disk=name)
+    return Recovery(context, plan, add).run(one.backup for one in copies)
 
 
 def _image(new: Additions, name: str) -> Image:

@@ -63,8 +63,10 @@ function sameFileSystem({ same_file_system: shared, permitted }) {
       folder.startsWith("/") ? "Mount another drive or a network share there." : "Change the setting backup_folder to a folder on another drive."));
 }
 
-function destination(one, { backup_folder: backupFolder, permitted }, jobs, model) {
-  const { folder } = one;
+function destination(report, { backup_folder: backupFolder, permitted, found }, jobs, model) {
+  const { folder } = report;
+  // A job can also fail before or after its backup.
+  const one = { ...report, error: report.error ?? jobs.find((job) => job.destination === folder)?.error };
   const last = one.last_success ?? one.backups.find(({ status }) => status === "ok")?.time; // an earlier server may have made it
   const backups = one.backups.map((backup) => ({
     ...backup,
@@ -75,7 +77,8 @@ function destination(one, { backup_folder: backupFolder, permitted }, jobs, mode
   const isConfigured = folder === backupFolder || jobs.some((job) => job.destination === folder);
   // The first backup creates the directory.
   if (isConfigured && !backups.length && !last && !one.error && !one.running) {
-    return !jobs.length && folder === backupFolder && emptyState("backups", "No backups yet", `Backups will be written to ${folder}. The disks stay online during a backup.`);
+    const hasOthers = found.length > 0 || model.status.summary.some(({ kind }) => kind === "backup_denied");
+    return !jobs.length && !hasOthers && folder === backupFolder && emptyState("backups", "No backups yet", `Backups will be written to ${folder}. The disks stay online during a backup.`);
   }
   return panel(folder, !isConfigured && actionsFor({ ...one, kind: "destination" }),
     facts(
