@@ -150,9 +150,9 @@ export function filled(text, subject) {
 export function valuesOf(element, fields) {
   const data = new FormData(element);
   const settings = fields.filter(({ setting }) => setting);
-  return Object.fromEntries(fields.flatMap(({ name, multiple, type, sendsEmpty, flagIfEmpty, checkBoxes, setting }) => {
+  return Object.fromEntries(fields.flatMap(({ name, multiple, type, sendsEmpty, flagIfEmpty, checkBoxes, unless, setting }) => {
     if (setting) return name === settings[0].name ? Object.entries(changedSettings(data, settings)) : [];
-    if (checkBoxes) return [[name, data.getAll(name)]];
+    if (checkBoxes) return [[name, data.get(unless) ? [] : data.getAll(name)]];
     const text = type === "password" ? data.get(name) : data.get(name).trim();
     if (flagIfEmpty) return [[name, text || null], [flagIfEmpty, !text]];
     if (!text) return [[name, sendsEmpty ? "" : undefined]];
