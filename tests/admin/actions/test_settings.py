@@ -171,6 +171,7 @@ async def test_setting_that_needs_a_restart_is_saved_and_blocks_no_other_change(
             poll_us,
             99,
         )
+        assert [one.kind for one in page.live.app.alerts.find()] == ["restart_required"]
         page.config.write_text(page.config.read_text().replace("poll_us = 7", "poll_us = 8"))
         assert "restart the server" in (await asyncio.to_thread(run, page.config, "reload")).output
         await page.do(await page.preview("change-settings", set=[f"poll_us={poll_us}"]))
@@ -178,7 +179,8 @@ async def test_setting_that_needs_a_restart_is_saved_and_blocks_no_other_change(
 
 
 async def test_setting_that_reopens_a_disk_in_use_needs_force(tmp_path):
-    async with serving_web_api(tmp_path, **SERVED) as page:
+    disks = {"data": {"path": "data.img", "size": MIB}}  # new images then go to another directory
+    async with serving_web_api(tmp_path, **{**SERVED, "disks": disks}) as page:
         await page.live.log_in()
         preview = await page.preview("change-disk", disk="data", set=["read_only=true"])
         assert preview["id"] is None

@@ -98,7 +98,8 @@ def require_permitted_directories(
 ) -> None:
     """Raise RequiresShell if new settings, with their `paths`, leave the permitted directories."""
     permitted = _directories(before, file)
-    outside = [one for one in _directories(after, file) if one not in permitted]
+    fallback = (file.parent / DEFAULT_DIRECTORY).resolve()  # once no image is writable
+    outside = [one for one in _directories(after, file) if one not in (*permitted, fallback)]
     outside += [one for one in paths if not any(map(one.resolve().is_relative_to, permitted))]
     if outside:
         raise RequiresShell(
