@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import shutil
 from contextlib import asynccontextmanager
 
 import pytest
@@ -82,7 +83,7 @@ async def test_operator_overrides_a_host_only_with_force(tmp_path):
             await change(config, "disk", "change", "data", *words)
         assert await error_kind(config, *turn_on) == "in_use"
         preview = await succeeds(*turn_on, "--force", "--dry-run", "--config", config)
-        assert f"Reboot {ONE}" in preview.output
+        assert f"{ONE} must be rebooted" in preview.output
         assert await off_by(config) == {"data": [ONE]}
         assert "reboot" in (await succeeds(*turn_on, "--force", "--config", config)).stderr
         assert await off_by(config) == {"data": []}
@@ -144,7 +145,23 @@ async def test_restored_disks_and_servers_keep_the_cache_off(tmp_path):
         assert await off_by(rebuilt / "config.toml") == {"data": [ONE]}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
+async def test_restored_identity_brings_back_the_initiators(tmp_path):
+    config, backups = tmp_path / "config.toml", tmp_path / "backups"
+    backups.mkdir()
+    setup = setup_in(tmp_path)
+    setup.server = {"backup_folder": backups}
+    with serving(setup, tmp_path) as server:
+        await turn_off(server)
+        await change(config, "backup", backups)
+    shutil.rmtree(tmp_path / "state")
+    with serving(setup, tmp_path) as server:
+        await turn_off(server, TWO)
+        await change(config, "backups", "restore-identity", "--force")
+        assert await off_by(config) == {"data": [ONE, TWO]}
+
+
+@pytest.mark.exhaustive
 async def test_earlier_release_opens_the_state_and_keeps_the_record(tmp_path):
     with serving(setup_in(tmp_path), tmp_path) as server:
         await turn_off(server)

@@ -49,6 +49,7 @@ def test_guest_boots_from_lun_0(tmp_path):
         machine(tmp_path, server.portal, f"sanboot {PREFIX}::::{TARGET}") as console,
     ):
         console.wait_for_line("started from LUN 0", timeout_s=BOOT_TIMEOUT_S)
+        server.process.wait_for_line("isid=40002723")  # which exempts it from the alert about paths
 
 
 @pytest.mark.exhaustive

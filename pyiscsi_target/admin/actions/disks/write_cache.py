@@ -21,12 +21,13 @@ class CacheOverride:
         self._context, self._config, self._disk = context, config, disk
         with state_to_read(config) as state:
             record = load_records(state).get(disk, IdentityRecord())
-        self._hosts = " and ".join(sorted(record.cache_off_by))
+        self._hosts = sorted(record.cache_off_by)
         self._warning = (
-            f'{self._hosts} turned off the write cache of disk "{disk}" and stopped flushing it,'
-            " so a power failure of the server would lose writes until you reboot each such host"
+            f'{" and ".join(self._hosts)} turned off the write cache of disk "{disk}" and stopped'
+            " flushing it, so a power failure of the server would lose writes until you reboot each"
+            " such host"
         )
-        reason = f"{self._warning}; turn the cache on there{OR_FORCE}"
+        reason = f"{self._warning}; turn the cache on from that host instead{OR_FORCE}"
         self._harmful = (reason,) if self._hosts and not force else ()
         if self._harmful and not context.dry_run:
             raise ControlError(reason).of_kind(ErrorKind.IN_USE)
@@ -36,8 +37,9 @@ class CacheOverride:
         if not self._hosts:
             return outcome
         if self._context.dry_run:
-            details = ["Its write cache will be turned on", f"Reboot {self._hosts} afterwards"]
-            changes = (*outcome.changes, change("changed", Subject("disk", self._disk), details))
+            disk, details = Subject("disk", self._disk), ["Its write cache will be turned on"]
+            sessions = [f"{host} must be rebooted afterwards" for host in self._hosts]
+            changes = (*outcome.changes, change("changed", disk, details, sessions))
             return replace(outcome, changes=changes, harmful=outcome.harmful + self._harmful)
         try:
             self._context.ask(self._config, "enable_write_cache", disk=self._disk)
