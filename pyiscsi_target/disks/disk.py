@@ -379,6 +379,7 @@ class ServedDisk:
         """Flush and close the store, logging any error. Idempotent."""
         store, self.store = self.store, None
         set_drive(self, None)
+        self.unit.ranges.tokens.revoke_all()
         if store is not None:
             try:
                 async with self._closing(store):

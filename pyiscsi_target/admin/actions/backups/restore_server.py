@@ -228,8 +228,8 @@ def _add_disks(
                 new.context.inform(logging.WARNING, f"{path} is used, although it {kept.doubt}.")
             source = {"kind": IMAGE, "backup": None, "time": modified_s and iso_time(modified_s)}
         else:
-            if table["path"] == "ram:":
-                add_disk(new.edit.document, name, "ram:", 512, other_keys=table)
+            if not plan.saved.config.disks[disk].is_backed_up:
+                add_disk(new.edit.document, name, table["path"], 512, other_keys=table)
             continue
         ports = None
         yield name, {**source, "path": str(path)}

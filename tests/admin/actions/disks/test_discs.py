@@ -1,0 +1,148 @@
+"""DVD drives: `disk attach --cdrom`, `disk change-disc`, and what other actions do with a drive."""
+
+import json
+
+import pytest
+
+from pyiscsi_target.client import Initiator, Portal, Session
+from pyiscsi_target.config.load import load_config
+from pyiscsi_target.scsi.sense import Asc
+from tests.support.frontends.commands import change, command, listed, result_of, succeeds
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
+
+DATA = {"data": {"path": "data.img", "size": MIB}}
+DRIVE = {"dvd": {"path": "first.iso", "cdrom": True}}
+READY, LOCK, EJECT = bytes(6), bytes.fromhex("1E00000001 00"), bytes.fromhex("1B00000002 00")
+CHANGED, NO_DISC = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED, Asc.MEDIUM_NOT_PRESENT
+
+
+@pytest.fixture
+def file(tmp_path):
+    """Write two discs, and return the config's path. Both look like disks with a GPT."""
+    for name, size_bytes in (("first", 2 * MIB), ("second", MIB)):
+        start = (name.encode().ljust(510, b"\0") + b"\x55\xaaEFI PART").ljust(32768, b"\0")
+        (tmp_path / f"{name}.iso").write_bytes((start + b"\1CD001").ljust(size_bytes, b"\0"))
+    return tmp_path / "config.toml"
+
+
+def log_in(live):
+    return Session.connect(Portal(*live.address()), TARGET, Initiator(INITIATOR))
+
+
+async def polls(session, count=2, lun=1):
+    """Return the sense codes of TEST UNIT READY, with None for GOOD."""
+    results = [await session.execute(lun, READY) for _ in range(count)]
+    return [one.sense and Asc((one.sense.asc, one.sense.ascq)) for one in results]
+
+
+async def disc(session, lun=1):
+    """Return the name and the size of the disc."""
+    await session.ready(lun)
+    capacity = await session.capacity(lun)
+    assert capacity.block_size == 2048
+    return (await session.read(lun, 0, 1))[:6].rstrip(b"\0"), capacity.block_count * 2048
+
+
+async def test_disc_is_changed_and_ejected_in_a_session_that_has_locked_the_tray(tmp_path, file):
+    async with serving(config_of(tmp_path, disks=DATA), tmp_path) as live:
+        added = await change(file, "disk", "attach", tmp_path / "first.iso", "--cdrom")
+        assert (added["disk"], added["lun"], added["disk_info"]["format"]) == ("dvd", 1, "dvd")
+        async with log_in(live) as session:
+            assert await disc(session) == (b"first", 2 * MIB)
+            assert (await session.execute(1, LOCK)).good
+            words = "disk", "change-disc", "dvd", "--config", file
+            result = await succeeds(*words, "--image", tmp_path / "second.iso")
+            assert INITIATOR in result.stderr
+            assert await polls(session) == [CHANGED, None]
+            assert await disc(session) == (b"second", MIB)
+            await succeeds(*words, "--eject")
+            assert (await polls(session))[-1] is NO_DISC
+            status = json.loads((await succeeds("status", file, "--json")).stdout)
+            assert (status["problems"], status["disks"][1]["has_disc"]) == ([], False)
+            await succeeds(*words, "--image", tmp_path / "first.iso")
+            assert await polls(session) == [CHANGED, None]
+        assert (await listed("disk", file))["dvd"]["serial"] == added["disk_info"]["serial"]
+
+
+async def test_disc_that_an_initiator_has_ejected_can_be_inserted_again(tmp_path, file):
+    async with (
+        serving(config_of(tmp_path, disks=DATA | DRIVE), tmp_path) as live,
+        log_in(live) as session,
+    ):
+        await session.ready(1)
+        assert (await session.execute(1, EJECT)).good
+        assert await polls(session, 1) == [NO_DISC]
+        await change(file, "disk", "change-disc", "dvd", "--image", tmp_path / "first.iso")
+        assert await polls(session) == [CHANGED, None]
+
+
+async def test_unusable_disc_leaves_the_old_one_in_the_drive(tmp_path, file):
+    async with (
+        serving(config_of(tmp_path, disks=DATA | DRIVE), tmp_path) as live,
+        log_in(live) as session,
+    ):
+        before = file.read_bytes()
+        for image in ("missing.iso", "config.toml", "data.img", "."):
+            result = await result_of(
+                file, "disk", "change-disc", "dvd", "--image", tmp_path / image
+            )
+            assert not result["ok"], image
+        assert file.read_bytes() == before
+        assert await disc(session) == (b"first", 2 * MIB)
+
+
+async def test_drives_share_a_disc_and_leave_no_detached_image(tmp_path, file):
+    config_of(tmp_path, disks=DRIVE)
+    await change(file, "disk", "attach", tmp_path / "first.iso", "--cdrom")
+    await change(file, "disk", "attach", "empty:", "--cdrom", "--name", "spare")
+    assert "warning" not in (await succeeds("check", file)).output
+    async with serving(load_config(file), tmp_path) as live, log_in(live) as session:
+        assert await disc(session, 0) == await disc(session, 1) == (b"first", 2 * MIB)
+    await change(file, "disk", "detach", "dvd")
+    assert json.loads((await succeeds("disk", "list", file, "--json")).stdout)["detached"] == []
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "disk resize dvd 4MiB",
+        "disk snapshot monday dvd",
+        "disk clone dvd copy",
+        "disk change dvd --set read_only=false",
+        "schedule add-snapshots hourly dvd",
+        "backup BACKUPS --disk dvd",
+        "disk change-disc data --eject",
+        "disk attach ISO --cdrom --size 1GiB",
+    ],
+)
+async def test_action_that_does_not_apply_is_rejected(tmp_path, file, words):
+    config_of(tmp_path, disks=DATA | DRIVE)
+    paths = {"BACKUPS": tmp_path / "backups", "ISO": tmp_path / "second.iso"}
+    before = file.read_bytes()
+    result = await command(*(paths.get(one, one) for one in words.split()), "--config", file)
+    assert result.exit_code, result.output
+    assert "DVD drive" in result.stderr
+    assert (file.read_bytes(), (tmp_path / "first.iso").stat().st_size) == (before, 2 * MIB)
+
+
+@pytest.mark.slow
+async def test_backup_keeps_the_drive_but_not_its_disc(tmp_path, file):
+    backups, empty = tmp_path / "backups", tmp_path / "new/config.toml"
+    async with serving(config_of(tmp_path, disks=DATA | DRIVE), tmp_path):
+        await change(file, "backup", backups)
+        old = (await listed("disk", file))["dvd"]
+    await change(file, "backup", backups)
+    assert {path.stem for path in backups.glob("*/config.disks/*")} <= {
+        "data",
+        "data.img",
+        "data.vhdx",
+    }
+    await succeeds("restore", backups, tmp_path / "restored", "--yes")
+    empty.parent.mkdir()
+    empty.write_text("[server]\nweb = false\n", encoding="utf-8")
+    await change(empty, "backups", "restore-server", backups)
+    for config in (tmp_path / "restored/config.toml", empty):
+        new = (await listed("disk", config))["dvd"]
+        assert (new["format"], new["path"], new["luns"]) == ("dvd", "empty:", old["luns"])
