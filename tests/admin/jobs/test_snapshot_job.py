@@ -105,6 +105,9 @@ async def test_detached_disk_leaves_its_jobs_and_the_preview_says_so(tmp_path):
         assert load_config(file).snapshot_jobs.keys() == {"both"}
         await change(file, "schedule", "run", "both")
         assert len(snapshot_names(tmp_path, "data")) == 1
+        await change(file, "disk", "detach", "data")
+        attached = await change(file, "disk", "attach", tmp_path / "data.vhdx")
+        assert any('Job "both"' in warning for warning in attached["warnings"])
 
 
 @pytest.mark.slow

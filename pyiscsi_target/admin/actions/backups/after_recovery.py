@@ -54,7 +54,7 @@ def old_jobs(
 ) -> Iterator[AddJob | AddSnapshotJob]:
     """Yield an action for each job of a backup's server that the config does not have.
 
-    `names` has the current names of the disks that have been renamed.
+    `names` has the current names of the backup's disks that exist, which are all that a job lists.
     """
     destinations = {str(job.destination) for job in config.backup_jobs.values()}
     for name, job in backup.manifest.jobs.items() if backup.manifest else ():
@@ -63,8 +63,9 @@ def old_jobs(
             if name in config.jobs:
                 continue
             if "disks" in keys:
-                keys["disks"] = [names.get(disk, disk) for disk in keys["disks"]]
-                yield AddSnapshotJob(every=keys.pop("every_hours"), **keys)
+                keys["disks"] = [names[disk] for disk in keys["disks"] if disk in names]
+                if keys["disks"] or keys.get("target"):
+                    yield AddSnapshotJob(every=keys.pop("every_hours"), **keys)
             elif (folder := keys.pop("destination") or str(backup.path.parent)) not in destinations:
                 yield AddJob(folder=folder, **keys)
 
@@ -122,11 +123,12 @@ def found_backups(config: Config) -> Iterator[FoundBackup]:
                 continue
             is_restored = bool({*backup.seeds.values()} & {*current_seeds(config).values()})
             if not (is_restored and folder in known and known[folder].times_s):
+                jobs = old_jobs(backup, config, {disk: disk for disk in config.disks})
                 yield {
                     "folder": str(folder),
                     "time": iso_time(manifest.time_s),
                     "host": manifest.host,
                     "disks": sorted({*backup.images, *manifest.missing, *manifest.excluded}),
-                    "jobs": [*map(request_of, old_jobs(backup, config, {}))] if is_restored else [],
+                    "jobs": [*map(request_of, jobs)] if is_restored else [],
                     "is_restored": is_restored,
                 }

@@ -9,6 +9,7 @@ from ....backup.restore.recovery import Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.survivors import FormerImage
 from ....config.edit import add_lun
+from ....config.edit_jobs import set_job_disks
 from ....config.load import config_error
 from ....disks.adoption import owner_of
 from ....disks.detached import recorded_images
@@ -124,7 +125,20 @@ def _add_original(new: Additions, name: str) -> Outcome:
         if any(image.disk in (rule.luns or {}).values() for rule in old.initiators):
             text = f"It is not added to the LUN maps of individual initiators of target {target}."
             context.inform(logging.WARNING, text)
+    _rejoin_jobs(new, image, name)
     context.explain("The disk will have its old serial number and WWN, but no reservations.")
     where = f"and mapped it {' and '.join(mappings)}" if mappings else "without a target"
     line = f'Restored disk "{name}" from {image.backup.path}, {where}.'
     return Outcome((line,), result={"path": str(path), "size_bytes": image.entry.size_bytes})
+
+
+def _rejoin_jobs(new: Additions, image: Image, name: str) -> None:
+    """Return the disk to the snapshot jobs that listed it when it was backed up."""
+    for job_name, old in image.manifest.jobs.items():
+        job, disks = new.edit.config.snapshot_jobs.get(job_name), old.get("disks")
+        if not (isinstance(disks, list) and image.disk in disks):
+            continue
+        if job is None:
+            new.context.inform(logging.WARNING, f'Its snapshot job "{job_name}" no longer exists.')
+        elif job.target is None and name not in job.disks:
+            set_job_disks(new.edit.document, job_name, [*job.disks, name])

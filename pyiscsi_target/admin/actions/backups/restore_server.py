@@ -172,7 +172,8 @@ def _add_server(new: Additions, state: SurvivingState) -> Outcome:
         context.inform(logging.WARNING, text)
     lines = [f"Restored the disks and targets with the config of {plan.backup.path}."]
     lines += [f'Disk "{name}" has the data of {text}.' for name, text in new.sources.items()]
-    jobs = [*old_jobs(plan.backup, new.edit.config, names)]
+    restored = {disk: name for disk, name in names.items() if name in sources}
+    jobs = [*old_jobs(plan.backup, new.edit.config, restored)]
     had_notifications = not {"notifications", "server.on_problem"}.isdisjoint(left_out)
     if not context.from_web_ui:  # the Overview offers them
         lines += [f"To resume an old job, run: {job.command_line(context.file)}" for job in jobs]

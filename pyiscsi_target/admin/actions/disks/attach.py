@@ -26,6 +26,7 @@ from ....storage.directories import folders_of
 from ....storage.formats import FORMATS, ImageFormat, format_of
 from ....storage.images.neighbors import Neighbors
 from ....storage.images.orphans import identity, parents_of
+from ....storage.images.snapshots import list_snapshots
 from ....storage.schemes import NO_DISC, is_volatile, split
 from ....util.errors import ErrorKind, UsageError
 from ....util.remedy import Remedy
@@ -228,6 +229,8 @@ class Attach(Action):
             outcome = context.apply(edit, result, named={} if disk in config.disks else named)
         explain_rescan(outcome, context)
         assert outcome.config is not None
+        if disk not in config.disks:
+            _warn_of_former_job(context, outcome.config, disk, image)
         path = disk_path(outcome.config.disks[disk], context.file)
         return outcome.with_result(disk=disk, path=path, target=target, lun=lun)
 
@@ -340,6 +343,20 @@ class Attach(Action):
             raise ControlError(f"{image}: no such file; to create it, enter a size")
         parent = self.parent and str(usable_image(config, context.file, self.parent))
         return self.model_copy(update={"disk": str(image), "parent": parent})
+
+
+def _warn_of_former_job(context: ActionContext, config: Config, disk: str, image: Path) -> None:
+    """Warn if the image has scheduled snapshots, but no job covers it any more.
+
+    It does not rejoin that job, which would delete snapshots that the user may mean to keep.
+    """
+    if any(disk in config.disks_of_job(job) for job in config.snapshot_jobs.values()):
+        return
+    with suppress(StorageError):
+        jobs = [one.label.taken_by for one in list_snapshots(image.resolve()) if one.label.taken_by]
+        if jobs:
+            text = f'Job "{jobs[-1]}" used to take snapshots of this image, but no job covers'
+            context.inform(logging.WARNING, f'{text} disk "{disk}" now. Add it to one to resume.')
 
 
 def _can_close(config: Config, context: ActionContext) -> bool:

@@ -137,6 +137,17 @@ def test_a_deleted_disk_gets_another_name_and_lun_if_a_new_disk_has_taken_them(l
     assert luns(lab.config) == {0: "new", 1: "first"}
 
 
+def test_a_deleted_disk_returns_to_its_snapshot_jobs(tmp_path):
+    lab = Lab(tmp_path)
+    jobs = '\n[snapshot_jobs.both]\ndisks = ["a", "b"]\n[snapshot_jobs.only]\ndisks = ["a"]\n'
+    lab.config.write_text(lab.config.read_text() + jobs)
+    lab.back_up()
+    delete(lab, "a")
+    assert "disks: +first" in restore(lab, "a", "--name", "first", "--dry-run")
+    assert '"only" no longer exists' in restore(lab, "a", "--name", "first")
+    assert load_config(lab.config).snapshot_jobs["both"].disks == ("b", "first")
+
+
 def test_a_deleted_disk_is_not_mapped_to_another_target(lab):
     delete(lab, "a")
     run("target", "remove", lab.config, TARGET)
@@ -246,10 +257,15 @@ def test_an_invalid_config_in_a_backup_is_reported(lab, empty, garbage):
     assert "config.toml: " in restore_server(lab, empty, status=1)
 
 
-def test_a_damaged_disk_is_left_out_with_its_lun(lab, empty):
+def test_a_damaged_disk_is_left_out_with_its_lun_and_from_its_job(tmp_path, empty):
+    lab = Lab(tmp_path)
+    lab.config.write_text(lab.config.read_text() + '\n[snapshot_jobs.auto]\ndisks = ["a", "b"]\n')
+    lab.back_up("--format", "vhdx")
     image = lab.backups()[0] / "config.disks" / "a.vhdx"
     damage(image, lab.disks["a"][:512])
-    assert 'disk "a" is damaged' in restore_server(lab, empty, status=1)
+    output = restore_server(lab, empty, status=1)
+    assert 'disk "a" is damaged' in output
+    assert f"add-snapshots {empty} auto b" in output
     assert (data_of(empty), luns(empty)) == ({"b": lab.disks["b"]}, {1: "b"})
 
 
