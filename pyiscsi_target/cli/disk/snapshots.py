@@ -56,7 +56,7 @@ def _rows(found: list[Json]) -> Iterator[tuple[str, ...]]:
         if (one := by_name.get(name)) is None:
             yield f"{indent}Now", "", "", "", ""
             continue
-        note = f"(exempt) {one['description']}" if one["exempt"] else one["description"]
+        note = f"(kept) {one['description']}" if one["exempt"] else one["description"]
         yield (
             f"{indent}{name}",
             local_time(one["taken"]),

@@ -40,8 +40,9 @@ _SETTING_NAMES: Mapping[str, str] = {
     "discovery": "CHAP configuration for discovery",
     "keep": "number of backups to keep",
     "verify": "verification interval",
+    "target": "covered target",
 }
-_DEFAULT_NAMES: Mapping[str, str] = {"day": "every day", "keep": "all"}
+_DEFAULT_NAMES: Mapping[str, str] = {"day": "every day", "keep": "all", "target": "none"}
 
 
 class Subject(NamedTuple):

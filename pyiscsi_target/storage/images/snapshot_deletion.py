@@ -203,9 +203,9 @@ def _explain_branches(image: Path, name: str) -> str:
     others = [branch for branch in branches.values() if NOW not in branch]
     lists = [", ".join(f'"{one}"' for one in branch) for branch in others]
     remedy = (
-        f"those that the disk has left: {', '.join(lists)}"
+        f"the branches that the disk is not on: {', '.join(lists)}"
         if len(others) < len(branches)
-        else f"all but one of them: {' or '.join(lists)}"
+        else f"all branches but one: {' or '.join(lists)}"
     )
     return (
         f'snapshot "{name}" has several branches, and can be merged into only one; first delete the'

@@ -323,7 +323,7 @@ def test_snapshot_with_several_children_cannot_be_deleted(tmp_path, suffix):
     for name in ("one", "two"):
         disk.take(name)
     restore_snapshot(disk.image, "one")
-    message = 'has several branches.* the disk has left: "two"$'
+    message = 'has several branches.* the disk is not on: "two"$'
     with pytest.raises(StorageError, match=message) as raised:
         disk.delete("one")
     assert raised.value.fault is StorageFault.INVALID

@@ -41,7 +41,7 @@ export function diskSnapshots(disk, disks) {
       actionButton("delete-snapshot", about, { label: "Delete", title: `Delete snapshot "${name}" of disk "${disk.name}"` }),
     ];
   };
-  const columns = [TAKEN, SIZE, actionsColumn(buttons)].map(({ cell, sort, ...column }) => ({ ...column, cell: (row) => !row.isNow && cell(row) }));
+  const columns = [TAKEN, { ...SIZE, style: "wide number" }, actionsColumn(buttons)].map(({ cell, sort, ...column }) => ({ ...column, cell: (row) => !row.isNow && cell(row) }));
   const now = { name: "", isNow: true, parent: disk.snapshots.find((one) => one.current)?.name };
   const rows = disk.snapshots.length ? treeRows([...disk.snapshots, now]) : [];
   return panel("Snapshots", actionButton("snapshot", { disk: disk.name }),
@@ -123,7 +123,7 @@ function snapshotSets(disks) {
     taken: all[0].taken,
     description: all[0].description,
     job: all[0].job,
-    exempt: all.every((one) => one.exempt),
+    exempt: all.some((one) => one.exempt),
     complete: all.every((one) => one.complete),
     disks: all.map((one) => one.disk),
     file_bytes: sum(all, (one) => one.file_bytes),
