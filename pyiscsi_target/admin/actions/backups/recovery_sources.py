@@ -191,7 +191,7 @@ class Sources:
         if found := old_directory(former, plan.backup, self._context.file, self._writable):
             return found
         if len({os.path.dirname(one.path) for one in self._former.values()}) > 1:
-            how = self._context.wording(cli=f"use --directory {disk}=DIR", web="go back")
+            how = self._context.wording(cli=f"use --directory {disk}=DIR", web='select "Options"')
             plan.notes.append(
                 f'Disk "{disk}" cannot return to {former.path}, because that is not in'
                 f" disk_folders. To choose its directory, {how}."

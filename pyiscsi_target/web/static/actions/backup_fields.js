@@ -17,7 +17,22 @@ function snapshotsToKeep({ keep = 7 }) {
   return { label: "Snapshots to keep", options: null, value: String(keep), required: true, pattern: "[1-9][0-9]*", hint: "The job deletes only snapshots that it has taken." };
 }
 
+// One drop-down list for each disk of a backup, whose values are `DISK=KEY`.
+function forEachDisk({ disks = [] }, label, options) {
+  return disks.map((disk) => disk.name ?? disk).map((name) =>
+    ({ label: `${label} of disk "${name}"`, onRequest: true, options: [["", "Automatic"], ...options.map(([key, title]) => [`${name}=${key}`, title])] }));
+}
+
 export const BACKUP_CHOICES = {
+  "recovery copies": ({ kind }) => kind !== "backup" && {
+    onRequest: true,
+    options: [["", "Ask me"], ["newest", "The newest copy of each disk"], ["same-time", "One point in time"]],
+    hint: "A database and its log must be restored from one point in time.",
+  },
+  "recovery sources": (subject) => forEachDisk(subject, "Data", [["image", "Existing image"], ["backup", "Backup"]]),
+  "recovery directories": (subject, { directories = [] }) => directories.length > 1
+    && forEachDisk(subject, "Directory", directories.map(({ path, free_bytes: free }) => [path, `${free === null ? "Unavailable" : `${bytes(free)} free`}: ${path}`])),
+
   "backup folder": ({ jobs = [] }, { backup_folder: folder }) => ({
     options: [...new Set([folder, ...jobs.map((job) => job.destination)])].filter(Boolean).map((one) => [one, one]),
     none: NO_FOLDER,

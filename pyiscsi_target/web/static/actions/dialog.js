@@ -159,7 +159,8 @@ function loadChoices() {
   const start = (choices) => {
     current.error = null;
     current.fields = fieldsOf(form, about, subject, choices);
-    if (current.fields.length) show("form");
+    // Fields that are `onRequest` appear only if the preview fails, or the user asks for them.
+    if (current.fields.some(({ onRequest }) => !onRequest)) show("form");
     else loadPreview();
   };
   if (path) call("GET", path, undefined, start, fail);
@@ -288,7 +289,7 @@ const STEPS = {
         h("input", { type: "checkbox", onchange: force, disabled: isBusy }), "Continue anyway"),
       buttons(
         h("button", { class: form.destructive ? "main danger" : "main", onclick, disabled: isBusy || !id }, form.verb),
-        fields.length > 0 && h("button", { onclick: () => backToForm(null), disabled: isBusy }, "Back"),
+        fields.length > 0 && h("button", { onclick: () => backToForm(null), disabled: isBusy }, fields[0].onRequest ? "Options" : "Back"),
         cancel()),
     ];
   },

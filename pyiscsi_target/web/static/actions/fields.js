@@ -15,6 +15,7 @@ const REMOTE_SECRET = " Over HTTP, a generated secret is not shown to remote bro
 // One row for each value of `FormField.choices` in `admin/actions`. A row takes the object that the
 // action is about, the response of GET /api/actions and the field. It returns more properties for the
 // field, or false to omit the field.
+// For a field that takes a list, it can also return one drop-down list for each entry.
 const CHOICES = {
   "images": (_, { images }) => ({ suggestions: images }),
 
@@ -95,7 +96,7 @@ const CHOICES = {
     return many > 0 && { label: "Change", options };
   },
 };
-const FROM_SERVER = ["images", "discs", "directories", "targets", "optional targets", "passwords", "backup folder", "job destination", "notification"];
+const FROM_SERVER = ["images", "discs", "directories", "targets", "optional targets", "passwords", "backup folder", "job destination", "notification", "recovery directories"];
 
 // Return the path of the choices that this form needs, or null if it needs none.
 export function neededChoices({ fields }, about) {
@@ -115,6 +116,7 @@ export function fieldsOf(form, about, subject, choices) {
   return form.fields.filter(({ name }) => !(name in about)).flatMap((field) => {
     if (field.choices === "settings") return settingFields(choices.settings.filter(({ key }) => form.fields.every(({ name }) => name !== key)), about);
     const more = CHOICES[field.choices]?.(subject, choices, field) ?? {};
+    if (Array.isArray(more)) return more.map((one, index) => ({ ...one, name: `${field.name}-${index}`, entryOf: field.name }));
     const { name, label, example: placeholder, required, multiple, options, advanced } = field;
     return more ? [{ name, label: filled(label, subject), placeholder, required, multiple, options, advanced, ...more }] : [];
   });
@@ -131,7 +133,10 @@ export function shownFields(fields, request) {
 
 // Draw a dialog's fields with their values in the `request`. "Advanced" is open if it has any of them.
 export function drawFields(fields, request) {
-  const valueIn = (given) => (one) => (one.setting ? settingValue(one, given) : one.name in given ? given[one.name] : one.value);
+  const valueIn = (given) => (one) => {
+    if (one.entryOf) return given[one.entryOf]?.find((entry) => one.options.some(([key]) => key === entry));
+    return one.setting ? settingValue(one, given) : one.name in given ? given[one.name] : one.value;
+  };
   const drawAll = (some, first) => some.map((one, index) => drawField({ ...one, value: valueIn(request)(one) }, first + index));
   const [common, advanced] = [fields.filter((one) => !one.advanced), fields.filter((one) => one.advanced)];
   const open = advanced.some((one) => String(valueIn(request)(one)) !== String(valueIn({})(one)));
@@ -150,7 +155,8 @@ export function filled(text, subject) {
 export function valuesOf(element, fields) {
   const data = new FormData(element);
   const settings = fields.filter(({ setting }) => setting);
-  return Object.fromEntries(fields.flatMap(({ name, multiple, type, sendsEmpty, flagIfEmpty, checkBoxes, unless, setting }) => {
+  return Object.fromEntries(fields.flatMap(({ name, multiple, type, sendsEmpty, flagIfEmpty, checkBoxes, unless, setting, entryOf }) => {
+    if (entryOf) return [[entryOf, fields.filter((one) => one.entryOf === entryOf).map((one) => data.get(one.name)).filter(Boolean)]];
     if (setting) return name === settings[0].name ? Object.entries(changedSettings(data, settings)) : [];
     if (checkBoxes) return [[name, data.get(unless) ? [] : data.getAll(name)]];
     const text = type === "password" ? data.get(name) : data.get(name).trim();

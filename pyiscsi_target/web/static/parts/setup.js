@@ -109,8 +109,9 @@ function validateStep(_, target) {
   };
 }
 
-function backupStep({ status, disks, now }) {
-  const { backup_jobs: jobs = [], last_backup: last } = status;
+function backupStep({ status, disks, now, inventory }) {
+  const jobs = status.backup_jobs ?? [];
+  const last = status.last_backup ?? inventory?.recovery?.backup_time;
   const state = last ? `The last backup was made ${age(last, now)} ago.` : "There is no backup yet.";
   return {
     title: "Schedule backups",
