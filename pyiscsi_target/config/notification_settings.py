@@ -34,6 +34,17 @@ FIELDS: Mapping[str, Mapping[str, bool]] = {  # by service, and whether each is 
 # fmt: on
 _ENDPOINT = ("url", "server", "port", "security", "verify", "user")  # who is given the password
 _MODES = {"starttls": "starttls", "tls": "ssl", "none": "insecure"}  # Apprise's names
+_FALSE = (
+    "no",
+    "fa",
+    "of",
+    "0",
+    "ne",
+    "di",
+    "de",
+    "f",
+    "n",
+)  # how the words for it begin, in Apprise
 _ADDRESS = re.compile(r"[\w.+=~'-]+@[\w.-]+", re.ASCII)
 _CHAT = re.compile(r"(-?\d+|@?[a-z_][\w-]+)(:\d+)?", re.ASCII | re.IGNORECASE)
 
@@ -99,7 +110,7 @@ def _read(service: str, url: str) -> dict[str, Any]:
     parts = _Url.parse(url)
     query, segments = parts.query, [unquote(one) for one in parts.path.split("/") if one]
     listed = [*segments, *filter(None, re.split(r"\s*,\s*", query.get("to", "")))]
-    verify = "no" if query.get("verify", "yes")[:1].lower() in "nf0" else "yes"
+    verify = "no" if query.get("verify", "").lower()[:2] in _FALSE else "yes"
     if service == "email":
         user = query.get("user") or parts.user
         password = unquote(query.get("pass", "")) or parts.password

@@ -20,6 +20,7 @@ COMMANDS: Mapping[str, str] = {
     "backup": "backup CONFIG {folder}",
     "cancel-backup-job": "schedule cancel CONFIG {name}",
     "change-disk": "disk change {disk} --config CONFIG",
+    "change-notification": "notification change CONFIG {name}",
     "change-settings": "settings change CONFIG",
     "change-target": "target change CONFIG {name}",
     "clear-lost-reservations": "reservations CONFIG --clear-lost {disk}",

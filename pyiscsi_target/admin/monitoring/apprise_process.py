@@ -10,13 +10,13 @@ A server of an earlier release sends a `title` and a `body` instead, and expects
 
 import json
 import logging
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
 import apprise
-from apprise.conversion import convert_between
 
 from .delivery_errors import RESPONSE_S, Diagnosis
 
@@ -68,7 +68,11 @@ def _targets(service: Any) -> tuple[str | None, dict[str, Any]]:
     return None, {"": None}
 
 
-def _render(service: Any, format: str, message: Message) -> tuple[str, str]:
+def _escape_markdown(text: str) -> str:
+    return re.sub(r"[\\*_~`|\[\]<>#]", r"\\\g<0>", text)
+
+
+def _render(format: str, message: Message) -> tuple[str, str]:
     """Return the title and the body. Names that initiators choose must not become markup."""
     title, body, link = message["title"], message["body"], message.get("link", "")
     if format in ("slack", "discord"):  # these have no title
@@ -77,10 +81,10 @@ def _render(service: Any, format: str, message: Message) -> tuple[str, str]:
         body = body.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
         body = body.replace("@", "@\N{ZERO WIDTH SPACE}").replace("](", "]\N{ZERO WIDTH SPACE}(")
     elif format == "discord":
-        body = "".join(f"\\{one}" if one in "\\*_~`|[]<>#" else one for one in body)
+        body = _escape_markdown(body)
         body = body if len(body) <= _DISCORD_LENGTH else f"{body[: _DISCORD_LENGTH - 3]}..."
-    elif hasattr(service, "workflow"):  # Apprise escapes only the body
-        title = convert_between(_TEXT, _MARKDOWN, title)
+    elif format == "teams":  # Apprise never escapes the title, and older versions nothing
+        title, body = _escape_markdown(title), _escape_markdown(body)
     return title, f"{body}\n\n{link}" if link else body
 
 
@@ -104,9 +108,10 @@ def send(
             diagnosis.reset()
             if attribute is not None:
                 setattr(service, attribute, [targets[name]])
-            title, body = _render(service, format, message)
+            title, body = _render(format, message)
             kind = apprise.NotifyType(message.get("type", "info"))
-            if sender.notify(body, title, notify_type=kind, body_format=_TEXT):
+            markup = _MARKDOWN if format == "teams" else _TEXT
+            if sender.notify(body, title, notify_type=kind, body_format=markup):
                 del failures[key(name)]
                 continue
         # In a malformed URL, a part of the password could be taken for an address.

@@ -85,7 +85,7 @@ class Delivery:
         """
         messages = {target: _message(its, self.web_url()) for target, its in entries.items()}
         request = {"url": recipient.url, "path": recipient.path}
-        if recipient.path is not None:
+        if recipient.service.schemes != ("slack",):  # Apprise formats those for Slack itself
             request["format"] = recipient.service.key
         # -P: do not import from the current directory. The Windows service runs with -I.
         python = sys.executable, "-I" if sys.flags.isolated else "-P"

@@ -160,6 +160,9 @@ class Notifier:
                 if name
                 else command_line("notify", config_file),  # the web UI may not run the program
                 cause=name,
+                others=[Remedy("Edit", "change-notification", {"name": name}, config_file)]
+                if name
+                else [],
             )
 
     def report(self) -> list[NotificationReport]:

@@ -143,3 +143,68 @@ async def test_failed_delivery_is_retried_only_for_its_recipient(tmp_path, monke
                 await asyncio.sleep(0.1)
     assert sum("No space." in one for one in good.messages) == 1
     assert ["Delayed since" in one for one in bad.messages] == [True]
+
+
+def email_options(mail):
+    options = f"--service email --server 127.0.0.1 --port {mail.port} --security none"
+    return [*options.split(), "--sender", "iscsi@lab.example", "--recipient", "a@lab.example"]
+
+
+@pytest.mark.exhaustive
+async def test_email_is_tested_added_and_changed_with_options(tmp_path):
+    config_of(tmp_path)
+    with receiving(Smtp) as mail:
+        add = "notification add", "a", *email_options(mail), "--user", "alerts@lab.example"
+        tested = await cli(tmp_path, *add, "--test-only", url="P@ssw0rd")
+        assert (tested.exit_code, [*tmp_path.glob("*secret*")]) == (0, []), tested.output
+        assert (await cli(tmp_path, *add, url="P@ssw0rd")).exit_code == 0
+        moved = await cli(tmp_path, "notification change", "a", "--port", "1", "--test-only")
+        assert (moved.exit_code, "--password-stdin" in moved.output) == (2, True)
+        changed = await cli(tmp_path, "notification change", "a", "--recipient", "b@lab.example")
+        assert changed.exit_code == 0, changed.output
+        assert len([*tmp_path.glob("*secret*")]) == 1
+        async with serving(load_config(tmp_path / "config.toml"), tmp_path):
+            assert (await cli(tmp_path, "notify")).exit_code == 0
+            mail.status = 554
+            assert (await cli(tmp_path, "notify")).exit_code == 1
+        async with serving(load_config(tmp_path / "config.toml"), tmp_path):
+            listed = await cli(tmp_path, "notification list", "--json")
+            assert "failed at" in (await cli(tmp_path, "notification list")).stdout
+    (entry,) = json.loads(listed.stdout)["notifications"]
+    assert ("554" in entry["last_error"], entry["recipients"]) == (True, ["b@lab.example"])
+    assert set(mail.logins) == {("alerts@lab.example", "P@ssw0rd")}
+    assert [one[:4] for one in mail.messages] == ["To a", "To b"]
+
+
+@pytest.mark.slow
+async def test_a_retry_goes_only_to_the_mailbox_that_failed(tmp_path, monkeypatch):
+    monkeypatch.setattr(notifier, "COLLECT_S", 0)
+    monkeypatch.setattr(notifier, "INTERVAL_S", 0.01)
+    with receiving(Smtp) as mail:
+        mail.dead_mailboxes.add("dead@lab.example")
+        url = f"mailto://127.0.0.1:{mail.port}?from=i@lab.example&to=dead@lab.example,a@lab.example"
+        async with serving(config_with(tmp_path, url), tmp_path) as live:
+            live.app.alerts.notifier.add([Problem("disk_full", "No space.", "Free some.")], [], [])
+            await live.until(lambda: bool(live.app.alerts.find()))
+            assert "dead@lab.example" in live.app.alerts.find()[0].text
+            mail.dead_mailboxes.clear()
+            await live.until(lambda: not live.app.alerts.find())
+    assert [(one[:4], "Delayed" in one) for one in mail.messages] == [
+        ("To a", False),
+        ("To d", True),
+    ]
+
+
+def config_with(directory, url):
+    config_of(directory)
+    (directory / "url").touch(0o600)
+    (directory / "url").write_text(url)
+    with (directory / "config.toml").open("a") as file:
+        file.write('\n[notifications.a]\nsecret_file = "url"\n')
+    return load_config(directory / "config.toml")
+
+
+async def test_check_warns_of_a_stored_url_that_is_ambiguous(tmp_path):
+    config_with(tmp_path, f"ntfy://{SECRET}")
+    done = await cli(tmp_path, "check", "--config-only")
+    assert (done.exit_code, "ntfy.sh" in done.output, SECRET in done.output) == (0, True, False)

@@ -11,6 +11,7 @@ from email import message_from_bytes
 from email.policy import default
 from functools import cache
 from http.server import BaseHTTPRequestHandler
+from itertools import takewhile
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -100,9 +101,8 @@ class Smtp(socketserver.StreamRequestHandler):
             self._mailboxes.append(mailbox)
         elif verb == "DATA":
             self._reply("354 continue")
-            mail: Any = message_from_bytes(
-                b"".join(iter(self.rfile.readline, b".\r\n")), policy=default
-            )
+            lines = takewhile(lambda line: line != b".\r\n", self.rfile)
+            mail: Any = message_from_bytes(b"".join(lines), policy=default)
             status = 250 if server.status == 200 else server.status
             if status == 250:
                 for mailbox in self._mailboxes:
