@@ -6,6 +6,7 @@ import pytest
 
 from tests.kernel.administration import secret_file
 from tests.kernel.cards import PORTAL, card_options, connect
+from tests.kernel.discs import make_iso
 from tests.kernel.guest import BOOT_TIMEOUT_S, QEMU, TEST_TIMEOUT_S
 from tests.support.servers.server import TARGET, Setup, events, serving
 from tests.support.system.process import child, tool
@@ -50,6 +51,22 @@ def test_guest_boots_from_lun_0(tmp_path):
     ):
         console.wait_for_line("started from LUN 0", timeout_s=BOOT_TIMEOUT_S)
         server.process.wait_for_line("isid=40002723")  # which exempts it from the alert about paths
+
+
+@pytest.mark.exhaustive
+def test_guest_boots_from_a_dvd_drive_next_to_its_empty_disk(tmp_path):
+    loader = make_disk(tmp_path / "loader", "started from the DVD").read_bytes()[:2048]
+    disc = make_iso(tmp_path / "setup.iso", {"boot": loader}, "-no-emul-boot", "-b", "boot")
+    disks = {"system": {"path": "ram:", "size": DISK_BYTES}, "dvd": {"path": disc, "cdrom": True}}
+    script = (
+        f"sanhook --drive 0x80 {PREFIX}::::{TARGET}",
+        f"sanboot --drive 0x81 --no-describe {PREFIX}:::1:{TARGET}",
+    )
+    with (
+        serving(Setup(disks), tmp_path) as server,
+        machine(tmp_path, server.portal, *script) as console,
+    ):
+        console.wait_for_line("started from the DVD", timeout_s=BOOT_TIMEOUT_S)
 
 
 @pytest.mark.exhaustive
