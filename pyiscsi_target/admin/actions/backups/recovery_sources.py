@@ -22,7 +22,7 @@ from ....config.model import Config
 from ....disks.detached import is_announced, recorded_images
 from ....disks.restore_marker import has_marker
 from ....storage.file.file_mark import file_mark
-from ....storage.schemes import is_in_ceph, is_volatile
+from ....storage.schemes import is_in_ceph
 from ....storage.text_file import IMAGE_SUFFIXES
 from ....util.errors import ErrorKind, ExpectedError, UsageError
 from ..configs import listed
@@ -88,8 +88,8 @@ class Sources:
     ) -> dict[str, list[Image]]:
         """Return the copies of each disk of a config, newest first, but none of a namesake."""
         found = {}
-        for disk, table in saved.tables["disks"].items():
-            if not is_volatile(table["path"]):
+        for disk, config in saved.config.disks.items():
+            if config.is_backed_up:
                 seed = backup.seeds.get(disk)
                 copies = copies_of(disk, seed, backups)
                 found[disk] = [one for one in copies if not seed or one.seed in (None, seed)]

@@ -142,7 +142,7 @@ async def test_backup_keeps_the_drive_but_not_its_disc(tmp_path, file):
     await succeeds("restore", backups, tmp_path / "restored", "--yes")
     empty.parent.mkdir()
     empty.write_text("[server]\nweb = false\n", encoding="utf-8")
-    await change(empty, "backups", "restore-server", backups)
+    await change(empty, "backups", "restore-server", backups, "--use", "data=backup")
     for config in (tmp_path / "restored/config.toml", empty):
         new = (await listed("disk", config))["dvd"]
         assert (new["format"], new["path"], new["luns"]) == ("dvd", "empty:", old["luns"])
