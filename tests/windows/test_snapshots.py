@@ -1,7 +1,8 @@
-"""Killing a server on Windows' Python while it writes to a child or deletes a snapshot."""
+"""Killing a server on Windows' Python while it writes to a child or changes its snapshots."""
 
 import asyncio
 import random
+import time
 
 import pytest
 
@@ -20,6 +21,12 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(1200)]
 def test_deletion_can_be_resumed_after_a_kill(windows, run, tmp_path):
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # as the program does
         runner.run(kill_and_resume(windows, run, tmp_path))
+
+
+@pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
+def test_kill_around_a_pause_loses_nothing(windows, run, tmp_path, suffix):
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        runner.run(kill_around_pauses(windows, run, tmp_path / f"data{suffix}"))
 
 
 def test_first_writes_to_a_child_survive_a_kill(windows, tmp_path):
@@ -57,14 +64,69 @@ async def kill_during_first_writes(windows, directory):
         assert content[offset : offset + 512] in allowed, offset
 
 
-def write_config(windows, directory):
+def write_config(windows, directory, name="data.vhdx"):
     tables = {
         "server": {"portals": Setup.portals, "web": False},
-        "disks.data": {"path": "data.vhdx", "size": SIZE},
+        "disks.data": {"path": name, "size": SIZE},
         f'targets."{TARGET}"': {"luns": {0: "data"}, "initiators": ["*"]},
     }
     (directory / "config.toml").write_text(toml_document(tables), encoding="utf-8")
     return windows.path(directory / "config.toml")
+
+
+async def kill_around_pauses(windows, run, image):
+    """Kill the server as soon as a file appears that marks a step."""
+    config, records = write_config(windows, image.parent, image.name), dict[int, bytes]()
+    steps = (
+        ("snapshot", "two", f".{image.name}.tmp{image.suffix}"),  # the child is prepared
+        ("snapshot", "three", f"data@three{image.suffix}"),  # it is about to replace the image
+        ("delete-snapshot", "one", f"data@one{image.suffix}.deleting"),  # the child is relinked
+        ("restore", "zero", None),
+    )
+
+    def command(name, snapshot, *more, **options):
+        return asyncio.to_thread(
+            run, "disk", name, snapshot, "data", "--config", config, *more, **options
+        )
+
+    def kill_at(server, path):
+        end_s = time.monotonic() + START_S
+        while not path.exists():
+            assert time.monotonic() < end_s, path
+        server.kill()
+
+    async def write(session):
+        lba = len(records) * 5000
+        records[lba] = lba.to_bytes(8) * 63 + b"a record"
+        await session.write(0, lba, records[lba])
+
+    for name, snapshot, file in steps:
+        with serving(windows, config) as (server, portal):
+            session = await Session.connect(portal, TARGET)
+            await session.ready(0)
+            for first in () if records else ("zero", "one", "kept"):
+                await write(session)
+                await command("snapshot", first)
+            for lba, data in records.items():
+                assert await session.read(0, lba, 1) == data
+            await write(session)
+            if file is None:
+                await command("delete-snapshot", "one")
+                await command(name, snapshot, "--force")
+                run("stop", config)
+            else:
+                killing = asyncio.to_thread(kill_at, server, image.with_name(file))
+                _, killed = await asyncio.gather(
+                    command(name, snapshot), killing, return_exceptions=True
+                )
+                assert killed is None
+            await session.close()
+    assert await asyncio.to_thread(content_of, image) == records[0].ljust(SIZE, b"\0")
+    kept = await asyncio.to_thread(content_of, image.with_stem("data@kept"))
+    assert [kept[lba * 512 :][:512] for lba in records][:4] == [
+        *[*records.values()][:3],
+        bytes(512),
+    ]
 
 
 async def kill_and_resume(windows, run, directory):

@@ -1,10 +1,12 @@
-"""Deleting snapshots while initiators write, including kills, power cuts and full drives."""
+"""Changing snapshots while initiators write, including kills, power cuts and full drives."""
 
 import asyncio
+import filecmp
 import random
 import shutil
 from contextlib import asynccontextmanager, suppress
 from itertools import count
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -220,6 +222,76 @@ async def test_deletion_that_would_fill_the_drive_changes_nothing(tmp_path, suff
             await lab.request("delete-snapshot", "three")  # it only overwrites
             await lab.request("restore", "two", force=True)
             await lab.request("delete-snapshot", "two")
+
+
+def check_interrupted_switch(lab, image, request):
+    """The disk has all records, or has been restored. Repeating the request leaves nothing."""
+    before = content_with(lab.acknowledged)
+    after = before if request == "snapshot" else content_with(lab.snapshots["one"])
+    assert content_of(image) in (before, after)
+    for one in list_snapshots(image):
+        assert content_of(one.path) == content_with(lab.snapshots.get(one.name, lab.acknowledged))
+    if request == "restore":
+        snapshots.restore_snapshot(image, "one")
+    snapshots.take_snapshot(image, "last")
+    assert content_of(image) == after
+    assert not [*image.parent.glob(f".{image.name}.tmp*")]
+
+
+SWITCHES = pytest.mark.parametrize(
+    ("request_name", "name"), [("snapshot", "new"), ("restore", "one")]
+)
+
+
+@pytest.mark.exhaustive
+@SUFFIXES
+@SWITCHES
+async def test_kill_at_any_step_of_a_snapshot_or_restore_loses_nothing(
+    tmp_path, suffix, request_name, name, monkeypatch
+):
+    # The states are copied without subdirectories.
+    monkeypatch.setattr(
+        snapshots, "TemporaryDirectory", lambda **_: TemporaryDirectory(dir=tmp_path)
+    )
+    image = tmp_path / "images" / f"data{suffix}"
+    async with lab_with_snapshots(tmp_path, image) as lab:
+        with killed_states(image.parent, tmp_path / "k") as states:
+            await lab.request(request_name, name, force=True)
+    assert len(states) > 10
+    for state in states:
+        if (link := snapshot_path(state / image.name, "new")).exists():
+            relink_if_equal(state / image.name, link)
+        await asyncio.to_thread(check_interrupted_switch, lab, state / image.name, request_name)
+        shutil.rmtree(state)
+
+
+def relink_if_equal(image, link):
+    """Restore a hard link that copying the directory has lost."""
+    if filecmp.cmp(image, link, shallow=False):
+        link.unlink()
+        link.hardlink_to(image)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(1200)
+@SUFFIXES
+@SWITCHES
+async def test_power_cut_at_any_flush_of_a_snapshot_or_restore_loses_nothing(
+    tmp_path, suffix, request_name, name
+):
+    with small_file_system(tmp_path, size_bytes=128 * MIB) as mounted:
+        for at_flush in count(1):
+            image = mounted / str(at_flush) / f"data{suffix}"
+            async with lab_with_snapshots(tmp_path / str(at_flush), image) as lab:
+                lab.live.allowed_error = ""
+                with power_cut(mounted, at_flush) as flushes, suppress(ControlError):
+                    await lab.request(request_name, name, force=True)
+            if len(flushes) < at_flush:
+                break
+            remount(mounted)
+            await asyncio.to_thread(check_interrupted_switch, lab, image, request_name)
+            shutil.rmtree(image.parent)
+    assert at_flush > 5
 
 
 @pytest.mark.exhaustive
