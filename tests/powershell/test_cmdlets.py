@@ -291,6 +291,9 @@ def test_snapshot_is_restored_only_while_the_disk_is_not_in_use(
 
     pipeline = "Get-IscsiVirtualDisk T:/data.vhdx | Get-IscsiVirtualDiskSnapshot"
     assert powershell.run(pipeline) == [snapshot]
+    for text in ("Patched", ""):
+        edit = "$snapshot | Set-IscsiVirtualDiskSnapshot -Description $text -PassThru"
+        assert powershell.run(edit, text=text) == [{**snapshot, "Description": text}]
     powershell.run("Remove-IscsiVirtualDiskSnapshot $snapshot.SnapshotId")
     assert not [*tmp_path.glob("*@*")]
 

@@ -63,6 +63,7 @@ REFERENCE = {
     "Checkpoint-IscsiVirtualDisk": ["Description< OriginalPath/Path@0<!"],
     "Restore-IscsiVirtualDisk": ["", "SnapshotId@0<!", "InputObject!"],
     "Get-IscsiVirtualDiskSnapshot": ["", "OriginalPath/Path@0<", "SnapshotId<"],
+    "Set-IscsiVirtualDiskSnapshot": ["Description< PassThru", "SnapshotId@0<!", "InputObject!"],
     "Remove-IscsiVirtualDiskSnapshot": ["", "SnapshotId@0<!", "InputObject!"],
     "Get-IscsiTargetServerSetting": [""],
     "Set-IscsiTargetServerSetting": ["PassThru", "IP@0! Port Enable", "DisableRemoteManagement!"],
@@ -75,7 +76,6 @@ UNSUPPORTED = [
     "Export-IscsiVirtualDiskSnapshot",
     "Import-IscsiTargetServerConfiguration",
     "Mount-IscsiVirtualDiskSnapshot",
-    "Set-IscsiVirtualDiskSnapshot",
     "Stop-IscsiVirtualDiskOperation",
 ]
 

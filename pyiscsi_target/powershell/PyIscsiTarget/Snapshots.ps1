@@ -66,6 +66,46 @@ function Get-IscsiVirtualDiskSnapshot {
     }
 }
 
+function Set-IscsiVirtualDiskSnapshot {
+    <#
+    .SYNOPSIS
+    Changes a snapshot's description.
+    .DESCRIPTION
+    An empty description removes it.
+    .EXAMPLE
+    Set-IscsiVirtualDiskSnapshot -SnapshotId $snapshot.SnapshotId -Description 'Before the upgrade'
+    #>
+    [CmdletBinding(DefaultParameterSetName = 'SnapshotId')]
+    [OutputType('PyIscsiTarget.Snapshot')]
+    param(
+        # The ID of the snapshot.
+        [Parameter(ParameterSetName = 'SnapshotId', Mandatory, Position = 0, ValueFromPipelineByPropertyName)]
+        [string] $SnapshotId,
+        # A snapshot from Get-IscsiVirtualDiskSnapshot.
+        [Parameter(ParameterSetName = 'InputObject', Mandatory)] [PSTypeName('PyIscsiTarget.Snapshot')] $InputObject,
+        # A note to store with the snapshot.
+        [Parameter(ValueFromPipelineByPropertyName)] [object] $Description,
+        # Returns the snapshot.
+        [switch] $PassThru,
+        # Must be this computer.
+        [Parameter(ValueFromPipelineByPropertyName)] [string] $ComputerName,
+        # Not supported.
+        [Parameter(ValueFromPipelineByPropertyName)] [pscredential] $Credential
+    )
+    process {
+        $disk = Find-Disk $PSCmdlet @{ snapshot = if ($InputObject) { $InputObject.SnapshotId } else { $SnapshotId } }
+        if (-not $disk) { return }
+        $info = $disk.Info
+        $name = Get-Text $info.snapshots[0].name
+        if ($null -ne $Description) {  # a [string] parameter could not tell this from ''
+            $result = Invoke-Cli $PSCmdlet 'disk change-snapshot' @($name, $disk.Name) @{ config = $disk.Config; description = "$Description" }
+            if (-not $result) { return }
+            $info = $result.disk_infos[0]
+        }
+        if ($PassThru) { ConvertTo-Snapshot $info ($info.snapshots | Where-Object { (Get-Text $_.name) -ceq $name }) }
+    }
+}
+
 function Restore-IscsiVirtualDisk {
     <#
     .SYNOPSIS

@@ -8,7 +8,6 @@ $script:Alternatives = @{
     'Export-IscsiVirtualDiskSnapshot'       = 'To serve a copy of a snapshot, run: pyiscsi-target disk clone --snapshot'
     'Import-IscsiTargetServerConfiguration' = 'Use Import-IscsiVirtualDisk and New-IscsiServerTarget, or run: pyiscsi-target restore'
     'Mount-IscsiVirtualDiskSnapshot'        = 'To serve a copy of a snapshot, run: pyiscsi-target disk clone --snapshot'
-    'Set-IscsiVirtualDiskSnapshot'          = 'A description cannot be changed. Specify it with Checkpoint-IscsiVirtualDisk -Description.'
     'Stop-IscsiVirtualDiskOperation'        = 'Nothing continues in the background after a cmdlet has returned.'
 }
 
