@@ -33,7 +33,8 @@ class FreeSpace:
     ) -> None:
         """Handle a probe result. `allocated_bytes` is the space used by the writable image."""
         unit = self._unit
-        threshold_bytes = unit.settings.space_warning_bytes if unit.thin else 0
+        can_grow = unit.thin or unit.store.capabilities.stays_thick
+        threshold_bytes = unit.settings.space_warning_bytes if can_grow else 0
         if available_bytes is not None and config.space_warning is None:
             missing_bytes = unit.store.size_bytes - (allocated_bytes or 0)
             if missing_bytes <= available_bytes:

@@ -196,7 +196,8 @@ class LogicalUnit:
                 available_bytes=available_bytes,
                 hint="writes will fail when no space is left",
             )
-            self.attentions.establish_for_others(Asc.THIN_PROVISIONING_SOFT_THRESHOLD_REACHED)
+            if self.thin:  # a fixed disk with a snapshot needs space too, but has no threshold
+                self.attentions.establish_for_others(Asc.THIN_PROVISIONING_SOFT_THRESHOLD_REACHED)
         self.space_is_low = low
 
     def notice_writer(self, host: str) -> None:

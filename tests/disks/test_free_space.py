@@ -1,5 +1,7 @@
 """Hosts are warned before space runs out, but only if the disk can need more."""
 
+from dataclasses import replace
+
 import pytest
 
 from pyiscsi_target.config.model import DiskConfig
@@ -66,3 +68,12 @@ def test_space_is_probed_more_often_while_hosts_fill_the_disk(unit):
     assert space.runs_low  # 7 MiB until the warning
     space.found(config(), 15 * MIB, 5 * MIB)
     assert not space.runs_low  # no writes since the last probe
+
+
+def test_fixed_disk_with_a_snapshot_warns_the_operator_but_not_the_hosts(unit):
+    unit.store.capabilities = replace(unit.store.capabilities, stays_thick=True)
+    unit.take_store(unit.store, unit.settings)
+    assert unit.attentions.pending[ONE] == [Asc.INQUIRY_DATA_HAS_CHANGED]
+    FreeSpace(unit).found(config(), 7 * MIB, 0)
+    assert unit.space_is_low
+    assert LOW[0] not in unit.attentions.pending[ONE]

@@ -111,7 +111,8 @@ class Overwriter(Estimate):
 
     def __init__(self, disk: ServedDisk, store: BackingStore, room: Room | None) -> None:
         super().__init__(store, room)
-        self._is_thin = disk.unit.thin and disk.config.kind != "fixed"
+        can_free = disk.unit.thin or store.capabilities.stays_thick  # zeroes would fill a child
+        self._is_thin = can_free and disk.config.kind != "fixed"
         self._space = room.plan if room else None
         self._floor: SpacePlan | None = None
 
