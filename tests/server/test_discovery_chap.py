@@ -71,7 +71,7 @@ async def test_alert_offers_to_allow_an_unknown_initiator(tmp_path):
     async with lab(tmp_path) as live:
         status, problem = await denial(live, "one", name=STRANGER)
         assert status == LoginStatus.AUTHORIZATION_FAILURE
-        assert "allow" in problem.command
+        assert "allow" in str(problem.command)
 
 
 async def test_alert_advises_against_chap_if_no_target_has_it(tmp_path):
