@@ -136,7 +136,7 @@ class LogicalUnit:
         self._update_size()
         if settings != before and self.mode.apply_settings(settings):
             self.attentions.establish_for_others(Asc.MODE_PARAMETERS_CHANGED)
-        elif (settings != before or self.thin != was_thin) and not returns:
+        elif (settings != before or (store.is_ready and self.thin != was_thin)) and not returns:
             self.attentions.establish_for_others(Asc.INQUIRY_DATA_HAS_CHANGED)
 
     def content_replaced(self) -> None:
