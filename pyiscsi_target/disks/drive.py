@@ -3,11 +3,12 @@
 A drive keeps its identity when its disc changes, so nothing is recorded about its ISO files.
 """
 
+import os
+from contextlib import suppress
 from pathlib import Path
 
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.file.drives import drive_of
-from ..storage.file.errors import open_error
 from ..storage.formats import ImageFormat
 from ..storage.open import open_store
 from ..storage.request import DiskRequest
@@ -24,10 +25,8 @@ def open_disc(path: str, base_dir: Path) -> BackingStore:
     """Open the ISO file at a drive's `path`, if it has one. Blocking. Raises StorageError."""
     if (file := image_path(path, base_dir)) is None:
         return AbsentStore("has no disc")
-    try:
-        file.stat()
-    except OSError as error:
-        raise open_error(error, str(file)) from error
+    if not os.path.exists(file):
+        raise StorageError(StorageFault.MISSING, f"{file}: no such file")
     request = DiskRequest(
         read_only=True, base=base_dir, block_size=DISC_BLOCK_BYTES, format=ImageFormat.RAW
     )
@@ -47,12 +46,10 @@ class DvdDrive(Backend):
         return await run_in_thread(self._open, lambda store: store.close_blocking())
 
     def _open(self) -> BackingStore:
-        path = self.path
-        try:
-            self.drive = None if path is None else drive_of(path.stat())
-        except OSError as error:
-            raise open_error(error, str(path)) from error
-        self._file_id = path and file_id(path)
+        self.drive = self._file_id = None
+        if (path := self.path) is not None:
+            with suppress(OSError):  # opening it reports the error
+                self.drive, self._file_id = drive_of(path.stat()), file_id(path)
         return open_disc(self.config.path, self.base_dir)
 
     def require_usable(self) -> None:

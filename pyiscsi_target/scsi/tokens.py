@@ -15,8 +15,6 @@ from . import limits
 from .sense import Asc
 
 TOKEN_BYTES = 512
-CHANGE_VULNERABLE = 0x0080_0001  # the ROD type: a point-in-time copy that a write may revoke
-_HEADER = CHANGE_VULNERABLE.to_bytes(4, "big") + (TOKEN_BYTES - 8).to_bytes(4, "big")
 
 
 @dataclass(eq=False, slots=True)
@@ -46,9 +44,12 @@ class Tokens:
         self.starts: list[int] = []  # the first block of each range, in ascending order
         self._reach: list[int] = []  # the highest end of the ranges up to each of those
 
-    def create(self, ranges: list[tuple[int, int]], timeout_s: float) -> Token:
-        """Create a token. Windows never deletes its tokens, so this may evict the oldest one."""
-        token = Token(_HEADER + secrets.token_bytes(TOKEN_BYTES - len(_HEADER)), ranges, timeout_s)
+    def create(self, header: bytes, ranges: list[tuple[int, int]], timeout_s: float) -> Token:
+        """Create a token that is random after its `header`.
+
+        Windows never deletes its tokens, so this may evict the least recently used one.
+        """
+        token = Token(header + secrets.token_bytes(TOKEN_BYTES - len(header)), ranges, timeout_s)
         if len(self._by_value) >= limits.TOKENS_PER_DISK:
             oldest = self._by_value.pop(next(iter(self._by_value)))
             self.invalidate([oldest], Asc.TOKEN_CANCELLED)

@@ -8,6 +8,7 @@ difference: the status always comes after the copy.
 import struct
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
+from secrets import token_bytes
 from time import monotonic
 
 from .. import limits
@@ -21,10 +22,11 @@ from ..sense import (
     parameter_list_length_error,
 )
 from ..task import CopyResult, Nexus, Outcome, Result, Task, TaskAborted
-from ..tokens import CHANGE_VULNERABLE, TOKEN_BYTES, Token
+from ..tokens import TOKEN_BYTES, Token
 from .copying import CopyFailed, Range, copy, copy_aborted, remember, zero
-from .extended_copy import parameter_list_length
+from .extended_copy import BY_DESIGNATOR, CSCD, parameter_list_length
 from .read_write import lba_out_of_range
+from .vpd import CODE_SET_BINARY, DESIGNATOR_NAA
 
 # Each list starts with its length and flags, and its header ends with the length of the ranges.
 POPULATE_HEADER = struct.Struct(">HBxIIxxH")  # INACTIVITY TIMEOUT, ROD TYPE
@@ -32,7 +34,11 @@ WRITE_HEADER = struct.Struct(f">HB5xQ{TOKEN_BYTES}s6xH")  # OFFSET INTO ROD, ROD
 RANGE = struct.Struct(">QI4x")  # LBA, blocks
 RTV = DEL_TKN = 0x02
 ZERO_TOKEN_TYPE = bytes.fromhex("FFFF0001")
-_ROD_TYPES = (0x0080_0000, CHANGE_VULNERABLE, 0x0080_FFFF)  # the default and "any" point in time
+_CHANGE_VULNERABLE = 0x0080_0001  # a point-in-time copy that a write may revoke
+_ROD_TYPES = (0x0080_0000, _CHANGE_VULNERABLE, 0x0080_FFFF)  # also the default, and any
+# The start of a token: its type, its length, an identifier, the source disk, the number of bytes
+# that it represents, and their block size
+_TOKEN_HEADER = struct.Struct(">II8s32s8xQ32xI60x")
 
 # After AVAILABLE DATA: the service action, COPY OPERATION STATUS, TRANSFER COUNT UNITS, TRANSFER
 # COUNT, and the length of the token descriptor
@@ -87,12 +93,15 @@ def populate_token(lu: LogicalUnit, task: Task) -> Outcome:
 async def _populate(
     lu: LogicalUnit, task: Task, ranges: list[tuple[int, int]], timeout_s: int, result: CopyResult
 ) -> Result:
-    token = lu.ranges.tokens.create(ranges, timeout_s)
+    length = sum(end - first for first, end in ranges) * lu.block_size
+    naa = lu.identity.naa
+    source = CSCD.pack(BY_DESIGNATOR, 0, CODE_SET_BINARY, DESIGNATOR_NAA, len(naa), naa)
+    fields = _CHANGE_VULNERABLE, TOKEN_BYTES - 8, token_bytes(8), source, length, lu.block_size
+    token = lu.ranges.tokens.create(_TOKEN_HEADER.pack(*fields), ranges, timeout_s)
     for first, end in ranges:
         async with lu.ranges.hold(task, first, end):
             pass  # writes that were already running have now ended, and later ones revoke it
-    result.status, result.token = COMPLETED, token.value
-    result.copied_bytes = sum(end - first for first, end in ranges) * lu.block_size
+    result.status, result.token, result.copied_bytes = COMPLETED, token.value, length
     return Result(data_out_length=parameter_list_length(lu, task.cdb))
 
 

@@ -19,8 +19,9 @@ from ....util.files import open_file
 from ...control import NotRunning, require_support
 from ...hosting.grants import Needs, image_needs
 from ..action import Action, Button, Disk, FormField, Text
-from ..configs import current_status, listed, relative_path, require_disk
+from ..configs import listed, relative_path, require_disk
 from ..context import ActionContext, Outcome, change
+from ..inventory import current_status
 from .web_images import usable_image
 
 _SIGNATURE_AT = 16 * DISC_BLOCK_BYTES + 1
