@@ -28,7 +28,6 @@ from ..admin.jobs.scheduler import Scheduler
 from ..admin.monitoring import microsoft_target, network_problems
 from ..admin.monitoring.certificate_problems import CertificateProblems
 from ..admin.monitoring.destination_watch import DestinationWatch
-from ..admin.monitoring.history.recorder import History
 from ..admin.monitoring.host_problems import HostProblems
 from ..admin.monitoring.last_backups import LastBackups
 from ..admin.monitoring.lost_writes import LostWrites
@@ -36,6 +35,7 @@ from ..admin.monitoring.metrics import Sources, answer_metrics, sample_loop_lag
 from ..admin.monitoring.overview import Overview, overview_of
 from ..admin.monitoring.problems import Problems
 from ..admin.monitoring.recent_events import RecentEvents
+from ..admin.monitoring.recorder import History
 from ..admin.monitoring.server_status import ServerStatus
 from ..admin.monitoring.validations import Validations
 from ..backup.offline_lock import preempting_offline_backup

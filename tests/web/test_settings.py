@@ -10,7 +10,7 @@ from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_
 from pyiscsi_target.admin.hosting.web_secrets.files import secrets_directory
 from pyiscsi_target.admin.hosting.web_secrets.password import PasswordStore
 from pyiscsi_target.admin.monitoring.history.files import read_records
-from pyiscsi_target.admin.monitoring.history.recorder import EVENTS_FILE
+from pyiscsi_target.admin.monitoring.recorder import EVENTS_FILE
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from tests.support.frontends import first_run
 from tests.support.frontends.browser import (

@@ -43,7 +43,6 @@ from ..control.schema import (
 from ..handlers.disks import report_of
 from ..handlers.faults import ActiveFaults
 from ..handlers.snapshots import unknown_disk
-from .history.recorder import History
 from .host_problems import HostProblems
 from .logged_problems import LoggedProblems
 from .problem import summary
@@ -51,6 +50,7 @@ from .problem_log import ProblemLog
 from .problems import Problems
 from .rates import Counters, Rates, disk_counters
 from .recent_events import RecentEvents
+from .recorder import History
 from .restart import if_stopped
 from .samples import SPANS
 from .short_names import short_names_in

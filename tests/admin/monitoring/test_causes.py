@@ -58,7 +58,7 @@ async def test_each_missing_portal_is_notified(tmp_path):
         for port in (1, 2):
             live.app._portals.missing[Endpoint("127.0.0.1", port)] = "no link"
             live.app.status.measure(0)
-        queued = live.app.status.problems.notifier._begun
+        queued = live.app.status.problems.notifier._queue.begun
         assert [one.cause for one in queued] == ["127.0.0.1:1", "127.0.0.1:2"]
 
 

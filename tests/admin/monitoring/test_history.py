@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from pyiscsi_target.admin.monitoring import notifier
-from pyiscsi_target.admin.monitoring.history import files, last_run, recorder
+from pyiscsi_target.admin.monitoring import notifier, recorder
+from pyiscsi_target.admin.monitoring.history import files, last_run
 from pyiscsi_target.admin.monitoring.history.last_run import LastRun
 from pyiscsi_target.admin.monitoring.problem import Problem
 from pyiscsi_target.admin.monitoring.recent_events import EVENTS_MAX, RecentEvents

@@ -1,4 +1,5 @@
 """What the server remembers across restarts: events, failovers, graphs, and how it last stopped.
 
-Unlike the state store, the history is expendable. The server starts and serves without it.
+`..recorder` decides what is saved, and when. Unlike the state store, the history is expendable.
+The server starts and serves without it.
 """

@@ -13,18 +13,18 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, TypeVar
 
-from ....log import iso_time, log_event
-from ....scsi.logical_unit import LogicalUnit
-from ....scsi.monitoring.failovers import Failover, Step, StepType
-from ....util.os_errors import reason
-from ....util.tasks import periodically
-from ....util.threads import run_in_thread
-from ...control.schema import Event
-from ..notifier import LastDelivery, Notifier
-from ..recent_events import RecentEvents
-from ..samples import Samples
-from .files import DAMAGE, read_records, write_records
-from .last_run import LastRun
+from ...log import iso_time, log_event
+from ...scsi.logical_unit import LogicalUnit
+from ...scsi.monitoring.failovers import Failover, Step, StepType
+from ...util.os_errors import reason
+from ...util.tasks import periodically
+from ...util.threads import run_in_thread
+from ..control.schema import Event
+from .history.files import DAMAGE, read_records, write_records
+from .history.last_run import LastRun
+from .notifier import LastDelivery, Notifier
+from .recent_events import RecentEvents
+from .samples import Samples
 
 EVENTS_FILE, GRAPHS_FILE = "history-events.gz", "history-graphs.gz"
 EVENTS_S = 2.0  # between two saves
