@@ -226,6 +226,7 @@ function fail(error) {
 function backToForm(error) {
   current.error = error;
   show("form");
+  dialog.querySelector("[role=alert]")?.scrollIntoView({ block: "center" }); // a form can be longer than the screen
 }
 
 const STEPS = {

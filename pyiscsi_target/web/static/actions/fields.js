@@ -77,9 +77,9 @@ const CHOICES = {
     hint: `Windows requires 12 to 16 characters.${IS_PRIVATE ? "" : REMOTE_SECRET}`,
   }),
 
+  // Not a password field, because browsers would take a form with several for one that changes a password.
   "chosen secret": () => ({
-    type: "password",
-    autocomplete: "new-password",
+    class: "masked",
     placeholder: "No change",
     hint: `Windows requires 12 to 16 characters.${IS_PRIVATE ? "" : " Over HTTP, it is sent unencrypted."}`,
   }),
@@ -159,7 +159,7 @@ export function valuesOf(element, fields) {
     if (entryOf) return [[entryOf, fields.filter((one) => one.entryOf === entryOf).map((one) => data.get(one.name)).filter(Boolean)]];
     if (setting) return name === settings[0].name ? Object.entries(changedSettings(data, settings)) : [];
     if (checkBoxes) return [[name, data.get(unless) ? [] : data.getAll(name)]];
-    const text = type === "password" ? data.get(name) : data.get(name).trim();
+    const text = type === "password" || style === "masked" ? data.get(name) : data.get(name).trim();
     if (flagIfEmpty) return [[name, text || null], [flagIfEmpty, !text]];
     if (!text) return [[name, sendsEmpty ? "" : undefined]];
     return [[name, multiple ? text.split("\n").map((line) => line.trim()).filter(Boolean) : text]];
