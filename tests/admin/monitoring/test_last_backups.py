@@ -30,7 +30,7 @@ def test_a_success_elsewhere_does_not_hide_a_failure(store):
     note(backups, "/srv/other", None, 1)
     (problem,) = backups.problems("lab.toml", 1)
     assert problem.text == "The last backup to /srv/my backups failed: no space left."
-    assert problem.command == "pyiscsi-target backup lab.toml '/srv/my backups'"
+    assert str(problem.command) == "pyiscsi-target backup lab.toml '/srv/my backups'"
     note(backups, "/srv/my backups", None, 2)
     assert not kinds(store, 3)
 
