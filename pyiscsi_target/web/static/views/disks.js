@@ -46,10 +46,10 @@ function details({ status, disks, targets, samples }, disk) {
     drawAlerts(status, alerts),
     !alerts.length && disk.problem && h("p.banner", disk.problem),
     h("div.card", { key: "facts" }, properties(disk, status.faults.filter((fault) => fault.disk === name))),
-    reservationPanel(disk),
+    disk.format !== "dvd" && reservationPanel(disk),
     panel("Activity", spanButtons, graphs(name, samplesOf(name, samples))),
     disk.supports_snapshots && diskSnapshots(disk, disks),
-    disk.supports_snapshots === false && panel("Snapshots", null, h("p.soft", sentence(NO_SNAPSHOTS))),
+    disk.supports_snapshots === false && disk.format !== "dvd" && panel("Snapshots", null, h("p.soft", sentence(NO_SNAPSHOTS))),
   ];
 }
 
