@@ -12,23 +12,34 @@ import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
-from itertools import count
+from collections import Counter
+from collections.abc import Iterable
+from copy import deepcopy
+from dataclasses import dataclass, field
+from itertools import count, islice
 from pathlib import Path
 from random import Random
 
 from pyiscsi_target.client import ClientError
-from tests.lifecycle import cycles, rebuilds
-from tests.lifecycle.cycles import CYCLES
-from tests.lifecycle.drives import run
+from tests.lifecycle import ages, events, rebuilds
+from tests.lifecycle.cycles import CYCLES, repeat
+from tests.lifecycle.drives import in_memory, run
 from tests.lifecycle.lab import Layout, new_lab
+from tests.lifecycle.model import Model
 from tests.lifecycle.processes import Launcher, Violation, launching
 from tests.lifecycle.simulation import Simulation
-from tests.lifecycle.steps import Chooser, Step
+from tests.lifecycle.steps import NEVER_SUCCEED, Chooser, Step, Steps
+from tests.lifecycle.webhook import start_webhook
 
 ROOT = Path(__file__).resolve().parents[2]
 UNSHARE = ("unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
+# Otherwise most of the time goes into page faults for buffers that are freed immediately.
+REUSE_MEMORY = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=268435456"
+LONG_RUN_MINUTES = 10
+
+# The last digit of a seed selects its kind. Seeds that differ only there share an aged lab.
+FAMILY = 10
+CYCLE, NEW_LAB, TOUR = 0, 1, 2
 
 
 @dataclass
@@ -44,43 +55,66 @@ class Life:
 class Runner:
     launcher: Launcher
     root: Path
+    saved: Path
+    """Holds the drives of the most recent aged lab."""
     options: argparse.Namespace
+    successes: Counter[str] = field(default_factory=Counter)
+    _aged: dict[int, Model] = field(default_factory=dict)
 
-    async def live(self, seed: int, replayed: Sequence[Step] | None = None) -> Life:
-        """Build a lab, and run the steps of a seed or the `replayed` ones."""
-        random, life = Random(seed), Life()
+    async def live(self, seed: int, replayed: Iterable[Step] | None = None) -> Life:
+        """Set up the lab of a seed, and run its steps or the `replayed` ones."""
+        family, kind = divmod(seed, FAMILY)
+        if kind in (CYCLE, NEW_LAB):
+            layout = Layout.choose(Random(seed), needs_snapshots=kind == CYCLE)
+            return await self._live(seed, layout, None, replayed)
+        layout = Layout.choose(Random(family), needs_snapshots=True)
+        if family not in self._aged:
+            steps = [Step(ages.age, family), Step(self._save, family)]
+            if (life := await self._live(seed, layout, None, steps)).violation:
+                return life
+        return await self._live(seed, layout, deepcopy(self._aged[family]), replayed)
+
+    async def _save(self, simulation: Simulation, family: int) -> None:
+        await events.stop(simulation)
+        simulation.lab.save(self.saved)
+        self._aged = {family: simulation.model}
+
+    def _steps(self, seed: int, simulation: Simulation) -> Steps:
+        random, (family, kind) = Random(seed), divmod(seed, FAMILY)
+        chooser = Chooser(random, simulation)
+        yield Step(ages.build, seed) if kind in (CYCLE, NEW_LAB) else Step(events.start)
+        if kind == CYCLE:
+            yield Step(repeat, [*CYCLES][family % len(CYCLES)])
+        elif kind == TOUR:
+            yield from chooser.tour(is_quick=self.options.quick)
+        else:
+            if random.random() < 0.3:  # only a little more than the reserve
+                yield Step(events.fill, "data", random.randint(60, 80))
+            yield from islice(chooser.steps(), self.options.steps)
+            yield Step(events.restart, "SIGTERM")
+            if kind % 3 == NEW_LAB:
+                if random.random() < 0.5:
+                    yield from (Step(events.fill, drive, 0) for drive in ("data", "vault"))
+                yield Step(rebuilds.rebuild, seed)
+
+    async def _live(
+        self, seed: int, layout: Layout, aged: Model | None, steps: Iterable[Step] | None
+    ) -> Life:
+        life = Life()
 
         def log(line: str) -> None:
             life.log.append(line.replace(f"{self.root}/", ""))
             if self.options.verbose:
                 print(life.log[-1], flush=True)
 
-        async def perform(step: Step) -> None:
-            life.steps.append(step)
-            owner = next(one for one in (Simulation, rebuilds, cycles) if hasattr(one, step.kind))
-            await getattr(owner, step.kind)(simulation, *step.arguments)
-
-        layout, cycle = Layout.choose(random), [*CYCLES][seed // 8 % len(CYCLES)]
-        if seed % 8 == 0 and (cycle, layout.data) == ("snapshots", "exfat"):
-            layout = replace(layout, data="ext4")  # snapshots need hard links
-        log(f"# {layout}")
-        async with new_lab(self.launcher, self.root, layout) as lab:
-            simulation, chooser = Simulation(lab, seed, log), Chooser(random, lab)
+        log(f"# {'an aged' if aged else 'a new'} lab: {layout}")
+        async with new_lab(self.launcher, self.root, layout, aged and self.saved) as lab:
+            simulation = Simulation(lab, aged or Model(self.root), log)
             try:
-                await simulation.build()
-                if replayed is not None:
-                    for step in replayed:
-                        await perform(step)
-                elif seed % 8 == 0:
-                    await perform(Step("repeat", (cycle,)))
-                else:
-                    for _ in range(self.options.steps):
-                        await perform(chooser.step(simulation.view))
-                    await perform(Step("restart", ("SIGTERM",)))
-                    if random.random() < 0.5:
-                        await perform(Step("fill", ("data", 0)))
-                        await perform(Step("fill", ("vault", 0)))
-                    await perform(Step("rebuild"))
+                simulation.view = await lab.view()
+                for step in self._steps(seed, simulation) if steps is None else steps:
+                    life.steps.append(step)
+                    await step.perform(simulation)
             except Violation as violation:
                 life.violation = violation
             except ClientError as error:
@@ -89,12 +123,18 @@ class Runner:
                 life.violation = Violation("the state can be inspected", traceback.format_exc())
             finally:
                 await simulation.hosts.disconnect(log_out=False)
+            self.successes += simulation.successes
             if life.violation and lab.server is not None:
-                warnings = [
-                    one for one in lab.server.stderr.splitlines() if "level=info" not in one
-                ]
-                life.log += [f"# server: {line}" for line in warnings[-3:]]
+                lines = lab.server.stderr.splitlines()
+                life.log += [f"# server: {one}" for one in lines if "level=info" not in one][-3:]
         return life
+
+    def report_successes(self) -> list[str]:
+        """Print how often each action has succeeded. Returns those that never did, but should."""
+        for action in sorted(self.launcher.actions):
+            excuse = f"  ({NEVER_SUCCEED[action]})" if action in NEVER_SUCCEED else ""
+            print(f"{self.successes[action]:6} {action}{excuse}")
+        return sorted(self.launcher.actions.keys() - self.successes.keys() - NEVER_SUCCEED.keys())
 
     async def shorten(self, seed: int, life: Life) -> Life:
         """Omit ever smaller groups of steps, as long as the same rule is broken."""
@@ -114,13 +154,13 @@ class Runner:
         return life
 
 
-async def simulate(options: argparse.Namespace, root: Path) -> int:
+async def simulate(options: argparse.Namespace, root: Path, saved: Path) -> int:
     """Run the seeds, and return the number of failures."""
     end_s = time.monotonic() + options.minutes * 60
     failures = 0
-    async with launching(options.checkout.resolve()) as launcher:
-        runner = Runner(launcher, root, options)
-        for seed in options.seeds or count(secrets.randbelow(10**9)):
+    async with await start_webhook(), launching(options.checkout.resolve()) as launcher:
+        runner = Runner(launcher, root, saved, options)
+        for seed in options.seeds or count(secrets.randbelow(10**8) * FAMILY + TOUR):
             if not options.seeds and time.monotonic() > end_s:
                 break
             life = await runner.live(seed)
@@ -133,7 +173,12 @@ async def simulate(options: argparse.Namespace, root: Path) -> int:
             print(*(f"    {line}" for line in life.log), sep="\n")
             print(f'To repeat it, run: make test-lifecycle ARGS="{seed}"', flush=True)
             if not options.keep_going:
-                break
+                return failures
+    if not options.seeds:
+        missing = runner.report_successes()
+        if missing and options.minutes >= LONG_RUN_MINUTES:
+            print(f"FAILED: these actions never succeeded: {', '.join(missing)}")
+            failures += 1
     return failures
 
 
@@ -142,6 +187,7 @@ def main() -> None:
     parser.add_argument("seeds", nargs="*", type=int, help="default: new ones")
     parser.add_argument("--minutes", type=float, default=2, help="how long to start new seeds")
     parser.add_argument("--steps", type=int, default=40, help="random steps for each seed")
+    parser.add_argument("--quick", action="store_true", help="cut the power after fewer actions")
     parser.add_argument("--shorten", type=int, default=25, help="replays to shorten a failure")
     parser.add_argument("--checkout", type=Path, default=ROOT, help="the code to test")
     parser.add_argument("--keep-going", action="store_true", help="continue after a failure")
@@ -150,11 +196,13 @@ def main() -> None:
     if os.geteuid():
         parser.error("mounting file systems needs root")
     if os.getppid():  # the first process of a PID namespace has no parent
+        os.environ["GLIBC_TUNABLES"] = REUSE_MEMORY
         os.execvp(UNSHARE[0], [*UNSHARE, sys.executable, "-m", "tests.lifecycle", *sys.argv[1:]])
     run("ip", "link", "set", "lo", "up")
     with tempfile.TemporaryDirectory(prefix="lifecycle-", dir="/tmp") as directory:
         os.chmod(directory, 0o755)
-        sys.exit(min(1, asyncio.run(simulate(options, Path(directory, "lab")))))
+        with in_memory(saved := Path(directory, "aged")):
+            sys.exit(min(1, asyncio.run(simulate(options, Path(directory, "lab"), saved))))
 
 
 main()

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 
+from tests.lifecycle import events
 from tests.lifecycle.drives import MIB
 from tests.lifecycle.lab import DESTINATIONS, DISKS
 from tests.lifecycle.processes import require
@@ -12,34 +13,38 @@ WARM_UP, ROUNDS = 3, 4
 _TOLERANCE = {"file bytes": MIB // 8, "state bytes": 60, "memory blocks": 900, "descriptors": 0.9}
 
 
-async def snapshots(lab: Simulation, number: int) -> None:
-    await lab.succeed("snapshot", snapshot=f"day{number}", disks=["data", "quorum"])
-    await lab.write("data", 0, 700)
-    await lab.succeed("reload")
-    await lab.succeed("delete-snapshot", snapshot=f"day{number}", disks=["data", "quorum"])
+async def snapshots(life: Simulation, number: int) -> None:
+    await life.succeed("snapshot", snapshot=f"day{number}", disks=["data", "quorum"])
+    await events.write(life, "data", 0, 700)
+    await life.succeed("reload")
+    await life.succeed("delete-snapshot", snapshot=f"day{number}", disks=["data", "quorum"])
 
 
-async def backups(lab: Simulation, number: int) -> None:
+async def backups(life: Simulation, number: int) -> None:
     for disk in ("data", "quorum"):
-        await lab.write(disk, 0, 700)
-    await lab.succeed("backup", folder=DESTINATIONS[0], keep=2, format="vhdx")
+        await events.write(life, disk, 0, 700)
+    await life.succeed("backup", folder=DESTINATIONS[0], keep=2, format="vhdx")
 
 
-async def trims(lab: Simulation, number: int) -> None:
+async def trims(life: Simulation, number: int) -> None:
     if not number:
         image = f"{DISKS}/logs.vhdx"
-        await lab.succeed("attach", disk=image, create=True, size="4MiB", block_size="1MiB")
-    await lab.write("logs", 0, 1024)
-    await lab.trim("logs", number % 2, 512)  # alternate, or truncating the file would be enough
-    await lab.restart("SIGTERM")
+        await life.succeed("attach", disk=image, create=True, size="4MiB", block_size="1MiB")
+    await events.write(life, "logs", 0, 1024)
+    await events.trim(
+        life, "logs", number % 2, 512
+    )  # alternate, or truncating the file would be enough
+    await events.restart(life, "SIGTERM")
 
 
-async def disks(lab: Simulation, number: int) -> None:
-    await lab.succeed("clone", disk="quorum", name="copy")
-    await lab.reserve("copy")
-    await lab.succeed("detach", disk="copy", force=True)
-    await lab.succeed("delete-image", name="copy", confirm="copy")
-    await lab.log_out()  # a LUN is not reused while a host may still associate it with the old disk
+async def disks(life: Simulation, number: int) -> None:
+    await life.succeed("clone", disk="quorum", name="copy")
+    await events.reserve(life, "copy")
+    await life.succeed("detach", disk="copy", force=True)
+    await life.succeed("delete-image", name="copy", confirm="copy")
+    await events.log_out(
+        life
+    )  # a LUN is not reused while a host may still associate it with the old disk
 
 
 CYCLES: dict[str, Callable[[Simulation, int], Awaitable[None]]] = {

@@ -1,28 +1,70 @@
-"""Small file systems that can be filled to any level."""
+"""Small file systems that can be filled to any level, copied, and cut off from power."""
 
 import contextlib
+import ctypes
 import os
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support.system.power_cut import cut_power
+
 MIB = 1 << 20
 FILLER = "filler"
 
 # exFAT has no holes, links or owners. XFS has reflinks, and cannot be smaller than 300 MiB.
 _FILE_SYSTEMS = {
-    "ext4": (128 * MIB, "mkfs.ext4 -q -m 0 -b 4096 -J size=4", "ext4", "loop"),
-    "xfs": (300 * MIB, "mkfs.xfs -q", "xfs", "loop"),
+    "ext4": (256 * MIB, "mkfs.ext4 -q -m 0 -b 4096 -N 2048 -J size=4", "ext4", "loop"),
+    "xfs": (300 * MIB, "mkfs.xfs -q", "xfs", "loop,nouuid"),
     "exfat": (192 * MIB, "mkfs.exfat", "exfat-fuse", "loop,uid={user},gid={user},umask=077"),
 }
 TOOLS = ("mkfs.ext4", "mkfs.xfs", "mkfs.exfat", "mount.exfat-fuse", "unshare", "ip")
+
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 @dataclass(frozen=True)
 class Drive:
     path: Path
     kind: str
+    user: int
+
+    @property
+    def medium(self) -> Path:
+        """The file that holds the file system."""
+        return self.path.with_suffix(".fs")
+
+    def format(self) -> None:
+        """Create and mount an empty file system."""
+        size_bytes, make, *_ = _FILE_SYSTEMS[self.kind]
+        self.medium.touch()
+        os.truncate(self.medium, size_bytes)
+        run(*make.split(), self.medium)
+        self.mount()
+        os.chown(self.path, self.user, self.user)
+
+    def mount(self) -> None:
+        *_, driver, options = _FILE_SYSTEMS[self.kind]
+        self.path.mkdir(exist_ok=True)
+        run("mount", "-t", driver, "-o", options.format(user=self.user), self.medium, self.path)
+
+    def unmount(self) -> None:
+        self.settle()
+        run("umount", "--lazy", self.path)
+
+    def cut_power(self) -> None:
+        """Lose what has not been synced. No file may be open. FUSE cannot simulate this."""
+        if self.kind == "exfat":
+            return
+        number = self.path.stat().st_dev
+        link = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}")
+        device, path = f"/dev/{link.resolve().name}".encode(), bytes(self.path)
+        options = b"nouuid" if self.kind == "xfs" else b""
+        with open(device, "rb"):  # or the loop device would be detached
+            cut_power(self.path)
+            if _libc.umount(path) or _libc.mount(device, path, self.kind.encode(), 0, options):
+                raise OSError(ctypes.get_errno(), f"cannot mount {self.path} again")
 
     @property
     def free_bytes(self) -> int:
@@ -54,8 +96,13 @@ class Drive:
         self.settle()
 
     def settle(self) -> None:
-        """Wait until the space of deleted files is reported as free."""
-        run("sync", "--file-system", self.path)
+        """Make everything durable. The space of deleted files is then reported as free."""
+        descriptor = os.open(self.path, os.O_RDONLY)
+        try:
+            _libc.syncfs(descriptor)
+            os.fsync(descriptor)  # FUSE ignores syncfs
+        finally:
+            os.close(descriptor)
 
 
 def run(*command: str | Path) -> None:
@@ -65,24 +112,12 @@ def run(*command: str | Path) -> None:
 
 
 @contextlib.contextmanager
-def mounted(path: Path, *arguments: str | Path) -> Iterator[None]:
+def in_memory(path: Path) -> Iterator[None]:
+    """Mount a tmpfs at a new directory. Afterwards, remove it with all mounts below it."""
     path.mkdir()
-    run("mount", *arguments, path)
+    run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", path)
     try:
         yield
     finally:
         run("umount", "--lazy", path)
         path.rmdir()
-
-
-@contextlib.contextmanager
-def new_drive(path: Path, kind: str, user: int) -> Iterator[Drive]:
-    """Mount an empty file system that belongs to `user`."""
-    size_bytes, make, driver, options = _FILE_SYSTEMS[kind]
-    image = path.with_suffix(".fs")
-    image.touch()
-    os.truncate(image, size_bytes)
-    run(*make.split(), image)
-    with mounted(path, "-t", driver, "-o", options.format(user=user), image):
-        os.chown(path, user, user)
-        yield Drive(path, kind)

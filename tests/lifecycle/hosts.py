@@ -1,64 +1,30 @@
-"""Two initiators, and the data that they write."""
+"""Two initiators, and what they see of the disks."""
 
 import contextlib
 import struct
-from collections.abc import Iterable
 
 from pyiscsi_target.client import (
     CommandFailed,
     Initiator,
+    LoginRefused,
     Reservations,
     ReservationType,
     Session,
     Status,
+    cdbs,
 )
-from pyiscsi_target.storage.base import BackingStore
-from tests.lifecycle.drives import MIB
+from tests.lifecycle.content import Content, decode, encode, ranges
 from tests.lifecycle.lab import Lab, View
-from tests.lifecycle.processes import TIMEOUT_S, require
+from tests.lifecycle.processes import TIMEOUT_S, Json, require
 
-BLOCK_BYTES = 4096
-SECTORS = BLOCK_BYTES // 512
-OWNER, RIVAL = "iqn.2026-11.example.test:node1", "iqn.2026-11.example.test:node2"
-
-Content = tuple[int, ...]
-"""For each block, the number that fills it. Zeros at the end are omitted, so a resize keeps it."""
-
-
-def trimmed(blocks: Iterable[int]) -> Content:
-    content = [*blocks]
-    while content and not content[-1]:
-        content.pop()
-    return tuple(content)
-
-
-def overwritten(content: Content, start: int, blocks: Content) -> Content:
-    padded = content + (0,) * (start - len(content))
-    return trimmed(padded[:start] + blocks + padded[start + len(blocks) :])
-
-
-def encode(blocks: Content) -> bytes:
-    return b"".join(block.to_bytes(8) * (BLOCK_BYTES // 8) for block in blocks)
-
-
-def decode(data: bytes) -> Content:
-    """Return the number in each block, or -1 for a block that no host has written."""
-    blocks = (data[start : start + BLOCK_BYTES] for start in range(0, len(data), BLOCK_BYTES))
-    return tuple(int.from_bytes(one[:8]) if one[8:] == one[:-8] else -1 for one in blocks)
-
-
-async def content_of(store: BackingStore) -> Content:
-    async with store:
-        data = bytearray(store.size_bytes)
-        await store.read(0, memoryview(data))
-    return trimmed(decode(bytes(data)))
+OWNER, RIVAL, STRANGER = (f"iqn.2026-11.example.test:node{number}" for number in (1, 2, 3))
 
 
 class Unit:
     """A disk as one host sees it."""
 
-    def __init__(self, session: Session, lun: int) -> None:
-        self._session, self._lun = session, lun
+    def __init__(self, session: Session, lun: int, sector_bytes: int) -> None:
+        self._session, self._lun, self._sector_bytes = session, lun, sector_bytes
 
     async def _retried(self, call, *arguments, **options):
         """Repeat a command after each unit attention, as an operating system does."""
@@ -69,26 +35,57 @@ class Unit:
                 if not (error.result.sense and error.result.sense.is_unit_attention):
                     raise
 
+    async def _send(self, name: str, cdb: bytes, **options) -> bytes:
+        return await self._retried(self._session.good, name, self._lun, cdb, **options)
+
+    def _sectors(self, start: int, count: int) -> list[tuple[int, int]]:
+        size = self._sector_bytes
+        return [(offset // size, length // size) for offset, length in ranges(start, count)]
+
     async def read(self, start: int, count: int) -> Content:
         blocks: Content = ()
-        for first in range(start, start + count, MIB // BLOCK_BYTES):
-            sectors = min(MIB // BLOCK_BYTES, start + count - first) * SECTORS
-            data = await self._retried(self._session.read, self._lun, first * SECTORS, sectors)
-            blocks += decode(data)
+        for lba, sectors in self._sectors(start, count):
+            cdb, length = cdbs.read_16(lba, sectors), sectors * self._sector_bytes
+            blocks += decode(await self._send("READ", cdb, read_length=length))
         return blocks
 
     async def write(self, start: int, blocks: Content, *, fua: bool) -> None:
-        for done in range(0, len(blocks), MIB // BLOCK_BYTES):
-            data, lba = encode(blocks[done : done + MIB // BLOCK_BYTES]), (start + done) * SECTORS
-            await self._retried(self._session.write, self._lun, lba, data, fua=fua)
+        data = memoryview(encode(blocks))
+        for lba, sectors in self._sectors(start, len(blocks)):
+            length = sectors * self._sector_bytes
+            await self._send("WRITE", cdbs.write_16(lba, sectors, fua=fua), data_out=data[:length])
+            data = data[length:]
         if not fua:
             await self._retried(self._session.flush, self._lun)
 
     async def trim(self, start: int, count: int) -> None:
-        cdb = struct.pack(">B6xHx", 0x42, 24)  # UNMAP
-        ranges = struct.pack(">HH4xQI4x", 22, 16, start * SECTORS, count * SECTORS)
-        await self._retried(self._session.good, "UNMAP", self._lun, cdb, data_out=ranges)
+        for lba, sectors in self._sectors(start, count):
+            descriptor = struct.pack(">HH4xQI4x", 22, 16, lba, sectors)
+            await self._send("UNMAP", struct.pack(">B6xHx", 0x42, 24), data_out=descriptor)
         await self._retried(self._session.flush, self._lun)
+
+    async def appearance(self) -> Json:
+        """Return the properties of the disk that an operating system remembers."""
+        session, lun = self._session, self._lun
+        capacity = await self._retried(session.capacity, lun)
+        caching = await self._send("MODE SENSE", b"\x1a\x08\x08\0\xff\0", read_length=255)
+        designators, ids = (await session.vital_product_data(lun, 0x83))[4:], []
+        while designators:
+            length = 4 + designators[3]
+            ids += [] if designators[1] & 0x30 else [designators[:length].hex()]  # not of a port
+            designators = designators[length:]
+        return {
+            "size": capacity.block_count * capacity.block_size,
+            "sector sizes": (
+                capacity.block_size,
+                capacity.block_size << capacity.physical_exponent,
+            ),
+            "thin": capacity.thin,
+            "identifiers": (await session.vital_product_data(lun, 0x80), *ids),
+            "product": (await session.inquiry(lun))[8:36],
+            "write cache": bool(caching[6] & 4),
+            "write protected": bool(caching[2] & 0x80),
+        }
 
     async def reserve(self) -> None:
         reservations = Reservations(self._session, self._lun)
@@ -111,6 +108,12 @@ def is_conflict(error: CommandFailed) -> bool:
     return error.result.status == Status.RESERVATION_CONFLICT
 
 
+def _is_allowed(target: Json, host: str) -> bool:
+    """Return whether a target's table in the config allows a host that has no CHAP secret."""
+    is_listed = bool({"*", host} & {*target.get("initiators", ())})
+    return is_listed and target.get("enabled", True) and not target.get("chap")
+
+
 class Hosts:
     """Sessions that are opened on demand, and stay open."""
 
@@ -118,26 +121,44 @@ class Hosts:
         self._lab = lab
         self._sessions: dict[tuple[str, str], Session] = {}
 
+    @property
+    def targets(self) -> set[str]:
+        """The targets to which a host is logged in."""
+        return {target for (target, _), session in self._sessions.items() if not session.closed}
+
     async def unit(self, view: View, disk: str, host: str = OWNER) -> Unit | None:
         """Return None unless the disk is ready and mapped to a target that allows any host."""
         if not view.served.get(disk, {}).get("ready"):
             return None
         for mapping in view.disks[disk]["luns"]:
-            target = view.config["targets"][mapping["target"]]
-            is_open = "*" in target.get("initiators", ()) and target.get("enabled", True)
-            if is_open and not any("chap" in key for key in target):
-                return Unit(await self._session(mapping["target"], host), mapping["lun"])
+            if _is_allowed(view.targets[mapping["target"]], "*"):
+                session = await self._session(mapping["target"], host)
+                return Unit(session, mapping["lun"], view.disks[disk]["block_size"])
         return None
 
     async def _session(self, target: str, host: str) -> Session:
         session = self._sessions.get((target, host))
         if session is None or session.closed:
-            initiator = Initiator(host, isid=b"\x80\0\0\0\0\1")
-            session = await Session.connect(
-                self._lab.portal, target, initiator, timeout_s=TIMEOUT_S
-            )
-            self._sessions[target, host] = session
+            session = self._sessions[target, host] = await self._log_in(target, host)
         return session
+
+    async def _log_in(self, target: str, host: str) -> Session:
+        initiator = Initiator(host, isid=b"\x80\0\0\0\0\1")
+        return await Session.connect(self._lab.portal, target, initiator, timeout_s=TIMEOUT_S)
+
+    async def check_access(self, view: View) -> None:
+        """Check that a new host sees exactly the targets and LUNs that the config allows."""
+        for name, target in view.targets.items() if view.status else ():
+            try:
+                session = await self._log_in(name, STRANGER)
+            except LoginRefused as error:
+                require(not _is_allowed(target, STRANGER), "an allowed host can log in", error)
+                continue
+            luns = await session.report_luns()
+            await session.logout()
+            require(_is_allowed(target, STRANGER), "other hosts are denied", name)
+            wanted = {*map(int, target.get("luns", ()))}
+            require(wanted <= {*luns} <= wanted | {0}, "hosts see the mapped LUNs", (name, luns))
 
     async def disconnect(self, *, log_out: bool = True) -> None:
         while self._sessions:

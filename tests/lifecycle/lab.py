@@ -4,9 +4,11 @@ import contextlib
 import os
 import re
 import signal
+import struct
 import tomllib
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from random import Random
 from typing import Self
@@ -15,13 +17,15 @@ from pyiscsi_target.admin.control import ask
 from pyiscsi_target.backup.destination import REMOVED, VERIFY_LOCK, Backup, backups_in
 from pyiscsi_target.client import Portal
 from pyiscsi_target.storage.file.new_file import TEMPORARY_PREFIX
-from tests.lifecycle.drives import FILLER, Drive, mounted, new_drive
+from tests.lifecycle.drives import FILLER, Drive, in_memory, run
 from tests.lifecycle.processes import Json, Launcher, Process, require, until
 
 NOBODY = 65534
-DISKS = "data/disks"
+DISKS, MORE_DISKS = DISK_DIRECTORIES = "data/disks", "extra/disks"
+DISC = "output/setup.iso"
 DESTINATIONS = ("vault/backups", "data/backups")
 
+_OWNERSHIP = "all files belong to the server's user"
 _BUG = re.compile(r"Traceback|internal error|event=(internal_error|control_failed)")
 
 
@@ -31,6 +35,8 @@ class Layout:
 
     data: str
     """The file system of the disks."""
+    extra: str
+    """The file system of a second drive for disks."""
     vault: str
     """The file system that has only backups."""
     user: int
@@ -39,10 +45,12 @@ class Layout:
     """The config file, with the state directory next to it."""
 
     @classmethod
-    def choose(cls, random: Random) -> Self:
-        data, vault = random.choices(("ext4", "xfs", "exfat"), (5, 2, 2), k=2)
-        directory = "etc" if data == "exfat" else random.choice(("etc", "data"))
-        return cls(data, vault, random.choice((0, NOBODY)), f"{directory}/config.toml")
+    def choose(cls, random: Random, *, needs_snapshots: bool) -> Self:
+        data, extra, vault = random.choices(("ext4", "xfs", "exfat"), (5, 2, 2), k=3)
+        if needs_snapshots and data == "exfat":  # it has no hard links
+            data = "ext4"
+        directory = "system" if data == "exfat" else random.choice(("system", "data"))
+        return cls(data, extra, vault, random.choice((0, NOBODY)), f"{directory}/etc/config.toml")
 
 
 @dataclass(frozen=True)
@@ -54,19 +62,43 @@ class View:
     """The output of `disk list`."""
     status: Json | None
     backups: dict[Path, Backup]
-    files: frozenset[Path]
+    files: dict[Path, object]
+    """For each file, a value that changes with its content."""
 
-    @property
+    @cached_property
     def config(self) -> Json:
         return tomllib.loads(self.config_text)
 
     @property
-    def disks(self) -> dict[str, Json]:
-        return {disk["name"]: disk for disk in self.listing["disks"]}
+    def targets(self) -> dict[str, Json]:
+        return self.config.get("targets", {})
+
+    def target(self, short_name: str) -> Json | None:
+        return next((it for name, it in self.targets.items() if short(name) == short_name), None)
 
     @property
+    def alerts(self) -> list[Json]:
+        return (self.status or {}).get("problems", [])
+
+    def snapshots(self, disk: str) -> dict[str, Json]:
+        return {one["name"]: one for one in self.disks.get(disk, {}).get("snapshots", ())}
+
+    @cached_property
+    def disks(self) -> dict[str, Json]:
+        """The disks, without the DVD drives."""
+        return {disk["name"]: disk for disk in self.listing["disks"] if disk["format"] != "dvd"}
+
+    @property
+    def dvd_drives(self) -> dict[str, Json]:
+        return {disk["name"]: disk for disk in self.listing["disks"] if disk["format"] == "dvd"}
+
+    @cached_property
     def served(self) -> dict[str, Json]:
-        return {disk["name"]: disk for disk in (self.status or {}).get("disks", ())}
+        return {
+            disk["name"]: disk
+            for disk in (self.status or {}).get("disks", ())
+            if disk["name"] in self.disks
+        }
 
     @property
     def jobs(self) -> dict[str, Json]:
@@ -79,43 +111,87 @@ class View:
     @property
     def images(self) -> list[Path]:
         """The image files, whether or not they are in the config, without their snapshots."""
-        is_image = re.compile(rf"/{DISKS}/[\w-]+\.(img|vhdx?)$").search
+        is_image = re.compile(r"/disks/[\w-]+\.(img|vhdx?)$").search
         return sorted(file for file in self.files if is_image(str(file)))
 
     def summary(self) -> set[object]:
-        """Return the facts that a dry run or a rejected command must not change."""
+        """Return the facts that a dry run, a rejected command and a power cut must not change."""
         # One records damage. The others are from a killed command, and any edit removes them.
         ignored = ("verified.json", ".config.toml.tmp", ".config.toml.old")
         files = (file for file in self.files if file.name not in ignored)
         facts: set[object] = {self.config_text, *map(str, files)}
+        facts |= {("detached", one["name"], one["path"]) for one in self.listing["detached"]}
         for name, disk in self.disks.items():
-            facts.add((name, disk["size_bytes"], self.served.get(name, {}).get("ready")))
-            facts |= {(name, one["name"], one["complete"]) for one in disk["snapshots"]}
+            facts.add((name, disk["size_bytes"], disk["wwn"]))
+            keys = ("name", "complete", "description", "job", "exempt")
+            facts |= {(name, *map(one.get, keys)) for one in disk["snapshots"]}
         return facts
 
 
+def short(target: str) -> str:
+    return target.rpartition(":")[2]
+
+
 class Lab:
-    def __init__(self, launcher: Launcher, root: Path, layout: Layout, drives: list[Drive]) -> None:
+    def __init__(self, launcher: Launcher, root: Path, layout: Layout) -> None:
         self.launcher, self.root, self.layout = launcher, root, layout
-        self.data, self.vault = self.drives = drives
+        kinds = {
+            "system": "ext4",
+            "data": layout.data,
+            "extra": layout.extra,
+            "vault": layout.vault,
+        }
+        self.drives = {name: Drive(root / name, kind, layout.user) for name, kind in kinds.items()}
         self.config = root / layout.config
         self.state_dir = self.config.with_name("state")
         self.server: Process | None = None
         self.portal = Portal("127.0.0.1")
+        self._lister: Process | None = None
+        self._gauge = root / "output/gauge"
+
+    def drive_of(self, path: Path | str) -> Drive:
+        return self.drives[(self.root / path).relative_to(self.root).parts[0]]
 
     def install(self) -> None:
         """Write a config without disks or targets."""
-        for directory in (self.config.parent, self.root / DISKS):
+        directories = [self.root / one for one in DISK_DIRECTORIES]
+        for directory in (self.config.parent, *directories):
             directory.mkdir(exist_ok=True)
         self.config.write_text(
             '[server]\nportals = ["127.0.0.1:0"]\nstate_dir = "state"\nweb = false\n'
-            f'disk_folders = ["{self.root / DISKS}"]\n'
+            f"disk_folders = {[*map(str, directories)]}\n"
         )
-        for path in (self.config.parent, self.root / DISKS, self.config):
+        for path in (self.config.parent, *directories, self.config):
             os.chown(path, self.layout.user, self.layout.user)
 
-    async def start(self, arguments: Sequence[str], *, user: int, pause_after: int = 0) -> Process:
-        return await self.launcher.start(arguments, self.root, user=user, pause_after=pause_after)
+    def settle(self) -> None:
+        for drive in self.drives.values():
+            drive.settle()
+
+    def save(self, directory: Path) -> None:
+        """Copy the drives of a stopped server into a directory, from which `new_lab` loads them."""
+        for drive in self.drives.values():
+            drive.unmount()
+            run("cp", "--sparse=always", drive.medium, directory)
+
+    def reset_gauge(self) -> dict[Drive, int]:
+        """Return the free bytes of each drive, from which `lowest_free_bytes` starts again."""
+        free = {drive: drive.free_bytes for drive in self.drives.values()}
+        with open(self._gauge, "r+b") as file:
+            file.write(struct.pack("4i", *free.values()))
+        return free
+
+    def lowest_free_bytes(self) -> dict[Drive, int]:
+        lowest = zip(
+            self.drives.values(), struct.unpack("4i", self._gauge.read_bytes()), strict=True
+        )
+        return {drive: min(seen_bytes, drive.free_bytes) for drive, seen_bytes in lowest}
+
+    async def start(self, arguments: Sequence[str], **options) -> Process:
+        """Start a command, by default as the server's user. See `Launcher.start`."""
+        drives = [drive.path for drive in self.drives.values()]
+        options = {"user": self.layout.user, "gauge": self._gauge, "drives": drives, **options}
+        return await self.launcher.start(arguments, self.root, **options)
 
     async def finish(self, command: Process) -> None:
         """Wait for a command, and check that it did not crash."""
@@ -126,7 +202,7 @@ class Lab:
         require(not crashed, "commands do not crash", f"exit {status}\n{command.stderr}")
 
     async def start_server(self) -> None:
-        self.server = server = await self.start(["serve", str(self.config)], user=self.layout.user)
+        self.server = server = await self.start(["serve", str(self.config)])
         await until(lambda: server.status is not None or "portals: " in server.stdout, "serve")
         require(server.status is None, "the server starts", server.stderr)
         self.portal = Portal(
@@ -159,12 +235,18 @@ class Lab:
 
         status = None
         await until(is_idle, "a job")
-        arguments = ["disk", "list", "--config", str(self.config), "--json"]
-        listing = await self.start(arguments, user=self.layout.user)
-        await self.finish(listing)
-        require(not listing.status, "disks can be listed", listing.stderr)
-        files = frozenset(self.files())
-        return View(self.config.read_text(), listing.result, status, self.backups(), files)
+        if self._lister is None:
+            arguments = ["disk", "list", "--config", str(self.config), "--json"]
+            self._lister = await self.start(arguments, repeats=True)
+        else:
+            self._lister.resume()
+        await self._lister.paused_or_ended()
+        require(self._lister.is_paused, "disks can be listed", self._lister.stderr)
+        stats = {file: file.lstat() for file in self.files()}
+        files = {file: (one.st_ino, one.st_size, one.st_mtime_ns) for file, one in stats.items()}
+        for file, one in stats.items():
+            require(one.st_uid == self.layout.user or one.st_size == 0, _OWNERSHIP, file)
+        return View(self.config.read_text(), self._lister.result, status, self.backups(), files)
 
     def backups(self) -> dict[Path, Backup]:
         destinations = filter(Path.is_dir, (self.root / one for one in DESTINATIONS))
@@ -172,17 +254,16 @@ class Lab:
 
     def files(self) -> Iterator[Path]:
         """Yield the files on the drives, except for the state, empty locks and `leftovers`."""
-        for top in {self.config.parent, self.data.path, self.vault.path}:
-            for directory, _, names in os.walk(top):
-                if Path(directory).is_relative_to(self.state_dir):
-                    continue
-                for file in (Path(directory, name) for name in names if name != FILLER):
-                    if TEMPORARY_PREFIX not in str(file) and not _is_lock(file):
-                        yield file
+        for drive in self.drives.values():
+            for directory, subdirectories, names in os.walk(drive.path):
+                if directory == str(self.state_dir) or TEMPORARY_PREFIX in directory:
+                    subdirectories.clear()
+                else:
+                    yield from (Path(directory, one) for one in names if not _is_ignored(one))
 
     def leftovers(self) -> list[Path]:
         """Return the temporary files of killed processes, which later commands must remove."""
-        found = (one for drive in self.drives for one in drive.path.rglob(f"{TEMPORARY_PREFIX}*"))
+        found = self.root.rglob(f"{TEMPORARY_PREFIX}*")
         return [path for path in found if not path.is_relative_to(self.state_dir)]
 
     async def footprint(self) -> dict[str, int]:
@@ -193,7 +274,12 @@ class Lab:
         server.send(signal.SIGRTMIN)
         await until(lambda: server.stdout.count("allocated_blocks=") > reports, "a collection")
         files = [*self.files()]
-        state = [file for file in self.state_dir.rglob("*") if file.is_file()]
+        # The histories have their own limits, and are written with a delay.
+        state = [
+            file
+            for file in self.state_dir.rglob("*")
+            if file.is_file() and not file.name.startswith("history-")
+        ]
         return {
             "files": len(files),
             "file bytes": sum(file.stat().st_size for file in files),
@@ -204,22 +290,31 @@ class Lab:
         }
 
 
-def _is_lock(file: Path) -> bool:
-    """Return whether this is a lock, or the link that protects a destination from old versions."""
-    return file.name.endswith(".lock") or file.name in (VERIFY_LOCK, REMOVED)
+def _is_ignored(name: str) -> bool:
+    # The last is a link that protects a destination from old versions.
+    return (
+        name.endswith(".lock") or TEMPORARY_PREFIX in name or name in (FILLER, VERIFY_LOCK, REMOVED)
+    )
 
 
 @contextlib.asynccontextmanager
-async def new_lab(launcher: Launcher, root: Path, layout: Layout) -> AsyncIterator[Lab]:
-    """Set up a lab in memory, at the new directory `root`."""
-    with (
-        mounted(root, "-t", "tmpfs", "-o", "mode=755", "tmpfs"),
-        new_drive(root / "data", layout.data, layout.user) as data,
-        new_drive(root / "vault", layout.vault, layout.user) as vault,
-    ):
+async def new_lab(
+    launcher: Launcher, root: Path, layout: Layout, saved: Path | None = None
+) -> AsyncIterator[Lab]:
+    """Set up an empty or a `saved` lab in memory, at the new directory `root`."""
+    with in_memory(root):
         (root / "output").mkdir()
-        lab = Lab(launcher, root, layout, [data, vault])
-        lab.install()
+        (root / "output/gauge").write_bytes(bytes(16))
+        (root / DISC).write_bytes(bytes(1 << 16))
+        lab = Lab(launcher, root, layout)
+        for drive in lab.drives.values():
+            if saved is None:
+                drive.format()
+            else:
+                run("cp", "--sparse=always", saved / drive.medium.name, drive.medium)
+                drive.mount()
+        if saved is None:
+            lab.install()
         try:
             yield lab
         finally:

@@ -4,7 +4,9 @@ This script runs on the Python of the checkout under test, so it imports nothing
 reads one JSON request per line, and writes one line for each change of a child's state.
 
 Every child can be paused at a reproducible point. Its countdown file holds the number of system
-calls with an outside effect that it may still make; at zero, it stops itself with SIGSTOP.
+calls with an outside effect that it may still make; at zero, it stops itself with SIGSTOP. Before
+each of those calls, it also lowers the lab's gauge to the free space of each drive. Space is
+returned by such calls, so the gauge sees the peak of an operation however brief that is.
 """
 
 import contextlib
@@ -18,6 +20,7 @@ import select
 import shlex
 import signal
 import sys
+import threading
 import traceback
 from pathlib import Path
 from typing import Literal, get_args, get_origin
@@ -25,7 +28,13 @@ from typing import Literal, get_args, get_origin
 from pydantic import BaseModel
 
 import pyiscsi_target
-from pyiscsi_target.admin.actions.action import fields_of
+from pyiscsi_target.admin.actions.action import (
+    Action,
+    FromStdin,
+    annotation_of,
+    fields_of,
+    option_of,
+)
 from pyiscsi_target.admin.actions.all import ACTIONS
 from pyiscsi_target.cli import main
 
@@ -78,17 +87,58 @@ def action_table():
 
 
 def command_line(request):
-    """Return the arguments of the command that an action reports as its equivalent."""
+    """Return the arguments and the standard input of the command for an action."""
     action = BY_NAME[request["action"]].model_validate(request["fields"])
-    return shlex.split(action.command_line(Path(request["config"])))[1:]
+    secrets = [
+        f"{value.get_secret_value()}\n"
+        for name, field in fields_of(type(action))
+        if annotation_of(field, FromStdin) and (value := getattr(action, name))
+    ]
+    return shlex.split(action.command_line(Path(request["config"])))[1:], "".join(secrets)
+
+
+def parse(words):
+    """Return the action and the fields that a command line stands for, or None."""
+    for name, action in BY_NAME.items():
+        prefix, fields = action.command.split(), {}
+        if words[: len(prefix)] != prefix:
+            continue
+        table = {one: (option_of(one, info), describe(info)) for one, info in fields_of(action)}
+        options = {option: one for one, (option, _) in table.items()}
+        positional = [one for one, (option, _) in table.items() if option is None]
+        rest = iter(one for one in words[len(prefix) :] if not one.endswith(("--config", ".toml")))
+        with contextlib.suppress(LookupError, StopIteration, ValueError):
+            for word in rest:
+                is_option = word.startswith("--")
+                field = options[word] if is_option else positional[0]
+                kind = table[field][1]
+                value = (True in kind["choices"] or next(rest)) if is_option else word
+                fields[field] = [*fields.get(field, ()), value] if kind["is_list"] else value
+                positional = positional[not (is_option or kind["is_list"]) :]
+            action.model_validate(fields)
+            return name, fields
+    return None
+
+
+def shared_numbers(path):
+    with open(path, "r+b") as file:
+        return memoryview(mmap.mmap(file.fileno(), 0)).cast("i")
+
+
+def is_in_action():
+    """Return whether an action has passed its preliminaries, and has not returned yet."""
+    frames = traceback.walk_stack(sys._current_frames()[threading.main_thread().ident])
+    return any(
+        frame.f_code.co_name == "run" and isinstance(frame.f_locals.get("self"), Action)
+        for frame, _ in frames
+    )
 
 
 def run_child(request):
     prefix = request["prefix"]
-    with open(f"{prefix}.countdown", "r+b") as file:
-        countdown = memoryview(mmap.mmap(file.fileno(), 4)).cast("i")
-    for number, name in enumerate((os.devnull, f"{prefix}.out", f"{prefix}.err")):
-        descriptor = os.open(name, os.O_RDWR | os.O_APPEND)
+    countdown, gauge = shared_numbers(f"{prefix}.countdown"), shared_numbers(request["gauge"])
+    for number, suffix in enumerate(("in", "out", "err")):
+        descriptor = os.open(f"{prefix}.{suffix}", os.O_RDWR | os.O_APPEND)
         os.dup2(descriptor, number)
         os.close(descriptor)
     os.chdir(request["directory"])
@@ -98,10 +148,15 @@ def run_child(request):
         os.setuid(user)
 
     def count(event, arguments):
-        writes = event == "open" and arguments[2] & os.O_CREAT
-        if (writes or event in EFFECTS) and countdown[0] > 0:
+        if not (event in EFFECTS or (event == "open" and arguments[2] & os.O_CREAT)):
+            return
+        for index, drive in enumerate(request["drives"]):
+            status = os.statvfs(drive)
+            gauge[index] = min(gauge[index], status.f_bavail * status.f_frsize)
+        if countdown[0] > 0:
             countdown[0] -= 1
             if not countdown[0]:
+                countdown[1] = is_in_action()
                 os.kill(os.getpid(), signal.SIGSTOP)
 
     def report_memory(*_):
@@ -111,7 +166,13 @@ def run_child(request):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGRTMIN, report_memory)
     sys.addaudithook(count)
+    os.setpriority = lambda *_: None  # or a job would take minutes on a busy machine
     sys.orig_argv = [sys.executable, "-m", "pyiscsi_target", *request["arguments"]]
+    while request["repeats"]:  # this is several times cheaper than a process for each run
+        main(request["arguments"], prog_name="pyiscsi-target", standalone_mode=False)
+        sys.stdout.flush()
+        os.kill(os.getpid(), signal.SIGSTOP)
+        os.ftruncate(1, 0)
     main(request["arguments"], prog_name="pyiscsi-target")
 
 
@@ -165,6 +226,8 @@ def serve():
             return
         elif "arguments" in (request := json.loads(line)):
             send(response=fork(request, wakeup))
+        elif "words" in request:
+            send(response=parse(request["words"]))
         else:
             try:
                 send(response=command_line(request))

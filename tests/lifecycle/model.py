@@ -1,112 +1,52 @@
-"""What each disk, snapshot and backup must contain, and the rules that hold after every step.
-
-After simultaneous or interrupted commands, several results are correct. The model therefore keeps
-a set of possible contents, which shrinks to one as soon as the disk can be read.
-"""
+"""What each disk must contain and look like, and the rules that hold for it after every step."""
 
 import re
-from collections import Counter
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
-from pyiscsi_target.backup.reading import open_backup_image
 from pyiscsi_target.client import ClientError
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.images.snapshots import snapshot_path
 from pyiscsi_target.storage.open import open_image
-from tests.lifecycle.hosts import (
-    BLOCK_BYTES,
-    RIVAL,
-    Content,
-    Hosts,
-    content_of,
-    overwritten,
-    trimmed,
-)
+from tests.lifecycle.backups import Backups, may_back_up
+from tests.lifecycle.commands import Run
+from tests.lifecycle.content import Content, block_count, content_of, require_among, trimmed
+from tests.lifecycle.hosts import RIVAL, Hosts, Unit
+from tests.lifecycle.images import Image, Timeline, require_one_instant
 from tests.lifecycle.lab import View
-from tests.lifecycle.processes import Json, Process, Violation, require
-from tests.lifecycle.steps import Command
+from tests.lifecycle.processes import Json, Violation, require
+from tests.lifecycle.snapshots import check_snapshots, snapshot_contents
 
 # A reservation may end when its host is purged, or when the disk leaves a target.
 _END_RESERVATIONS = {"free", "detach", "unmap", "remove-target", "change-target"}
 _REPLACE_FILES = {"snapshot", "restore", "delete-snapshot", "run-backup-job"}
+_DELETE_SNAPSHOTS = {"delete-snapshot", "run-backup-job", "delete-image"}
 # These may create a disk from a backup, or give a disk the WWN that it has there.
 _RECOVERIES = {"restore-disk", "restore-server", "restore-identity"}
 
-
-@dataclass(frozen=True)
-class Run:
-    """A command that has ended."""
-
-    command: Command
-    process: Process
-
-    @property
-    def action(self) -> str:
-        return self.command.action
-
-    @property
-    def succeeded(self) -> bool:
-        return self.process.status == 0
-
-    @property
-    def may_have_acted(self) -> bool:
-        """Whether it has succeeded, was interrupted, or has asked to be repeated."""
-        process = self.process
-        return self.succeeded or process.is_disturbed or "again" in process.stderr
-
-
-@dataclass(eq=False)
-class Image:
-    """An image file, which outlives the name and the config entry of its disk."""
-
-    possible: set[Content]
-    history: set[Content] = field(default_factory=set)
-    """Every content that it may have had during the current step."""
-    snapshots: dict[str, Content] = field(default_factory=dict)
-    name: str | None = None
-    wwn: str | None = None
-    exists: bool = False
-    is_reserved: bool = False
-    may_have_keys: bool = False
-    may_have_old_wwn: bool = False
-    is_foreign: bool = False
-    """Whether the server may have no record of having created the file, and so must keep it."""
-
-    def write(self, start: int, blocks: Content, *, is_certain: bool = True) -> None:
-        written = {overwritten(content, start, blocks) for content in self.possible}
-        self.possible = written if is_certain else self.possible | written
-        self.history |= written
-
-
-@dataclass(frozen=True)
-class Copy:
-    """One disk in one backup."""
-
-    image: Image
-    identity: object
-    """The same for all copies of one disk, even if that disk was restored in between."""
-    content: Content
-
-
-def require_among(found: Content, possible: Collection[Content], rule: str, what: object) -> None:
-    if found not in possible:
-        expected = next(iter(possible), ())
-        length = max(len(found), len(expected))
-        pairs = zip(*(one + (0,) * (length - len(one)) for one in (found, expected)), strict=True)
-        wrong = [(block, *pair) for block, pair in enumerate(pairs) if pair[0] != pair[1]]
-        raise Violation(rule, f"{what}: {len(wrong)} of (block, found, expected): {wrong[:3]}")
+_VISIBLE_SETTINGS = {
+    "write_cache": "write cache",
+    "read_only": "write protected",
+    "thin": "thin",
+    "physical_block_size": "sector sizes",
+}
 
 
 class Model:
-    def __init__(self, hosts: Hosts) -> None:
-        self._hosts = hosts
+    """All methods raise Violation. A deep copy continues where the original was."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
         self.images: dict[Path, Image] = {}
-        self._backups: dict[Path, dict[str, Copy]] = {}
-        self._released: set[object] = set()
+        self.backups = Backups(root)
+        self.timeline: Timeline = []
         self._wwns: set[str] = set()
-        self._verified: dict[Path, object] = {}
+        self._writes = 0
+
+    def new_blocks(self, count: int) -> Content:
+        """Return data that differs from everything that was written before."""
+        self._writes += 1
+        return tuple(self._writes << 16 | block for block in range(count))
 
     def image_of(self, view: View, disk: str) -> Image | None:
         return self.images.get(Path(view.disks[disk]["path"])) if disk in view.disks else None
@@ -114,31 +54,42 @@ class Model:
     def lose_state(self) -> None:
         for image in self.images.values():
             image.wwn, image.is_reserved, image.is_foreign = None, False, True
+            image.appearance.pop("identifiers", None)
 
-    async def update(self, before: View, runs: Sequence[Run], after: View) -> None:
-        """Apply the commands of a step, and check the state after it. Raises Violation."""
+    def lose_images(self, directory: Path) -> None:
+        self.images = {path: one for path, one in self.images.items() if path.parent != directory}
+
+    async def update(self, hosts: Hosts, before: View, runs: Sequence[Run], after: View) -> None:
+        """Apply the commands of a step, and check the state after it."""
         self._apply_restores(before, runs)
-        old = {name: self.image_of(before, name) for name in before.disks}
+        old = {name: image for name in before.disks if (image := self.image_of(before, name))}
         self._track_images(before, runs, after)
+        new = {name: self.images[Path(disk["path"])] for name, disk in after.disks.items()}
         self._apply_recoveries(runs, after, old.values())
+        self._apply_purposes(runs, old, new)
         try:
-            await self._check_backups(before, runs, after, old)
-            for name, disk in after.disks.items():
-                image = self.images[Path(disk["path"])]
-                self._check_identity(name, disk, image, before)
-                await self._check_snapshots(disk, image, runs)
-                await self._check_content(name, image, after)
-                await self._check_reservation(name, image, runs, after)
+            await self.backups.update(before, runs, after, new | old, self.timeline)
+            await self._check_snapshots(before, runs, after, new)
+            for name, image in new.items():
+                self._check_identity(name, after.disks[name], image, before)
+                await self._check_disk(name, image, await hosts.unit(after, name), runs, after)
+                await self._check_reservation(name, image, runs, after, hosts)
+            for path, image in self.images.items():
+                if image not in new.values():
+                    await self._check_file(path, image, after)
         except StorageError as error:
             raise Violation("images can be read", error) from error
         except ClientError as error:
             raise Violation("hosts can read", error) from error
-        has_deleted = any(run.action.startswith(("delete-snapshot", "run-")) for run in runs)
+        has_deleted = any(run.action in _DELETE_SNAPSHOTS for run in runs)
+        self.timeline = []
         for path, image in self.images.items():
             image.history = set(image.possible)
             for name in [*image.snapshots] if has_deleted else ():  # also of a disk just detached
                 if snapshot_path(path, name) not in after.files:
                     del image.snapshots[name]
+
+    # What the commands may have done
 
     def _apply_restores(self, before: View, runs: Sequence[Run]) -> None:
         restored: dict[Image, set[Content]] = {}
@@ -148,47 +99,46 @@ class Model:
                 for image, sources in self._restored_by(run, before, runs):
                     restored.setdefault(image, set()).update(sources)
                     is_in_place = run.action == "restore" or (
-                        run.process.result.get("disk") in before.disks
-                        and "path" not in run.process.result
+                        run.result.get("disk") in before.disks and "path" not in run.result
                     )
                     certain |= {image} if run.succeeded and is_in_place else set()
+                    image.appearance.pop("size", None)
+                    if run.action == "restore" and run.succeeded and len(runs) == 1:
+                        image.appearance["size"] = image.snapshots[
+                            run.fields["snapshot"]
+                        ].size_bytes
         for image, sources in restored.items():
             image.possible = sources if image in certain else image.possible | sources
             image.history |= sources
+            image.checked = None
 
-    def _restored_by(self, run: Run, before: View, runs: Sequence[Run]):
+    def _restored_by(
+        self, run: Run, before: View, runs: Sequence[Run]
+    ) -> Iterator[tuple[Image, set[Content]]]:
         """Yield each image that a command restores, with its possible new contents."""
-        others = {other.action for other in runs if other is not run}
         if run.action == "restore":
             for image in filter(None, (self.image_of(before, name) for name in run.command.disks)):
-                yield image, self._snapshot_contents(image, run.command.fields["snapshot"], runs)
+                yield image, snapshot_contents(image, run.fields["snapshot"], runs)
             return
-        result, name = run.process.result, run.command.fields["disk"]
-        if "path" in result or run.command.fields.get("as_copy"):  # it has created a new disk
+        if "path" in run.result or run.fields.get("as_copy"):  # it has created a new disk
             return
-        named = self.image_of(before, result.get("disk", name))
+        named = self.image_of(before, run.result.get("disk", run.fields["disk"]))
         for image in [named] if named else self.images.values():
-            sources = self._contents_in_backup(run, name, image)
-            yield (
-                image,
-                sources | (image.history if others & {"backup", "run-backup-job"} else set()),
-            )
+            sources = self._contents_in_backup(run, run.fields["disk"], image)
+            yield image, sources | (image.history if may_back_up(runs) else set())
 
     def _contents_in_backup(self, run: Run, name: str, image: Image | None) -> set[Content]:
         """Return the copies that a command may have restored for a disk, which it calls `name`."""
-        copies = [(path, *one) for path, its in self._backups.items() for one in its.items()]
-        same = {copy.identity for _, disk, copy in copies if copy.image is image or disk == name}
-        found = [
-            (disk, copy)
-            for path, disk, copy in copies
-            if run.process.result.get("backup") in (None, str(path))
-        ]
-        if image is not None and image.may_have_old_wwn:
-            return {copy.content for _, copy in found}
-        return {copy.content for _, copy in found if copy.identity in same}
+        same = {one.identity for _, disk, one in self.backups if one.image is image or disk == name}
+        return {
+            copy.content
+            for path, _, copy in self.backups
+            if run.result.get("backup") in (None, str(path))
+            and (copy.identity in same or (image is not None and image.may_have_old_wwn))
+        }
 
     def _apply_recoveries(
-        self, runs: Sequence[Run], after: View, configured: Collection[Image | None]
+        self, runs: Sequence[Run], after: View, configured: Collection[Image]
     ) -> None:
         """Allow for the identities and reservations that commands take from a backup."""
         for run in (one for one in runs if one.action in _RECOVERIES and one.may_have_acted):
@@ -197,51 +147,79 @@ class Model:
                 if run.action == "restore-identity" or image not in configured:
                     image.wwn, image.may_have_old_wwn = None, True
                     image.may_have_keys |= run.action == "restore-server"
+                    image.is_reserved &= run.action != "restore-server"
+                    image.appearance.pop("identifiers", None)
         wwns = [disk["wwn"] for disk in after.disks.values() if disk["wwn"]]
         require(len(wwns) == len({*wwns}), "no two disks have the same WWN", wwns)
 
-    def _snapshot_contents(self, image: Image, name: str, runs: Sequence[Run]) -> set[Content]:
-        known = {image.snapshots[name]} if name in image.snapshots else set()
-        is_new = any(run.action == "snapshot" and run.may_have_acted for run in runs)
-        return known | (image.history if is_new else set())
+    def _apply_purposes(
+        self, runs: Sequence[Run], old: dict[str, Image], new: dict[str, Image]
+    ) -> None:
+        """Forget the properties that commands were asked to change."""
+        acted = [run for run in runs if run.may_have_acted]
+        actions = {run.action for run in acted}
+        is_replaced = "attach" in actions and actions & {"detach", "remove-target"}
+        for image in self.images.values():
+            if is_replaced or image not in new.values():  # its settings were in the config
+                image.appearance.clear()
+        for run in acted:
+            named = (one.get(name) for name in run.command.disks for one in (old, new))
+            for image in filter(None, named):
+                if run.action == "grow":
+                    image.appearance.pop("size", None)
+                elif run.action == "change-disk":
+                    _apply_settings(image, run, is_certain=run.succeeded and len(runs) == 1)
+        if len(runs) == 1 and runs[0].action == "clone" and runs[0].succeeded:
+            seen = old[runs[0].fields["disk"]].appearance
+            inherited = seen.keys() & {"sector sizes", "write cache", "product"}
+            new[runs[0].fields["name"]].appearance = {key: seen[key] for key in inherited}
 
     def _track_images(self, before: View, runs: Sequence[Run], after: View) -> None:
         """Forget the images that were deleted, and add the new ones."""
-        new: set[Content] = set()
         recoveries = [run for run in runs if run.action in _RECOVERIES and run.may_have_acted]
-        if recoveries and any(run.action in ("backup", "run-backup-job") for run in runs):
-            new = new.union(*(image.history for image in self.images.values()))
-        for run in runs:
-            if run.action != "clone":
-                new |= {()} if run.action in ("create-disk", "attach") else set()
-            elif (source := self.image_of(before, run.command.fields["disk"])) is None:
-                new |= {()}.union(*(image.history for image in self.images.values()))
-            elif snapshot := run.command.fields.get("snapshot"):
-                new |= self._snapshot_contents(source, snapshot, runs)
-            else:
-                new |= source.history
+        new = set[Content]().union(*(self._created_by(run, before, runs) for run in runs))
         deletions = [run for run in runs if run.action == "delete-image" and run.may_have_acted]
         paths = {*after.images, *(Path(disk["path"]) for disk in after.disks.values())}
         for path, image in [*self.images.items()]:
-            is_deleted = any(run.process.result.get("path") == str(path) for run in deletions)
+            is_deleted = any(run.result.get("path") == str(path) for run in deletions)
             if image.exists and path not in after.files:
-                require(deletions, "only `disk delete-image` deletes an image", path)
+                is_allowed = is_deleted or any(run.process.is_disturbed for run in deletions)
+                require(is_allowed, "only `disk delete-image` deletes an image", path)
             if is_deleted or path not in paths:
                 del self.images[path]
         for path in paths:
             if (image := self.images.get(path)) is None:
-                possible = new.union(*(self._recovered(run, path) for run in recoveries))
+                possible = new.union(*(self._recovered(run) for run in recoveries))
                 image = self.images[path] = Image(possible, set(possible))
             # A kill can separate a new file from its record.
             is_new = not image.exists or any(run.action in _REPLACE_FILES for run in runs)
             image.is_foreign |= is_new and any(run.process.is_disturbed for run in runs)
             image.exists = path in after.files
 
-    def _recovered(self, run: Run, path: Path) -> set[Content]:
+    def _created_by(self, run: Run, before: View, runs: Sequence[Run]) -> set[Content]:
+        """Return what a new image may contain, unless it comes from an earlier backup."""
+        anything = {()}.union(*(image.history for image in self.images.values()))
+        if run.action in ("create-disk", "attach"):
+            parent = self.images.get(self._root / run.fields.get("parent", ""))
+            return set(parent.history) if parent else {()}
+        if run.action != "clone":
+            return anything if run.action in _RECOVERIES and may_back_up(runs) else set()
+        if (source := self.image_of(before, run.fields["disk"])) is None:
+            return anything
+        snapshot = run.fields.get("snapshot")
+        return snapshot_contents(source, snapshot, runs) if snapshot else source.history
+
+    def _recovered(self, run: Run) -> set[Content]:
         """Return what a new image may contain if this command has created it."""
-        name = run.command.fields.get("disk") if run.action == "restore-disk" else path.stem
-        names = {name, re.sub(r"-\d+$", "", name)}  # a name that is taken gets a number
-        return set().union(*(self._contents_in_backup(run, one, None) for one in names))
+        if run.action == "restore-server":  # `losses` checks which one it is
+            return {copy.content for *_, copy in self.backups}
+        return (
+            self._contents_in_backup(run, run.fields["disk"], None)
+            if run.action == "restore-disk"
+            else set()
+        )
+
+    # The state after the step
 
     def _check_identity(self, name: str, disk: Json, image: Image, before: View) -> None:
         stayed = any(one["path"] == disk["path"] for one in before.disks.values())
@@ -256,51 +234,56 @@ class Model:
             image.wwn = wwn
             self._wwns.add(wwn)
 
-    def _has_changed(self, key: Path, files: Sequence[Path]) -> bool:
-        """Return whether files were touched since the last call, so that they must be read."""
-        stats = [(file, file.stat()) for file in sorted(files)]
-        mark = [(file, one.st_ino, one.st_size, one.st_mtime_ns) for file, one in stats]
-        previous, self._verified[key] = self._verified.get(key), mark
-        return previous != mark
+    async def _check_snapshots(
+        self, before: View, runs: Sequence[Run], after: View, images: dict[str, Image]
+    ) -> None:
+        taken: dict[str, dict[Image, Content]] = {}
+        for name, image in images.items():
+            for snapshot, content in (
+                await check_snapshots(name, image, before, runs, after)
+            ).items():
+                taken.setdefault(snapshot, {})[image] = content
+        for snapshot, contents in taken.items() if len(runs) == 1 else ():
+            require_one_instant(contents, self.timeline, snapshot)
 
-    async def _check_snapshots(self, disk: Json, image: Image, runs: Sequence[Run]) -> None:
-        path = Path(disk["path"])
-        intact = [one["name"] for one in disk["snapshots"] if one["complete"]]
-        for name in [*image.snapshots]:
-            deletions = [
-                run
-                for run in runs
-                if (run.action == "delete-snapshot" and run.command.fields["snapshot"] == name)
-                or run.action.startswith("run-")
-            ]
-            if name not in intact:
-                is_allowed = any(run.may_have_acted for run in deletions)
-                require(is_allowed, "snapshots stay until they are deleted", f"{path}@{name}")
-                del image.snapshots[name]
-        if self._has_changed(path, [snapshot_path(path, name) for name in intact]) or (
-            image.snapshots.keys() != {*intact}
-        ):
-            for name in intact:
-                found = await content_of(open_image(snapshot_path(path, name), read_only=True))
-                possible = self._snapshot_contents(image, name, runs) or image.history
-                require_among(found, possible, "a snapshot holds its disk's data", f"{path}@{name}")
-                image.snapshots[name] = found
-
-    async def _check_content(self, name: str, image: Image, view: View) -> None:
-        disk = view.disks[name]
-        if unit := await self._hosts.unit(view, name):
-            found = trimmed(await unit.read(0, view.served[name]["size_bytes"] // BLOCK_BYTES))
-        elif view.status is None and image.exists and len(image.possible) == 1:
-            found = await content_of(open_image(Path(disk["path"]), read_only=True))
-        else:
+    async def _check_disk(
+        self, name: str, image: Image, unit: Unit | None, runs: Sequence[Run], view: View
+    ) -> None:
+        path = Path(view.disks[name]["path"])
+        if unit is None:
+            if view.status is None or view.served.get(name, {}).get("ready") is None:
+                await self._check_file(path, image, view)
             return
-        require_among(found, image.possible, "hosts read what they wrote", name)
-        image.possible = {found}
+        marks, setup = (
+            _marks(path, view),
+            (view.status["server"]["started"], view.config["disks"][name]),
+        )
+        is_unchanged = image.checked == marks and not any(name in run.command.disks for run in runs)
+        if is_unchanged and image.setup == setup:
+            return
+        seen = await unit.appearance()
+        require(seen["size"] == view.disks[name]["size_bytes"], "the listed size is served", name)
+        changed = {
+            key: (old, seen[key]) for key, old in image.appearance.items() if old != seen[key]
+        }
+        require(not changed, "hosts see no change that was not asked for", (name, changed))
+        image.appearance, image.setup = seen, setup
+        if not is_unchanged:
+            found = trimmed(await unit.read(0, block_count(seen["size"])))
+            require_among(found, image.possible, "hosts read what they wrote", name)
+            image.possible, image.checked = {found}, marks
+
+    async def _check_file(self, path: Path, image: Image, view: View) -> None:
+        """Check an image that no server has open."""
+        if image.exists and len(image.possible) == 1 and image.checked != _marks(path, view):
+            found = await content_of(open_image(path, read_only=True))
+            require_among(found, image.possible, "an image holds its disk's data", path)
+            image.checked = _marks(path, view)
 
     async def _check_reservation(
-        self, name: str, image: Image, runs: Sequence[Run], view: View
+        self, name: str, image: Image, runs: Sequence[Run], view: View, hosts: Hosts
     ) -> None:
-        if any(run.action in _END_RESERVATIONS for run in runs):
+        if any(run.action in _END_RESERVATIONS and run.may_have_acted for run in runs):
             image.is_reserved = False
         image.may_have_keys |= any(run.action == "validate" for run in runs)
         if (served := view.served.get(name)) is None:
@@ -309,58 +292,19 @@ class Model:
         require(image.may_have_keys or not keys, "a new disk has no reservations", name)
         if image.is_reserved:
             require(served["reservations"]["type"], "a reservation is kept", name)
-            if unit := await self._hosts.unit(view, name, RIVAL):
+            if not served["read_only"] and (unit := await hosts.unit(view, name, RIVAL)):
                 await unit.require_fenced()
 
-    async def _check_backups(
-        self, before: View, runs: Sequence[Run], after: View, old: dict[str, Image | None]
-    ) -> None:
-        known = dict(self._backups)
-        for run in runs:
-            if run.action == "forget-destination":
-                self._released |= {
-                    copies[name].identity
-                    for copies in known.values()
-                    for name in run.command.disks
-                    if name in copies
-                }
-        self._backups = {path: known.get(path, {}) for path in after.backups}
-        for destination in {path.parent for path in after.backups}:
-            files = [file for file in after.files if file.is_relative_to(destination)]
-            is_changed = self._has_changed(destination, files)
-            for path, backup in after.backups.items() if is_changed else ():
-                require(backup.manifest, "a backup has a manifest", backup.error)
-                for name, stored in backup.images.items() if path.parent == destination else ():
-                    found = await content_of(open_backup_image(stored))
-                    if path in known:
-                        possible = {known[path][name].content}
-                    else:
-                        image = old.get(name) or self.image_of(after, name) or Image({()}, {()})
-                        possible = image.history
-                        self._backups[path][name] = Copy(image, stored.seed or image, found)
-                    require_among(found, possible, "a backup holds its disk's data", stored.path)
-        self._check_retention(before, runs, known)
 
-    def _check_retention(
-        self, before: View, runs: Sequence[Run], known: dict[Path, dict[str, Copy]]
-    ) -> None:
-        """Check that each disk has as many copies as `--keep` asks for, if it had that many."""
-        deleted = {run.command.fields["folder"] for run in runs if run.action == "delete-backup"}
-        settings = [*before.jobs.values(), *(run.command.fields for run in runs)]
-        keep = min((one["keep"] for one in settings if one.get("keep")), default=1 << 30)
-        if before.jobs:
-            keep = min(keep, 7)  # the default
+def _apply_settings(image: Image, run: Run, *, is_certain: bool) -> None:
+    for setting in (*run.fields.get("set", ()), *run.fields.get("reset", ())):
+        key, _, value = setting.partition("=")
+        image.appearance.pop(_VISIBLE_SETTINGS.get(key), None)
+        if is_certain and value and key in ("write_cache", "read_only"):
+            image.appearance[_VISIBLE_SETTINGS[key]] = value == "true"
 
-        def counts(backups: dict[Path, dict[str, Copy]]) -> Counter[tuple[Path, object]]:
-            return Counter(
-                (path.parent, copy.identity)
-                for path, copies in backups.items()
-                for copy in copies.values()
-                if copy.identity not in self._released
-            )
 
-        remaining = counts(self._backups)
-        for (destination, identity), had in counts(known).items():
-            has = remaining[destination, identity]
-            details = f"{destination} has {has} of {had} copies of the disk {identity}"
-            require(has >= min(had, keep) - len(deleted), "backups are kept", details)
+def _marks(image: Path, view: View) -> list[object]:
+    """Return a value that changes with an image and with its snapshots."""
+    pattern = re.compile(rf"{re.escape(image.stem)}[@.]").match
+    return sorted(one for one in view.files.items() if pattern(one[0].name))

@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
 
-TIMEOUT_S = 120  # only a hang takes this long, even on a busy machine
+TIMEOUT_S = 180  # only a hang takes this long, even on a busy machine
 
 Json = dict[str, Any]
 T = TypeVar("T")
@@ -41,7 +41,7 @@ async def in_time(awaitable: Awaitable[T], what: str) -> T:
 async def until(condition: Callable[[], object], what: str) -> None:
     async def poll() -> None:
         while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0.01)
 
     await in_time(poll(), what)
 
@@ -49,7 +49,7 @@ async def until(condition: Callable[[], object], what: str) -> None:
 class Process:
     """A server or a command."""
 
-    def __init__(self, arguments: Sequence[str], prefix: Path) -> None:
+    def __init__(self, arguments: Sequence[str], prefix: Path, stdin: str) -> None:
         self.arguments, self._prefix = arguments, prefix
         self.pid = 0
         self.status: int | None = None
@@ -58,7 +58,8 @@ class Process:
         self._changed = asyncio.Event()
         for suffix in (".out", ".err"):
             prefix.with_suffix(suffix).touch()
-        prefix.with_suffix(".countdown").write_bytes(bytes(4))
+        prefix.with_suffix(".countdown").write_bytes(bytes(8))
+        prefix.with_suffix(".in").write_text(stdin)
 
     @property
     def stdout(self) -> str:
@@ -76,10 +77,25 @@ class Process:
         except ValueError:
             return {}
 
-    def pause_after(self, effects: int) -> None:
-        """Make the process pause before its nth next effect. 0 means never."""
-        with open(self._prefix.with_suffix(".countdown"), "r+b") as file:
+    @property
+    def is_paused_in_action(self) -> bool:
+        """Whether it is paused in the middle of its action's work."""
+        return self.is_paused and any(self._prefix.with_suffix(".countdown").read_bytes()[4:])
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether one of its threads is running, or is waiting for a CPU or a drive."""
+        with contextlib.suppress(OSError):
+            files = Path(f"/proc/{self.pid}/task").glob("*/stat")
+            return any(file.read_text().rpartition(") ")[2][0] in "RD" for file in files)
+        return False
+
+    def pause_after(self, effects: int) -> int:
+        """Make the process pause before its nth next effect, or never. Returns the old count."""
+        with open(self._prefix.with_suffix(".countdown"), "r+b", buffering=0) as file:
+            old = os.pread(file.fileno(), 4, 0)
             file.write(effects.to_bytes(4, sys.byteorder))
+        return int.from_bytes(old, sys.byteorder)
 
     def changed(self, status: int | None) -> None:
         self.status, self.is_paused = status, status is None
@@ -152,19 +168,35 @@ class Launcher:
             self._process.stdin.write(json.dumps(request, default=str).encode())
             return await self._response()
 
-    async def command_line(self, action: str, fields: Json, config: Path) -> list[str] | None:
-        """Return the arguments of an action's command, or None if a field is invalid."""
-        return await self._ask(action=action, fields=fields, config=config)
+    async def command_line(self, action: str, fields: Json, config: Path) -> tuple[list[str], str]:
+        """Return the arguments and the input of an action's command. Raises ValueError."""
+        if (found := await self._ask(action=action, fields=fields, config=config)) is None:
+            raise ValueError(f"invalid fields for {action}: {fields}")
+        return found
+
+    async def parse(self, words: Sequence[str]) -> tuple[str, Json] | None:
+        """Return the action and the fields of a command line, if it is that of an action."""
+        return await self._ask(words=words)
 
     async def start(
-        self, arguments: Sequence[str], directory: Path, *, user: int, pause_after: int = 0
+        self,
+        arguments: Sequence[str],
+        directory: Path,
+        *,
+        pause_after: int = 0,
+        stdin: str = "",
+        repeats: bool = False,
+        **settings: object,
     ) -> Process:
-        """Start a process in `directory`, whose subdirectory `output` receives its output."""
+        """Start a process in `directory`, whose subdirectory `output` receives its output.
+
+        With `repeats`, it pauses after the command, and runs it again whenever it is resumed.
+        """
         prefix = directory / "output" / str(next(self._numbers))
-        child = Process(arguments, prefix)
+        child = Process(arguments, prefix, stdin)
         child.pause_after(pause_after)
         child.pid = await self._ask(
-            arguments=arguments, prefix=prefix, directory=directory, user=user
+            arguments=arguments, prefix=prefix, directory=directory, repeats=repeats, **settings
         )
         self._children[child.pid] = child
         self._deliver(child.pid)
@@ -184,7 +216,7 @@ async def launching(checkout: Path) -> AsyncIterator[Launcher]:
         *("-P", Path(__file__).with_name("launcher.py")),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": str(checkout)},
+        env={**os.environ, "PYTHONPATH": str(checkout), "GLIBC_TUNABLES": ""},
         limit=1 << 20,
     )
     launcher = Launcher(process)

@@ -1,211 +1,256 @@
-"""The steps of a simulation, and how they are chosen.
+"""The steps of a simulation, and how they are chosen."""
 
-Commands come from the action table of the checkout under test. A field gets its values from
-`_VALUES` by its name, or else from its type, so a new action needs no entry here.
-"""
-
-import os
-import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from random import Random
 from typing import Any
 
-from tests.lifecycle.hosts import OWNER, RIVAL
-from tests.lifecycle.lab import DESTINATIONS, DISKS, Lab, View
-from tests.lifecycle.processes import Json
-
-DISK_NAMES = ("quorum", "data", "logs", "copy")
-SNAPSHOT_NAMES = ("monday", "tuesday", "friday")
-TARGET = "lab"
-
-
-@dataclass(frozen=True)
-class Command:
-    """An action with its fields. A `folder` that ends in `/#N` means the Nth newest backup."""
-
-    action: str
-    fields: Json = field(default_factory=dict)
-    as_root: bool = False
-
-    @property
-    def disks(self) -> list[str]:
-        """The names of the disks that the command refers to."""
-        value = self.fields.get("disks") or self.fields.get("disk") or []
-        return [value] if isinstance(value, str) else [*value]
+from tests.lifecycle import disturbances, events, losses, power
+from tests.lifecycle.commands import Command
+from tests.lifecycle.effects import EFFECTS
+from tests.lifecycle.lab import View
+from tests.lifecycle.maintenance import BULK
+from tests.lifecycle.simulation import Simulation
+from tests.lifecycle.values import DISK_NAMES, SPARE, TARGET, Values
 
 
-@dataclass(frozen=True)
 class Step:
-    """A call of `kind` in `Simulation`, `rebuilds` or `cycles`. It can be replayed in any state."""
+    """A call of a coroutine function with the simulation. It can be replayed in any state."""
 
-    kind: str
-    arguments: tuple[Any, ...] = ()
+    def __init__(self, function: Callable[..., Awaitable[object]], *arguments: Any) -> None:
+        self._function, self._arguments = function, arguments
 
+    async def perform(self, life: Simulation) -> None:
+        await self._function(life, *self._arguments)
+
+
+Steps = Iterator[Step]
+"""Each step is chosen only after the previous one was performed."""
+
+NEVER_SUCCEED = {
+    "accept-device": "the lab has no block devices",
+    "clear-lost-writes": "its alert needs a new boot ID",
+}
+# These start another Python, or take seconds.
+_EXPENSIVE = ("validate", "test-notification", "cancel-backup-job")
+# The other actions write nothing, or only the config or the state in the same way as one of these.
+_WRITE_FILES = {
+    *("create-disk", "attach", "grow", "clone", "rename", "detach", "delete-image", "password"),
+    *("snapshot", "restore", "change-snapshot", "delete-snapshot", "remove-notification"),
+    *("backup", "verify-backups", "restore-disk", "delete-backup"),
+}
 
 # Actions that move data are chosen more often than the others, whose weight is 1.
 _WEIGHTS = {
-    "snapshot": 14, "restore": 8, "delete-snapshot": 10, "clone": 6, "grow": 8,
-    "backup": 14, "restore-disk": 10, "delete-backup": 5, "create-disk": 5, "attach": 4,
-    "detach": 4, "delete-image": 3, "describe": 2, "rename": 2, "map": 2,
-    "reload": 2, "add-backup-job": 2, "add-snapshot-job": 4, "run-backup-job": 10,
-    "validate": 0.2,
+    "snapshot": 12, "restore": 8, "delete-snapshot": 14, "clone": 6, "grow": 8,
+    "backup": 14, "restore-disk": 10, "delete-backup": 5, "create-disk": 3, "attach": 4,
+    "detach": 4, "delete-image": 3, "rename": 2, "run-backup-job": 8,
+    "add-notification": 0.2, "remove-notification": 0.2, "change-notification": 0.2,
+    "change-disk": 3, "change-snapshot": 2, "change-disc": 0.4, "clear-lost-reservations": 0.4,
+    **dict.fromkeys((*_EXPENSIVE, *NEVER_SUCCEED), 0.2),
 }  # fmt: skip
-# These tell the server to misread an image, or ask for a secret on standard input.
-_OMITTED = {("attach", "format"), ("attach", "ignore_children"), ("change-target", "mutual_chap")}
+# What is chosen next to a command on the same disk, so that they conflict.
+_RIVALS = ("snapshot", "restore", "delete-snapshot", "clone", "grow", "restore-disk", "detach")
+
+# The disks to which an action applies, if not to all.
+_FITS: dict[str, Callable[[View, str], object]] = {
+    "restore": View.snapshots,
+    "delete-snapshot": View.snapshots,
+    "change-snapshot": View.snapshots,
+    "map": lambda view, disk: not view.disks[disk]["luns"],
+    "unmap": lambda view, disk: view.disks[disk]["luns"],
+    "restore-disk": lambda view, disk: any(disk in one.images for one in view.backups.values()),
+    "add-snapshot-job": lambda view, disk: view.disks[disk]["format"] != "raw",
+}
+
+Need = tuple[Callable[[View], object], "str | Step"]
+"""A precondition, and the action or step that creates it."""
+
+
+def _has_disk_for(action: str) -> Callable[[View], object]:
+    return lambda view: any(_FITS[action](view, disk) for disk in view.disks)
+
+
+def _spare(view: View, key: str, default: object = None) -> object:
+    return (view.target(SPARE) or {}).get(key, default)
+
+
+def _has_alert(kind: str) -> Callable[[View], object]:
+    return lambda view: any(one["kind"] == kind for one in view.alerts)
+
+
+_ADD_DVD_DRIVE = Command("attach", {"disk": "empty:", "cdrom": True, "target": TARGET})
+_RUNNING: Need = (lambda view: view.status, Step(events.start))
+_SPARE: Need = (lambda view: view.target(SPARE) is not None, "add-target")
+_BACKUP: Need = (lambda view: view.backups, "backup")
+_JOB: Need = (lambda view: view.jobs or view.snapshot_jobs, "add-snapshot-job")
+_NOTIFICATION: Need = (lambda view: view.config.get("notifications"), "add-notification")
+_ENABLED: Need = (lambda view: _spare(view, "enabled", True), "enable-target")
+_CLOSED: Need = (lambda view: "*" not in _spare(view, "initiators", ()), "deny")
+_DENIED = (_SPARE, _ENABLED, _CLOSED, _RUNNING, (lambda view: False, Step(events.knock)))
+_NEEDS: dict[str, Sequence[Need]] = {
+    "restore": [(_has_disk_for("restore"), "snapshot")],
+    "delete-snapshot": [(_has_disk_for("delete-snapshot"), "snapshot")],
+    "change-snapshot": [(_has_disk_for("change-snapshot"), "snapshot")],
+    "change-disc": [(lambda view: view.dvd_drives, Step(Simulation.run, _ADD_DVD_DRIVE))],
+    "change-notification": [_NOTIFICATION],
+    "map": [(_has_disk_for("map"), "unmap")],
+    "rename": [(lambda view: not view.status, Step(events.stop))],
+    "delete-image": [
+        (lambda view: any(not one["why_kept"] for one in view.listing["detached"]), "detach")
+    ],
+    "allow": [_SPARE],
+    "admit": _DENIED,
+    "dismiss": _DENIED,
+    "deny": [_SPARE, (lambda view: _spare(view, "initiators"), "allow")],
+    "free": [_RUNNING, (lambda view: False, Step(events.reserve, "quorum"))],
+    "password": [_SPARE],
+    "add-target": [(lambda view: view.target(SPARE) is None, "remove-target")],
+    "change-target": [_SPARE],
+    "disable-target": [_SPARE],
+    "enable-target": [_SPARE, (lambda view: not _spare(view, "enabled", True), "disable-target")],
+    "remove-target": [_SPARE],
+    "validate": [_RUNNING, (lambda view: False, Step(events.log_out))],
+    "enable-portal": [
+        (lambda view: "disabled_addresses" in view.config["server"], "disable-portal")
+    ],
+    "reload": [_RUNNING],
+    "test-notification": [_NOTIFICATION, _RUNNING],
+    "remove-notification": [_NOTIFICATION],
+    "verify-backups": [_BACKUP],
+    "restore-disk": [(_has_disk_for("restore-disk"), "backup")],
+    "delete-backup": [_BACKUP],
+    "forget-destination": [_BACKUP],
+    "accept-destination": [
+        _RUNNING,
+        (lambda view: False, "backup"),
+        (_has_alert("backup_destination_changed"), Step(events.swap_vault)),
+    ],
+    "change-backup-job": [_JOB],
+    "run-backup-job": [_JOB, _RUNNING],
+    "cancel-backup-job": [(lambda view: view.jobs, "add-backup-job"), _RUNNING],
+    "remove-backup-job": [_JOB],
+}
+# These actions succeed only as a part of a longer step.
+_STORIES = {
+    "restore-server": Step(losses.lose_server, True),
+    "restore-identity": Step(losses.lose_state),
+    "clear-lost-reservations": Step(losses.lose_reservations),
+    "cancel-backup-job": Step(disturbances.cancel_job, "nightly"),
+}
 
 
 class Chooser:
-    """Chooses steps that mostly make sense in the current state."""
+    """Chooses steps that make sense in the current state, after creating their preconditions."""
 
-    def __init__(self, random: Random, lab: Lab) -> None:
-        self._random, self._lab = random, lab
-        self._view: View
-        self._disk = ""  # the commands of a step prefer the same disk, so that they conflict
+    def __init__(self, random: Random, life: Simulation) -> None:
+        self._random, self._life = random, life
+        self._actions = sorted(life.lab.launcher.actions.keys() & EFFECTS.keys())
 
-    def step(self, view: View) -> Step:
-        random, self._view = self._random, view
-        self._disk = self._mostly([*view.disks], DISK_NAMES, 0.97)
-        if view.status is None and random.random() < 0.25:
-            return Step("start")
-        point = random.randint(1, random.choice((6, 12, 30)))
-        extent = (random.random(), random.choice((1, 8, 300, 1024, 2048)))
-        drive = random.choice(("data", "data", "vault"))
-        steps: list[tuple[float, Callable[[], Step]]] = [
-            (28, lambda: Step("run", (self._command(), random.random() < 0.5))),
-            (20, lambda: Step("run_pair", (self._command(), self._command(), point))),
-            (4, lambda: Step("interrupt", (self._command(), "SIGINT", point))),
-            (4, lambda: Step("interrupt", (self._command(), "SIGKILL", point))),
-            (4, lambda: Step("kill_server_during", (self._command(), (point + 1) // 2))),
-            (self._weight("delete-snapshot") / 2, lambda: self._cancellation(point)),
-            (16, lambda: Step("write", (self._disk, *extent))),
-            (3, lambda: Step("trim", (self._disk, *extent))),
-            (3, lambda: Step("reserve", (self._disk,))),
-            (2, lambda: Step("log_out")),
-            (5, lambda: Step("fill", (drive, random.choice((0, 0, 1, 3, 5, 8, 12, 16, 20))))),
-            (5, lambda: Step("make_room")),
-            (3, lambda: Step("restart", (random.choice(("SIGTERM", "SIGKILL")),))),
-            (2, lambda: Step("stop")),
-            (0.6, lambda: Step("lose_volume")),
-            (0.6, lambda: Step("lose_disk", (self._disk,))),
-            (0.6, lambda: Step("lose_state")),
-            (0.6, lambda: Step("lose_server", (random.random() < 0.5,))),
-        ]
-        return random.choices([make for _, make in steps], [weight for weight, _ in steps])[0]()
+    def tour(self, *, is_quick: bool) -> Steps:
+        """Make each action succeed, and cut the power after it."""
+        actions = [one for one in self._actions if one not in NEVER_SUCCEED]
+        actions = [one for one in actions if one in _WRITE_FILES or not is_quick]
+        for action in self._random.sample(actions, len(actions)):
+            for _ in range(4):
+                yield from self._prepare(action)
+                if self._random.random() < (0.6 if action in BULK else 0.1) and action != "rename":
+                    yield Step(events.start)
+                earlier = self._life.successes[action]
+                command = self._values(action, is_careful=True).command(action)
+                yield _STORIES.get(action) or Step(power.run_and_cut_power, command, False)
+                if self._life.successes[action] > earlier:
+                    break
+        yield Step(power.use_tools)
 
-    def _cancellation(self, point: int) -> Step:
-        return Step("cancel_deletion", (self._command("delete-snapshot"), (point + 1) // 2))
-
-    def _mostly(self, likely: Sequence[Any], others: Sequence[Any], share: float = 0.9) -> Any:
-        return self._random.choice(likely if likely and self._random.random() < share else others)
-
-    def _weight(self, action: str) -> float:
-        view = self._view
-        lacks = {
-            "restore": not self._snapshots(),
-            "delete-snapshot": not self._snapshots(),
-            "restore-disk": not view.backups,
-            "delete-backup": not view.backups,
-            "delete-image": not view.listing["detached"],
-            "rename": view.status is not None,
-        }.get(action, "job" in action and not action.startswith("add-") and not self._jobs(action))
-        return _WEIGHTS.get(action, 1) / (8 if lacks else 1)
-
-    def _jobs(self, action: str) -> list[str]:
-        # A backup job starts Python, which an unprivileged user may be unable to read.
-        is_impossible = self._lab.layout.user and action.startswith("run-")
-        return [*self._view.snapshot_jobs, *(() if is_impossible else self._view.jobs)]
-
-    def _command(self, action: str = "") -> Command:
-        random, actions = self._random, self._lab.launcher.actions
-        names = sorted(actions)
-        action = action or random.choices(names, [*map(self._weight, names)])[0]
-        fields = {}
-        for name, kind in actions[action].items():
-            share = _SHARES.get(name, 0.25)
-            if not kind["required"] and (random.random() > share or (action, name) in _OMITTED):
-                continue
-            if name in _VALUES:
-                value = _VALUES[name](self, action)
-            elif kind["choices"]:
-                value = True if True in kind["choices"] else random.choice(kind["choices"])
-            elif kind["required"]:
-                value = 1 if kind["is_number"] else "unknown"
+    def steps(self) -> Steps:
+        """Yield random steps without end."""
+        random, life = self._random, self._life
+        while True:
+            if life.view.status is None and random.random() < 0.3:
+                yield Step(events.start)
+            elif life.view.target(TARGET) is None:
+                yield Step(Simulation.run, Command("add-target", {"name": TARGET, "allow": ["*"]}))
+            elif len(life.view.disks) < 2 and random.random() < 0.5:
+                yield self._careful_step("create-disk")
+            elif random.random() < 0.62:
+                yield from self._command_steps()
             else:
+                yield self._event()
+
+    def _weighted_action(self) -> str:
+        return self._random.choices(self._actions, [_WEIGHTS.get(one, 1) for one in self._actions])[
+            0
+        ]
+
+    def _values(self, action: str, *, is_careful: bool = False) -> Values:
+        view, fits = self._life.view, _FITS.get(action, lambda *_: True)
+        values = Values(self._random, self._life.lab, view, "", is_careful)
+        disks = [one for one in view.disks if fits(view, one)]
+        values.disk = values.mostly(disks, DISK_NAMES, 0.97)
+        return values
+
+    def _careful_step(self, action: str) -> Step:
+        return Step(Simulation.run, self._values(action, is_careful=True).command(action))
+
+    def _prepare(self, action: str) -> Steps:
+        for is_met, remedy in _NEEDS.get(action, ()):
+            if is_met(self._life.view):
                 continue
-            fields[name] = [value] if kind["is_list"] and not isinstance(value, list) else value
-        return Command(action, fields, as_root=random.random() < 0.5)
+            if isinstance(remedy, str):
+                if remedy not in ("add-target", "remove-target"):  # each is the other's remedy
+                    yield from self._prepare(remedy)
+                remedy = self._careful_step(remedy)
+            yield remedy
 
-    def _snapshots(self) -> list[str]:
-        return [one["name"] for one in self._view.disks.get(self._disk, {}).get("snapshots", ())]
+    def _command_steps(self) -> Steps:
+        random, action = self._random, self._weighted_action()
+        is_prepared = random.random() < 0.9
+        if is_prepared:
+            yield from self._prepare(action)
+        if is_prepared and action in _STORIES and random.random() < 0.5:
+            yield _STORIES[action]
+            return
+        values = self._values(action)
+        command, previews = values.command(action), random.random() < 0.5
+        is_rivaled = command.disks and random.random() < 0.6
+        rival = values.command(random.choice(_RIVALS) if is_rivaled else self._weighted_action())
+        point = random.randint(1, random.choice((5, 10, 25)))
+        server_point, is_deletion = (point + 1) // 2, action == "delete-snapshot"
+        leave_kib = int(1024 * 2 ** random.uniform(-0.5, random.choice((2, 6))))
+        steps = [
+            (26, Step(Simulation.run, command, previews)),
+            (20, Step(disturbances.run_pair, command, rival, point)),
+            (20 * (action in BULK), Step(disturbances.run_squeezed, command, leave_kib, previews)),
+            (8, Step(power.run_and_cut_power, command, True)),
+            (4, Step(disturbances.interrupt, command, "SIGINT", point)),
+            (5, Step(disturbances.interrupt, command, "SIGKILL", point)),
+            (5, Step(disturbances.kill_server_during, command, server_point)),
+            (8 * is_deletion, Step(disturbances.cancel_deletion, command, server_point)),
+        ]
+        yield self._one_of(steps)
 
-    def _some_disk(self, action: str) -> str:
-        if action != "attach":
-            return self._mostly([self._disk], DISK_NAMES)
-        used = {disk["path"] for disk in self._view.disks.values()}
-        detached = [file.name for file in self._view.images if str(file) not in used]
-        return f"{DISKS}/{self._mostly(detached, ('logs.vhdx', 'copy.img', 'data.vhd'))}"
-
-    def _some_disks(self, action: str) -> list[str]:
-        return sorted({self._disk, self._mostly([self._disk], [*self._view.disks, "logs"], 0.7)})
-
-    def _name(self, action: str) -> str:
-        if "target" in action:
-            return self._mostly(["spare"], [TARGET])
-        if "job" in action:
-            new = {"add-backup-job": "nightly", "add-snapshot-job": "regular"}.get(action)
-            return new or self._mostly(self._jobs(action), ["unknown"])
-        if action == "delete-image":
-            self._disk = self._mostly(
-                [one["name"] for one in self._view.listing["detached"]], DISK_NAMES
-            )
-            return self._disk
-        return self._mostly([one for one in DISK_NAMES if one not in self._view.disks], DISK_NAMES)
-
-    def _snapshot(self, action: str) -> str:
-        unused = [name for name in SNAPSHOT_NAMES if name not in self._snapshots()]
-        return self._mostly(unused if action == "snapshot" else self._snapshots(), SNAPSHOT_NAMES)
-
-    def _folder(self, action: str) -> str:
-        root = self._lab.root
-        used = [os.path.relpath(path.parent, root) for path in self._view.backups]
-        destination = self._mostly(used, DESTINATIONS, 0.8)
-        is_single = action == "delete-backup" or (
-            action in ("restore-disk", "verify-backups") and self._random.random() < 0.5
+    def _event(self) -> Step:
+        random, disk = self._random, self._values("").disk
+        extent = (random.random(), random.choice((1, 8, 300, 700, 1200)))
+        drive = random.choice(("data", "data", "extra", "vault"))
+        parts = random.sample(losses.PARTS, random.choice((1, 2, 2, 3, 4)))
+        return self._one_of(
+            [
+                (20, Step(events.write, disk, *extent)),
+                (5, Step(events.trim, disk, *extent)),
+                (3, Step(events.reserve, disk)),
+                (2, Step(events.log_out)),
+                (3, Step(events.fill, drive, random.choice((0, 0, 1, 3, 8, 20, 70)))),
+                (6, Step(events.make_room)),
+                (3, Step(events.restart, random.choice(("SIGTERM", "SIGKILL")))),
+                (2, Step(events.stop)),
+                (1, Step(events.heed_alerts)),
+                (1, Step(events.damage_backup, random.randrange(1000))),
+                (0.3, Step(losses.lose_volume, random.randrange(1000))),
+                (0.6, Step(losses.lose_disk, disk)),
+                (2, Step(losses.lose_parts, parts, random.random() < 0.5)),
+            ]
         )
-        return f"{destination}/#{self._random.randrange(3)}" if is_single else destination
 
-    def _target(self, action: str) -> str:
-        if action in ("deny", "password"):  # hosts could no longer reach the disks
-            return "spare"
-        return self._mostly([TARGET], ["spare"])
-
-
-def _one_of(*values: object) -> Callable[[Chooser, str], object]:
-    return lambda chooser, action: chooser._random.choice(values)
-
-
-_VALUES: dict[str, Callable[[Chooser, str], object]] = {
-    "disk": Chooser._some_disk,
-    "disks": Chooser._some_disks,
-    "name": Chooser._name,
-    "confirm": lambda chooser, action: chooser._disk,
-    "snapshot": Chooser._snapshot,
-    "folder": Chooser._folder,
-    "target": Chooser._target,
-    "size": _one_of("4MiB", "6MiB", "8MiB", "12MiB"),
-    "keep": _one_of(1, 2, 3),
-    # No job becomes due during a simulation.
-    "time": lambda *_: time.strftime("%H:%M", time.localtime(time.time() + 3 * 3600)),
-    "every": _one_of(6, 12),
-    "description": _one_of("first", "second"),
-    "initiator": _one_of(OWNER, RIVAL),
-    "initiators": _one_of("*", OWNER),
-    "allow": _one_of("*"),
-    "address": _one_of("127.0.0.2"),  # the hosts connect to another one
-}
-# How often an optional field is given, if not in a quarter of the commands.
-_SHARES = {
-    "target": 0.97, "confirm": 0.95, "force": 0.75, "allow": 0.9, "keep": 0.6, "time": 1,
-    "format": 0.6, "no_target": 0.05, "deny_all": 0.05, "full": 0.1, "connected": 0.5,
-}  # fmt: skip
+    def _one_of(self, steps: Sequence[tuple[float, Step]]) -> Step:
+        return self._random.choices([step for _, step in steps], [weight for weight, _ in steps])[0]

@@ -6,20 +6,19 @@ import sys
 
 import pytest
 
+from pyiscsi_target.admin.actions.all import ACTIONS
 from tests.lifecycle.drives import TOOLS
+from tests.lifecycle.effects import EFFECTS
 from tests.support.servers.server import ROOT
 from tests.support.system.process import tool
 
 
-@pytest.mark.exhaustive(after=4)
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize("seed", [5, 6, 32, 240, 11, 13, 14])
-def test_a_lab_survives_its_whole_life(seed):
+def simulate(arguments: str) -> None:
     if sys.platform != "linux" or os.geteuid() or not os.path.exists("/dev/loop-control"):
         pytest.skip("needs root and loop devices")
     directories = dict.fromkeys(os.path.dirname(tool(name)) for name in TOOLS)
     done = subprocess.run(
-        [sys.executable, "-m", "tests.lifecycle", str(seed), "--steps=30", "--shorten=0"],
+        [sys.executable, "-m", "tests.lifecycle", *arguments.split(), "--shorten=0"],
         cwd=ROOT,
         env={**os.environ, "PATH": os.pathsep.join([os.environ["PATH"], *directories])},
         capture_output=True,
@@ -27,3 +26,20 @@ def test_a_lab_survives_its_whole_life(seed):
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_simulation_checks_the_effect_of_every_action():
+    assert {action.model_fields["action"].default for action in ACTIONS} == EFFECTS.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+def test_an_aged_lab_survives_power_cuts_and_random_steps():
+    simulate("32 33 --quick --steps=20")  # one process, so that the lab is aged only once
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("seeds", ["0 10 20 30", "11 21", "42", "54 55 56"])
+def test_a_lab_survives_its_whole_life(seeds):
+    simulate(seeds)

@@ -1,0 +1,155 @@
+"""Steps that are not commands: what hosts, other programs and the machine do."""
+
+import os
+from pathlib import Path
+
+from pyiscsi_target.backup.reading import open_backup_image
+from pyiscsi_target.client import ClientError
+from tests.lifecycle.commands import Command
+from tests.lifecycle.content import BLOCK_BYTES, block_count, content_of, encode
+from tests.lifecycle.drives import MIB
+from tests.lifecycle.lab import DESTINATIONS
+from tests.lifecycle.processes import Violation, require
+from tests.lifecycle.simulation import Simulation
+
+# These repeat what has failed, so they work only once the cause is gone.
+_RETRIES = ("backup ", "schedule run ", "notify ")
+
+
+def _extent(life: Simulation, disk: str, position: float, length: int) -> tuple[int, int]:
+    """Return a range of blocks. Most are in the first 4 MiB, so that disks can shrink."""
+    blocks = block_count(life.view.served[disk]["size_bytes"])
+    length = min(length, blocks)
+    return round(position**2 * (blocks - length)), length
+
+
+async def write(life: Simulation, name: str, position: float, length: int) -> None:
+    if disk := await life.workload.disk(life.view, name):
+        start, length = _extent(life, name, position, length)
+        life.log(f'# a host writes {length} blocks at {start} of disk "{name}"')
+        await life.workload.write(disk, start, length)
+        disk.image.history = set(disk.image.possible)
+
+
+async def trim(life: Simulation, name: str, position: float, length: int) -> None:
+    if disk := await life.workload.disk(life.view, name):
+        start, length = _extent(life, name, position, length)
+        life.log(f'# a host trims {length} blocks at {start} of disk "{name}"')
+        await life.workload.trim(disk, start, length)
+        disk.image.history = set(disk.image.possible)
+
+
+async def reserve(life: Simulation, name: str) -> None:
+    if disk := await life.workload.disk(life.view, name):
+        life.log(f'# a host reserves disk "{name}"')
+        try:
+            await disk.unit.reserve()
+        except ClientError as error:
+            raise Violation("hosts can reserve", error) from error
+        disk.image.is_reserved = disk.image.may_have_keys = True
+
+
+async def log_out(life: Simulation) -> None:
+    life.log("# the hosts log out")
+    await life.hosts.disconnect()
+
+
+async def knock(life: Simulation) -> None:
+    life.log("# an unknown host tries to log in")
+    await life.hosts.check_access(life.view)
+
+
+async def fill(life: Simulation, drive: str, leave_mib: int) -> None:
+    life.log(f"# another program fills {drive}/ until {leave_mib} MiB are free")
+    life.lab.drives[drive].fill(leave_mib * MIB)
+
+
+async def make_room(life: Simulation) -> None:
+    life.make_room()
+
+
+async def start(life: Simulation) -> None:
+    if life.lab.server is None:
+        await life.start_server()
+        await life.check()
+
+
+async def stop(life: Simulation) -> None:
+    await life.stop_server()
+    await life.check()
+
+
+async def restart(life: Simulation, signal: str) -> None:
+    def served() -> dict[str, object]:
+        disks = life.view.served.items()
+        return {
+            name: (one["size_bytes"], one["reservations"]["type"])
+            for name, one in disks
+            if one["ready"]
+        }
+
+    await life.check()
+    before = served()
+    await life.stop_server(signal)
+    for image in life.model.images.values():
+        image.checked = None
+    await start(life)
+    require(before.items() <= served().items(), "a restart changes nothing", (before, served()))
+
+
+async def swap_vault(life: Simulation) -> None:
+    """Exchange the backup drive for a second one, and back up to that."""
+    life.log("# the drive at vault/ is swapped")
+    life.make_room()
+    drive = life.lab.drives["vault"]
+    other, removed = (drive.medium.with_suffix(suffix) for suffix in (".other", ".removed"))
+    drive.unmount()
+    drive.medium.rename(removed)
+    if other.exists():
+        other.rename(drive.medium)
+        drive.mount()
+    else:
+        drive.format()
+    removed.rename(other)
+    life.model.backups.swap(drive.path)
+    life.view = await life.lab.view()
+    await life.run(Command("backup", {"folder": DESTINATIONS[0]}))
+
+
+async def damage_backup(life: Simulation, choice: int) -> None:
+    """Let the medium corrupt one block of a backup, and find it with `backups verify`."""
+    if not (copies := sorted((path, name) for path, name, _ in life.model.backups)):
+        return
+    path, name = copies[choice % len(copies)]
+    file, content = life.view.backups[path].images[name].path, life.model.backups.copies[path][name]
+    life.make_room()
+    # The newest block is the most likely one to be in this file, rather than in its parent.
+    if not _corrupt(file, max(content.content, default=0)):
+        return
+    life.log(f"# {file} is damaged")
+    for other, disk, copy in life.model.backups:
+        found = await content_of(open_backup_image(life.view.backups[other].images[disk]))
+        copy.is_damaged |= found != copy.content
+    await life.verify(path.parent)
+
+
+def _corrupt(file: Path, block: int) -> bool:
+    """Change one byte of a block, but not the file's time. Returns whether the file has it."""
+    status, offset = file.stat(), file.read_bytes().find(encode((block,))) if block else -1
+    if offset >= 0:
+        with open(file, "r+b") as opened:
+            os.pwrite(opened.fileno(), b"\xff", offset + BLOCK_BYTES // 2)
+        os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
+    return offset >= 0
+
+
+async def heed_alerts(life: Simulation) -> None:
+    """Run the commands that the alerts suggest."""
+    life.make_room()
+    tried = {None}
+    await life.check()
+    while commands := sorted({one["command"] for one in life.view.alerts} - tried):
+        tried.add(commands[0])
+        line = commands[0].removeprefix("pyiscsi-target ")
+        if line != commands[0] and not line.startswith(_RETRIES):
+            await life.run_suggested(line)
