@@ -112,6 +112,7 @@ def _filled(path: Path, replaced: Locks | None) -> Iterator[Path]:
             replace_file(temporary, path, replaced)
         else:
             _link(temporary, path)
+            files.discard(temporary)  # before the sync, or a power cut would bring it back
         sync_directory(path.parent)
     except OSError as error:
         raise open_error(error, str(path)) from error
