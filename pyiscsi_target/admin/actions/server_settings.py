@@ -63,7 +63,7 @@ class ChangeServer(Action):
     discovery_mutual_user: Annotated[
         Text | None,
         Field(description="Mutual CHAP user name.  [default: the current name, or `target`]"),
-        FormField("Mutual CHAP user name", advanced=True),
+        FormField("Mutual CHAP user", advanced=True),
     ] = None
     discovery_mutual_secret: Annotated[
         SecretStr | None,

@@ -99,7 +99,7 @@ class ChangeTarget(Action):
     mutual_user: Annotated[
         Text | None,
         Field(description="Mutual CHAP user name.  [default: the current name, or `target`]"),
-        FormField("Mutual CHAP user name", advanced=True),
+        FormField("Mutual CHAP user", advanced=True),
     ] = None
     mutual_secret: Annotated[
         SecretStr | None,

@@ -155,7 +155,7 @@ export function filled(text, subject) {
 export function valuesOf(element, fields) {
   const data = new FormData(element);
   const settings = fields.filter(({ setting }) => setting);
-  return Object.fromEntries(fields.flatMap(({ name, multiple, type, sendsEmpty, flagIfEmpty, checkBoxes, unless, setting, entryOf }) => {
+  return Object.fromEntries(fields.flatMap(({ name, multiple, type, sendsEmpty, flagIfEmpty, checkBoxes, unless, setting, entryOf, class: style }) => {
     if (entryOf) return [[entryOf, fields.filter((one) => one.entryOf === entryOf).map((one) => data.get(one.name)).filter(Boolean)]];
     if (setting) return name === settings[0].name ? Object.entries(changedSettings(data, settings)) : [];
     if (checkBoxes) return [[name, data.get(unless) ? [] : data.getAll(name)]];
