@@ -20,6 +20,7 @@ from ..storage.schemes import image_path
 from ..storage.vhdx.format import DISK_BYTES_MAX
 from ..util.files import remove
 from ..util.permissions import give_to_owner, make_private_directory
+from ..util.remedy import Remedy
 from ..version import find_version
 from .checksums import checksum_file
 from .destination import Backup, Image, images_by_disk, new_backup, seal
@@ -164,12 +165,13 @@ class Job:
         if (then.host, then.config) == (gethostname(), str(self.config_file.absolute())):
             return
         if not {*last.seeds.values()} & {*served.seeds.values()}:
+            remedy = Remedy("Restore identity", "restore-identity", config=str(self.config_file))
             raise StorageError(
                 StorageFault.INVALID,
                 f"{self.destination}: has backups of another server (config {then.config} on"
                 f" {then.host}); use another directory, or if this is that server and it has lost"
-                " its state, set backup_folder and run `pyiscsi-target backups restore-identity`",
-            )
+                f" its state, set backup_folder and run: {remedy}",
+            ).with_remedy(remedy)
 
 
 def _verified_s(image: Image) -> float:

@@ -7,7 +7,7 @@ Only its own child, which hides everything that has changed, may read such a sna
 import os
 from pathlib import Path
 
-from ..util import shell
+from ..util.remedy import Remedy
 from .base import StorageError, StorageFault
 
 
@@ -28,12 +28,12 @@ def require_not_partly_deleted(path: Path, child: Path | None) -> None:
     image = snapshot.with_name(stem + snapshot.suffix)
     if child is not None and _belongs_to(child.resolve(), image):
         return
-    command = shell.join(["pyiscsi-target", "disk", "delete-snapshot", name, str(image)])
+    remedy = Remedy("Delete snapshot", "delete-snapshot", {"snapshot": name, "disk": str(image)})
     message = (
         f"{path}: cannot be used, because this snapshot is partly deleted and may mix two points"
-        f" in time; use another snapshot, and to finish the deletion, run: {command}"
+        f" in time; use another snapshot, and to finish the deletion, run: {remedy}"
     )
-    raise StorageError(StorageFault.INVALID, message)
+    raise StorageError(StorageFault.INVALID, message).with_remedy(remedy)
 
 
 def _belongs_to(child: Path, image: Path) -> bool:

@@ -25,6 +25,7 @@ COMMANDS: Mapping[str, str] = {
     "change-target": "target change CONFIG {name}",
     "clear-lost-reservations": "reservations CONFIG --clear-lost {disk}",
     "clear-lost-writes": "reservations CONFIG --clear-lost {initiator}",
+    "delete-snapshot": "disk delete-snapshot {snapshot} {disk}",  # an image needs no config
     "dismiss": "initiator dismiss CONFIG {initiator}",
     "enable-target": "target enable CONFIG {name}",
     "forget-destination": "backups forget CONFIG {folder}",

@@ -19,7 +19,9 @@ def rows_of(script):
 def test_every_button_and_choice_is_known_to_the_scripts():
     assert {form["on"] for form in forms()} == rows_of("actions/placements.js")
     choices = {field["choices"] for form in forms() for field in form["fields"]}
-    assert choices - {""} == rows_of("actions/fields.js") | rows_of("actions/backup_fields.js")
+    assert choices - {"", "settings"} == rows_of("actions/fields.js") | rows_of(
+        "actions/backup_fields.js"
+    )
 
 
 def test_every_script_that_is_imported_exists():

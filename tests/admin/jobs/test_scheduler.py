@@ -262,7 +262,7 @@ async def test_failure_raises_one_alert_that_survives_a_restart_until_a_run_succ
     server.report("a", error="the drive is full")
     unrelated, alert = server.alerts()
     assert "it is offline" in unrelated.text
-    assert alert.command == "pyiscsi-target schedule run config.toml a"
+    assert str(alert.command) == "pyiscsi-target schedule run config.toml a"
     server.report("elsewhere", forget=True)
     server.report("a", error=None)  # a backup by hand does not show that the job works
     assert server.alerts() == [alert]
@@ -278,7 +278,7 @@ async def test_alert_of_a_destination_suggests_its_job(server):
     server.report("a", damage="a checksum differs")
     (alert,) = server.alerts()
     assert "a checksum differs" in alert.text
-    assert alert.command == "pyiscsi-target schedule run config.toml a"
+    assert str(alert.command) == "pyiscsi-target schedule run config.toml a"
 
 
 async def test_failure_stored_with_the_schedule_by_an_older_version_is_kept(server):
