@@ -267,8 +267,8 @@ def _writable(child: Path, mark: Path | None) -> Iterator[None]:
     """
     status = child.stat()
     mode, time_ns = stat.S_IMODE(status.st_mode), status.st_mtime_ns
-    if mark is not None:
-        with open(mark, "r+b", buffering=0, opener=files.open_file) as file:
+    if mark is not None:  # a full drive must not prevent the deletion
+        with suppress(OSError), open(mark, "r+b", buffering=0, opener=files.open_file) as file:
             with suppress(ValueError):
                 match json.loads(file.read()):
                     case [child.name, int() as earlier_mode, int() as earlier_ns]:
@@ -282,7 +282,8 @@ def _writable(child: Path, mark: Path | None) -> Iterator[None]:
     finally:
         _set_mode_and_time(child, mode, time_ns)
         if mark is not None:
-            os.truncate(mark, 0)
+            with suppress(OSError):
+                os.truncate(mark, 0)
 
 
 def _set_mode_and_time(path: Path, mode: int, time_ns: int) -> None:

@@ -21,7 +21,7 @@ from ....storage.file.new_file import remove_leftovers
 from ....storage.formats import ImageFormat, format_of
 from ....storage.images.convert import copy_disk, open_writer
 from ....storage.images.inspect import data_bytes_at_most
-from ....storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
+from ....storage.images.snapshots import existing_snapshot, snapshot_size
 from ....storage.open import open_image, require_creatable
 from ....storage.schemes import image_path, is_volatile
 from ....storage.space import SpacePlan
@@ -136,8 +136,6 @@ class CloneDisk(Action):
         if self.snapshot is not None:
             file = images_with_snapshots(config, context.file, [source])[source]
             snapshot = existing_snapshot(file, self.snapshot)
-            if any(one.path == snapshot and not one.is_intact for one in list_snapshots(file)):
-                raise ControlError(f"{snapshot}: cannot be cloned, because it is partly deleted")
             return snapshot, data_bytes_at_most(snapshot, snapshot_size(file, snapshot))
         if (status := current_status(config)) is not None:
             require_support(config.server.state_dir, "forget_changes")  # as `point_in_time_of` does
