@@ -39,7 +39,7 @@ LONG_RUN_MINUTES = 10
 
 # The last digit of a seed selects its kind. Seeds that differ only there share an aged lab.
 FAMILY = 10
-CYCLE, NEW_LAB, TOUR = 0, 1, 2
+CYCLE, NEW_LAB, TOUR, SURVEY = 0, 1, 2, 3
 
 
 @dataclass
@@ -87,6 +87,8 @@ class Runner:
             yield Step(repeat, [*CYCLES][family % len(CYCLES)])
         elif kind == TOUR:
             yield from chooser.tour(is_quick=self.options.quick)
+        elif kind == SURVEY:
+            yield from chooser.survey()
         else:
             if random.random() < 0.3:  # only a little more than the reserve
                 yield Step(events.fill, "data", random.randint(60, 80))

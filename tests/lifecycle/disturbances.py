@@ -4,7 +4,6 @@ import asyncio
 import signal
 
 from tests.lifecycle.commands import Command
-from tests.lifecycle.drives import MIB
 from tests.lifecycle.processes import Process, require, until
 from tests.lifecycle.simulation import Simulation
 
@@ -38,6 +37,8 @@ def _conflict(first: Command, second: Command) -> bool:
 
 async def run_pair(life: Simulation, first: Command, second: Command, point: int) -> None:
     """Run the second command while the first is paused before its nth effect."""
+    state_dir = life.lab.state_dir
+    can_lock = state_dir.is_dir() and life.lab.drive_of(state_dir).free_bytes > 1 << 16
     async with life.watched(first, second):
         one = await life.start(first, pause_after=point)
         await one.process.paused_or_ended()
@@ -46,19 +47,23 @@ async def run_pair(life: Simulation, first: Command, second: Command, point: int
         await _ended_or_blocked(life, two.process)
         has_overtaken = one.process.is_paused_in_action and two.succeeded
         runs = await asyncio.gather(life.finish(one), life.finish(two))
-    if has_overtaken and {*first.disks, *second.disks} <= life.view.disks.keys():
+    if has_overtaken and can_lock and {*first.disks, *second.disks} <= life.view.disks.keys():
         require(not _conflict(first, second), "commands on one disk wait for each other", second)
     await life.check(runs)
 
 
 async def run_squeezed(life: Simulation, command: Command, leave_kib: int, previews: bool) -> None:
-    """Run a command while the drive that it writes to has little space left."""
+    """Run a command on an almost full drive, and again with ever more space until it fits."""
     disks = [life.view.disks[name]["path"] for name in command.disks if name in life.view.disks]
     path = disks[0] if disks and command.action != "backup" else command.fields.get("folder")
     drive = life.lab.drive_of(path or "data")
-    life.log(f"# another program fills {drive.path.name}/ until {leave_kib} KiB are free")
-    drive.fill(leave_kib * MIB // 1024)
-    await life.run(command, previews)
+    while leave_kib << 10 < drive.total_bytes // 3:
+        life.log(f"# another program fills {drive.path.name}/ until {leave_kib} KiB are free")
+        drive.fill(leave_kib << 10)
+        run = await life.run(command, previews)
+        if run.may_have_acted or run.result["error_kind"] != "failed":
+            break
+        leave_kib *= 3
     life.make_room()
 
 

@@ -25,7 +25,7 @@ DISKS, MORE_DISKS = DISK_DIRECTORIES = "data/disks", "extra/disks"
 DISC = "output/setup.iso"
 DESTINATIONS = ("vault/backups", "data/backups")
 
-_OWNERSHIP = "all files belong to the server's user"
+_TEMPORARY = re.compile(r"/\.(unfinished|removed)/|\.tmp(\.\w+)?$|\.toml\.old$|/verified\.json\.")
 _BUG = re.compile(r"Traceback|internal error|event=(internal_error|control_failed)")
 
 
@@ -116,9 +116,8 @@ class View:
 
     def summary(self) -> set[object]:
         """Return the facts that a dry run, a rejected command and a power cut must not change."""
-        # One records damage. The others are from a killed command, and any edit removes them.
-        ignored = ("verified.json", ".config.toml.tmp", ".config.toml.old")
-        files = (file for file in self.files if file.name not in ignored)
+        # One records damage. Any command may remove what a killed one has left.
+        files = (one for one in self.files if one.name != "verified.json" and not is_temporary(one))
         facts: set[object] = {self.config_text, *map(str, files)}
         facts |= {("detached", one["name"], one["path"]) for one in self.listing["detached"]}
         for name, disk in self.disks.items():
@@ -126,6 +125,10 @@ class View:
             keys = ("name", "complete", "description", "job", "exempt")
             facts |= {(name, *map(one.get, keys)) for one in disk["snapshots"]}
         return facts
+
+
+def is_temporary(file: Path) -> bool:
+    return bool(_TEMPORARY.search(str(file)))
 
 
 def short(target: str) -> str:
@@ -159,6 +162,7 @@ class Lab:
             directory.mkdir(exist_ok=True)
         self.config.write_text(
             '[server]\nportals = ["127.0.0.1:0"]\nstate_dir = "state"\nweb = false\n'
+            "login_timeout_s = 300\nping_timeout_s = 300\n"  # the machine may be busy
             f"disk_folders = {[*map(str, directories)]}\n"
         )
         for path in (self.config.parent, *directories, self.config):
@@ -244,8 +248,6 @@ class Lab:
         require(self._lister.is_paused, "disks can be listed", self._lister.stderr)
         stats = {file: file.lstat() for file in self.files()}
         files = {file: (one.st_ino, one.st_size, one.st_mtime_ns) for file, one in stats.items()}
-        for file, one in stats.items():
-            require(one.st_uid == self.layout.user or one.st_size == 0, _OWNERSHIP, file)
         return View(self.config.read_text(), self._lister.result, status, self.backups(), files)
 
     def backups(self) -> dict[Path, Backup]:

@@ -100,24 +100,35 @@ def command_line(request):
 def parse(words):
     """Return the action and the fields that a command line stands for, or None."""
     for name, action in BY_NAME.items():
-        prefix, fields = action.command.split(), {}
-        if words[: len(prefix)] != prefix:
-            continue
-        table = {one: (option_of(one, info), describe(info)) for one, info in fields_of(action)}
-        options = {option: one for one, (option, _) in table.items()}
-        positional = [one for one, (option, _) in table.items() if option is None]
-        rest = iter(one for one in words[len(prefix) :] if not one.endswith(("--config", ".toml")))
-        with contextlib.suppress(LookupError, StopIteration, ValueError):
-            for word in rest:
-                is_option = word.startswith("--")
-                field = options[word] if is_option else positional[0]
-                kind = table[field][1]
-                value = (True in kind["choices"] or next(rest)) if is_option else word
-                fields[field] = [*fields.get(field, ()), value] if kind["is_list"] else value
-                positional = positional[not (is_option or kind["is_list"]) :]
-            action.model_validate(fields)
-            return name, fields
+        prefix = action.command.split()
+        if words[: len(prefix)] == prefix:
+            with contextlib.suppress(LookupError, StopIteration, ValueError):
+                fields = parse_fields(action, without_config(words[len(prefix) :]))
+                again = command_line({"action": name, "fields": fields, "config": "a.toml"})[0]
+                if sorted(without_config(again)) == sorted(without_config(words)):
+                    return name, fields
     return None
+
+
+def without_config(words):
+    return [word for word in words if not word.endswith(("--config", ".toml"))]
+
+
+def parse_fields(action, words):
+    kinds = {name: describe(field) for name, field in fields_of(action)}
+    options = {option_of(name, field): name for name, field in fields_of(action)}
+    positional, fields = [name for name in kinds if kinds[name]["required"]], {}
+    for word in (rest := iter(words)):
+        if word in options:
+            name = options[word]
+            value = True in kinds[name]["choices"] or next(rest)
+        elif word.startswith("--"):  # it only selects the action, like --purge
+            continue
+        else:
+            name, value = positional[0], word
+            positional = positional if kinds[name]["is_list"] else positional[1:]
+        fields[name] = [*fields.get(name, ()), value] if kinds[name]["is_list"] else value
+    return fields
 
 
 def shared_numbers(path):

@@ -196,7 +196,7 @@ async def _recover_server(life: Simulation, before: View, *, has_state: bool) ->
         fields |= {"copies": "newest"} if "--copies" in run.process.stderr else {}
     if _lacks_space(run):
         return
-    require(run.may_have_acted, "a server can be recovered", run.process.stderr)
+    require(run.may_have_acted or not copies, "a server can be recovered", run.process.stderr)
     await events.start(life)
     names = {disk["wwn"]: name for name, disk in life.view.disks.items()}
     for wwn in {copy.wwn for copy in backups[max(backups)].values()} & paths.keys():

@@ -36,9 +36,10 @@ async def watched(
         (error,) = await asyncio.gather(writer, return_exceptions=True)
     require(not error, "maintenance does not make I/O fail", error)
     if {command.action for command in commands} <= BULK:
-        for drive, lowest_bytes in lab.lowest_free_bytes().items():
+        lowest = lab.lowest_free_bytes()
+        for drive in {lab.drive_of(disk["path"]) for disk in view.disks.values()}:
             hosts_bytes = sum(disk.first_write_bytes for disk in disks if disk.drive == drive)
-            _check_space(drive, commands, free[drive] - hosts_bytes, lowest_bytes + hosts_bytes)
+            _check_space(drive, commands, free[drive] - hosts_bytes, lowest[drive] + hosts_bytes)
 
 
 async def _disks_to_use(workload: Workload, view: View, commands: Sequence[Command]) -> list[Disk]:

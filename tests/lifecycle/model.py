@@ -195,6 +195,8 @@ class Model:
             is_new = not image.exists or any(run.action in _REPLACE_FILES for run in runs)
             image.is_foreign |= is_new and any(run.process.is_disturbed for run in runs)
             image.exists = path in after.files
+            if any(run.process.is_disturbed for run in deletions):  # its parents may be gone
+                image.checked = _marks(path, after)
 
     def _created_by(self, run: Run, before: View, runs: Sequence[Run]) -> set[Content]:
         """Return what a new image may contain, unless it comes from an earlier backup."""

@@ -14,7 +14,7 @@ from tests.lifecycle.commands import Command, Run
 from tests.lifecycle.drives import MIB
 from tests.lifecycle.effects import check_effects, size_in_bytes
 from tests.lifecycle.hosts import Hosts
-from tests.lifecycle.lab import Lab, View
+from tests.lifecycle.lab import Lab, View, is_temporary
 from tests.lifecycle.maintenance import BULK, RESTORES, watched
 from tests.lifecycle.model import Model
 from tests.lifecycle.previews import check_preview
@@ -46,11 +46,27 @@ class Simulation:
             runs = [*runs, *await self._recover(runs)]
         await self.model.update(self.hosts, before, runs, self.view)
         require(not (problems := self._problems()), "every disk is served as configured", problems)
+        if not any(run.process.is_disturbed for run in runs):
+            self._check_new_files(before)
         check_effects(before, runs, self.view)
         if before.targets != self.view.targets:
             await self.hosts.check_access(self.view)
         for destination in {path.parent for path in changed_backups(before, self.view)}:
             await self.verify(destination)
+
+    def _check_new_files(self, before: View) -> None:
+        for file in self.view.files.keys() - before.files.keys():
+            require(not is_temporary(file), "commands remove their temporary files", file)
+            status = file.lstat()
+            require(
+                status.st_uid == self.lab.layout.user, "files belong to the server's user", file
+            )
+            is_private = not status.st_mode & 0o077
+            require(
+                is_private or not status.st_size or file.suffix == ".json",
+                "data and secrets are private",
+                file,
+            )
 
     async def verify(self, destination: Path) -> None:
         """Check that `backups verify` reports exactly the backups that were damaged."""

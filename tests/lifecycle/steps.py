@@ -50,6 +50,10 @@ _WEIGHTS = {
 }  # fmt: skip
 # What is chosen next to a command on the same disk, so that they conflict.
 _RIVALS = ("snapshot", "restore", "delete-snapshot", "clone", "grow", "restore-disk", "detach")
+_SURVEYED = (
+    *("snapshot", "restore", "delete-snapshot", "delete-snapshot", "clone", "grow"),
+    *("backup", "restore-disk", "delete-backup"),
+)
 
 # The disks to which an action applies, if not to all.
 _FITS: dict[str, Callable[[View, str], object]] = {
@@ -162,6 +166,21 @@ class Chooser:
                     break
         yield Step(power.use_tools)
 
+    def survey(self) -> Steps:
+        """Run each action that moves data on a full drive, and next to a rival on its disk."""
+        random = self._random
+        for action in random.sample(_SURVEYED, len(_SURVEYED)):
+            yield from self._prepare(action)
+            values = self._values(action, is_careful=True)
+            yield Step(events.write, values.disk, random.random(), 500)
+            if action in BULK:
+                command, leave_kib = values.command(action), random.randint(300, 900)
+                yield Step(disturbances.run_squeezed, command, leave_kib, False)
+            if action in _RIVALS:
+                values = self._values(action, is_careful=True)
+                pair = values.command(action), values.command(random.choice(("grow", "snapshot")))
+                yield Step(disturbances.run_pair, *pair, random.randint(2, 4))
+
     def steps(self) -> Steps:
         """Yield random steps without end."""
         random, life = self._random, self._life
@@ -216,11 +235,11 @@ class Chooser:
         rival = values.command(random.choice(_RIVALS) if is_rivaled else self._weighted_action())
         point = random.randint(1, random.choice((5, 10, 25)))
         server_point, is_deletion = (point + 1) // 2, action == "delete-snapshot"
-        leave_kib = int(1024 * 2 ** random.uniform(-0.5, random.choice((2, 6))))
+        leave_kib = int(300 * 3 ** random.uniform(0, random.choice((1, 4))))
         steps = [
             (26, Step(Simulation.run, command, previews)),
             (20, Step(disturbances.run_pair, command, rival, point)),
-            (20 * (action in BULK), Step(disturbances.run_squeezed, command, leave_kib, previews)),
+            (12 * (action in BULK), Step(disturbances.run_squeezed, command, leave_kib, previews)),
             (8, Step(power.run_and_cut_power, command, True)),
             (4, Step(disturbances.interrupt, command, "SIGINT", point)),
             (5, Step(disturbances.interrupt, command, "SIGKILL", point)),
