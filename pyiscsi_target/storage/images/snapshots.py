@@ -280,7 +280,7 @@ def _link(source: Path, target: Path, image: Path) -> None:
             f"{image}: VHD and VHDX snapshots need hard links, which this file system lacks;"
             " move the image to another file system, or convert it to a raw file"
         )
-        raise StorageError(StorageFault.INVALID, message) from error
+        raise StorageError(StorageFault.INVALID, message) from None  # EPERM is not about access
 
 
 def _replace_with_child(
