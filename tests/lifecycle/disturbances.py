@@ -64,6 +64,9 @@ async def run_squeezed(life: Simulation, command: Command, leave_kib: int, previ
         if run.may_have_acted or run.result["error_kind"] != "failed":
             break
         leave_kib *= 3
+    else:
+        life.make_room()
+        await life.run(command, previews)
     life.make_room()
 
 

@@ -56,6 +56,8 @@ class Simulation:
 
     def _check_new_files(self, before: View) -> None:
         for file in self.view.files.keys() - before.files.keys():
+            if file.name == ".config.toml.old":  # a power cut may bring it back until the next edit
+                continue
             require(not is_temporary(file), "commands remove their temporary files", file)
             status = file.lstat()
             require(
