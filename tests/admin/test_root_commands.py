@@ -1,7 +1,12 @@
 """Commands that root runs for a server that runs as an ordinary user."""
 
+import asyncio
+import json
 import os
+import shlex
+import shutil
 import signal
+import subprocess
 import tempfile
 from pathlib import Path
 
@@ -9,6 +14,7 @@ import pytest
 
 from tests.lifecycle.lab import NOBODY
 from tests.lifecycle.processes import launching, until
+from tests.support.storage.backups import Lab
 
 pytestmark = [
     pytest.mark.slow,
@@ -92,5 +98,38 @@ async def test_everything_that_root_creates_is_usable_by_the_server(is_running):
                 await succeeds("backups restore config.toml backups copy")
                 await stop(await start_server())
                 await succeeds("backup config.toml backups", NOBODY)
+            finally:
+                await launcher.kill_all()
+
+
+async def test_backups_of_another_user_are_reported_until_they_are_handed_over():
+    async def output_of(command, user=NOBODY):
+        process = await launcher.start(command.split(), lab, user=user)
+        await process.wait()
+        return process.stdout + process.stderr
+
+    with tempfile.TemporaryDirectory() as name:
+        lab = Path(name)
+        (lab / "output").mkdir()
+        server_table = CONFIG.partition("[disks]")[0]
+        (lab / "config.toml").write_text(f'{server_table}backup_folder = "backups"\n')
+        (lab / "old").mkdir()
+        await asyncio.to_thread(lambda: Lab(lab / "old").back_up())
+        (lab / "old/backups").rename(lab / "backups")
+        shutil.rmtree(lab / "old")
+        async with launching(Path(__file__).parents[2]) as launcher:
+            try:
+                for path in (lab, lab / "config.toml"):
+                    os.chown(path, NOBODY, NOBODY)
+                server = await launcher.start(["serve", "config.toml"], lab, user=NOBODY)
+                await until(lambda: "backup_denied" in server.stderr, "alert")
+                restore = "backups restore-server config.toml backups"
+                assert "Permission denied" in await output_of(restore)
+                status = json.loads(await output_of("status config.toml --json"))
+                (alert,) = status["problems"]
+                assert (alert["kind"], "chown -R" in alert["command"]) == ("backup_denied", True)
+                await asyncio.to_thread(subprocess.check_call, shlex.split(alert["command"])[1:])
+                assert "was restored from" in await output_of(restore)
+                await until(lambda: server.stderr.count("backup_denied") > 1, "end of the alert")
             finally:
                 await launcher.kill_all()

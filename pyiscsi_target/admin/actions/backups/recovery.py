@@ -145,7 +145,7 @@ class Additions:
             if parent := next((it for it in parents_of(path) if it.parent != path.parent), None):
                 keys["differencing_of"] = relative_path(parent, self.context.file)
             modified = f", last modified {local_time(kept.modified_s)}" if kept.modified_s else ""
-            self.sources[name] = f"its existing image {path}{modified}"
+            self.sources[name] = f"its existing image{modified}"
         else:
             staged = self._staged[disk]
             entry, image_format = staged.copy.entry, staged.image.format
@@ -160,8 +160,8 @@ class Additions:
                 entry.size_bytes, entry.records * BLOCK_BYTES if is_sparse else 1 << 63
             )
             self.sources[name] = (
-                f"the backup of {local_time(staged.copy.manifest.time_s)}, as {path} with up to"
-                f" {format_size(most_bytes)} of data"
+                f"the backup of {local_time(staged.copy.manifest.time_s)}, which needs up to"
+                f" {format_size(most_bytes)}"
             )
         # The data of a raw disk may look like an image.
         is_evident = image_format is format_of(path) and image_format is not ImageFormat.RAW

@@ -171,7 +171,9 @@ def _add_server(new: Additions, state: SurvivingState) -> Outcome:
         text = f"These settings of the old server are left out: {', '.join(sorted(left_out))}"
         context.inform(logging.WARNING, text)
     lines = [f"Restored the disks and targets with the config of {plan.backup.path}."]
-    lines += [f'Disk "{name}" has the data of {text}.' for name, text in new.sources.items()]
+    for name, one in sources.items():
+        how = f"was restored from {one['backup']} to" if one["backup"] else "keeps its image"
+        lines.append(f'Disk "{name}" {how} {one["path"]}.')
     restored = {disk: name for disk, name in names.items() if name in sources}
     jobs = [*old_jobs(plan.backup, new.edit.config, restored)]
     had_notifications = not {"notifications", "server.on_problem"}.isdisjoint(left_out)

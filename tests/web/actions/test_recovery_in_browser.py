@@ -1,0 +1,80 @@
+"""Recovery from a partial loss in Chromium, on a real server."""
+
+import asyncio
+import shutil
+from contextlib import asynccontextmanager
+
+import pytest
+from playwright.async_api import expect
+
+from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.config.load import load_config
+from tests.support.frontends.browser import accessibility_violations, confirm, open_page, press
+from tests.support.storage.backups import run
+from tests.support.storage.losses import Loss
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+@asynccontextmanager
+async def new_server(lab, browser):
+    with lab.serving() as server:
+        url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            yield page
+
+
+def lose(lab, *disks):
+    lab.lose(*disks, web="127.0.0.1:0", backup_folder=str(lab.destination))
+
+
+async def test_surviving_images_are_kept_after_a_new_target_is_removed(tmp_path, browser):
+    lab = await asyncio.to_thread(Loss, tmp_path)
+    lab.change("a")
+    lose(lab)
+    async with new_server(lab, browser) as page:
+        await asyncio.to_thread(run, "target", "add", lab.config, "hasty")
+        await expect(page.locator(".caution")).to_contain_text('remove target "hasty"')
+        await press(page, "Remove target")
+        await confirm(page)
+        await press(page, "Close")
+        await expect(page.locator(".caution")).to_be_hidden()
+        await press(page, "Restore this server")
+        dialog = page.get_by_role("dialog")
+        await expect(dialog).to_contain_text("its existing image")
+        await confirm(page)
+        await press(page, "Close")
+        await expect(page.locator(".setup")).to_contain_text("The last backup was made")
+    assert (lab.paths(), await asyncio.to_thread(lab.data)) == (lab.images, lab.disks)
+
+
+@pytest.mark.exhaustive
+async def test_doubts_are_settled_in_the_form_and_old_jobs_outlast_a_backup(tmp_path, browser):
+    def prepare():
+        lab = Loss(tmp_path)
+        with open(lab.config, "a", encoding="utf-8") as file:
+            file.write('\n[snapshot_jobs.hourly]\ndisks = ["a"]\nkeep = 2\n')
+        lab.config.write_text(
+            lab.config.read_text().replace("[server]", '[server]\non_problem = ["/bin/true"]')
+        )
+        lab.back_up()
+        shutil.copy(lab.images["a"], tmp_path / "copy").rename(lab.images["a"])
+        lose(lab, "b")
+        return lab
+
+    lab = await asyncio.to_thread(prepare)
+    async with new_server(lab, browser) as page:
+        await press(page, "Restore this server")
+        dialog = page.get_by_role("dialog")
+        await expect(dialog.get_by_role("alert")).to_contain_text("may be an old copy")
+        assert not await accessibility_violations(page)
+        await dialog.get_by_label('Data of disk "a"').select_option(label="Existing image")
+        await dialog.get_by_label('Directory of disk "b"').select_option(f"b={lab.drives['a']}")
+        await confirm(page, {})
+        await press(page, "Close")
+        assert lab.paths() == {"a": lab.images["a"], "b": lab.drives["a"] / "b.img"}
+        await asyncio.to_thread(lab.back_up)
+        await page.reload()
+        await expect(page.get_by_text("The old server sent notifications")).to_be_visible()
+        await expect(page.get_by_role("button", name="Resume")).to_be_visible()
+        assert not load_config(lab.config).jobs
