@@ -21,10 +21,11 @@ async def test_drive_is_attached_and_its_disc_is_ejected_and_changed(tmp_path, b
             await go_to(page, "Disks")
             await press(page, "Attach image")
             await dialog.get_by_label("Serve as").select_option("true")
-            await confirm(page, {"Image file": "first.iso"})
+            # The paths match no suggestion, whose popup could cover the button.
+            await confirm(page, {"Image file": "./first.iso"})
             await press(dialog, "Close")
             await go_to(page, "Disks", "dvd")
-            for disc, shown in (("", "No disc"), ("second.iso", str(tmp_path / "second.iso"))):
+            for disc, shown in (("", "No disc"), ("./second.iso", str(tmp_path / "second.iso"))):
                 await press(page, "Change disc")
                 await confirm(page, {"ISO file": disc})
                 await press(dialog, "Close")
