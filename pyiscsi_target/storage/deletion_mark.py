@@ -31,7 +31,8 @@ def require_not_partly_deleted(path: Path, child: Path | None) -> None:
     remedy = Remedy("Delete snapshot", "delete-snapshot", {"snapshot": name, "disk": str(image)})
     message = (
         f"{path}: cannot be used, because this snapshot is partly deleted and may mix two points"
-        f" in time; use another snapshot, and to finish the deletion, run: {remedy}"
+        " in time; use another snapshot, and to finish the deletion (with the disk's name instead"
+        f" of its file if it is served), run: {remedy}"
     )
     raise StorageError(StorageFault.INVALID, message).with_remedy(remedy)
 

@@ -31,6 +31,7 @@ from ...storage.images.snapshot_deletion import Deletion, in_thread
 from ...storage.images.snapshots import supports_differencing
 from ...storage.kept_layers import KeptLayers
 from ...storage.space import Reserves
+from ...util.memory import trim_heap
 from ...util.threads import run_in_thread, shielded
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
@@ -61,6 +62,7 @@ def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Ha
         if not request.dry_run:
             names = ", ".join(response["disks"])
             log_event(_log, logging.INFO, event, snapshot=request.snapshot, disks=names)
+            await run_in_thread(trim_heap)  # the tables of the images that were closed
         return response
 
     async def relabel(request: ChangeSnapshotRequest) -> Json:
