@@ -274,9 +274,9 @@ async def _encoded(feed: Feed) -> AsyncIterator[bytes]:
 async def _refused(request: Request, error: Any) -> Response:
     """Respond with 400 if the server rejected the request, or 503 if it is unavailable."""
     asks_for_all = request.method == "GET" and not request.query_params
-    refused = not asks_for_all and not isinstance(error, NotRunning)
-    status = HTTPStatus.BAD_REQUEST if refused else HTTPStatus.SERVICE_UNAVAILABLE
-    return JSONResponse({"detail": str(error)}, status)
+    if asks_for_all or isinstance(error, NotRunning):
+        return JSONResponse({"detail": str(error)}, HTTPStatus.SERVICE_UNAVAILABLE)
+    return await refused_action(request, error)
 
 
 async def _unusable_name(request: Request, error: Any) -> Response:

@@ -314,4 +314,4 @@ def test_faults_must_be_allowed(tmp_path):
     with serving(WITH_PAGE, tmp_path) as server:
         page = Page(server, tmp_path)
         answer = page.json("/api/faults", "POST", {"stall": True}, page.token(), status=400)
-    assert answer == {"detail": "fault injection is disabled; start the server with --allow-faults"}
+    assert answer["detail"] == "fault injection is disabled; start the server with --allow-faults"

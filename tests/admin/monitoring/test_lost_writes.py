@@ -9,6 +9,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 import pytest
 from click.testing import CliRunner
 
+from pyiscsi_target.admin.actions.all import action_of
+from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.monitoring import lost_writes
 from pyiscsi_target.admin.monitoring.lost_writes import DOCUMENT, REPORTED_S
 from pyiscsi_target.cli import main
@@ -62,6 +64,10 @@ async def test_host_that_reconnects_after_a_power_failure_raises_an_alert(start)
     async with start("third") as live:  # after a clean shutdown
         await connect(live)
         (problem,) = await problems(live)
+        (remedy,) = problem["actions"]
+        action = action_of({"action": remedy["action"], **remedy["arguments"]})
+        context = ActionContext(live.app._file, dry_run=True, from_web_ui=True)
+        assert (await asyncio.to_thread(action.run, context)).changes
         assert "Cleared the lost-writes alert" in await run(problem)
         assert await problems(live) == []
         live.app.status.measure(0)

@@ -149,7 +149,7 @@ def _require_empty(config: Config, file: Path) -> None:
         ]
         raise UsageError(
             f"{file}: already has {listed(parts)}, but a server can be restored only into an empty"
-            " config; remove them first, or restore single disks with `backups restore`"
+            " config; remove them first, or restore single disks instead"
         ).of_kind(ErrorKind.EXISTS)
 
 
