@@ -27,6 +27,11 @@ from ..verification import Inform, Progress, record
 from .recovery import Content
 
 
+def usual_format(image: Image, original_format: bool) -> ImageFormat:
+    """Return the format that a copy is restored in, if it fits."""
+    return ImageFormat[image.entry.original_format.upper() if original_format else "RAW"]
+
+
 def new_images(
     images: Sequence[Image],
     file_system: FileSystem,
@@ -42,8 +47,7 @@ def new_images(
     # Without sparse files, each raw image takes space from the next.
     taken_bytes = space.reserves.get(file_system.device, 0)
     for image in images:
-        entry = image.entry
-        image_format = ImageFormat[entry.original_format.upper() if original_format else "RAW"]
+        entry, image_format = image.entry, usual_format(image, original_format)
         kind = ImageKind.FIXED if entry.fixed else ImageKind.DYNAMIC
         if image_format is ImageFormat.RAW:
             if file_system.fits_raw(entry.size_bytes, taken_bytes):

@@ -63,11 +63,6 @@ def candidates_in(source: Path, disks: Sequence[str], inform: Inform) -> list[Ca
     return candidates
 
 
-def most_complete(candidates: Sequence[Candidate]) -> Candidate:
-    """Return the first candidate of those with the fewest gaps and images with known damage."""
-    return min(candidates, key=lambda it: len(it.gaps) + sum(not one.is_good for one in it.images))
-
-
 def _readable(source: Path, inform: Inform) -> list[Backup]:
     backups = backups_in(source)
     if not backups:

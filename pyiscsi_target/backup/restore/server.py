@@ -44,7 +44,7 @@ from ..output_file import FileSystem
 from ..pruning import StillNeeded, require_unlocked
 from ..verification import Inform, Progress
 from .config import write_config
-from .extraction import extracted, new_images, require_space
+from .extraction import extracted, new_images, require_space, usual_format
 from .recovery import Content, Inspector
 from .selection import Candidate, candidates_in
 from .survivors import FormerImage
@@ -157,7 +157,6 @@ class _ImageRestore:
         self._inform, self._progress = inform, progress
         self._inspector = Inspector(inform, progress)
         self._space = space
-        self._formats: dict[str, ImageFormat] = {}
 
     def best_of(self, candidates: Sequence[Candidate]) -> Restored:
         """Restore the first candidate that is intact, or else as much as possible of the best."""
@@ -208,20 +207,6 @@ class _ImageRestore:
         }
         return Restored(chosen, disks, problems, newer)
 
-    def _prepare(self, candidate: Candidate, inform: Inform) -> dict[str, NewImage]:
-        """Choose the formats and check the space. Returns the image to create for each disk."""
-        images = candidate.backup.images
-        self._formats = {name: self._usual_format(image) for name, image in images.items()}
-        original = self._options.original_format
-        new = new_images(
-            candidate.images, self._file_system, self._space, inform, original_format=original
-        )
-        wanted = {image.disk: one for image, one in zip(candidate.images, new, strict=True)}
-        copies = [(one, wanted[one.disk]) for one in candidate.images if self._is_wanted(one)]
-        require_space(self._space, copies)
-        self._formats |= {name: one.format for name, one in wanted.items()}
-        return wanted
-
     def _write(self, candidate: Candidate, *, strict: bool) -> bool:
         """Restore a candidate. With `strict`, returns False at the first damaged disk."""
         options, backup = self._options, candidate.backup
@@ -232,8 +217,13 @@ class _ImageRestore:
         def note(level: int, text: str) -> None:
             messages.append((level, text))
 
-        wanted = self._prepare(candidate, note)
-        config = _write_small_files(self._new, options, backup, self._formats, note)
+        images, original = candidate.images, options.original_format
+        new = new_images(images, self._file_system, self._space, note, original_format=original)
+        wanted = {image.disk: one for image, one in zip(images, new, strict=True)}
+        require_space(self._space, [(it, wanted[it.disk]) for it in images if self._is_wanted(it)])
+        formats = {name: usual_format(one, original) for name, one in backup.images.items()}
+        formats |= {name: one.format for name, one in wanted.items()}
+        config = _write_small_files(self._new, options, backup, formats, note)
         disks = config.disks
         for text in _cautions(backup, config, options):
             note(logging.WARNING, text)
@@ -271,10 +261,6 @@ class _ImageRestore:
         if not self._is_wanted(image):
             remove(path)
         return content
-
-    def _usual_format(self, image: Image) -> ImageFormat:
-        name = image.entry.original_format if self._options.original_format else "raw"
-        return ImageFormat[name.upper()]
 
 
 # The target directory

@@ -97,11 +97,6 @@ class Survivor:
     origin: Origin
     doubt: str | None = None  # completes a sentence that begins with the path
 
-    @classmethod
-    def in_ceph(cls, path: Path) -> "Survivor":
-        """Return a Ceph image that the user has named. Its state is in its pool."""
-        return cls(path, ImageFormat.RAW, Origin())
-
     @property
     def modified_s(self) -> float | None:
         return None if self.origin.modified_ns is None else self.origin.modified_ns / 1e9

@@ -54,6 +54,7 @@ async def test_backups_are_scheduled_cancelled_verified_and_deleted(lab, browser
             await act(page, "Cancel run")
         await expect(page.locator("tbody .badge")).to_have_text("Failed")
         await act(page, "Back up now", {})
+        await expect(page.locator("dd .badge")).to_have_text("Failed")  # until the job succeeds
         await act(page, "Verify")
         await expect(page.locator("tbody .badge").last).to_have_text("Verified")
         await act(page, "Delete")

@@ -285,6 +285,9 @@ class Recovery:
                     leftovers = filter(Path.is_file, self._temporary(directory).rglob("*"))
                     reserves[device] -= sum(space_used(one, one.stat()) for one in leftovers)
             space = SpacePlan(first, "the restored disks", reserves)
+            if len(disks) > 1:
+                how = context.wording(cli="with --directory DISK=DIR", web="in disk_folders")
+                space.advice = f"free some space, or choose another directory for a disk {how}"
             file_system = FileSystem.probe(nearest_existing(first))
             images = [*new_images(copies, file_system, space, context.inform, original_format=True)]
             require_space(space, [*zip(copies, images, strict=True)])

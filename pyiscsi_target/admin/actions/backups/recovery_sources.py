@@ -13,6 +13,7 @@ from functools import cached_property
 from pathlib import Path
 
 from ....backup.destination import Backup, Image, backups_in, is_backup, missing_mount
+from ....backup.manifest import Origin
 from ....backup.restore.recovery import Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.selection import Candidate, candidates_in, copies_of
@@ -22,6 +23,7 @@ from ....config.model import Config
 from ....disks.detached import is_announced, recorded_images
 from ....disks.restore_marker import has_marker
 from ....storage.file.file_mark import file_mark
+from ....storage.images.orphans import parents_of
 from ....storage.schemes import is_in_ceph
 from ....storage.text_file import IMAGE_SUFFIXES
 from ....util.errors import ErrorKind, ExpectedError, UsageError
@@ -31,6 +33,17 @@ from ..disks.new_disk import DEFAULT_DIRECTORY, directories_for_new_images
 from .recovery import Plan, choose_copy, local_time, old_directory
 
 IMAGE, BACKUP = "image", "backup"  # the values of `--use`, besides a path
+
+
+class Undecided(UsageError):
+    """The user must choose between sources. Each argument is a line of the message."""
+
+    @property
+    def lines(self) -> Sequence[str]:
+        return ["Nothing was restored, because a decision is needed.", *self.args]
+
+    def __str__(self) -> str:
+        return " ".join(self.lines)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +79,7 @@ class Sources:
         self._searched = [*dict.fromkeys(one.resolve() for one in searched)]
         self._copies = self._copies_for(self._newest, self._saved, self.backups)
         self._former = {disk: self._former_image(disk) for disk in self._copies}
+        self._owned_marks = {mark for one in self._former.values() for mark in one.marks}
         for disk in {*choices.use, *choices.directories} - self._copies.keys():
             known = listed(sorted(self._copies))
             raise UsageError(f'{self._newest.path}: has no disk "{disk}", only: {known}')
@@ -113,9 +127,7 @@ class Sources:
         if self._choices.copies is None and len({it.backup for it in newest.copies.values()}) > 1:
             questions = [*questions, self._which_copies(newest, inspector)]
         if questions:
-            raise UsageError(
-                "\n".join(("nothing was restored, because it needs a decision:", *questions))
-            )
+            raise Undecided(*questions)
         return newest
 
     def _plan(
@@ -210,7 +222,7 @@ class Sources:
 
     def _other_images(self, plan: Plan) -> Iterator[str]:
         own = {path for disk, one in self._former.items() for path in self._files(disk, one)}
-        own |= {one.path for one in plan.kept.values()}
+        own |= {it for one in plan.kept.values() for it in (one.path, *parents_of(one.path))}
         others = (one for one in self._marks.keys() - own if one.suffix.lower() in IMAGE_SUFFIXES)
         if names := sorted(map(str, others)):
             yield (
@@ -234,10 +246,6 @@ class Sources:
             for key in () if is_announced(path, self._state_dir) else (path.name, mark):
                 index.setdefault(key, []).append(path)
         return index
-
-    @cached_property
-    def _owned_marks(self) -> set[str]:
-        return {mark for one in self._former.values() for mark in one.marks}
 
     def _files(self, disk: str, former: FormerImage) -> list[Path]:
         """Return everything that may be the image of a disk, whether or not it is permitted."""
@@ -306,7 +314,7 @@ class Sources:
 
     def _examine(self, disk: str, former: FormerImage, path: Path) -> Survivor:
         if is_in_ceph(str(path)):
-            return Survivor.in_ceph(path)
+            return Survivor(path, former.format, Origin())  # its state is in its pool
         if not os.path.exists(path):
             raise UsageError(f"{path}: no such file").of_kind(ErrorKind.NOT_FOUND)
         context, folders = self._context, (*self._searched, *self._config.server.parent_folders)
