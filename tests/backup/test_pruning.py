@@ -98,6 +98,19 @@ def test_a_damaged_child_is_not_merged_into_its_good_parent(lab):
     assert lab.restored(source=lab.backups()[-1]) == lab.disks
 
 
+@pytest.mark.slow
+def test_a_dry_run_lists_a_backup_whose_damaged_child_expires_too(lab):
+    for night in range(2):
+        change(lab, night)
+        lab.back_up("--format", "vhdx")
+    parent, child = lab.backups()
+    damage(child / "config.disks" / "a.vhdx", lab.disks["a"][MIB:][:32])
+    run("backups", "verify", lab.destination, status=1)
+    assert "will be kept" not in lab.back_up("--keep", 1, "--full", "--dry-run")
+    lab.back_up("--keep", 1, "--full")
+    assert not {parent, child} & {*lab.backups()}
+
+
 @pytest.mark.exhaustive(after=1)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("step", ["seal", "adopt", "flush", "write_now", "remove_tree"])

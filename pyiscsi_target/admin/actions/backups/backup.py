@@ -267,12 +267,14 @@ class BackUp(Action):
         disks = ", ".join(f'"{name}"' for name in plan.disks)
         content = Fact(disks, f"It will contain {describe_disks(plan.disks)}")
         changes = [change("added", f"a {job.format} backup in {job.destination}", [content])]
+        gone = interrupted_removals(job.destination) if job.earlier else []
         for old in expired(job.earlier, self.keep, plan.seeds.values()) if self.keep else ():
             try:
-                plan.pruner.plan(old.path, gone=interrupted_removals(job.destination))
+                plan.pruner.plan(old.path, gone=gone)
             except StillNeeded as why:
                 context.explain(f"{old.path} will be kept, because {why}.")
             else:
+                gone.append(old.path)
                 changes.append(change("removed", f"backup {old.path}"))
         if not self.full:
             job.choose_bases(plan.seeds)
