@@ -31,6 +31,7 @@ _OMITTED = {
     # `_attachment` chooses the others. These would tell the server to misread an image.
     "attach": ("format", "ignore_children", "create", "kind", "size", "cdrom"),
     "change-target": ("mutual_chap", "initiator"),  # they need a second secret, or an entry
+    "add-target": ("microsoft_iqn",),  # the model finds targets by the end of their IQNs
     "change-settings": ("discovery_mutual_chap",),
     "add-notification": _NOT_FOR_WEBHOOK,
     "change-notification": _NOT_FOR_WEBHOOK,
