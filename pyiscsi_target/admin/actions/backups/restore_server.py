@@ -219,7 +219,9 @@ def _add_disks(
         source: Json
         if (copy := plan.copies.get(disk)) is not None:
             path, time_s = new.add_disk(disk, name, table), copy.manifest.time_s
-            reservations = state.reservations(seed) or state_document(backup, document_name(disk))
+            reservations = state.reservations(seed)
+            if reservations is None and copy.backup.path.name <= backup.path.name:  # not newer
+                reservations = state_document(backup, document_name(disk))
             new.set_state(disk, name, {"reservations": reservations, "ports": ports})
             source = {"kind": BACKUP, "backup": str(copy.backup.path), "time": iso_time(time_s)}
         elif (kept := plan.kept.get(disk)) is not None:
