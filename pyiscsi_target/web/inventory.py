@@ -27,6 +27,7 @@ from ..admin.control.names import OperatingSystem, rescan_command
 from ..admin.jobs.backup_report import BackupReport, backup_report
 from ..util.threads import run_in_thread
 from .actions.previews import read_timeout
+from .drives import DriveInfo, list_drives
 from .feed import Feed
 
 T = TypeVar("T")
@@ -70,7 +71,7 @@ class SettingList(TypedDict):
 def inventory_routes(feed: Feed, context: ActionContext) -> APIRouter:
     """Return the read-only routes that require a config file."""
     router = APIRouter()
-    images, backup_folders, directories, config_file = (_Reader() for _ in range(4))
+    images, backup_folders, directories, config_file, usage = (_Reader() for _ in range(5))
     edits = cache(lambda: PendingEditsCheck(context.file, _state_dir(context)))
 
     @router.get("/api/inventory")
@@ -99,6 +100,13 @@ def inventory_routes(feed: Feed, context: ActionContext) -> APIRouter:
     async def backups() -> BackupList:
         """List the backup directories, with their backups and the result of the last run."""
         return await backup_folders.read(partial(_list_backups, context))
+
+    @router.get("/api/drives")
+    async def drives() -> dict[str, list[DriveInfo]]:
+        """List the `drives` that have images or backups, and what occupies them."""
+        config = partial(running_config, context.file)
+        found = await usage.read(lambda: list_drives(config(_state_dir(context)), context.file))
+        return {"drives": found}
 
     return router
 

@@ -7,7 +7,7 @@ import threading
 
 from pyiscsi_target.web import inventory
 from pyiscsi_target.web.actions import previews
-from pyiscsi_target.web.actions.forms import forms
+from pyiscsi_target.web.actions.forms import MAY_AFFECT_SESSIONS, forms
 from pyiscsi_target.web.app import STATIC
 from tests.support.frontends.web_api import TOKEN, serving_web_api
 
@@ -24,6 +24,10 @@ def test_every_button_and_choice_is_known_to_the_scripts():
     )
 
 
+def test_every_action_that_may_affect_sessions_has_a_form():
+    assert {one["action"] for one in forms() if one["may_affect_sessions"]} == MAY_AFFECT_SESSIONS
+
+
 def test_every_script_that_is_imported_exists():
     for script in STATIC.rglob("*.js"):
         for name in re.findall(r'^import .*"(.+)";$', script.read_text("utf-8"), re.MULTILINE):
@@ -33,7 +37,7 @@ def test_every_script_that_is_imported_exists():
 async def test_inventory_needs_the_read_token_and_has_no_secrets(tmp_path):
     async with serving_web_api(tmp_path) as page:
         secret = (await page.do(await page.preview("password")))["password"]["secret"]
-        for path in ("/api/events", "/api/backups", "/api/inventory"):
+        for path in ("/api/events", "/api/backups", "/api/drives", "/api/inventory"):
             assert (await page.ask(path, client="192.0.2.7", authorization=""))[0] == 401
             status, body = await page.ask(path, client="192.0.2.7", authorization=f"Bearer {TOKEN}")
             assert status == 200

@@ -1,11 +1,20 @@
-"""The totals on the Overview page of the web UI."""
+"""The Overview page of the web UI: its totals, pictures and checklist."""
 
 import pytest
 from playwright.async_api import expect
 
+from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.client import Portal
 from pyiscsi_target.config.iscsi_names import PLACEHOLDERS
-from tests.support.frontends.browser import open_page
-from tests.web.test_page import NODE, Node, served
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    confirm,
+    go_to,
+    open_page,
+    press,
+)
+from tests.support.servers.server import Setup, serving
+from tests.web.test_page import NODE, TYPE, Node, served
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -18,8 +27,85 @@ async def test_unused_placeholder_nodes_are_not_counted(tmp_path, browser):
         await node.join()
         async with open_page(browser, url) as page:
             # The placeholders come from the inventory, so wait until it has been loaded.
-            await expect(page.get_by_role("region", name="Initiators")).to_contain_text("node1.lab")
+            await go_to(page, "Initiators")
+            await expect(page.get_by_role("table")).to_contain_text("node1.lab")
+            await go_to(page, "Overview")
+            await expect(page.locator(".host")).to_have_count(2)
             await expect(page.get_by_role("link", name="Initiators connected")).to_contain_text(
                 "1 of 2"
             )
         await node.session.close()
+
+
+async def test_pictures_follow_a_failover_and_give_way_to_tables(tmp_path, browser):
+    disks = {"data": {"path": "data.vhdx", "size": "60 TiB"}}
+    portals = ["127.0.0.1:0", "127.0.0.2:0"]
+    with serving(Setup(disks, server={"web": "127.0.0.1:0"}, portals=portals), tmp_path) as server:
+        first, spare, second = Node(server, "a", 1), Node(server, "a", 2), Node(server, "b", 3)
+        spare.session.portal = Portal("127.0.0.2", int(server.portals[1].rpartition(":")[2]))
+        for node in (first, spare, second):
+            await node.join()
+        await first.reservations.reserve(first.key, TYPE)
+        await first.write()
+        async with open_page(browser, f"http://{server.web()}/") as page:
+            picture = page.get_by_role("region", name="Ownership")
+            text, disk = picture.get_by_role("status"), picture.locator(".shelf li")
+            await expect(text).to_have_text("a owns data.")
+            await expect(page.get_by_role("region", name="Capacity")).to_contain_text("outgrow")
+            spare.session.drop()
+            await expect(text).to_have_text("a owns data, but has lost 1 path.")
+            await expect(picture.locator(".paths li.lost")).to_have_text("Lost path from 127.0.0.1")
+            first.session.drop()
+            await expect(text).to_have_text("a owns data, but is disconnected.")
+            await expect(disk).to_contain_text("No writes for")
+            await second.reservations.preempt(second.key, first.key, TYPE)
+            await second.write()
+            await expect(text).to_have_text("a is disconnected. b owns data.")
+            await expect(disk).to_contain_text("Failed over in")
+            await expect(picture.locator(".right .wires .holder")).to_have_count(1)
+            await expect(picture.locator(".left .wires .lost")).to_have_count(1)
+            for theme, width in (("dark", 1280), ("light", 390)):
+                await page.emulate_media(color_scheme=theme)
+                await page.set_viewport_size({"width": width, "height": 800})
+                await expect(picture.locator(".side")).to_have_count(1 if width == 390 else 2)
+                assert await accessibility_violations(page) == []
+                assert await page.evaluate("document.documentElement.scrollWidth") == width
+
+            more = [Node(server, f"c{key}", key) for key in range(4, 8)]
+            for node in more:
+                await node.join()
+            await expect(page.get_by_role("region", name="Initiators")).to_contain_text("c7")
+            await expect(picture).to_have_count(0)
+        for node in (second, *more):
+            await node.session.close()
+
+
+async def test_checklist_is_reached_by_the_skip_link_and_adds_a_notification(tmp_path, browser):
+    with serving(Setup({}, server={"web": "127.0.0.1:0"}), tmp_path) as server:
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            step = page.locator(".setup > li", has_text="Set up notifications")
+            await expect(step).not_to_have_class("done")
+            await page.keyboard.press("Tab")
+            await expect(page.get_by_role("link", name="Skip to main content")).to_be_in_viewport()
+            for key in ("Enter", "Tab"):
+                await page.keyboard.press(key)
+            await expect(page.get_by_role("button", name="Hide")).to_be_focused()
+
+            dialog = page.get_by_role("dialog")
+            await press(step, "Add notification")
+            await dialog.get_by_label("Service").select_option("webhook")
+            await dialog.get_by_label("Name").fill("admins")
+            await dialog.get_by_label("URL").fill(f"http://{server.web()}/unused")
+            await press(dialog, "Continue")
+            await expect(dialog.locator(".changes")).to_contain_text("admins")
+            await expect(dialog).not_to_contain_text("No sessions will be affected")
+            await confirm(page)
+            await press(dialog, "Close")
+            await expect(step).to_have_class("done")
+            await expect(step).to_contain_text('Alerts are sent to "admins".')
+            await expect(step.get_by_role("button")).to_have_count(0)
+
+            await go_to(page, "Targets", "disks")
+            await press(page, "Disable")
+            await expect(dialog).to_contain_text("No sessions will be affected")

@@ -156,6 +156,16 @@ class ConnectionReport(TypedDict):
 
 
 @_described
+class LostPathReport(TypedDict):
+    """A path from an initiator's IP `address` to a `portal`, and the `time` when it was lost."""
+
+    initiator: str
+    address: str
+    portal: str
+    time: str
+
+
+@_described
 class SessionReport(Activity):
     """A session of an initiator on a target."""
 
@@ -400,6 +410,8 @@ class StatusReport(TypedDict):
     """the shortest unique form of each initiator's and target's name"""
     missing: list[str]
     """initiators that are named in the config or registered on a disk, but not connected"""
+    lost_paths: list[LostPathReport]
+    """paths whose connection ended without a logout in the last 24 hours, and is still down"""
     failovers: list[FailoverReport]
     """the last 20 of all disks, newest last"""
     last_backup: str | None

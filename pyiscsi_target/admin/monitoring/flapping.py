@@ -23,7 +23,7 @@ SILENCE_S = 4.0  # an initiator that reconnects deliberately is silent for less 
 PROOF_BYTES = 1 << 20  # acknowledging this much proves that large packets arrive
 HOSTS_KEPT = 256
 
-_IPXE_ISID = bytes.fromhex("40002723")  # its IANA enterprise number
+IPXE_ISID = bytes.fromhex("40002723")  # its IANA enterprise number
 _HEADERS_LENGTH = {4: 28, 6: 48}  # of IP and ICMP
 
 
@@ -109,7 +109,7 @@ class FlappingPaths:
 
     def closed(self, session: Session, connection: Connection, reason: CloseReason | str) -> None:
         """Record a session that ended without a logout."""
-        if session.login_result.isid.startswith(_IPXE_ISID):
+        if session.login_result.isid.startswith(IPXE_ISID):
             return  # it abandons its connection at every boot; `_compare` detects a wrong MTU
         traffic = self._traffic.get(connection)
         is_replaced = (  # the initiator reconnected before the server noticed the failure

@@ -35,6 +35,7 @@ from ..control.schema import (
     DiskReport,
     FailoverReport,
     GatewayReport,
+    LostPathReport,
     LunReport,
     SessionReport,
     SnapshotJobReport,
@@ -45,6 +46,7 @@ from ..handlers.faults import ActiveFaults
 from ..handlers.snapshots import unknown_disk
 from .host_problems import HostProblems
 from .logged_problems import LoggedProblems
+from .lost_paths import LostPaths
 from .problem import summary
 from .problem_log import ProblemLog
 from .problems import Problems
@@ -96,6 +98,7 @@ class ServerStatus:
         self._logged = LoggedProblems()
         problems.add(lambda _: self._logged.find())
         self._problem_log = ProblemLog()
+        self._paths = LostPaths()
         self._aliases: dict[str, str] = {}  # including those of disconnected initiators
         self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start
         self._last_event = (
@@ -126,6 +129,7 @@ class ServerStatus:
         self._rates.sample(now_s)
         sessions = [*self._sessions()]
         self._learn_aliases(sessions)
+        self._lost_paths(sessions)
         self._initiators.update(sessions, now_s)
         events = self._events.later_than(self._last_event)
         if events:
@@ -146,6 +150,12 @@ class ServerStatus:
                 self._aliases[login_result.initiator_name] = alias
                 if len(self._aliases) > ALIASES_KEPT:
                     del self._aliases[next(iter(self._aliases))]
+
+    def _lost_paths(self, sessions: Iterable[Session]) -> list[LostPathReport]:
+        owns = self._events.validations.owns  # the validator drops its connections on purpose
+        return self._paths.update(
+            one for one in sessions if not owns(one.login_result.initiator_port_name)
+        )
 
     def _counters(self) -> Mapping[Hashable, Counters]:
         counted: dict[Hashable, Counters] = {
@@ -218,6 +228,7 @@ class ServerStatus:
             "aliases": self._aliases,
             "short_names": {},
             "missing": self._missing(connected),
+            "lost_paths": self._lost_paths(sessions),
             "failovers": self._failovers(),
             "last_backup": self._last_backup(),
             "backup_jobs": self._backup_jobs(),

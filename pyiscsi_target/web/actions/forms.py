@@ -9,11 +9,23 @@ from ...admin.actions.action import Action, FormField, annotation_of, fields_of
 from ...admin.actions.all import ACTIONS
 from ...admin.control import Json
 
+# The actions that can affect a session. Only their previews mention it if they affect none.
+MAY_AFFECT_SESSIONS = {
+    *("change-disc", "change-disk", "detach", "grow", "map", "unmap", "snapshot", "restore"),
+    *("restore-disk", "restore-identity", "accept-device", "free", "deny", "change-target"),
+    *("disable-target", "remove-target", "disable-portal", "change-settings", "reload"),
+}
+
 
 def forms() -> list[Json]:
     """Return the `Button` and the form `fields` of each action that has a button."""
     return [
-        {"action": one.model_fields["action"].default, **asdict(one.button), "fields": _fields(one)}
+        {
+            "action": (name := one.model_fields["action"].default),
+            **asdict(one.button),
+            "may_affect_sessions": name in MAY_AFFECT_SESSIONS,
+            "fields": _fields(one),
+        }
         for one in ACTIONS
         if one.button is not None
     ]

@@ -105,7 +105,9 @@ function health(now) {
 }
 
 function drawHeader(tone, state) {
+  const skip = (event) => { event.preventDefault(); main.focus(); }; // the fragment selects the view
   return [
+    h("a.skip", { href: "#", onclick: skip }, "Skip to main content"),
     h("a.brand", { href: href("overview") }, h("span.logo"), "pyiscsi-target"),
     h("p.server", status && [h("b", status.server.name), h("span", `Version ${status.server.version}`)]),
     h("a", { class: `health ${tone}`, href: href("overview") }, h("span.state", { role: "status" }, state)),

@@ -283,7 +283,7 @@ const STEPS = {
       heading(`${title}?`),
       drawError(error),
       firstFew("ul.changes", changes.map(drawChange)),
-      changes.every(({ sessions }) => !sessions.length) && h("p.soft", "No sessions will be affected."),
+      form.may_affect_sessions && changes.every(({ sessions }) => !sessions.length) && h("p.soft", "No sessions will be affected."),
       firstFew("div.notes", warnings.map((text) => h("p", withCode(sentence(text))))),
       firstFew("div.complaint", harmful.map((text) => h("p", shorten(sentence(text))))),
       (harmful.length > 0 || isForced) && h("label.check", { key: "force" },

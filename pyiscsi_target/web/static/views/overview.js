@@ -1,4 +1,4 @@
-// The Overview: alerts, key figures, reservation owners, activity and failovers.
+// The Overview: alerts, key figures, ownership, capacity, activity and failovers.
 
 import { h } from "../dom.js";
 import { age, bytes, count, number } from "../format.js";
@@ -7,10 +7,12 @@ import { iopsOf, sum, throughputOf } from "../model.js";
 import { shorten } from "../names.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { drawDemo, drawDemoTitle } from "../parts/demo.js";
+import { drawDrives } from "../parts/drives.js";
 import { drawFailovers } from "../parts/failovers.js";
 import { drawFaults } from "../parts/faults.js";
 import { graphs } from "../parts/graph.js";
 import { DISK, INITIATOR } from "../parts/lists.js";
+import { drawOwnership } from "../parts/ownership.js";
 import { drawRecovery } from "../parts/recovery.js";
 import { drawSetup } from "../parts/setup.js";
 import { href } from "../router.js";
@@ -26,17 +28,20 @@ export function overviewView(context) {
     return [drawDemoTitle(status.demo), drawDemo(status, request), drawFailovers(status, now), drawFaults(status, request)];
   }
   const setup = drawSetup(context);
+  const picture = drawOwnership(context);
   return [
     viewTitle("Overview"),
     drawAlerts(status),
     drawRecovery(context),
     setup,
+    picture,
     !setup && tiles(context),
-    disks.size > 0 && h("div.columns", { key: "lists" },
+    !picture && disks.size > 0 && h("div.columns", { key: "lists" },
       summary("disks", "Disks", [DISK.nameWithState, DISK.state, DISK.capacity, DISK.owner], disks,
         (disk) => (disk.problem ? 2 : Math.min(1, disk.owners.length))),
       summary("initiators", "Initiators", [INITIATOR.name, INITIATOR.state, INITIATOR.address], initiators,
         (one) => (one.denied.length ? 2 : Math.min(1, one.sessions.length)))),
+    drawDrives(status),
     disks.size > 0 && panel("Activity", null, graphs("all disks", totalSamples(samples))),
     drawFailovers(status, now),
     drawFaults(status, request),

@@ -1,0 +1,101 @@
+// The ownership picture: the nodes, their paths, and a wire from each node to each of its disks.
+//
+// Nodes and disks are lists that state everything in words. Only the wires are drawn, and the rows of
+// a list have equal heights, so that the ends of a wire follow from the row numbers.
+
+import { h, redraw } from "../dom.js";
+import { clock, count, list, number, wait } from "../format.js";
+import { addressesOf, compareNames, connectionsOf, sum } from "../model.js";
+import { nameOf } from "../names.js";
+import { badge, capacity, icon, link, panel } from "../widgets.js";
+import { diskState } from "./lists.js";
+import { gapOf, isInProgress, startOf } from "./timeline.js";
+
+const [MAX_NODES, MAX_DISKS] = [4, 6];
+const RECENT_MS = 600000; // a disk mentions its last failover for this long
+
+const wide = matchMedia("(min-width: 76rem)"); // the disks fit between the nodes
+wide.onchange = redraw;
+
+// Return null if tables are clearer than the picture.
+export function drawOwnership(model) {
+  const { status, initiators } = model;
+  const all = [...initiators.values()].filter(({ name, sessions, owns }) => sessions.length || owns.length || status.missing.includes(name));
+  if (!all.length || !model.disks.size || all.length > MAX_NODES || model.disks.size > MAX_DISKS) return null;
+  const nodes = all.map((one) => nodeOf(one, model));
+  const disks = [...model.disks.values()];
+  const half = wide.matches ? Math.ceil(nodes.length / 2) : nodes.length;
+  return panel("Ownership", h("p.soft", { role: "status" }, describe(nodes)),
+    h("div.cluster",
+      side("left", nodes.slice(0, half), disks),
+      h("ul.shelf", { "aria-label": "Disks" }, disks.map((disk) => drawDisk(disk, nodes, model))),
+      half < nodes.length && side("right", nodes.slice(half), disks)));
+}
+
+// Add the initiator's `paths` and the disks that it `uses`. One that has merely logged out is not lost.
+function nodeOf(initiator, { status, targets, disks }) {
+  const { name, sessions, owns, registered } = initiator;
+  const open = sessions.flatMap((session) => addressesOf(session).map((address, index) => ({ address, portal: connectionsOf(session)[index].portal })));
+  const lost = (status.lost_paths ?? []).filter((path) => path.initiator === name);
+  const paths = [...new Map([...open, ...lost].map((path) => [`${path.address} ${path.portal}`, path]))].sort(([a], [b]) => compareNames(a, b));
+  const allowed = [...initiator.targets].map((one) => targets.get(one)).filter((target) => target?.enabled)
+    .flatMap((target) => target.initiators?.find((rule) => rule.name === name)?.luns ?? target.luns);
+  const uses = (disk) => disk.owners.includes(name)
+    || (sessions.length ? disk.users.has(name) : registered.has(disk.name) || allowed.some((lun) => lun.disk === disk.name));
+  const isLost = !sessions.length && lost.length + owns.length + registered.size > 0;
+  const state = isLost ? "lost" : !sessions.length ? "absent" : owns.length ? "holder" : "";
+  return { ...initiator, paths, lost, state, uses: new Set([...disks.values()].filter(uses)) };
+}
+
+function describe(nodes) {
+  return nodes.map(({ name, owns, lost, state }) => {
+    const facts = [
+      owns.length > 0 && `owns ${list(owns)}`,
+      state === "lost" ? "is disconnected" : state !== "absent" && lost.length > 0 && `has lost ${count(lost.length, "path")}`,
+    ].filter(Boolean);
+    return facts.length ? `${nameOf(name)} ${facts.join(", but ")}. ` : "";
+  }).join("") || "No disk is reserved.";
+}
+
+// The middle of a list's row, in percent of the list's height.
+const middle = (index, { length }) => (100 * (index + 0.5)) / length;
+const wiring = (wires) => h("svg.wiring", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": "true" }, wires);
+
+function side(where, nodes, disks) {
+  const wires = nodes.flatMap((node, row) => disks.map((disk, slot) => {
+    const [from, to] = [middle(row, nodes), middle(slot, disks)];
+    const state = `${node.state === "holder" ? "" : node.state} ${disk.owners.includes(node.name) ? "holder" : ""}`;
+    return node.uses.has(disk) && h("path", { key: `${node.name} ${disk.name}`, class: state, d: `M0 ${from}C55 ${from} 45 ${to} 100 ${to}` });
+  }));
+  return h("div", { class: `side ${where}`, key: where },
+    h("ul", { "aria-label": "Nodes" }, nodes.map(drawNode)),
+    h("div.wires", wiring(wires)));
+}
+
+function drawNode({ name, sessions, owns, paths, state, uses }) {
+  const [tone, text] = { lost: ["bad", "Disconnected"], absent: ["", "Not connected"], holder: ["info", `Owns ${count(owns.length, "disk")}`] }[state] ?? ["good", "Connected"];
+  return h("li", { class: `host ${state}`, key: name, style: { "--paths": paths.length } },
+    h("div.box", icon("initiators"), h("b", link("initiators", name)), badge(tone, text),
+      h("span.soft.rate", sessions.length ? `${number(sum(sessions, (one) => one.per_second.commands))} IOPS` : "No sessions"),
+      h("span.unseen", `Disks: ${list([...uses].map((disk) => disk.name)) || "none"}.`)),
+    h("div.paths",
+      wiring((paths.length ? paths : [["none", {}]]).map(([key, { time }], row, rows) =>
+        h("path", { key, class: time && "lost", d: `M0 ${middle(row, rows)}H72C88 ${middle(row, rows)} 84 50 100 50` }))),
+      h("ul", paths.map(([key, { address, portal, time }]) =>
+        h("li", { key, class: time && "lost", title: `From ${address} to ${portal}${time ? `, lost at ${clock(time)}` : ""}` },
+          h("span.unseen", time ? "Lost path from " : "Path from "), h("span.address", address), time && h("i.sign.cross"))))));
+}
+
+function drawDisk(disk, nodes, { status, now }) {
+  const { name, owners } = disk;
+  const last = status.failovers.findLast((one) => one.disk === name);
+  const isMoving = last && isInProgress(last, now);
+  const isOrphaned = owners.length > 0 && nodes.every((node) => !owners.includes(node.name) || node.state === "lost");
+  return h("li", { key: name, class: `box ${isOrphaned || disk.problem || !disk.ready ? "lost" : owners.length ? "holder" : ""}` },
+    icon("disks"),
+    h("div.row", h("b", link("disks", name)), diskState(disk), h("div.soft.size", capacity(disk))),
+    h("div.row.soft",
+      h("p.held", owners.length ? ["Reserved by ", h("b", list(owners.map(nameOf)))] : "Not reserved"),
+      isMoving ? h("p.problem.note", `No writes for ${wait(gapOf(last, now))}`)
+        : last?.gap_s > 0 && now - startOf(last) - 1000 * last.gap_s < RECENT_MS && h("p.note", `Failed over in ${wait(last.gap_s)}`)));
+}

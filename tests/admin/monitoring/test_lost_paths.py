@@ -1,0 +1,63 @@
+"""The lost paths in the status of a running server."""
+
+import pytest
+
+from pyiscsi_target.admin.monitoring import lost_paths
+from pyiscsi_target.admin.monitoring.flapping import IPXE_ISID
+from pyiscsi_target.admin.monitoring.validations import Validations
+from pyiscsi_target.client import Initiator, Portal, Session
+from tests.admin.monitoring.test_status import status
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
+
+NODE = "iqn.2026-11.lab.example:node1"
+
+
+@pytest.fixture
+async def live(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        yield live
+
+
+async def lost(live):
+    return [(one["initiator"], one["address"]) for one in (await status(live))["lost_paths"]]
+
+
+async def connect(live, isid=bytes([0x80, 0, 0, 0, 0, 1])):
+    session = await Session.connect(Portal(*live.address()), TARGET, Initiator(NODE, isid=isid))
+    assert await lost(live) == []
+    return session
+
+
+async def drop(live, session):
+    before = len((await status(live))["sessions"])
+    session.drop()
+    while len((await status(live))["sessions"]) == before:
+        pass
+
+
+async def test_path_is_lost_until_it_is_used_again(live):
+    await drop(live, await connect(live))
+    assert await lost(live) == [(NODE, "127.0.0.1")]
+    await (await connect(live)).logout()
+    assert await lost(live) == []
+
+
+async def test_path_is_not_lost_while_another_session_uses_it(live):
+    other = await connect(live, bytes([0x80, 0, 0, 0, 0, 2]))
+    await drop(live, await connect(live))
+    assert await lost(live) == []
+    await other.logout()
+
+
+async def test_lost_path_expires(live, monkeypatch):
+    await drop(live, await connect(live))
+    monkeypatch.setattr(lost_paths, "KEPT_S", 0)
+    assert await lost(live) == []
+
+
+async def test_ipxe_and_the_validator_lose_no_paths(live, monkeypatch):
+    await drop(live, await connect(live, IPXE_ISID + bytes(2)))
+    monkeypatch.setattr(Validations, "owns", lambda *_: True)
+    await drop(live, await connect(live))
+    assert await lost(live) == []
