@@ -146,11 +146,11 @@ async def test_a_fault_needs_the_token(idle_server, browser):
 
 
 async def test_alert_shows_its_remedy_until_it_is_resolved(tmp_path, browser):
-    """Names stay text, even in a shell command and even if they are JavaScript properties."""
+    """Names stay text, even if they are HTML or JavaScript properties."""
     name = "<img/src=x/onerror=alert(1)>"
     with served(tmp_path, disk="constructor") as (server, url):
         async with open_page(browser, url) as page:
-            state, command = page.locator(".state"), page.locator(".problems code")
+            state, alert = page.locator(".state"), page.locator(".problems b")
             node, again = Node(server, name, 1), Node(server, name, 2)
             await node.join()
             await node.reservations.reserve(node.key, TYPE)
@@ -159,11 +159,12 @@ async def test_alert_shows_its_remedy_until_it_is_resolved(tmp_path, browser):
             await expect(state).to_have_text("Healthy")
             await node.session.close()
             await expect(state).to_have_text("1 alert")
-            await expect(page.locator(".problems b")).to_contain_text("constructor")
-            await expect(command).to_contain_text(f" --purge '{NODE.format(name)}'")
+            await expect(alert).to_contain_text(
+                f'{name} holds the reservation on disk "constructor"'
+            )
+            await expect(page.locator(".problems button")).to_have_text("Remove registrations")
             await again.session.reconnect()
-            port = f"{NODE.format(name)},i,0x800000000001"
-            await expect(command).to_contain_text(f" --purge '{port}'")
+            await expect(alert).to_contain_text("ISID")
             await expect(page.locator("img")).to_have_count(0)
             await again.session.close()
             await node.session.reconnect()
