@@ -1,4 +1,4 @@
-"""Record the Overview of a two-node cluster: overview.png just after a failover, and page.png later.
+"""Record overview.png after a failover of a two-node cluster, and page.png after its recovery.
 
     .venv/bin/python docs/record_page.py
 

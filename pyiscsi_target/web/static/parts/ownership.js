@@ -11,7 +11,7 @@ import { badge, capacity, icon, link, panel } from "../widgets.js";
 import { diskState } from "./lists.js";
 import { gapOf, isInProgress, startOf } from "./timeline.js";
 
-const [MAX_NODES, MAX_DISKS] = [4, 6];
+const [MAX_NODES, MAX_DISKS] = [4, 8];
 const RECENT_MS = 600000; // a disk mentions its last failover for this long
 
 const wide = matchMedia("(min-width: 76rem)"); // the disks fit between the nodes

@@ -60,7 +60,7 @@ function tiles({ status, targets, disks, initiators, now }) {
   return h("div.tiles", { key: "tiles" },
     tile("targets", "Targets", number(targets.size), disabled ? `${disabled} disabled` : count(sum([...targets.values()], (one) => one.luns.length), "LUN")),
     tile("disks", "Disks", number(all.length),
-      `${bytes(sum(all, (one) => one.allocated_bytes))} of ${bytes(sum(all, (one) => one.size_bytes))} used`),
+      `${bytes(sum(all, (one) => one.allocated_bytes))} of ${bytes(sum(all, (one) => one.size_bytes))}`),
     tile("initiators", "Initiators connected", `${connected} of ${connected + status.missing.length}`,
       count(status.sessions.length, "session")),
     tile("disks", "IOPS", number(sum(all, iopsOf)), `${bytes(sum(all, throughputOf))}/s`),
