@@ -65,9 +65,9 @@ class Runner:
         """Set up the lab of a seed, and run its steps or the `replayed` ones."""
         family, kind = divmod(seed, FAMILY)
         if kind in (CYCLE, NEW_LAB):
-            layout = Layout.choose(Random(seed), needs_snapshots=kind == CYCLE)
+            layout = Layout.choose(seed + family, needs_snapshots=kind == CYCLE)
             return await self._live(seed, layout, None, replayed)
-        layout = Layout.choose(Random(family), needs_snapshots=True)
+        layout = Layout.choose(family, needs_snapshots=True)
         if family not in self._aged:
             steps = [Step(ages.age, family), Step(self._save, family)]
             if (life := await self._live(seed, layout, None, steps)).violation:

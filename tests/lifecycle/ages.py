@@ -51,6 +51,11 @@ async def age(life: Simulation, seed: int) -> None:
     for _ in range(2):
         await back_up()
         await life.succeed("run-backup-job", name="regular")
+    if random.random() < 0.5:  # the next run must keep this one, and delete the one after it
+        oldest = next(name for name, one in life.view.snapshots("data").items() if one["job"])
+        await life.succeed("change-snapshot", snapshot=oldest, disks=["data"], retention="keep")
+        await work()
+        await life.succeed("run-backup-job", name="regular")
     await work()
     await events.reserve(life, "quorum")
 

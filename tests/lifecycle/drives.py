@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import os
 import subprocess
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -63,7 +64,11 @@ class Drive:
         options = b"nouuid" if self.kind == "xfs" else b""
         with open(device, "rb"):  # or the loop device would be detached
             cut_power(self.path)
-            if _libc.umount(path) or _libc.mount(device, path, self.kind.encode(), 0, options):
+            for _ in range(1000):  # the kernel may still be closing the files of a killed process
+                if not _libc.umount(path):
+                    break
+                time.sleep(0.01)
+            if _libc.mount(device, path, self.kind.encode(), 0, options):
                 raise OSError(ctypes.get_errno(), f"cannot mount {self.path} again")
 
     @property
@@ -75,6 +80,10 @@ class Drive:
     def total_bytes(self) -> int:
         status = os.statvfs(self.path)
         return status.f_blocks * status.f_frsize
+
+    @property
+    def is_filled(self) -> bool:
+        return (self.path / FILLER).exists()
 
     def fill(self, leave_bytes: int | None) -> None:
         """Let another program's file take all space but `leave_bytes`. None deletes that file."""

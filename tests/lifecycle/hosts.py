@@ -21,10 +21,11 @@ OWNER, RIVAL, STRANGER = (f"iqn.2026-11.example.test:node{number}" for number in
 
 
 class Unit:
-    """A disk as one host sees it."""
+    """A disk as one host sees it during one session."""
 
     def __init__(self, session: Session, lun: int, sector_bytes: int) -> None:
         self._session, self._lun, self._sector_bytes = session, lun, sector_bytes
+        self._size_bytes: int | None = None  # until a unit attention makes the host rescan
 
     async def _retried(self, call, *arguments, **options):
         """Repeat a command after each unit attention, as an operating system does."""
@@ -34,6 +35,7 @@ class Unit:
             except CommandFailed as error:
                 if not (error.result.sense and error.result.sense.is_unit_attention):
                     raise
+                self._size_bytes = None
 
     async def _send(self, name: str, cdb: bytes, **options) -> bytes:
         return await self._retried(self._session.good, name, self._lun, cdb, **options)
@@ -68,6 +70,9 @@ class Unit:
         """Return the properties of the disk that an operating system remembers."""
         session, lun = self._session, self._lun
         capacity = await self._retried(session.capacity, lun)
+        size_bytes = capacity.block_count * capacity.block_size
+        require(self._size_bytes in (None, size_bytes), "hosts are told of a new size", size_bytes)
+        self._size_bytes = size_bytes
         caching = await self._send("MODE SENSE", b"\x1a\x08\x08\0\xff\0", read_length=255)
         designators, ids = (await session.vital_product_data(lun, 0x83))[4:], []
         while designators:
@@ -75,7 +80,7 @@ class Unit:
             ids += [] if designators[1] & 0x30 else [designators[:length].hex()]  # not of a port
             designators = designators[length:]
         return {
-            "size": capacity.block_count * capacity.block_size,
+            "size": size_bytes,
             "sector sizes": (
                 capacity.block_size,
                 capacity.block_size << capacity.physical_exponent,
@@ -110,7 +115,7 @@ def is_conflict(error: CommandFailed) -> bool:
 
 def _is_allowed(target: Json, host: str) -> bool:
     """Return whether a target's table in the config allows a host that has no CHAP secret."""
-    is_listed = bool({"*", host} & {*target.get("initiators", ())})
+    is_listed = bool({"*", host, "127.0.0.1"} & {*target.get("initiators", ())})
     return is_listed and target.get("enabled", True) and not target.get("chap")
 
 
@@ -120,6 +125,7 @@ class Hosts:
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
         self._sessions: dict[tuple[str, str], Session] = {}
+        self._units: dict[object, Unit] = {}
 
     @property
     def targets(self) -> set[str]:
@@ -133,7 +139,8 @@ class Hosts:
         for mapping in view.disks[disk]["luns"]:
             if _is_allowed(view.targets[mapping["target"]], "*"):
                 session = await self._session(mapping["target"], host)
-                return Unit(session, mapping["lun"], view.disks[disk]["block_size"])
+                key = session, mapping["lun"], view.disks[disk]["block_size"]
+                return self._units.setdefault((*key, view.disks[disk]["wwn"]), Unit(*key))
         return None
 
     async def _session(self, target: str, host: str) -> Session:

@@ -45,12 +45,13 @@ class Layout:
     """The config file, with the state directory next to it."""
 
     @classmethod
-    def choose(cls, random: Random, *, needs_snapshots: bool) -> Self:
+    def choose(cls, number: int, *, needs_snapshots: bool) -> Self:
+        random = Random(number)
         data, extra, vault = random.choices(("ext4", "xfs", "exfat"), (5, 2, 2), k=3)
         if needs_snapshots and data == "exfat":  # it has no hard links
             data = "ext4"
         directory = "system" if data == "exfat" else random.choice(("system", "data"))
-        return cls(data, extra, vault, random.choice((0, NOBODY)), f"{directory}/etc/config.toml")
+        return cls(data, extra, vault, (NOBODY, 0)[number % 2], f"{directory}/etc/config.toml")
 
 
 @dataclass(frozen=True)
@@ -113,6 +114,16 @@ class View:
         """The image files, whether or not they are in the config, without their snapshots."""
         is_image = re.compile(r"/disks/[\w-]+\.(img|vhdx?)$").search
         return sorted(file for file in self.files if is_image(str(file)))
+
+    @property
+    def closed_files(self) -> dict[Path, object]:
+        """The `files` that hosts and the server never write to."""
+        served = {Path(disk["path"]) for disk in self.disks.values()}
+        return {
+            file: mark
+            for file, mark in self.files.items()
+            if not (file in served or is_temporary(file))
+        }
 
     def summary(self) -> set[object]:
         """Return the facts that a dry run, a rejected command and a power cut must not change."""
@@ -235,7 +246,7 @@ class Lab:
             nonlocal status
             status = self.status()
             lists = [value for key, value in (status or {}).items() if key.endswith("_jobs")]
-            return not any(job["running"] for jobs in lists for job in jobs)
+            return not (any(job["running"] for jobs in lists for job in jobs) or _has_job_worker())
 
         status = None
         await until(is_idle, "a job")
@@ -290,6 +301,15 @@ class Lab:
             "descriptors": len(os.listdir(f"/proc/{server.pid}/fd")),
             "memory blocks": int(re.findall(r"allocated_blocks=(\d+)", server.stdout)[-1]),
         }
+
+
+def _has_job_worker() -> bool:
+    """Return whether a job's process exists. It outlives its cancellation or server briefly."""
+    for pid in filter(str.isdigit, os.listdir("/proc")):  # only those of this PID namespace
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
+            if b"job_worker" in file.read():
+                return True
+    return False
 
 
 def _is_ignored(name: str) -> bool:

@@ -17,6 +17,7 @@ from tests.lifecycle.simulation import Simulation
 
 PARTS = ("config", "state", *DISK_DIRECTORIES)
 _VAULT = DESTINATIONS[0]
+_SETTINGS = ("description", "write_cache", "multi_writer", "max_iops")
 
 
 async def _back_up(life: Simulation) -> dict[str, tuple[object, ...]]:
@@ -29,7 +30,15 @@ async def _back_up(life: Simulation) -> dict[str, tuple[object, ...]]:
 
 def _facts(life: Simulation, name: str) -> tuple[object, ...]:
     disk = life.view.disks[name]
-    return disk["wwn"], disk["size_bytes"], Path(disk["path"]).suffix, disk["luns"]
+    settings = [life.view.config["disks"][name].get(key) for key in _SETTINGS]
+    return disk["wwn"], disk["size_bytes"], Path(disk["path"]).suffix, disk["luns"], settings
+
+
+def _access(view: View) -> dict[str, object]:
+    return {
+        name: (one.get("initiators") or [], one.get("enabled", True), bool(one.get("chap")))
+        for name, one in view.targets.items()
+    }
 
 
 async def _recover(life: Simulation, expected: dict[str, tuple[object, ...]], command: Command):
@@ -113,11 +122,14 @@ async def lose_server(life: Simulation, is_running: bool) -> None:
     if not (before := await _back_up(life)):
         return
     images = {name: life.model.image_of(life.view, name) for name in before}
+    access = _access(life.view)
     await _lose(life, PARTS)
     if is_running:
         await events.start(life)
     await _recover(life, before, Command("restore-server", {"folder": _VAULT}))
     await events.start(life)
+    is_same = not life.view.disks or _access(life.view) == access
+    require(is_same, "a recovery brings the targets back", (access, _access(life.view)))
     for name in life.view.disks.keys() & images:
         image = life.model.image_of(life.view, name)
         image.is_reserved, image.checked = images[name].is_reserved, None

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from itertools import cycle
 
 from tests.lifecycle.commands import Command
-from tests.lifecycle.drives import MIB, Drive
+from tests.lifecycle.drives import Drive
 from tests.lifecycle.lab import Lab, View
 from tests.lifecycle.processes import require
 from tests.lifecycle.workload import SLACK_BYTES, Disk, Workload
@@ -17,16 +17,31 @@ _REMOVALS = {"delete-snapshot", "delete-backup", "run-backup-job", "restore"}
 BULK = {"snapshot", "clone", "backup", *_REMOVALS, *RESTORES}
 # No host may notice these actions, except on a disk that is being restored.
 _MAINTENANCE = {"grow", "describe", "reload", "verify-backups", "create-disk", *BULK}
-_TIGHT_BYTES = 48 * MIB
+_TIGHT_BLOCKS = 16  # all that a host writes to on a drive that another program has filled
+
+
+async def disks_in_use(workload: Workload, view: View, commands: Sequence[Command]) -> list[Disk]:
+    """Log in to the disks that a host will use during these commands."""
+    restored = {name for one in commands if one.action in RESTORES for name in one.disks}
+    # Any disk may be meant by a name that is no longer in the config.
+    if not ({one.action for one in commands} <= _MAINTENANCE and restored <= view.disks.keys()):
+        return []
+    named = {name for one in commands for name in one.disks} - restored
+    found = [
+        await workload.disk(view, one) for one in sorted(named or view.disks.keys() - restored)
+    ]
+    disks = [disk for disk in found if disk][:3]
+    for disk in disks:  # allocate these now, or the host would spoil a plan that has just fit
+        if disk.drive.is_filled:
+            await workload.write(disk, 0, _TIGHT_BLOCKS)
+    return disks
 
 
 @contextlib.asynccontextmanager
 async def watched(
-    lab: Lab, workload: Workload, view: View, commands: Sequence[Command]
+    lab: Lab, workload: Workload, view: View, commands: Sequence[Command], disks: Sequence[Disk]
 ) -> AsyncIterator[None]:
-    """Let a host use the disks during the commands, and watch the free space."""
-    is_maintenance = {command.action for command in commands} <= _MAINTENANCE
-    disks = await _disks_to_use(workload, view, commands) if is_maintenance else []
+    """Let a host use these disks during the commands, and watch the free space."""
     free, is_done = lab.reset_gauge(), asyncio.Event()
     writer = asyncio.create_task(_use(workload, disks, free, is_done))
     try:
@@ -42,17 +57,6 @@ async def watched(
             _check_space(drive, commands, free[drive] - hosts_bytes, lowest[drive] + hosts_bytes)
 
 
-async def _disks_to_use(workload: Workload, view: View, commands: Sequence[Command]) -> list[Disk]:
-    restored = {name for one in commands if one.action in RESTORES for name in one.disks}
-    if not restored <= view.disks.keys():  # any disk may be meant by an old name
-        return []
-    named = {name for one in commands for name in one.disks} - restored
-    found = [
-        await workload.disk(view, name) for name in sorted(named or view.disks.keys() - restored)
-    ]
-    return [disk for disk in found if disk][:3]
-
-
 async def _use(
     workload: Workload, disks: Sequence[Disk], free: dict[Drive, int], is_done: asyncio.Event
 ) -> None:
@@ -62,7 +66,7 @@ async def _use(
         if is_done.is_set():
             return
         # All blocks are within the smallest size of a disk, or timing would affect resizing.
-        block = number % 16 if free[disk.drive] < _TIGHT_BYTES else number * 59 % 700
+        block = number % _TIGHT_BLOCKS if disk.drive.is_filled else number * 59 % 700
         await workload.write(disk, block, 1, free_bytes=free[disk.drive] // 2)
         await disk.unit.read(block, 1)
         with contextlib.suppress(TimeoutError):

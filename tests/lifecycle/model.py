@@ -149,6 +149,11 @@ class Model:
                     image.may_have_keys |= run.action == "restore-server"
                     image.is_reserved &= run.action != "restore-server"
                     image.appearance.pop("identifiers", None)
+        for run in (one for one in runs if one.action == "attach" and one.may_have_acted):
+            # An image that is given the name of an earlier disk takes its place.
+            for path, image in self.images.items() if "name" in run.fields else ():
+                if path == self._root / run.fields["disk"] or image.name == run.fields["name"]:
+                    image.wwn, image.may_have_old_wwn, image.may_have_keys = None, True, True
         wwns = [disk["wwn"] for disk in after.disks.values() if disk["wwn"]]
         require(len(wwns) == len({*wwns}), "no two disks have the same WWN", wwns)
 

@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 
 from pyiscsi_target.storage.open import open_image
+from tests.lifecycle import events
 from tests.lifecycle.commands import Command
 from tests.lifecycle.content import content_of
 from tests.lifecycle.lab import DESTINATIONS
@@ -43,6 +44,16 @@ async def run_and_cut_power(life: Simulation, command: Command, restarts: bool) 
         await life.start_server()
         after = await lab.view()
     await life.check([run], after)
+
+
+async def write_and_cut_power(life: Simulation, disk: str, position: float, length: int) -> None:
+    """Let a host write, flush and reserve, and cut the power."""
+    await events.start(life)
+    life.lab.settle()
+    await events.reserve(life, disk)
+    await events.write(life, disk, position, length)
+    await _cut_power(life)
+    await events.start(life)
 
 
 async def use_tools(life: Simulation) -> None:

@@ -4,8 +4,8 @@ import re
 import shlex
 import signal
 from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from tests.lifecycle.drives import MIB
 from tests.lifecycle.effects import check_effects, size_in_bytes
 from tests.lifecycle.hosts import Hosts
 from tests.lifecycle.lab import Lab, View, is_temporary
-from tests.lifecycle.maintenance import BULK, RESTORES, watched
+from tests.lifecycle.maintenance import BULK, RESTORES, disks_in_use, watched
 from tests.lifecycle.model import Model
 from tests.lifecycle.previews import check_preview
 from tests.lifecycle.processes import require
@@ -108,6 +108,7 @@ class Simulation:
         if self.lab.server is None and any(run.action in RESTORES for run in runs):
             await self.start_server()  # only a server shows that a restore is unfinished
             self.view = await self.lab.view()
+        await self._require_unusable_if_partly_deleted()
         repeated = []
         commands = [run.command for run in runs if not run.succeeded]
         for command in (Command("reload", {"force": True}), *commands):
@@ -122,6 +123,18 @@ class Simulation:
             await self.start_server()
             self.view = await self.lab.view()
         return repeated
+
+    async def _require_unusable_if_partly_deleted(self) -> None:
+        for disk in self.view.disks:
+            for name in (
+                it for it, one in self.view.snapshots(disk).items() if not one["complete"]
+            ):
+                for command in (
+                    Command("restore", {"snapshot": name, "disks": [disk], "force": True}),
+                    Command("clone", {"snapshot": name, "disk": disk, "name": "mixed"}),
+                ):
+                    run = await self.finish(await self.start(command))
+                    require(not run.succeeded, "a partly deleted snapshot cannot be used", command)
 
     # Commands
 
@@ -150,26 +163,39 @@ class Simulation:
         require(kind != "permission_denied", "no file is inaccessible", run.process.stderr)
         return run
 
-    def watched(self, *commands: Command) -> AbstractAsyncContextManager[None]:
-        return watched(self.lab, self.workload, self.view, commands)
+    @asynccontextmanager
+    async def watched(self, *commands: Command) -> AsyncIterator[None]:
+        disks = await disks_in_use(self.workload, self.view, commands)
+        async with watched(self.lab, self.workload, self.view, commands, disks):
+            yield
+
+    async def _preview(self, command: Command) -> Run:
+        self.lab.settle()  # or space might become free between the dry run and the real one
+        before = await self.lab.view()
+        preview = await self.finish(await self.start(command, "--dry-run"))
+        require_unchanged(before, after := await self.lab.view(), "a dry run changes nothing")
+        written = before.closed_files.items() ^ after.closed_files.items()
+        require(not written, "a dry run changes nothing", written)
+        return preview
 
     async def run(self, command: Command, previews: bool = False) -> Run:
         """Run one command, with `previews` after its dry run."""
         # No plan covers the few blocks of a config, a directory or an empty image.
         needed_bytes = 2 * MIB if command.action in BULK else 80 * MIB
+        disks = await disks_in_use(self.workload, self.view, [command])
         is_full = any(one.free_bytes < needed_bytes for one in self.lab.drives.values())
         before, sessions = self.view, self.hosts.targets
-        if previews:
-            preview = await self.finish(await self.start(command, "--dry-run"))
-            require_unchanged(before, await self.lab.view(), "a dry run changes nothing")
-        async with self.watched(command):
+        preview = await self._preview(command) if previews else None
+        async with watched(self.lab, self.workload, before, [command], disks):
             run = await self.finish(await self.start(command))
         after = await self.lab.view()
         if not run.may_have_acted:
             require_unchanged(before, after, "a failure changes nothing")
         elif run.succeeded:
             _check_force(run, before, sessions)
-        if previews:
+        if preview and preview.succeeded and not run.may_have_acted and disks:
+            preview = await self._preview(command)  # the host may have taken the space
+        if preview:
             check_preview(before, preview, run, after, is_full=is_full)
         await self.check([run], after)
         if not run.succeeded:
@@ -203,13 +229,18 @@ class Simulation:
             self.log(f"pyiscsi-target {line}")
             await self.lab.finish(process := await self.lab.start(words))
             await self.check()
-        require(process.status == 0, "a suggested command works", f"{line}: {process.stderr}")
+        is_guarded = process.result.get("error_kind") == "in_use"  # hosts must disconnect first
+        require(
+            process.status == 0 or is_guarded,
+            "a suggested command works",
+            f"{line}: {process.stderr}",
+        )
 
     # The machine
 
     def make_room(self) -> None:
         for drive in self.lab.drives.values():
-            if (drive.path / "filler").exists():
+            if drive.is_filled:
                 self.log(f"# the other program's file in {drive.path.name}/ is deleted")
                 drive.fill(None)
 

@@ -257,6 +257,7 @@ class Chooser:
             [
                 (20, Step(events.write, disk, *extent)),
                 (5, Step(events.trim, disk, *extent)),
+                (2, Step(power.write_and_cut_power, disk, *extent)),
                 (3, Step(events.reserve, disk)),
                 (2, Step(events.log_out)),
                 (3, Step(events.fill, drive, random.choice((0, 0, 1, 3, 8, 20, 70)))),
