@@ -13,6 +13,7 @@ from typing import Any
 
 from ..config.model import DiskConfig
 from ..state.store import StateReader
+from ..storage.file.durability import sync_directory
 from ..storage.file.file_mark import file_mark
 from ..util.files import remove
 from ..util.permissions import give_to_owner
@@ -103,6 +104,7 @@ def announce_new_image(image: Path, state_dir: Path) -> None:
     with suppress(OSError):
         (note := _note_for(image, state_dir)).touch()
         give_to_owner(note, state_dir)
+        sync_directory(state_dir)
 
 
 def is_announced(image: Path, state_dir: Path) -> bool:

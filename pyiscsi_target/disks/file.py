@@ -289,8 +289,9 @@ class File(Backend):
         if served is not None and is_exchanged:  # a snapshot must not depend on the state files
             return IdentityRecord()
         entry, changes = self._entry() or IdentityRecord(), IdentityRecord()
-        if served is None:
-            is_created = is_new or take_announcement(self._path, self.records.store.directory)
+        is_announced = take_announcement(self._path, self.records.store.directory)
+        if served is None or is_announced:
+            is_created = is_new or is_announced
         else:
             is_created = bool(entry.created) and is_same_file(served.image, self._image())
         if is_created != bool(entry.created):

@@ -24,6 +24,7 @@ from ....backup.verification import Progress, problems_of
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
+from ....disks.detached import announce_new_image
 from ....disks.identity_record import load_records, seeds_of
 from ....disks.restore_marker import delete_marker
 from ....server.reload.change import Detail, Difference, Predicate
@@ -421,6 +422,7 @@ class RestoreDisk(Action):
         ):
             _require_unchanged(chosen, content)
             resized.enter_context(sizes_in_config(context.file, config, {self.disk: size_bytes}))
+        announce_new_image(file, config.server.state_dir)
         delete_marker(config.server.state_dir, self.disk)
         if is_open:  # the server still has the deleted file open
             context.reload(config, force=True)

@@ -122,6 +122,18 @@ def test_a_deleted_disk_returns_with_its_identity_and_settings_but_no_reservatio
         change_disk(lab, "delete-image", "b", "--confirm", "b")
 
 
+@pytest.mark.slow
+def test_an_image_that_a_restore_has_recreated_can_be_deleted(lab):
+    with lab.serving():
+        pass
+    (lab.directory / "b.img").unlink()
+    restore(lab, "b")
+    with lab.serving():
+        change_disk(lab, "detach", "b")
+        change_disk(lab, "delete-image", "b", "--confirm", "b")
+    assert not (lab.directory / "b.img").exists()
+
+
 def test_a_deleted_disk_gets_another_name_and_lun_if_a_new_disk_has_taken_them(lab):
     old = seeds(lab.config)["a"]
     delete(lab, "a")
