@@ -167,6 +167,7 @@ async def _recover_images(life: Simulation, before: View, *, has_state: bool) ->
     copies = _newest_copies(life)
     for name in lost:
         missing = Image(set(), name=name, may_have_keys=True, may_have_old_wwn=True)
+        missing.is_foreign = True  # the server may open the new file before it is announced
         life.model.images[Path(before.disks[name]["path"])] = missing
         # Without its state, a server would take the disk for a new one, and create it empty.
         if not has_state or "differencing_of" in before.config["disks"][name]:
