@@ -93,6 +93,13 @@ async def test_operator_overrides_a_host_only_with_force(tmp_path):
         assert await off_by(config) == {"data": []}
 
 
+async def test_turning_the_setting_on_warns_that_hosts_must_be_rebooted(tmp_path):
+    words = "disk", "change", "data", "--config", tmp_path / "config.toml"
+    with serving(setup_in(tmp_path), tmp_path):
+        assert "Reboot" not in (await succeeds(*words, "--set", "write_cache=false")).stderr
+    assert "Reboot" in (await succeeds(*words, "--reset", "write_cache")).stderr
+
+
 async def test_command_fails_if_the_initiator_cannot_be_recorded(tmp_path):
     with serving(setup_in(tmp_path), tmp_path) as server:
         async with host_of(server, ONE) as host:

@@ -1,5 +1,6 @@
 """Lists and changes the settings of a config table, and the action that does so for a disk."""
 
+import logging
 import re
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -121,6 +122,13 @@ class ChangeDisk(Action):
             if any(one.key == "write_cache" and value for one, value in changes.items()):
                 override = CacheOverride(context, new, name, force=self.force)
             outcome = context.apply(edit, f'Changed disk "{name}".', force=self.force)
+            was_off = not edit.config.disks[name].write_cache
+            if was_off and new.disks[name].write_cache and not context.dry_run:
+                context.inform(
+                    logging.WARNING,
+                    f'Reboot the hosts that have used disk "{name}" while its write cache was off,'
+                    " or they will lose writes if the server loses power.",
+                )
             if override is not None:
                 outcome = override.finish(outcome)
         return outcome.with_result(disk=name)
