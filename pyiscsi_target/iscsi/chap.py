@@ -23,6 +23,7 @@ from .constants import LoginStatus
 from .text import Pairs, ProtocolError, format_binary, parse_binary, parse_number
 
 ALGORITHMS = {"5": "md5", "6": "sha1", "7": "sha256", "8": "sha3_256"}  # IANA PPP algorithms
+MUTUAL_NOT_CONFIGURED = "the initiator wants mutual CHAP, which is not configured"
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +132,7 @@ class ChapAuthenticator:
         if not {"CHAP_I", "CHAP_C"} & pairs.keys():
             return []
         if credentials.mutual_name is None or credentials.mutual_secret is None:
-            raise AuthenticationFailure("the initiator wants mutual CHAP, which is not configured")
+            raise AuthenticationFailure(MUTUAL_NOT_CONFIGURED)
         challenge = _binary(pairs, "CHAP_C")
         if hmac.compare_digest(challenge, self._challenge):
             # Section 9.2.1 requires this check.

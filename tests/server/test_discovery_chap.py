@@ -85,3 +85,12 @@ async def test_discovery_secret_excludes_the_secrets_of_targets(tmp_path):
         assert await found(live, "finder") == {ONE, TWO, SHARED}
         for user in "one", None:
             assert (await denial(live, user))[0] == LoginStatus.AUTHENTICATION_FAILURE
+
+
+@pytest.mark.parametrize("user", ["one", "finder"])
+async def test_alert_for_missing_mutual_chap_does_not_blame_the_secret(tmp_path, user):
+    targets = {ONE: {"initiators": [INITIATOR], "chap": chap(tmp_path, "one")}}
+    server = {"discovery": {"chap": chap(tmp_path, user)}} if user == "finder" else {}
+    async with serving(config_of(tmp_path, targets=targets, server=server), tmp_path) as live:
+        _, problem = await denial(live, user, "m1")
+        assert problem.remedy.startswith("Turn off mutual CHAP for discovery")

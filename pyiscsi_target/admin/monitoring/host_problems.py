@@ -4,7 +4,8 @@ import time
 from collections.abc import Iterator, Sequence
 
 from ...config.iscsi_names import check_form, normalise
-from ...config.model import Config
+from ...config.model import Authentication, Config
+from ...iscsi.chap import MUTUAL_NOT_CONFIGURED
 from ...iscsi.constants import LoginStatus
 from ...iscsi.target.login import CHAP_NOT_CONFIGURED, CHAP_REQUIRED, NO_TARGET
 from ...log import iso_time
@@ -174,20 +175,29 @@ class HostProblems:
 def _chap_remedy(login: DeniedLogin, running: RunningConfig) -> str | None:
     """Return the remedy for a CHAP failure, or None if a config change has resolved it."""
     targets, is_discovery = running.targets, login.target == NO_TARGET
+    discovery = running.config.server.discovery
+    needed: Sequence[Authentication | None]
     if not is_discovery:
-        needed = targets.authentication(login.target, login.initiator, login.address)
-    elif running.config.server.discovery.chap:
-        return "Enter the CHAP user name and secret for discovery on the initiator."
+        needed = [targets.authentication(login.target, login.initiator, login.address)]
+    elif discovery.chap:
+        needed = [discovery]
     elif login.reason == CHAP_REQUIRED:
         return None
     else:
-        needed = next(iter(targets.visible_authentications(login.initiator, login.address)), None)
-    chap = needed.chap[-1] if needed is not None and needed.chap else None  # the newest one
+        needed = targets.visible_authentications(login.initiator, login.address)
+    with_chap = [one for one in needed if one is not None and one.chap]
+    what = "discovery" if is_discovery else "this target"
     if login.reason == CHAP_NOT_CONFIGURED:
-        what = "discovery" if is_discovery else "this target"
-        return f"Turn off CHAP for {what} on the initiator." if chap is None else None
-    if chap is None:
+        return None if with_chap else f"Turn off CHAP for {what} on the initiator."
+    if login.reason == MUTUAL_NOT_CONFIGURED:
+        if all(one.mutual_chap for one in with_chap):
+            return None
+        return f"Turn off mutual CHAP for {what} on the initiator, or enable it on the server."
+    if not with_chap:
         return None
+    if is_discovery and discovery.chap:
+        return "Enter the CHAP user name and secret for discovery on the initiator."
+    chap = with_chap[0].chap[-1]  # the newest one
     return (
         f'On the initiator, enter the CHAP user name "{chap.user}" and the secret from'
         f" {chap.secret.path} on the server."
