@@ -34,40 +34,28 @@ WAIT_S = 5.0  # for the state directory, at a stop
 FAILOVERS_MAX = 200
 
 T = TypeVar("T")
+_Failovers = dict[tuple[str, Failover], None]  # with their disks, oldest first
 
 _log = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
-class _Stored:
-    """The content of the events file. A later version may add other kinds of record."""
-
-    events: list[Event] = field(default_factory=list)
-    failovers: dict[tuple[str, Failover], None] = field(default_factory=dict)  # oldest first
-    deliveries: dict[str, LastDelivery] = field(default_factory=dict)
-
-    @classmethod
-    def parse(cls, records: Iterable[Any]) -> "_Stored":
-        stored = cls()
-        for kind, value in records:
-            if kind == "event":
-                datetime.fromisoformat(value["time"])  # these three are relied on
-                names = {"event": str(value["event"]), "level": str(value["level"])}
-                stored.events.append({**value, **names, "number": int(value["number"])})
-            elif kind == "failover":
-                disk, old, new, (first, *rest) = value
-                steps = (Step(float(at), StepType(what), by) for at, what, by in (first, *rest))
-                stored.failovers[disk, Failover(old, new, tuple(steps))] = None
-            elif kind == "delivery":
-                stored.deliveries[value[0]] = LastDelivery(*value[1:])
-        return stored
-
-    def records(self) -> Iterable[object]:
-        """Yield the records other than events."""
-        for disk, one in self.failovers:
-            steps = [(step.time_s, step.type, step.initiator) for step in one.steps]
-            yield "failover", (disk, one.old, one.new, steps)
-        yield from (("delivery", (name, *one)) for name, one in self.deliveries.items())
+def _parse(records: Iterable[Any]) -> tuple[list[Event], _Failovers, dict[str, LastDelivery]]:
+    """Decode the events file. A later version may add other kinds of record."""
+    events: list[Event] = []
+    failovers: _Failovers = {}
+    deliveries = {}
+    for kind, value in records:
+        if kind == "event":
+            datetime.fromisoformat(value["time"])  # these three are relied on
+            names = {"event": str(value["event"]), "level": str(value["level"])}
+            events.append({**value, **names, "number": int(value["number"])})
+        elif kind == "failover":
+            disk, old, new, (first, *rest) = value
+            steps = (Step(float(at), StepType(what), by) for at, what, by in (first, *rest))
+            failovers[disk, Failover(old, new, tuple(steps))] = None
+        elif kind == "delivery":
+            deliveries[value[0]] = LastDelivery(*value[1:])
+    return events, failovers, deliveries
 
 
 @dataclass(slots=True)
@@ -120,14 +108,10 @@ class History:
         self._directory, self._units = state_dir, units
         self._events, self._notifier = events, notifier
         self._last_run = notifier.last_run = LastRun(state_dir)
-        self._stored = _Stored()
+        self.failovers: _Failovers = {}
+        """The completed failovers, except those of the last seconds."""
         self._newest: dict[str, Failover] = {}  # by disk: the last one that was collected
         self._files: list[_File] = []
-
-    @property
-    def failovers(self) -> Iterable[tuple[str, Failover]]:
-        """The disks and their completed failovers, except those of the last seconds."""
-        return self._stored.failovers
 
     async def _read(self, name: str, parse: Callable[[list[Any]], T]) -> T:
         path = self._directory / name
@@ -140,11 +124,10 @@ class History:
 
     async def start(self) -> None:
         """Load the history, and report an unclean stop. The state directory must be locked."""
-        self._stored = await self._read(EVENTS_FILE, _Stored.parse)
+        events, self.failovers, deliveries = await self._read(EVENTS_FILE, _parse)
         samples = await self._read(GRAPHS_FILE, Samples.parse)
-        events, self._stored.events = self._stored.events, []
         self._events.restore(events)
-        self._notifier.last_deliveries.update(self._stored.deliveries)
+        self._notifier.last_deliveries.update(deliveries)
         times_s = [sample.time_s for _, sample in samples]
         times_s += (datetime.fromisoformat(str(one["time"])).timestamp() for one in events[-1:])
         has_recipients = bool(self._notifier.recipients())
@@ -193,7 +176,7 @@ class History:
                     )
 
     def _collect_failovers(self) -> None:
-        failovers = self._stored.failovers
+        failovers = self.failovers
         for disk, unit in self._units.items():
             past = unit.failover_watch.past
             if past and past[-1] is not self._newest.get(disk):
@@ -201,14 +184,20 @@ class History:
                 self._newest[disk] = past[-1]
         if len(failovers) > FAILOVERS_MAX:
             by_time = sorted(failovers, key=lambda one: one[1].steps[-1].time_s)
-            self._stored.failovers = dict.fromkeys(by_time[-FAILOVERS_MAX:])
+            self.failovers = dict.fromkeys(by_time[-FAILOVERS_MAX:])
         self._newest = {disk: one for disk, one in self._newest.items() if disk in self._units}
 
     def _version(self) -> object:
-        newest = next(reversed(self._stored.failovers), None)
+        newest = next(reversed(self.failovers), None)
         return self._events.last_important, newest, {**self._notifier.last_deliveries}
 
     def _snapshot(self) -> Iterable[object]:
-        failovers, deliveries = {**self._stored.failovers}, {**self._notifier.last_deliveries}
-        events = (("event", event) for event in self._events.important())
-        return chain(events, _Stored([], failovers, deliveries).records())
+        failovers = (
+            (disk, one.old, one.new, [(it.time_s, it.type, it.initiator) for it in one.steps])
+            for disk, one in [*self.failovers]
+        )
+        return chain(
+            (("event", event) for event in self._events.important()),
+            (("failover", one) for one in failovers),
+            [("delivery", (name, *one)) for name, one in self._notifier.last_deliveries.items()],
+        )
