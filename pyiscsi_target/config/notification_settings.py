@@ -34,17 +34,8 @@ FIELDS: Mapping[str, Mapping[str, bool]] = {  # by service, and whether each is 
 # fmt: on
 _ENDPOINT = ("url", "server", "port", "security", "verify", "user")  # who is given the password
 _MODES = {"starttls": "starttls", "tls": "ssl", "none": "insecure"}  # Apprise's names
-_FALSE = (
-    "no",
-    "fa",
-    "of",
-    "0",
-    "ne",
-    "di",
-    "de",
-    "f",
-    "n",
-)  # how the words for it begin, in Apprise
+# The first two letters of the words that Apprise takes for false
+_FALSE = ("no", "fa", "of", "0", "ne", "di", "de", "f", "n")
 _ADDRESS = re.compile(r"[\w.+=~'-]+@[\w.-]+", re.ASCII)
 _CHAT = re.compile(r"(-?\d+|@?[a-z_][\w-]+)(:\d+)?", re.ASCII | re.IGNORECASE)
 
@@ -158,14 +149,13 @@ def url_of(service: str | None, given: Settings, stored: str | None = None) -> s
     if changed.get("user") == "" and "password" not in given:
         settings["password"] = ""
     if settings.get("password") and "password" not in given and changed.keys() & _ENDPOINT:
-        raise SettingError(
-            "password",
-            "must be entered again, because the stored one is used only with the same server, port,"
-            " TLS settings and user",
-        )
+        why = "the stored one is not reused with a new address, user or TLS setting"
+        raise SettingError("password", f"must be entered again, because {why}")
     for name, is_required in fields.items():
         if is_required and not settings.get(name):
             raise SettingError(name, "is required")
+    if service and "url" in fields and "://" not in settings["url"]:
+        raise SettingError("url", "must begin with https:// or http://")
     if service in _WRITERS:
         url = str(_WRITERS[service](_Url.parse(stored or ""), settings, changed))
     else:

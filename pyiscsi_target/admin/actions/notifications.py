@@ -23,6 +23,7 @@ from .action import MAX_TEXT, Action, Button, FormField, FromStdin, Text, option
 from .context import ActionContext, Outcome, change
 
 _TABLE = "notifications"
+_SECRET_NAMES = {"ntfy": "password or token", "gotify": "token", "telegram": "token"}
 
 
 def _require(config: Config, context: ActionContext, name: str) -> None:
@@ -130,7 +131,9 @@ class _NotificationFields(Action):
             url = url_of(service, self._given(), None if stored is None else stored.url)
         except SettingError as error:
             field = type(self).model_fields[error.name]
-            label = {"url": "URL", "verify": "certificate setting"}.get(error.name, error.name)
+            secret = _SECRET_NAMES.get(service or "", "password")
+            labels = {"url": "URL", "verify": "certificate setting", "password": secret}
+            label = labels.get(error.name, error.name)
             option = context.wording(cli=f" ({option_of(error.name, field)})", web="")
             raise UsageError(f"the {label}{option} {error}") from None
         recipient = parse_url(url)

@@ -208,3 +208,16 @@ async def test_check_warns_of_a_stored_url_that_is_ambiguous(tmp_path):
     config_with(tmp_path, f"ntfy://{SECRET}")
     done = await cli(tmp_path, "check", "--config-only")
     assert (done.exit_code, "ntfy.sh" in done.output, SECRET in done.output) == (0, True, False)
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--verify", "no"], "the token (--password-stdin) must be entered again"),
+        (["--service", "webhook", "--stdin"], "must begin with https:// or http://"),
+    ],
+)
+async def test_an_error_describes_the_field_of_the_chosen_service(tmp_path, words, message):
+    config_with(tmp_path, f"gotify://127.0.0.1:1/{SECRET}")
+    done = await cli(tmp_path, "notification change", "a", *words, url="127.0.0.1:1/hook")
+    assert (done.exit_code, message in done.output) == (2, True), done.output
