@@ -4,7 +4,7 @@ CONFIG ?= configs/lab.toml
 ARGS ?=
 BIN := .venv/bin
 
-.PHONY: serve demo-cluster test test-all test-hosts test-lifecycle check bench tools docs windows-zip dev clean
+.PHONY: serve demo-cluster test test-all test-hosts test-lifecycle check bench tools docs deb windows-zip dev clean
 
 serve: .venv/runtime
 	$(BIN)/pyiscsi-target serve $(CONFIG)
@@ -52,6 +52,9 @@ docs: .venv/docs
 	mkdir -p docs/_build/man
 	$(BIN)/python docs/man_page.py >docs/_build/man/pyiscsi-target.1
 	@echo docs/_build/index.html docs/_build/man/pyiscsi-target.1
+
+deb: .venv/test
+	$(BIN)/python -m scripts.deb $(ARGS)
 
 windows-zip: .venv/test
 	$(BIN)/python -m scripts.windows_zip $(ARGS)

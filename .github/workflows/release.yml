@@ -1,4 +1,5 @@
-# NEVER RUN YET. A tag vX.Y.Z publishes the package, the container image and the zip for Windows.
+# NEVER RUN YET. A tag vX.Y.Z publishes the package, the container image, the zip for Windows and the
+# Debian packages.
 name: Release
 
 on:
@@ -75,6 +76,36 @@ jobs:
         run: |
           gh release view "$TAG" >/dev/null || gh release create "$TAG" --verify-tag --notes "See CHANGELOG.md."
           gh release upload "$TAG" windows/*.zip windows/*.zip.sha256
+
+  deb:
+    needs: windows-zip  # which creates the release
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+      id-token: write
+      attestations: write
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - uses: actions/download-artifact@v8
+        with:
+          name: dist
+          path: dist
+      - name: Install what generates the unit and the completions
+        run: python -m pip install --require-hashes --requirement scripts/deb/wheels.lock
+      - run: python -m scripts.deb --wheel dist/*.whl --output deb
+      - uses: actions/attest-build-provenance@v3
+        with:
+          subject-path: deb/*.deb
+      - name: Publish the packages and their checksums
+        env:
+          GH_TOKEN: ${{ github.token }}
+          TAG: ${{ github.ref_name }}
+        run: gh release upload "$TAG" deb/*.deb deb/*.deb.sha256
 
   container:
     needs: build

@@ -141,5 +141,5 @@ def main() -> None:
 
     Specify the config as a command's first argument or with --config. Otherwise, commands use
     $PYISCSI_TARGET_CONFIG, ./config.toml, the only config in the current directory, or the config
-    of the Windows service.
+    of the installed service.
     """

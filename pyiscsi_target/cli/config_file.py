@@ -6,7 +6,8 @@ The config is the first of these that is present:
 2. the environment variable PYISCSI_TARGET_CONFIG;
 3. config.toml in the current directory;
 4. the only server config in the current directory;
-5. the config of the only Windows service, unless the command can do without a config.
+5. the config of the only Windows service, or of the Debian package's service, unless the command
+   can do without a config.
 
 A config that is not on the command line is reported before it is used, if stderr is a terminal.
 """
@@ -31,6 +32,7 @@ from ..config.iscsi_names import PREFIXES
 from ..config.load import ConfigError, load_config
 from ..storage.base import StorageError
 from ..storage.text_file import IMAGE_SUFFIXES
+from ..util import debian_service
 from ..util.errors import ExpectedError
 from ..util.files import open_file
 from .output import notice
@@ -59,9 +61,9 @@ def _candidates() -> list[Path]:
 
 
 def _service_configs() -> dict[Path, str]:
-    """Return the names of the Windows services by their configs."""
+    """Return the names of the installed services by their configs."""
     if sys.platform != "win32":
-        return {}
+        return {debian_service.CONFIG: debian_service.NAME} if debian_service.is_installed() else {}
     from ..windows import services
 
     return {service.config: service.name for service in services.installed_services()}
@@ -83,9 +85,10 @@ def _report(config: Path) -> Path:
     else:
         name = _service_configs().get(config)
         if _is_denied(config):
+            how = "with sudo" if config == debian_service.CONFIG else "from an elevated shell"
             raise ExpectedError(
                 f'only administrators can access {config}, the config of service "{name}";'
-                " run this command from an elevated shell"
+                f" run this command {how}"
             )
         notice(f'Using {config} from service "{name}".', is_routine=True)
     return config

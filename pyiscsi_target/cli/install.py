@@ -10,6 +10,7 @@ from .. import __version__
 from ..admin.hosting.web_secrets.files import secrets_directory
 from ..admin.hosting.web_secrets.password import PasswordStore
 from ..config.fields import WEB_PORT
+from ..config.model import ServerConfig
 from ..service.firewall import blocked_link
 from ..service.installer import Installation, Request
 from ..service.program import PRODUCT, Package
@@ -113,7 +114,7 @@ def install(config: Path | None, dry_run: bool, **options: Any) -> None:
         echo(f"To start the service, run: Start-Service {service.name}")
     elif installation.config.server.web is not None:
         try:
-            _print_web_address(installation)
+            print_web_address(service.config, installation.config.server, [service.name])
         except (OSError, ExpectedError) as error:
             echo(
                 f"Warning: cannot show the web UI's link: {describe(error)}; to get a setup link"
@@ -122,8 +123,8 @@ def install(config: Path | None, dry_run: bool, **options: Any) -> None:
             )
 
 
-def _print_web_address(installation: Installation) -> None:
-    file, server = installation.service.config, installation.config.server
+def print_web_address(file: Path, server: ServerConfig, services: list[str]) -> None:
+    """Print the web UI's address, or a setup link. The Debian package uses this too."""
     url = running_url(file, server)
     if PasswordStore(secrets_directory(server.state_dir)).has_password():
         echo(f"Web UI: {url}")
@@ -131,7 +132,7 @@ def _print_web_address(installation: Installation) -> None:
         add_result(setup_link=(link := new_setup_link(file, server, url)))
         echo(f"To set the administrator password, open this link. It {SETUP_LINK_LIMITS}.")
         echo(f"  {link}")
-        for warning in blocked_link(link, [installation.service.name]):
+        for warning in blocked_link(link, services):
             echo(f"Warning: {warning}", err=True)
     if fingerprint := fingerprint_of(url, server):
         add_result(fingerprint=fingerprint)

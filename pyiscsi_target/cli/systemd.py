@@ -9,7 +9,8 @@ import click
 
 from ..admin.hosting import requirements
 from ..config.load import load_config
-from ..config.model import Config
+from ..config.model import Config, ServerConfig
+from ..util import debian_service
 from .config_file import config_argument
 from .mounts import mount_of, mounts
 from .output import echo
@@ -39,15 +40,8 @@ RestartSec=5
 RestartPreventExitStatus=2
 LimitNOFILE=65536
 
-# Holds the control socket if the state directory has no Unix permissions
-StateDirectory=pyiscsi-target/{user}
-StateDirectoryMode=0700
-# The server can write only to these directories ("-" allows a missing one).
-ProtectSystem=strict
+{file_access}
 ProtectHome=read-only
-ReadWritePaths={writable}
-# Temporary files of the on_problem program
-ReadWritePaths=/tmp /var/tmp
 CapabilityBoundingSet=
 NoNewPrivileges=yes
 ProtectKernelTunables=yes
@@ -67,6 +61,19 @@ SystemCallFilter=@system-service
 [Install]
 WantedBy=multi-user.target
 """
+_LISTED_DIRECTORIES = """\
+# Holds the control socket if the state directory has no Unix permissions
+StateDirectory=pyiscsi-target/{user}
+StateDirectoryMode=0700
+# The server can write only to these directories ("-" allows a missing one).
+ProtectSystem=strict
+ReadWritePaths={writable}
+# Temporary files of the on_problem program
+ReadWritePaths=/tmp /var/tmp"""
+_GRANTED_DIRECTORIES = """\
+# File permissions decide where the server's dedicated user can write, because a new entry in
+# ReadWritePaths would need a restart.
+ProtectSystem=full"""
 
 
 @click.command()
@@ -97,15 +104,31 @@ def unit_of(config: Config, path: Path) -> str:
     # iscsid starts before file systems that need the network, so it cannot wait for a server that
     # needs one itself: systemd would drop the mount.
     needs_network = any(mount is not None and mount.needs_network for mount in required | wanted)
+    user = path.stat().st_uid
+    writable = " ".join(_quote(directory, "-") for directory in _writable(config, path.parent))
     return _UNIT.format(
         consumers=" ".join(_CONSUMERS if needs_network else ("iscsid.service", *_CONSUMERS)),
         needed=" ".join(map(_quote, dict.fromkeys(needed))),
         images=_mount_lines(sorted(mount.unit for mount in wanted if mount is not None)),
         program=_quote(Path(sysconfig.get_path("scripts"), "pyiscsi-target")),
         config=_quote(path),
-        writable=" ".join(_quote(directory, "-") for directory in _writable(config, path.parent)),
-        user=path.stat().st_uid,
+        file_access=_LISTED_DIRECTORIES.format(user=user, writable=writable),
+        user=user,
         stop_s=config.server.drain_timeout_s + requirements.FLUSH_S,
+    )
+
+
+def packaged_unit() -> str:
+    """Return the unit of the Debian package, which must suit any disks."""
+    return _UNIT.format(
+        consumers=" ".join(("iscsid.service", *_CONSUMERS)),
+        needed=debian_service.CONFIG.parent,
+        images="# For disks on a network or `nofail` mount, add its unit to Wants and After.",
+        program=debian_service.PROGRAM,
+        config=debian_service.CONFIG,
+        file_access=_GRANTED_DIRECTORIES,
+        user=debian_service.NAME,
+        stop_s=ServerConfig.model_fields["drain_timeout_s"].default + requirements.FLUSH_S,
     )
 
 

@@ -1,23 +1,16 @@
 """Combines the runtime and a wheel of pyiscsi-target into the zip."""
 
-import hashlib
-import sys
 import tempfile
 import zipfile
 from pathlib import Path
 
-from .runtime import ROOT, SITE_PACKAGES, BuildError, Runtime, copy_wheel_licenses, run
+from scripts.bundling import BuildError, copy_wheel_licenses, write_checksum
+
+from .runtime import SITE_PACKAGES, Runtime
 
 # Explorer unpacks only to paths below 260 characters. This leaves 140 for the Downloads folder,
 # the directory that Explorer names after the zip, and the zip's own top directory.
 MAX_PATH_LENGTH = 120
-
-
-def build_wheel(directory: Path) -> Path:
-    """Build a wheel of this checkout in an empty directory."""
-    run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", directory, ROOT)
-    [wheel] = directory.glob("*.whl")
-    return wheel
 
 
 def build_zip(runtime: Runtime, wheel: Path, directory: Path, *, level: int = 9) -> Path:
@@ -48,8 +41,7 @@ def build_zip(runtime: Runtime, wheel: Path, directory: Path, *, level: int = 9)
             for member, file in sorted(files.items()):
                 archive.write(file, f"{name}/{member}")
         partial.replace(path)
-    checksum = hashlib.sha256(path.read_bytes()).hexdigest()
-    Path(f"{path}.sha256").write_text(f"{checksum}  {path.name}\n", encoding="ascii")
+    write_checksum(path)
     return path
 
 

@@ -1,22 +1,19 @@
 """Assembles the part of the package that rarely changes: Python and the dependencies.
 
-Everything in it is pinned by its hash. It is cached until this file or a lock file changes.
+Everything in it is pinned by its hash. It is cached until its recipe or a lock file changes.
 """
 
-import hashlib
 import io
 import json
-import os
 import shutil
-import subprocess
-import tempfile
 import zipfile
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
-from importlib.metadata import distributions
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from scripts import bundling
+from scripts.bundling import cached, copy_licenses, copy_wheel_licenses, create_environment, run
+
 PYTHON_VERSION = "3.13"
 PYTHON = "python313"  # the name of its DLL, its standard library and its path file
 SITE_PACKAGES = "python/Lib/site-packages"
@@ -37,10 +34,6 @@ _SYSTEM_DLLS = ("api-ms-win-", "ucrtbase")
 # The launcher runs the archive that is appended to it, with the Python that its shebang names.
 _SHEBANG = b"#!<launcher_dir>\\python\\python.exe -I\n"
 _MAIN = 'from pyiscsi_target.cli import main\n\nmain(prog_name="pyiscsi-target")\n'
-
-
-class BuildError(Exception):
-    """A step of the build failed."""
 
 
 @dataclass(frozen=True)
@@ -86,79 +79,11 @@ class Runtime:
         )
 
 
-def run(*command: str | Path, **environment: str) -> str:
-    """Run a program and return its output. Raises BuildError with the output if it fails."""
-    try:
-        done = subprocess.run(
-            command,
-            env={**os.environ, **environment},
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-    except FileNotFoundError:
-        raise BuildError(f"{command[0]} is not installed.") from None
-    if done.returncode != 0:
-        raise BuildError(f"{' '.join(map(str, command))} failed:\n{done.stdout}{done.stderr}")
-    return done.stdout
-
-
-def create_environment(scratch: Path, *arguments: str | Path) -> str:
-    """Run `micromamba create` with conda-forge as the only channel, and return its output."""
-    return run(
-        *("micromamba", "create", "--yes", "--quiet", "--root-prefix", scratch / "mamba"),
-        *("--override-channels", "--channel", "conda-forge", *arguments),
-        CONDA_OVERRIDE_WIN="10",
-    )
-
-
-def cached(name: str, inputs: str, build: Callable[[Path], None]) -> Path:
-    """Return the directory that `build` fills, which is kept until `inputs` changes."""
-    import fcntl  # the tests import this module on Windows too
-
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pyiscsi-target"
-    directory = cache / f"{name}-{hashlib.sha256(inputs.encode()).hexdigest()[:16]}"
-    cache.mkdir(parents=True, exist_ok=True)
-    with (cache / f"{name}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not directory.exists():
-            for old in cache.glob(f"{name}-*"):
-                shutil.rmtree(old)
-            with tempfile.TemporaryDirectory(dir=cache, prefix=f"{name}-") as temporary:
-                building = Path(temporary, name)
-                building.mkdir()
-                build(building)
-                building.rename(directory)
-    return directory
-
-
 def runtime() -> Runtime:
     """Return the runtime. It is downloaded and built if it is not cached."""
-    files = (Path(__file__), CONDA_PINS, WHEEL_PINS, LAUNCHER_PINS)
+    files = (Path(__file__), Path(bundling.__file__), CONDA_PINS, WHEEL_PINS, LAUNCHER_PINS)
     inputs = "\n".join(file.read_text(encoding="utf-8") for file in files)
     return Runtime(cached("runtime", inputs, lambda path: _build(Runtime(path))))
-
-
-def copy_wheel_licenses(site_packages: Path, licenses: Path) -> None:
-    """Copy the license files of each installed wheel to `licenses/NAME-VERSION`."""
-    for wheel in distributions(path=[str(site_packages)]):
-        files = [
-            Path(str(file.locate()))
-            for file in wheel.files or ()
-            if file.parts[0].endswith(".dist-info")
-            and file.parts[1].upper().startswith(("LICEN", "COPYING", "NOTICE", "AUTHORS"))
-        ]
-        _copy_licenses(files, licenses / f"{wheel.name}-{wheel.version}")
-
-
-def _copy_licenses(files: list[Path], target: Path) -> None:
-    if not files:
-        raise BuildError(f"{target.name} has no license file, so it cannot be distributed.")
-    base = os.path.commonpath([file.parent for file in files])
-    target.mkdir(parents=True)
-    for file in files:
-        shutil.copyfile(file, target / "-".join(file.relative_to(base).parts))
 
 
 def _build(built: Runtime) -> None:
@@ -218,7 +143,7 @@ def _copy_conda_licenses(built: Runtime, shipped: list[Path]) -> None:
             found = Path(package["extracted_package_dir"]).glob("info/licenses/**/*")
             files = [path for path in found if path.is_file() and path.suffix != ".DOCX"]
             target = built.package / "licenses" / f"{package['name']}-{package['version']}"
-            _copy_licenses(files, target)
+            copy_licenses(files, target)
 
 
 def _pack_standard_library(built: Runtime, scratch: Path) -> None:

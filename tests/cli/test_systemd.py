@@ -6,6 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main, mounts
+from pyiscsi_target.cli.systemd import packaged_unit
 from tests.support.servers.server import Setup, toml_document
 from tests.support.system.process import run_tool
 
@@ -34,6 +35,17 @@ def test_systemd_accepts_the_unit_for_any_directory_name(tmp_path):
     unit.write_text(result.output)
     done = run_tool(verify_command(unit))
     assert done.stdout + done.stderr == ""
+
+
+def test_packaged_unit_has_the_hardening_of_a_generated_one(tmp_path):
+    config = Setup({"data": {"path": "data.img"}}).write(tmp_path)
+    generated = CliRunner().invoke(main, ["systemd", str(config)]).output
+    different = set(generated.splitlines()) - set(packaged_unit().splitlines())
+    assert {line.partition("=")[0] for line in different if line[0] != "#"} <= {
+        *("RequiresMountsFor", "User", "ExecStart", "ExecReload", "TimeoutStopSec"),
+        *("StateDirectory", "StateDirectoryMode", "ProtectSystem", "ReadWritePaths"),
+    }
+    assert "\nProtectSystem=full\n" in packaged_unit()
 
 
 ISCSID = """\

@@ -2,7 +2,8 @@ import os
 
 import pytest
 
-from scripts.windows_zip.package import build_wheel, build_zip
+from scripts.bundling import build_wheel
+from scripts.windows_zip.package import build_zip
 from tests.windows.python import unpack, windows_python, windows_runtime
 from tests.windows.shell import commands
 

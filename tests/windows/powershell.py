@@ -5,7 +5,7 @@ import re
 import subprocess
 from contextlib import suppress
 
-from scripts.windows_zip.runtime import cached, run
+from scripts.bundling import cached, run
 from tests.support.system.process import tool
 
 PACKAGE = "powershell=7.5.4"

@@ -12,7 +12,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path, PureWindowsPath
 
-from scripts.windows_zip.runtime import PYTHON, SITE_PACKAGES, cached, runtime
+from scripts.bundling import cached
+from scripts.windows_zip.runtime import PYTHON, SITE_PACKAGES, runtime
 from tests.support.servers.server import ROOT
 from tests.support.system.process import run_tool, tool
 

@@ -15,8 +15,9 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from scripts.bundling import BuildError
 from scripts.windows_zip.package import build_zip
-from scripts.windows_zip.runtime import PYTHON, PYTHON_VERSION, SITE_PACKAGES, BuildError
+from scripts.windows_zip.runtime import PYTHON, PYTHON_VERSION, SITE_PACKAGES
 from tests.support.servers.server import Setup
 from tests.support.system.process import child
 from tests.windows.python import windows_runtime

@@ -1,13 +1,14 @@
-"""Gives a Windows service access to the paths in its config.
+"""Gives an installed service access to the paths in its config.
 
 The service has its own account, so it needs an entry in the ACL of each directory that it uses.
 The service can edit its config, so the config alone never justifies a grant. An elevated command
 grants the paths in its arguments, and only `service install` and `reload` grant all that are new.
 The web UI never does, because it runs as the service. Nothing is revoked when a path leaves the
 config, so that a detached disk can be attached again.
+
+This module has the rules for Windows, and `debian_grants` those for the Debian package.
 """
 
-import errno
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -20,6 +21,7 @@ from ...backup.destination import directories_in
 from ...config.create import secret_file
 from ...config.model import Config
 from ...storage.schemes import image_path
+from ...util import debian_service
 from ...util.errors import ErrorKind, ExpectedError
 from ...util.files import is_link, remove_if_empty
 from ...util.permissions import descriptor_of, is_on_share, make_private_directory
@@ -27,7 +29,7 @@ from ...windows.sddl import GROUPS_OF_A_SERVICE, WRITE, Access, Descriptor, serv
 from ..control import Json
 from ..control.applied_config import running_config
 from ..control.command_line import command_line
-from . import grantable, requirements
+from . import debian_grants, grantable, requirements
 from .grantable import is_device, is_local, resolved, why_unfit
 
 if TYPE_CHECKING or sys.platform == "win32":
@@ -78,9 +80,10 @@ class Grant:
 
         Closing `undo` reverts this.
         """
-        if sys.platform != "win32":
-            raise OSError(errno.ENOSYS, "only Windows has such permissions")
         undo = undo or ExitStack()
+        if sys.platform != "win32":
+            debian_grants.perform(self.path, self.access, undo)
+            return
         for directory in reversed((self.path, *self.path.parents)):
             if not directory.exists():
                 make_private_directory(directory)
@@ -158,7 +161,7 @@ def image_needs(image: Path, parent: Path | None = None) -> Needs:
         if file is not None:
             linked = resolved(file).parent if is_link(file) else file.parent
             needs |= dict.fromkeys((file.parent, linked), access)
-    return {**needs, image: _MODIFY}
+    return {**needs, **({parent: _READ} if parent else {}), image: _MODIFY}
 
 
 def for_install(service: str, config: Config, file: Path) -> list[Grant]:
@@ -195,6 +198,11 @@ def for_change(
     ExpectedError for a path that cannot be granted, and GrantRequired without `may_grant` or
     elevation.
     """
+    if named and may_grant and debian_grants.applies_to(file):
+        # Unlike on Windows, a parent inherits nothing from its directory.
+        parents = (resolved(it.differencing_of) for it in new.disks.values() if it.differencing_of)
+        used = {**dict.fromkeys(parents, _READ), **_needs(new, file)}
+        return [Grant(debian_service.NAME, *one) for one in debian_grants.lacking(named, used)]
     names = services_of(file)
     if sys.platform != "win32" or not names:
         return []
@@ -277,7 +285,8 @@ def _needs(config: Config, file: Path) -> Needs:
     if _secrets(file).is_dir():
         needs[_secrets(file)] = _MODIFY
     for directory in map(resolved, requirements.disk_folders(config)):
-        if not why_unfit(directory, _MODIFY, is_named=True):  # an error once it gets a disk
+        # An unfit one is an error once it gets a disk.
+        if sys.platform != "win32" or not why_unfit(directory, _MODIFY, is_named=True):
             needs[directory] = _MODIFY
     local: dict[Path, Access] = {}
     for path, access in needs.items():

@@ -12,6 +12,7 @@ from ...backup.output_file import FileSystem
 from ...backup.writing import remembered_format
 from ...config.model import Config
 from ...storage.base import StorageError
+from ...util import debian_service
 from ...util.os_errors import VOLUME
 from ...util.permissions import is_on_share
 from ...util.shell import quote
@@ -96,6 +97,8 @@ def _remedy(file: str, destination: Path, *, has_job: bool) -> str:
     user = os.geteuid()
     if VOLUME in os.environ:
         return f"mount a writable volume there that belongs to user {user}"
+    if debian_service.is_current_user():  # the error has the command that grants access
+        return "also check that its file system is mounted read-write"
     if os.path.lexists(destination):  # others may use it, so do not suggest taking it over
         grant = f"make sure that user {user} can write to {destination}"
     else:

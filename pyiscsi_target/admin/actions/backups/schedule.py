@@ -35,6 +35,7 @@ from ....config.load import config_error
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....storage.images.snapshots import require_schedulable
+from ....util import debian_service
 from ....util.errors import ExpectedError, UsageError
 from ...control import ControlError, Json, NotRunning, ask, require_support
 from ...control.command_line import command_line
@@ -216,7 +217,7 @@ def _try_destination(context: ActionContext, config: Config, folder: Path) -> Js
             return ask(config.server.state_dir, "check_destination", folder=str(folder))
         except NotRunning:
             text = f"No server is running, so {folder} was checked only for the current user."
-            if sys.platform != "win32":
+            if sys.platform != "win32" and not debian_service.is_installed():
                 text += " If the server runs as a service, update it with `pyiscsi-target systemd`."
             context.inform(logging.WARNING, text)
     return check_destination(config, str(context.file.absolute()), folder)

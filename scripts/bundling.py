@@ -1,0 +1,135 @@
+"""What the builds of the Windows package and the Debian package have in common."""
+
+import argparse
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections.abc import Callable, Iterable
+from importlib.metadata import distributions
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+
+
+class BuildError(Exception):
+    """A step of the build failed."""
+
+
+def argument_parser(module: str, description: str | None) -> argparse.ArgumentParser:
+    """Return a parser with the options of every build."""
+    parser = argparse.ArgumentParser(prog=f"python -m {module}", description=description)
+    parser.add_argument("--wheel", type=_wheel, help="package this wheel instead of the checkout")
+    parser.add_argument("--output", type=Path, default=ROOT / "dist", help="default: dist")
+    parser.add_argument("--fresh", action="store_true", help="first pin the newest versions")
+    return parser
+
+
+def _wheel(name: str) -> Path:
+    if not (Path(name).match("pyiscsi_target-*.whl") and os.path.exists(name)):
+        raise argparse.ArgumentTypeError(f"{name} is not a wheel of pyiscsi-target")
+    return Path(name)
+
+
+def run(*command: str | Path, **environment: str) -> str:
+    """Run a program and return its output. Raises BuildError with the output if it fails."""
+    try:
+        done = subprocess.run(
+            command,
+            env={**os.environ, **environment},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+    except FileNotFoundError:
+        raise BuildError(f"{command[0]} is not installed.") from None
+    if done.returncode != 0:
+        raise BuildError(f"{' '.join(map(str, command))} failed:\n{done.stdout}{done.stderr}")
+    return done.stdout
+
+
+def create_environment(scratch: Path, *arguments: str | Path) -> str:
+    """Run `micromamba create` with conda-forge as the only channel, and return its output."""
+    return run(
+        *("micromamba", "create", "--yes", "--quiet", "--root-prefix", scratch / "mamba"),
+        *("--override-channels", "--channel", "conda-forge", *arguments),
+        CONDA_OVERRIDE_WIN="10",
+    )
+
+
+def cached(name: str, inputs: str, build: Callable[[Path], None]) -> Path:
+    """Return the directory that `build` fills, which is kept until `inputs` changes."""
+    import fcntl  # the tests import this module on Windows too
+
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pyiscsi-target"
+    directory = cache / f"{name}-{hashlib.sha256(inputs.encode()).hexdigest()[:16]}"
+    cache.mkdir(parents=True, exist_ok=True)
+    with (cache / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not directory.exists():
+            for old in cache.glob(f"{name}-*"):
+                shutil.rmtree(old)
+            with tempfile.TemporaryDirectory(dir=cache, prefix=f"{name}-") as temporary:
+                building = Path(temporary, name)
+                building.mkdir()
+                build(building)
+                building.rename(directory)
+    return directory
+
+
+def build_wheel(directory: Path) -> Path:
+    """Build a wheel of this checkout in an empty directory."""
+    run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", directory, ROOT)
+    [wheel] = directory.glob("*.whl")
+    return wheel
+
+
+def write_checksum(path: Path) -> None:
+    """Write the file that `sha256sum --check` reads."""
+    checksum = hashlib.sha256(path.read_bytes()).hexdigest()
+    Path(f"{path}.sha256").write_text(f"{checksum}  {path.name}\n", encoding="ascii")
+
+
+# Wheels
+
+
+def dependencies() -> list[str]:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    return list(project["dependencies"])
+
+
+def wheel_pins(host: Path, requirements: Iterable[str], platform: Iterable[str]) -> str:
+    """Return the newest wheels for a platform, with their hashes. `host` has Python and uv."""
+    file = host / "requirements.in"
+    file.write_text("\n".join(requirements), encoding="utf-8")
+    return run(
+        *(host / "bin/uv", "pip", "compile", "--quiet", "--no-config", "--no-cache"),
+        *("--native-tls", "--python", host / "bin/python", *platform),
+        *("--generate-hashes", "--no-header", "--no-annotate", file),
+    )
+
+
+def copy_wheel_licenses(site_packages: Path, licenses: Path) -> None:
+    """Copy the license files of each installed wheel to `licenses/NAME-VERSION`."""
+    for wheel in distributions(path=[str(site_packages)]):
+        files = [
+            Path(str(file.locate()))
+            for file in wheel.files or ()
+            if file.parts[0].endswith(".dist-info")
+            and file.parts[1].upper().startswith(("LICEN", "COPYING", "NOTICE", "AUTHORS"))
+        ]
+        copy_licenses(files, licenses / f"{wheel.name}-{wheel.version}")
+
+
+def copy_licenses(files: list[Path], target: Path) -> None:
+    """Copy one component's license files. Raises BuildError if it has none."""
+    if not files:
+        raise BuildError(f"{target.name} has no license file, so it cannot be distributed.")
+    base = os.path.commonpath([file.parent for file in files])
+    target.mkdir(parents=True)
+    for file in files:
+        shutil.copyfile(file, target / "-".join(file.relative_to(base).parts))

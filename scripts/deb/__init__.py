@@ -1,0 +1,1 @@
+"""Builds the Debian packages: `python -m scripts.deb`."""

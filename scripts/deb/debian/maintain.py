@@ -1,0 +1,42 @@
+"""The steps of postinst that need the program. They run as the service's user."""
+
+import sys
+
+from pyiscsi_target.admin.control import ask
+from pyiscsi_target.admin.control.applied_config import running_config
+from pyiscsi_target.cli.install import print_web_address
+from pyiscsi_target.config.create import create_appliance_config
+from pyiscsi_target.config.load import load_config
+from pyiscsi_target.util.debian_service import CONFIG
+from pyiscsi_target.util.errors import ExpectedError
+
+
+def create_config() -> None:
+    create_appliance_config(CONFIG)
+    CONFIG.chmod(0o640)
+
+
+def print_link() -> None:
+    server = load_config(CONFIG).server
+    if server.web is not None:
+        print_web_address(CONFIG, server, [])
+
+
+def check_restart() -> None:
+    """Exit with status 1 if a restart would lose data, or this version rejects the config."""
+    saved = load_config(CONFIG)
+    state_dir = saved.server.state_dir
+    reasons = ask(state_dir, "status")["if_stopped"]["harmful"]
+    for name, disk in running_config(CONFIG, state_dir, saved).disks.items():
+        if disk.is_volatile:
+            reasons.append(f'A restart would erase the data on disk "{name}".')
+    if reasons:
+        sys.exit("\n".join(reasons))
+
+
+STEPS = {"create-config": create_config, "print-link": print_link, "check-restart": check_restart}
+
+try:
+    STEPS[sys.argv[1]]()
+except ExpectedError as error:
+    sys.exit("\n".join(error.lines))

@@ -1,0 +1,37 @@
+"""The Debian package of the checkout, and containers to install it in."""
+
+import os
+import platform
+import shutil
+
+import pytest
+
+from scripts.bundling import build_wheel
+from scripts.deb.package import build_deb
+from scripts.deb.wheels import MACHINES
+from tests.deb.machine import booted, debian
+from tests.support.system.process import run_tool, tool
+
+
+@pytest.fixture(scope="session")
+def packages(tmp_path_factory):
+    """The package, and the same one with a higher version."""
+    tool("dpkg-deb")
+    directory = tmp_path_factory.mktemp("packages")
+    directory.chmod(0o755)
+    wheel = build_wheel(directory)
+    newer = shutil.copy(wheel, directory / "pyiscsi_target-99.0-py3-none-any.whl")
+    [architecture] = (name for name, one in MACHINES.items() if one == platform.machine())
+    return [build_deb(one, architecture, directory, compression="none") for one in (wheel, newer)]
+
+
+@pytest.fixture
+def machine(request, packages, tmp_path):
+    """A new Debian system of the suite in the parameter, or else Debian 12."""
+    if os.geteuid() != 0:
+        pytest.skip("systemd-nspawn needs root")
+    root = tmp_path / "root"
+    run_tool(["cp", "-a", debian(getattr(request, "param", "bookworm")), root], timeout_s=600)
+    with booted(root, packages[0].parent) as running:
+        yield running
+    shutil.rmtree(root)

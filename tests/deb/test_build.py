@@ -1,0 +1,37 @@
+"""The build of the Debian package."""
+
+from itertools import pairwise
+
+import pytest
+from packaging.version import Version
+
+from scripts.bundling import BuildError
+from scripts.deb.package import FILES, SCRIPTS, debian_version
+from tests.support.system.process import CONDA_TOOLS, run_tool
+
+VERSIONS = (
+    *("0.1.0", "0.2.0.dev9+gf00", "0.2.0.dev10+g0a1", "0.2.0.dev10+g0a1.d20260101", "0.2.0a1"),
+    *("0.2.0rc1.dev2", "0.2.0rc1", "0.2.0", "0.2.0.post1.dev1", "0.2.0.post1", "0.2.1.dev1"),
+    "0.10.0",
+)
+
+
+def test_dpkg_sorts_versions_as_python_does():
+    assert sorted(VERSIONS, key=Version) == [*VERSIONS]
+    for older, newer in pairwise(map(debian_version, VERSIONS)):
+        run_tool(["dpkg", "--compare-versions", older, "lt", newer])
+    assert debian_version("0.2.0") == "0.2.0"
+    with pytest.raises(BuildError):
+        debian_version("1!2.0")
+
+
+@pytest.mark.slow
+def test_shellcheck_accepts_the_maintainer_scripts():
+    run_tool([CONDA_TOOLS / "shellcheck", "-x", "-P", FILES, *(FILES / one for one in SCRIPTS)])
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(900)
+def test_lintian_reports_no_error(packages):
+    done = run_tool(["lintian", "--fail-on", "error", packages[0]], timeout_s=600, check=False)
+    assert done.returncode == 0, done.stdout

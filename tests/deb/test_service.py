@@ -1,0 +1,137 @@
+"""The Debian package under a real systemd."""
+
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.exhaustive, pytest.mark.external, pytest.mark.timeout(1800)]
+
+HOME = "/var/lib/pyiscsi-target"
+NODE = "/usr/lib/pyiscsi-target/bin/python /node.py"
+OWN_UNIT = "/etc/systemd/system/pyiscsi-target.service"
+PURGE = "apt-get purge --yes pyiscsi-target"
+
+
+def state(machine):
+    return machine.service("UnitFileState"), machine.service("ActiveState")
+
+
+@pytest.mark.parametrize("machine", ["bookworm", "trixie"], indirect=True)
+def test_install_set_up_upgrade_under_load_and_purge(machine, packages):
+    shutil.copy(Path(__file__).with_name("node.py"), machine.root)
+    link = re.search(r"https://\S+#setup=\S+", machine.install(packages[0]))[0]
+    assert state(machine) == ("enabled", "active")
+    machine.run(f"{NODE} set-up '{link}'")
+    machine.run("pyiscsi-target disk attach /srv/iscsi/second.vhdx --create --size 16MiB")
+    machine.run(
+        "pyiscsi-target schedule add nightly /mnt/backups && pyiscsi-target schedule run nightly"
+    )
+    assert "sudo" in machine.run("runuser -u nobody pyiscsi-target status", succeeds=False)
+
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(machine.command(f"{NODE} write"), **pipes) as node:
+        assert node.stdout.readline() == "writing\n"
+        old_pid = machine.service("MainPID")
+        machine.install(packages[1])
+        output = node.communicate()[0]
+    assert node.returncode == 0, output
+    assert json.loads(output)["writes"] > 0
+    assert json.loads(output)["logins"] >= 1
+    assert machine.service("MainPID") not in ("0", old_pid)
+    status = json.loads(machine.run("pyiscsi-target status --json"))
+    assert [disk["ready"] for disk in status["disks"]] == [True, True]
+
+    machine.run("systemctl stop pyiscsi-target")
+    contents = f"find {HOME} /srv /mnt -type f -exec sha256sum {{}} + | sort"
+    before = machine.run(contents)
+    machine.run(PURGE)
+    assert machine.run(contents) == before
+    assert machine.run("find /usr /etc -name '*pyiscsi*'") == ""
+
+
+def test_upgrade_restarts_neither_a_ram_disk_nor_a_stopped_service(machine, packages):
+    machine.install(packages[0])
+    machine.run("pyiscsi-target disk attach ram: --size 8MiB --name scratch --no-target")
+    pid = machine.service("MainPID")
+    assert '"scratch"' in machine.install(packages[1])
+    assert machine.service("MainPID") == pid
+    machine.run("systemctl stop pyiscsi-target")
+    machine.install(packages[1])
+    assert state(machine) == ("enabled", "inactive")
+
+    machine.run("systemctl start pyiscsi-target && apt-get remove --yes pyiscsi-target")
+    assert machine.service("ActiveState") == "inactive"
+    machine.install(packages[1])
+    assert state(machine) == ("enabled", "active")
+
+
+def test_service_is_not_started_against_the_administrators_setup(machine, packages):
+    listen = "import socket, time; s = socket.create_server(('', 3260)); time.sleep(3600)"
+    machine.run(f'systemd-run --unit other python3 -c "{listen}"')
+    assert "3260" in machine.install(packages[0])
+    assert state(machine) == ("disabled", "inactive")
+    machine.run(f"systemctl stop other; {PURGE}; systemctl mask pyiscsi-target")
+
+    machine.install(packages[0])
+    machine.run("systemctl unmask pyiscsi-target")
+    machine.install(packages[1])
+    assert state(machine) == ("disabled", "inactive")
+
+    unit = r"[Service]\nExecStart=/bin/sleep 3600\n[Install]\nWantedBy=multi-user.target\n"
+    machine.run(f"{PURGE}; printf '{unit}' >{OWN_UNIT}; systemctl enable --now pyiscsi-target")
+    pid = machine.service("MainPID")
+    assert OWN_UNIT in machine.install(packages[0])
+    assert "Missing argument" in machine.run("pyiscsi-target status", succeeds=False)
+    machine.run(PURGE)
+    assert (machine.service("MainPID"), *state(machine)) == (pid, "enabled", "active")
+
+
+def test_without_systemd_the_printed_command_serves_the_config(machine, packages):
+    hidden = "mount -t tmpfs none /run/systemd"
+    output = machine.run(f"unshare --mount sh -ec '{hidden}; dpkg -i /packages/{packages[0].name}'")
+    assert machine.service("ActiveState") == "inactive"
+    command = re.search(r"sudo (runuser .*)", output)[1]
+    machine.run(f"systemd-run --unit by-hand {command}")
+    machine.run("timeout 120 sh -c 'until pyiscsi-target health; do sleep 1; done'")
+
+
+def test_root_commands_grant_only_the_paths_in_their_arguments(machine, packages):
+    def attach(arguments, **options):
+        return machine.run(f"pyiscsi-target disk attach --no-target {arguments}", **options)
+
+    def can(script):
+        machine.run(f"runuser -u pyiscsi-target -- sh -ec '{script}'")
+
+    machine.install(packages[0])
+    machine.run(
+        "mkdir -p /mnt/shared /mnt/other /mnt/private/disks /home/me; chmod 700 /mnt/private;"
+        "cd /mnt; truncate -s 8M shared/a.img shared/b.img private/disks/c.img /var/d.img;"
+        "pyiscsi-target disk snapshot old shared/a.img;"
+        "pyiscsi-target disk create other/base.vhdx --size 8MiB"
+    )
+    owners = "stat -c '%n %u %g %a' /mnt/* /mnt/*/* /etc /var /var/d.img /home/me"
+    before = machine.run(owners)
+    assert "will be allowed" in attach("/mnt/shared/a.img --dry-run")
+    assert "system directory" in attach("/var/d.img", succeeds=False)
+    assert "home directory" in attach("/home/me/e.img --size 8MiB", succeeds=False)
+    can(f"ln -s /mnt/shared {HOME}/link")
+    assert "link" in attach(f"{HOME}/link/a.img", succeeds=False)
+    can(f'echo "[disks.b]\npath = \\"/mnt/shared/b.img\\"" >>{HOME}/config.toml')
+    assert "sudo chown" in machine.run("pyiscsi-target reload", succeeds=False)
+    attach("/mnt/shared/a.img", succeeds=False)  # the server rejects disk "b"
+    assert machine.run(owners) == before
+    can(f"sed -i /disks.b/,+1d {HOME}/config.toml")
+
+    attach("/mnt/shared/a.img")
+    machine.run("pyiscsi-target disk snapshot new a; pyiscsi-target disk delete-snapshot old a")
+    can("! rm -f /mnt/shared/b.img && ! test -w /mnt/shared/b.img")
+    attach("/srv/child.vhdx --create --parent /mnt/other/base.vhdx")
+    can("! test -w /mnt/other/base.vhdx && ! test -w /mnt/other")
+    error = attach("/mnt/private/disks/c.img", succeeds=False)
+    machine.run(error.rpartition("run: sudo ")[2])
+    attach("/mnt/private/disks/c.img")
+    assert machine.run("id -Gn pyiscsi-target") == "pyiscsi-target"
