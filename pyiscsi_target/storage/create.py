@@ -25,6 +25,7 @@ from .vhd.create import ParentOfNew, new_dynamic, new_fixed
 from .vhd.disk import VhdDisk
 from .vhd.fixed import FixedVhd
 from .vhd.format import DEFAULT_BLOCK_BYTES
+from .vhdx.create import DEFAULT_BLOCK_BYTES as VHDX_BLOCK_BYTES
 from .vhdx.create import NewDisk, ParentLink, child_block_bytes, create_vhdx
 from .vhdx.disk import VhdxDisk
 
@@ -43,6 +44,14 @@ class NewImage:
     physical_sector_bytes: int = 0  # only a VHDX records it; a child always has its parent's
     stays_thick: bool = False  # of a child; see `Capabilities`
     parent_path: Path | None = None  # of a child, if its open parent will get another name
+
+    @property
+    def fixed_bytes(self) -> int:
+        """The space that a fixed image allocates for data: a VHDX has only whole blocks."""
+        if self.format is not ImageFormat.VHDX:
+            return self.size_bytes
+        block_bytes = self.block_bytes or VHDX_BLOCK_BYTES[ImageKind.FIXED]
+        return -(-self.size_bytes // block_bytes) * block_bytes
 
 
 def require_possible(path: Path, image: NewImage) -> None:
@@ -80,7 +89,7 @@ def new_image(
     with new_file(path, overwrite=overwrite) as temporary:
         if image.kind is ImageKind.FIXED:
             require_possible(path, image)
-            (space or SpacePlan(path, "a fixed image")).require(image.size_bytes, is_data=False)
+            (space or SpacePlan(path, "a fixed image")).require(image.fixed_bytes, is_data=False)
         if owner is not None:  # first, so that the owner can remove what a kill leaves
             give_to_owner(temporary, owner)
         _fill(temporary, path, image, parent)

@@ -71,7 +71,7 @@ def _explain_vhdx(image: Image, into: Path) -> str:
 
 def require_space(space: SpacePlan, copies: Sequence[tuple[Image, NewImage]]) -> None:
     """Raise StorageError if these images cannot all be extracted. Blocking."""
-    fixed_bytes = sum(new.size_bytes for _, new in copies if new.kind is ImageKind.FIXED)
+    fixed_bytes = sum(new.fixed_bytes for _, new in copies if new.kind is ImageKind.FIXED)
     thin = [image for image, new in copies if new.kind is not ImageKind.FIXED]
     space.require(fixed_bytes, is_data=False)
     # Counting takes a while for large disks, and is needless if even whole blocks fit.
