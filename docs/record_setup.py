@@ -3,8 +3,8 @@
     .venv/bin/python docs/record_setup.py
 
 The server is real. It runs in private namespaces, so that its name, address and directory do not
-depend on this machine. This requires Linux, iproute2 and Chromium. On a busy machine, the
-validator warns about slow takeovers.
+depend on this machine. This requires Linux, iproute2, Chromium and the font Inter. On a busy
+machine, the validator warns about slow takeovers.
 """
 
 import shutil
@@ -95,14 +95,14 @@ def record(page: Page) -> None:
     page.unroute("**/api/actions/*")
     submit(page, "Validate", {})
     expect(page.locator(".verdict.good")).to_be_visible()
-    save(page, "validate", steps.nth(-2))
+    save(page, "validate", steps.filter(has=page.locator(".verdict")))
 
 
 def main() -> None:
     expect.set_options(timeout=TIMEOUT_MS)
     with new_server() as link, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
-        page = browser.new_page(viewport={"width": 1280, "height": 917}, ignore_https_errors=True)
+        page = browser.new_page(viewport={"width": 1280, "height": 902}, ignore_https_errors=True)
         page.set_default_timeout(TIMEOUT_MS)
         page.goto(link)
         record(page)
