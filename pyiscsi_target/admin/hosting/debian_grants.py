@@ -31,11 +31,12 @@ from ...util.debian_service import (
     why_unfit,
 )
 from ...util.errors import ErrorKind, ExpectedError
-from ...util.files import remove_if_empty
+from ...util.files import discard, remove_if_empty
 from ...windows.sddl import Access
 from .grantable import resolved
 
 _READ = Access.READ_AND_EXECUTE
+_SRV_RULE = Path(f"/etc/tmpfiles.d/{NAME}-srv.conf")
 
 
 def applies_to(file: Path) -> bool:
@@ -151,6 +152,9 @@ def perform(path: Path, access: Access, undo: ExitStack) -> None:
         undo.callback(_restore, path, old)
         if added:
             os.chmod(opened, mode | added)
+        if path == Path("/srv") and not _SRV_RULE.exists():  # systemd resets its mode at each boot
+            _SRV_RULE.write_text(f"z /srv {mode | added:o} - {NAME} -\n", encoding="ascii")
+            undo.callback(discard, _SRV_RULE)
     finally:
         os.close(descriptor)
 
