@@ -10,6 +10,7 @@ services:
     network_mode: host                # other hosts cannot reach the address of a container
     restart: unless-stopped
     stop_grace_period: 70s            # more than drain_timeout_s
+    cpu_shares: 4096                  # run before busy containers; the default is 1024
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]

@@ -77,17 +77,19 @@ def cluster_details(reference: str, results: Sequence[Comparison]) -> str:
             result.format,
             *(f"{value:.0f}" for value in result.medians("cpu_us")),
             *(f"{value:.1f}" for value in result.medians("p99_ms")),
+            *(f"{value:.2f}" if value else "" for value in result.medians("busy_cpus")),
             " ".join(f"{ratio:.2f}" for ratio in result.ratios),
         ]
         for result in results
     ]
-    return table([*head, "each round"], rows)
+    return table([*head, "CPUs left to busy processes", reference, "each round"], rows)
 
 
 CLUSTER_CONDITIONS = (
     "A type 5 reservation is in place. Unless the workload says otherwise, the image is fully"
     " allocated and is evicted from the page cache before each run. With busy CPUs, one CPU-bound"
-    " process runs for each CPU. Slow flushes are simulated with a loop device on FUSE."
+    " process runs for each CPU, in the servers' control group unless it is in another slice. tgtd"
+    " always has normal priority. Slow flushes are simulated with a loop device on FUSE."
 )
 
 

@@ -3,6 +3,7 @@
 import os
 import statistics
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -11,10 +12,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.clients import MARGIN_S
+from bench.cluster.slices import DEFAULT_WEIGHT, top_level_group
 from bench.cluster.workloads import LARGE, LOG_BYTES, Disk, Route, Storage, Workload
 from bench.progress import Progress
 from bench.sampling import RunOptions
 from bench.targets import disk_command, filled_image, pinned
+from pyiscsi_target.cli.systemd import CPU_WEIGHT
 from tests.support.servers.server import ROOT, TARGET, Server, Setup, serving
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import MIB, sparse_image
@@ -50,6 +53,7 @@ class Run:
     iops: float
     cpu_us: float  # of the server, per command
     p99_ms: float
+    busy_cpus: float = 0  # how many CPUs the busy processes got
 
 
 @dataclass(frozen=True)
@@ -105,13 +109,24 @@ class Luns:
 
 
 @contextmanager
-def _busy_cpus() -> Iterator[None]:
-    """Run a CPU-bound process for each CPU, in the same scheduling group as the servers."""
-    with ExitStack() as stack:
-        for _ in os.sched_getaffinity(0):
-            command = [sys.executable, "-S", "-c", _BUSY_LOOP, str(os.getpid())]
-            stack.enter_context(child(command)).wait_for_line("running")
-        yield
+def _scheduling_group(route: Route, weight: int = DEFAULT_WEIGHT) -> Iterator[list[str]]:
+    """Yield a prefix that runs a command in a new control group, if the route has those."""
+    if route in (Route.SLICES, Route.PRIORITY):
+        with top_level_group(weight if route is Route.PRIORITY else DEFAULT_WEIGHT) as prefix:
+            yield prefix
+    else:
+        yield []
+
+
+@contextmanager
+def _busy_cpus(route: Route) -> Iterator[list[int]]:
+    """Run a CPU-bound process for each CPU, and yield their IDs."""
+    with _scheduling_group(route) as prefix, ExitStack() as stack:
+        command = [*prefix, sys.executable, "-S", "-c", _BUSY_LOOP, str(os.getpid())]
+        processes = [stack.enter_context(child(command)) for _ in os.sched_getaffinity(0)]
+        for process in processes:
+            process.wait_for_line("running")
+        yield [process.pid for process in processes]
 
 
 def _fill(images: Sequence[Path], size_bytes: int) -> None:
@@ -229,11 +244,14 @@ class ClusterBenchmark:
         pin = pinned(self.options.server_pin)
         route = workloads[0].route
         our_images, their_images = images[: len(self.formats)], images[len(self.formats) :]
+        common = (new_count, self.directory)
         with (
-            _this_server(our_images, new_count, self.directory, pin, route, ROOT) as ours,
-            _this_server(their_images, new_count, self.directory, pin, route, self.against)
+            _scheduling_group(route, CPU_WEIGHT) as our_group,
+            _scheduling_group(route, CPU_WEIGHT if self.against else DEFAULT_WEIGHT) as their_group,
+            _this_server(our_images, *common, our_group + pin, route, ROOT) as ours,
+            _this_server(their_images, *common, their_group + pin, route, self.against)
             if self.against
-            else _tgtd(their_images[0], new_count, self.directory, pin) as theirs,
+            else _tgtd(their_images[0], *common, their_group + pin) as theirs,
         ):
             yield ours, theirs
 
@@ -255,9 +273,12 @@ class ClusterBenchmark:
         command = [*pinned(self.options.client_pin), self._generator, *workload.arguments.split()]
         command += ["-p", "-t", str(seconds), str(luns.server.address[1]), TARGET, str(lun)]
         with ExitStack() as stack:
-            if workload.busy_cpus:
-                stack.enter_context(_busy_cpus())
+            busy = stack.enter_context(_busy_cpus(workload.route)) if workload.busy_cpus else []
+            busy_meters = [stack.enter_context(Meter(pid)) for pid in busy]
+            began_s = time.monotonic()
             meter = stack.enter_context(Meter(luns.server.process.pid))
             output = run_tool(command, timeout_s=seconds + MARGIN_S).stdout
+            elapsed_s = time.monotonic() - began_s
+        busy_cpus = sum(one.cost.cpu_s for one in busy_meters) / elapsed_s
         iops, commands, _, p99_us = map(float, output.split())
-        return Run(iops, meter.cost.cpu_s * 1e6 / commands, p99_us / 1000)
+        return Run(iops, meter.cost.cpu_s * 1e6 / commands, p99_us / 1000, busy_cpus)

@@ -25,6 +25,8 @@ class Route(Enum):
     NO_IO_URING = auto()  # as with Docker's default seccomp profile
     TWO_DRIVES = auto()  # another disk is on another file system, so no write runs inline
     THREADS = auto()  # each request uses a thread, as on Windows, NFS, SMB and FUSE
+    SLICES = auto()  # as under systemd, each server and the busy processes are in separate groups
+    PRIORITY = auto()  # the same, and this server has the CPU weight of its systemd unit
 
 
 @dataclass(frozen=True)
@@ -83,6 +85,19 @@ WORKLOADS = (
     ),
     Workload("busy-log", "busy CPUs: log", _LOG, 1.0, busy_cpus=True),
     Workload("busy-fua-q4", "busy CPUs: random 4 KiB FUA, QD 4", _FUA_Q4, 0.85, busy_cpus=True),
+    *(
+        Workload(
+            f"{prefix}-{name}", f"{what}: {title}", arguments, None, busy_cpus=True, route=route
+        )
+        for prefix, what, route in (
+            ("slice", "busy CPUs in another slice", Route.SLICES),
+            ("priority", "the same with the service's priority", Route.PRIORITY),
+        )
+        for name, title, arguments in (
+            ("log", "log", _LOG),
+            ("fua-q4", "random 4 KiB FUA, QD 4", _FUA_Q4),
+        )
+    ),
     Workload("cached-checkpoint", "cached disk: checkpoint", _CHECKPOINT, 1.0, Disk.CACHED, SMALL),
     Workload("zeroed-log", "zeroed first: log", f"{_LOG} -r {LOG_BYTES}", 1.0, Disk.ZEROED, SMALL),
     Workload("new-log", "empty disk: log", _LOG, 1.0, Disk.EMPTY, SMALL),

@@ -15,6 +15,7 @@ from .config_file import config_argument
 from .mounts import mount_of, mounts
 from .output import echo
 
+CPU_WEIGHT = 400  # the default is 100
 _CONSUMERS = ("libvirtd.service", "virtqemud.service")
 
 _UNIT = """\
@@ -39,6 +40,10 @@ RestartSec=5
 # Exit status 2 means an invalid config, which a restart does not fix.
 RestartPreventExitStatus=2
 LimitNOFILE=65536
+# Run before busy virtual machines. Those are in another slice, and a weight counts only among
+# siblings, so the service cannot be in system.slice.
+Slice=-.slice
+CPUWeight={weight}
 
 {file_access}
 ProtectHome=read-only
@@ -114,6 +119,7 @@ def unit_of(config: Config, path: Path) -> str:
         config=_quote(path),
         file_access=_LISTED_DIRECTORIES.format(user=user, writable=writable),
         user=user,
+        weight=CPU_WEIGHT,
         stop_s=config.server.drain_timeout_s + requirements.FLUSH_S,
     )
 
@@ -128,6 +134,7 @@ def packaged_unit() -> str:
         config=debian_service.CONFIG,
         file_access=_GRANTED_DIRECTORIES,
         user=debian_service.NAME,
+        weight=CPU_WEIGHT,
         stop_s=ServerConfig.model_fields["drain_timeout_s"].default + requirements.FLUSH_S,
     )
 

@@ -30,6 +30,7 @@ def test_systemd_accepts_the_unit_for_any_directory_name(tmp_path):
     result = CliRunner().invoke(main, ["systemd", str(config)])
     assert result.exit_code == 0, result.output
     assert "\nTimeoutStopSec=360\n" in result.output
+    assert "\nSlice=-.slice\nCPUWeight=400\n" in result.output
     assert f" -{other} -{saved}\n" in result.output
     unit = tmp_path / "test.service"
     unit.write_text(result.output)

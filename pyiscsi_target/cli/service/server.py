@@ -3,8 +3,10 @@
 import asyncio
 import logging
 import os
+import subprocess
 import sys
 from contextlib import suppress
+from ctypes import c_void_p
 from pathlib import Path
 
 from ... import log
@@ -12,11 +14,14 @@ from ...app import Application
 from ...service import host as service_host
 from ...service.log_file import LogFile
 from ...util.errors import ExpectedError
+from ...windows.api import kernel32
 from ...windows.service_command import State, log_of
 from ..output import prepare_output
 from ..serve.server import EXIT_START, ServerOptions, Supervisor, run_server
 
 assert sys.platform == "win32"  # for mypy
+
+PRIORITY_VARIABLE = "PYISCSI_TARGET_PRIORITY"
 
 
 class ServiceSupervisor(Supervisor):
@@ -46,12 +51,24 @@ class ServiceSupervisor(Supervisor):
         self._host.report(State.STOP_PENDING)
 
 
+def raise_priority() -> None:
+    """Run before busy programs, unless the administrator has chosen a priority or Windows refuses.
+
+    Child processes do not inherit this class, so jobs and the web UI are not affected.
+    """
+    process = c_void_p(-1)  # GetCurrentProcess()
+    is_normal = kernel32.GetPriorityClass(process) == subprocess.NORMAL_PRIORITY_CLASS
+    if is_normal and os.environ.get(PRIORITY_VARIABLE, "").lower() != "normal":
+        kernel32.SetPriorityClass(process, subprocess.ABOVE_NORMAL_PRIORITY_CLASS)
+
+
 def serve(config: Path, host: service_host.ServiceHost) -> int:
     """Serve `config` until the service is stopped, and return the exit status."""
     supervisor = ServiceSupervisor(host)
     try:
         prepare_output()  # a service has no standard streams
         os.chdir(config.parent)
+        raise_priority()
         log_file = LogFile(log_of(config))
         os.dup2(log_file.fileno(), 2)  # the web process inherits it
         log.configure("kv", logging.INFO, log_file)
