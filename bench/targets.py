@@ -8,7 +8,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -36,6 +36,7 @@ class TargetUnderTest:
     source: Path = ROOT  # the checkout that the server runs from
     prefix: tuple[str, ...] = ()  # goes before the server's command
     directory: Path = Path()  # for temporary images
+    _evicted: set[Path] = field(default_factory=set, init=False, compare=False)
 
     @property
     def pid(self) -> int:
@@ -47,11 +48,16 @@ class TargetUnderTest:
     def warm_cache(self, disk: int = 0) -> None:
         """Write back dirty pages, and read all of a disk into the page cache.
 
-        Otherwise the storage below is measured, and large reads appear half as fast.
+        Otherwise the storage below is measured, and large reads appear half as fast. Each image
+        is evicted once beforehand, because the speed of cached writes can differ by a factor of
+        two with the program that filled the cache, probably because of its folio sizes.
         """
         for number, image in enumerate(self.images):
             with image.open("rb") as file:
                 os.fsync(file.fileno())
+                if number == disk and image not in self._evicted:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                    self._evicted.add(image)
                 while number == disk and file.read(8 * MIB):
                     pass
 
