@@ -15,10 +15,11 @@ MIB = 1 << 20
 FILLER = "filler"
 
 # exFAT has no holes, links or owners. XFS has reflinks, and cannot be smaller than 300 MiB.
+# By default, ext4 would write back a file that is renamed without a sync.
 _FILE_SYSTEMS = {
-    "ext4": (256 * MIB, "mkfs.ext4 -q -m 0 -b 4096 -N 2048 -J size=4", "ext4", "loop"),
-    "xfs": (300 * MIB, "mkfs.xfs -q", "xfs", "loop,nouuid"),
-    "exfat": (192 * MIB, "mkfs.exfat", "exfat-fuse", "loop,uid={user},gid={user},umask=077"),
+    "ext4": (256 * MIB, "mkfs.ext4 -q -m 0 -b 4096 -N 2048 -J size=4", "ext4", "noauto_da_alloc"),
+    "xfs": (300 * MIB, "mkfs.xfs -q", "xfs", "nouuid"),
+    "exfat": (192 * MIB, "mkfs.exfat", "exfat-fuse", "uid={user},gid={user},umask=077"),
 }
 TOOLS = ("mkfs.ext4", "mkfs.xfs", "mkfs.exfat", "mount.exfat-fuse", "unshare", "ip")
 
@@ -48,7 +49,15 @@ class Drive:
     def mount(self) -> None:
         *_, driver, options = _FILE_SYSTEMS[self.kind]
         self.path.mkdir(exist_ok=True)
-        run("mount", "-t", driver, "-o", options.format(user=self.user), self.medium, self.path)
+        run(
+            "mount",
+            "-t",
+            driver,
+            "-o",
+            f"loop,{options.format(user=self.user)}",
+            self.medium,
+            self.path,
+        )
 
     def unmount(self) -> None:
         self.settle()
@@ -61,7 +70,7 @@ class Drive:
         number = self.path.stat().st_dev
         link = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}")
         device, path = f"/dev/{link.resolve().name}".encode(), bytes(self.path)
-        options = b"nouuid" if self.kind == "xfs" else b""
+        options = _FILE_SYSTEMS[self.kind][-1].encode()
         with open(device, "rb"):  # or the loop device would be detached
             cut_power(self.path)
             for _ in range(1000):  # the kernel may still be closing the files of a killed process

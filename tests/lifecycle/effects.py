@@ -271,7 +271,7 @@ EFFECTS = {
         lambda case: case.target.get("initiators", []) == (case["allow"] or []), "+targets/{name}"
     ),
     "change-target": Effect(_changed_target, _TARGET),
-    "validate": Effect(lambda case: case.result["messages"]),
+    "validate": Effect(lambda case: case.result),  # the model checks that it has written nothing
     "disable-target": Effect(lambda case: not case.target["enabled"], "targets/{name}/enabled"),
     "enable-target": Effect(
         lambda case: case.target.get("enabled", True), "targets/{name}/enabled"

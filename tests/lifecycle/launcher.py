@@ -177,6 +177,8 @@ def run_child(request):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGRTMIN, report_memory)
     sys.addaudithook(count)
+    # Dropping a file from the cache also writes it back, which would hide a missing sync.
+    os.posix_fadvise = lambda *_: None
     os.setpriority = lambda *_: None  # or a job would take minutes on a busy machine
     sys.orig_argv = [sys.executable, "-m", "pyiscsi_target", *request["arguments"]]
     while request["repeats"]:  # this is several times cheaper than a process for each run
