@@ -19,6 +19,7 @@ import click
 import tomlkit
 
 from ...config.load import ConfigError, load_config
+from ...storage.file.durability import sync_file
 from ...storage.file.new_file import new_file
 from ...util.errors import ExpectedError
 from ...util.threads import run_in_thread
@@ -78,9 +79,12 @@ def report(config: Path, output: Path | None) -> None:
     found = {"config.toml": shown, **asyncio.run(_collect(calls))}
     found["images.json"] = asyncio.run(_collect(images))
     path = output or Path(time.strftime("pyiscsi-target-report-%Y%m%d-%H%M%S.zip"))
-    with new_file(path) as temporary, zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as file:
-        for name, content in found.items():
-            file.writestr(name, _text(name, cleaner.clean(content)))
+    with new_file(path) as temporary, open(temporary, "wb") as stream:
+        with zipfile.ZipFile(stream, "w", zipfile.ZIP_DEFLATED) as file:
+            for name, content in found.items():
+                file.writestr(name, _text(name, cleaner.clean(content)))
+        stream.flush()
+        sync_file(stream.fileno(), whole=True)
     add_result(path=path, files=[*found])
     echo(f"Created {path} with {', '.join(found)}.")
     echo(
