@@ -34,8 +34,8 @@ def test_the_simulation_checks_the_effect_of_every_action():
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_an_aged_lab_survives_power_cuts_and_random_steps():
-    simulate("32 33 --quick --steps=20")  # one process, so that the lab is aged only once
+def test_an_aged_lab_survives_power_cuts_full_drives_and_random_steps():
+    simulate("32 33 35 --quick --steps=20")  # one process, so that the lab is aged only once
 
 
 @pytest.mark.exhaustive
