@@ -36,7 +36,7 @@ from .fields import (
 from .section import Section
 
 # The values that `cdrom` implies
-_OF_DRIVE = {
+FIXED_FOR_DRIVES = {
     "format": "raw",
     "block_size": 2048,
     "physical_block_size": 2048,
@@ -255,17 +255,17 @@ class DiskConfig(Section):
             raise ValueError(f"needs an ISO file as the path, not {kind.name}")
         return cdrom
 
-    @field_validator(*_OF_DRIVE)
+    @field_validator(*FIXED_FOR_DRIVES)
     @classmethod
     def _as_drive_implies(cls, value: object, info: ValidationInfo) -> object:
-        if info.data.get("cdrom") and value != _OF_DRIVE[str(info.field_name)]:
+        if info.data.get("cdrom") and value != FIXED_FOR_DRIVES[str(info.field_name)]:
             raise ValueError("does not apply to a DVD drive; remove it")
         return value
 
     @model_validator(mode="after")
     def _with_implied_values(self) -> Self:
         if self.cdrom:
-            self.__dict__.update(_OF_DRIVE)  # the model is frozen
+            self.__dict__.update(FIXED_FOR_DRIVES)  # the model is frozen
         return self
 
     @field_validator("format")

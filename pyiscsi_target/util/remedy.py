@@ -19,6 +19,7 @@ COMMANDS: Mapping[str, str] = {
     "attach": "disk attach {image} --config CONFIG",
     "backup": "backup CONFIG {folder}",
     "cancel-backup-job": "schedule cancel CONFIG {name}",
+    "change-disc": "disk change-disc {disk} --config CONFIG",
     "change-disk": "disk change {disk} --config CONFIG",
     "change-notification": "notification change CONFIG {name}",
     "change-settings": "settings change CONFIG",

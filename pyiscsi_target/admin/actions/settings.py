@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BaseModel, Field
 from typing_extensions import TypedDict
 
+from ...config.disk import FIXED_FOR_DRIVES
 from ...config.edit import ConfigEdit, rule_table, set_nested_key, target_table
 from ...config.fields import Effect
 from ...config.load import config_error
@@ -182,7 +183,9 @@ def list_settings(
             written = rule_table(written, table)
     else:
         table, written = config.server, data.get("server", {})
-    return [_describe(setting, table, written) for setting in settings_of(type(table)).values()]
+    fixed = FIXED_FOR_DRIVES if isinstance(table, DiskConfig) and table.cdrom else ()
+    settings = settings_of(type(table)).values()
+    return [_describe(one, table, written) for one in settings if one.key not in fixed]
 
 
 def require_rule(config: Config, file: Path, target: str, text: str) -> InitiatorRule:

@@ -3,6 +3,7 @@
 import os
 import time
 from collections.abc import Collection, Iterator
+from functools import partial
 
 from ...config.values import format_size
 from ...disks.disk import ServedDisk
@@ -45,12 +46,16 @@ class DiskProblems:
     def _readiness(self, disk: ServedDisk) -> Iterator[Problem]:
         name = disk.name
         if disk.why_not_ready is not None:
+            advice = "If you change the config, reload it"
+            remedy = self._remedy("Reload the config", "reload")
+            if disk.config.cdrom:
+                advice = "To use another ISO file"
+                remedy = self._remedy("Change disc", "change-disc", disk=name, image=None)
             yield Problem(
                 "disk_not_ready",
                 f'Disk "{name}" is not ready: {disk.why_not_ready.removesuffix(".")}.',
-                "It will come online as soon as it can be opened. If you change the config, reload"
-                " it:",
-                self._remedy("Reload the config", "reload"),
+                f"It will come online as soon as it can be opened. {advice}:",
+                remedy,
                 others=disk.remedies,
                 disk=name,
                 harm=disk.why_not_ready,
@@ -129,21 +134,23 @@ class DiskProblems:
         ):
             return
         limit = ", or raise its space_limit" if disk.config.space_limit else ""
-        # The remedy is the same for all images in a directory, so `summary` merges them.
+        # `summary` merges the images of a directory, except those that need their own button.
         where = f"on the file system of {disk.path.parent}" if disk.path else "in the Ceph cluster"
         remedy = f"Free up space {where}{limit}."
         raises = self._remedy("Raise the limit", "change-disk", disk=disk.name, set=["space_limit"])
-        others = [raises] if limit else []
+        alert = partial(Problem, disk=disk.name)
+        if limit:
+            alert = partial(alert, others=[raises], cause=disk.name)
         if free_bytes < FULL_BYTES:
             text = f'No space is left for disk "{disk.name}", so writes fail.'
             harm = "no space is left, so writes fail"
-            yield Problem("disk_full", text, remedy, disk=disk.name, harm=harm, others=others)
+            yield alert("disk_full", text, remedy, harm=harm)
         else:
             text = (
                 f'Disk "{disk.name}" can grow by only {format_size(free_bytes)}. Writes will fail'
                 " when the space runs out."
             )
-            yield Problem("disk_nearly_full", text, remedy, disk=disk.name, others=others)
+            yield alert("disk_nearly_full", text, remedy)
 
     def _local_writers(self, disk: ServedDisk) -> Iterator[Problem]:
         """Yield an alert if the server itself also uses the image, as with `mount -o loop`."""

@@ -96,6 +96,7 @@ class ChangeDisc(Action):
             _set_path(context, name, NO_DISC, "", {})
         result = f'Inserted {shown} into drive "{name}".'
         if path == NO_DISC:
+            context.explain("The disc will be ejected.")
             result = f'Ejected the disc from drive "{name}".'
         return _set_path(context, name, path, result, needs).with_result(**facts)
 

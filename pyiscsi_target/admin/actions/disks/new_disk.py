@@ -28,7 +28,7 @@ from ....storage.images.snapshots import list_snapshots
 from ....storage.images.source import open_source
 from ....storage.open import open_store
 from ....storage.request import DiskRequest
-from ....storage.schemes import check_scheme, image_path, without_filters
+from ....storage.schemes import NO_DISC, check_scheme, image_path, without_filters
 from ....storage.truncation import why_incomplete
 from ....util.errors import ErrorKind, UsageError
 from ....util.similar_names import SimilarNames
@@ -107,6 +107,8 @@ def _without_file(
     image: Path, size_bytes: int | None, size_option: str, login: Login, inform: Inform
 ) -> NewDisk:
     """Return the entry for a Ceph image or a RAM disk."""
+    if str(image) == NO_DISC:
+        raise UsageError(f"{image}: can only be served as a DVD drive")
     name = name_in_ceph(Path(without_filters(str(image))))
     if name is not None:
         try:

@@ -127,7 +127,8 @@ def free_images(config: Config, file: Path) -> list[str]:
 
 
 def _unused_images(config: Config, file: Path) -> Iterator[Path]:
-    used = disk_files(file)
+    discs = (image_path(disk.path, file.parent) for disk in config.disks.values() if disk.cdrom)
+    used = disk_files(file) - {os.path.realpath(one) for one in discs if one}  # drives share them
     for directory in _directories(config, file):
         with suppress(OSError), os.scandir(directory) as entries:
             for entry in entries:

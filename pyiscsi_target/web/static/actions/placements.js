@@ -43,7 +43,7 @@ export const PLACEMENTS = {
   "drive": (it) => isDisk(it) && it.format === "dvd" && { disk: it.name },
   "mappable disk": (it) => isDisk(it) && unless({ disk: it.name }, !it.otherTargets.length && (it.luns.length ? "the disk is already mapped to every target" : "create a target first")),
   "lun": ({ kind, disk, target }) => kind === "lun" && { disk, target },
-  "image": (it) => isDisk(it) && "supports_snapshots" in it && unless({ disk: it.name }, !it.supports_snapshots && NO_SNAPSHOTS),
+  "image": (it) => isDisk(it) && "supports_snapshots" in it && unless({ disk: it.name }, it.format === "dvd" && "a DVD drive has no snapshots or clones", !it.supports_snapshots && NO_SNAPSHOTS),
   "writable disk": (it) => isDisk(it) && unless({ disk: it.name }, it.path === "ram:" && "a RAM disk cannot be resized", it.read_only && "the disk is read-only"),
   "deletable image": ({ kind, name, why_kept: why }) => kind === "detached image" && unless({ name }, why),
   "pending edits": ({ kind }) => kind === "pending edits" && {},

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from pyiscsi_target.admin.actions.disks.web_images import free_images
 from pyiscsi_target.client import Initiator, Portal, Session
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.scsi.sense import Asc
@@ -93,6 +94,35 @@ async def test_unusable_disc_leaves_the_old_one_in_the_drive(tmp_path, file):
         assert await disc(session) == (b"first", 2 * MIB)
 
 
+async def test_alerts_of_a_missing_disc_and_of_each_space_limit_have_their_buttons(tmp_path, file):
+    limited = {
+        name: {"path": f"{name}.vhdx", "size": 64 * MIB, "space_limit": MIB} for name in "ab"
+    }
+    for name in limited:
+        await succeeds("disk", "create", tmp_path / f"{name}.vhdx", "--size", "64MiB")
+    config = config_of(tmp_path, disks=DRIVE | limited)
+    async with serving(config, tmp_path):
+        pass
+    (tmp_path / "first.iso").unlink()
+    async with serving(config, tmp_path) as live:
+        live.allowed_error = "disk_not_ready"
+        status = json.loads((await command("status", file, "--json")).stdout)
+    buttons = [one for problem in status["summary"] for one in problem["actions"]]
+    assert [(one["action"], one["arguments"]["disk"]) for one in buttons] == [
+        ("change-disc", "dvd"),
+        ("change-disk", "a"),
+        ("change-disk", "b"),
+    ]
+
+
+async def test_a_drive_is_offered_the_discs_in_use_and_only_settings_that_apply(tmp_path, file):
+    config = config_of(tmp_path, disks=DRIVE | {"disk": {"path": "second.iso"}})
+    assert free_images(config, file) == ["first.iso"]
+    shown = (await succeeds("settings", "list", file, "--disk", "dvd")).stdout
+    assert "max_throughput" in shown
+    assert "read_only" not in shown
+
+
 async def test_drives_share_a_disc_and_leave_no_detached_image(tmp_path, file):
     config_of(tmp_path, disks=DRIVE)
     await change(file, "disk", "attach", tmp_path / "first.iso", "--cdrom")
@@ -115,6 +145,7 @@ async def test_drives_share_a_disc_and_leave_no_detached_image(tmp_path, file):
         "backup BACKUPS --disk dvd",
         "disk change-disc data --eject",
         "disk attach ISO --cdrom --size 1GiB",
+        "disk attach empty:",
     ],
 )
 async def test_action_that_does_not_apply_is_rejected(tmp_path, file, words):
