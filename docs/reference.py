@@ -23,6 +23,7 @@ from pyiscsi_target.admin.actions.action import fields_of
 from pyiscsi_target.admin.actions.all import ACTIONS
 from pyiscsi_target.admin.control.schema import StatusReport
 from pyiscsi_target.admin.monitoring.metrics import METRICS
+from pyiscsi_target.config.backup_jobs import parse_interval
 from pyiscsi_target.config.fields import Effect, Throughput
 from pyiscsi_target.config.model import (
     BackupJobConfig,
@@ -105,6 +106,7 @@ def _type(hint: Any) -> str:
         return f"list of {element}{'es' if element.endswith('s') else 's'}"
     if kind is Annotated:
         has_unit = parts[0] is int and not isinstance(parts[1], Effect)
+        has_unit &= getattr(parts[1], "func", None) is not parse_interval
         return "size" if has_unit else _type(parts[0])
     if parts and kind is not dict:  # ... | None
         return _type(next(part for part in parts if part is not NoneType))
