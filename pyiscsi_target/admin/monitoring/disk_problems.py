@@ -47,15 +47,15 @@ class DiskProblems:
         name = disk.name
         if disk.why_not_ready is not None:
             advice = "If you change the config, reload it"
-            remedy = self._remedy("Reload the config", "reload")
+            action = self._remedy("Reload the config", "reload")
             if disk.config.cdrom:
                 advice = "To use another ISO file"
-                remedy = self._remedy("Change disc", "change-disc", disk=name, image=None)
+                action = self._remedy("Change disc", "change-disc", disk=name, image=None)
             yield Problem(
                 "disk_not_ready",
                 f'Disk "{name}" is not ready: {disk.why_not_ready.removesuffix(".")}.',
                 f"It will come online as soon as it can be opened. {advice}:",
-                remedy,
+                action,
                 others=disk.remedies,
                 disk=name,
                 harm=disk.why_not_ready,
