@@ -9,6 +9,7 @@ from ..config.load import load_config
 from . import completion
 from .config_file import config_argument
 from .group import Group, add_actions
+from .options import INITIATOR_NAME
 from .output import echo_json, json_option, print_table
 from .results import errors_as_json
 
@@ -19,7 +20,11 @@ _EFFECTS = {None: "", "reopens": "reopens the disk", "restarts": "requires a res
 @config_argument
 @click.option("--disk", shell_complete=completion.disks, help="List the settings of this disk.")
 @click.option("--target", shell_complete=completion.targets, help="List those of this target.")
-@click.option("--initiator", help="List those of this entry in the target's allowed initiators.")
+@click.option(
+    "--initiator",
+    type=INITIATOR_NAME,
+    help="List those of this entry in the target's allowed initiators.",
+)
 @json_option
 def settings_list(
     config: Path, disk: str | None, target: str | None, initiator: str | None, as_json: bool

@@ -147,7 +147,8 @@ def is_in_action():
 
 def run_child(request):
     prefix = request["prefix"]
-    countdown, gauge = shared_numbers(f"{prefix}.countdown"), shared_numbers(request["gauge"])
+    countdown, drives = shared_numbers(f"{prefix}.countdown"), request.get("drives", ())
+    gauge = shared_numbers(request["gauge"]) if drives else None
     for number, suffix in enumerate(("in", "out", "err")):
         descriptor = os.open(f"{prefix}.{suffix}", os.O_RDWR | os.O_APPEND)
         os.dup2(descriptor, number)
@@ -161,7 +162,7 @@ def run_child(request):
     def count(event, arguments):
         if not (event in EFFECTS or (event == "open" and arguments[2] & os.O_CREAT)):
             return
-        for index, drive in enumerate(request["drives"]):
+        for index, drive in enumerate(drives):
             status = os.statvfs(drive)
             gauge[index] = min(gauge[index], status.f_bavail * status.f_frsize)
         if countdown[0] > 0:

@@ -35,7 +35,7 @@ _SECTIONS = {
         "accept-device",
         "new-identity",
     ),
-    "Snapshot Commands": ("snapshot", "snapshots", "restore", "delete-snapshot"),
+    "Snapshot Commands": ("snapshot", "snapshots", "change-snapshot", "restore", "delete-snapshot"),
     "Image File Commands": ("create", "info", "convert", "check", "repair", "compact", "merge"),
 }
 

@@ -42,9 +42,9 @@ from .snapshots import images_with_snapshots
 
 # The other keys identify the source, describe its file, or keep that file unchanged.
 _INHERITED_KEYS = (
-    *("physical_block_size", "write_cache", "thin", "copy_offload", "removable", "multi_writer"),
-    "odx",
-    *("space_warning", "max_iops", "max_throughput", "vendor", "product", "revision"),
+    *("physical_block_size", "write_cache", "thin", "copy_offload", "odx", "removable"),
+    *("multi_writer", "space_warning", "max_iops", "max_throughput"),
+    *("vendor", "product", "revision"),
 )
 _OVERHEAD_BYTES = 36 << 20  # the tables of a VHDX and, without holes, the rest of a block
 

@@ -29,7 +29,17 @@ from ....config.settings import settings_of
 from ....util.errors import ErrorKind, UsageError
 from ...control import NotRunning, require_support
 from ...control.names import display_name, microsoft_id
-from ..action import Action, Button, Description, Force, FormField, FromStdin, Text, Value
+from ..action import (
+    INITIATOR,
+    Action,
+    Button,
+    Description,
+    Force,
+    FormField,
+    FromStdin,
+    Text,
+    Value,
+)
 from ..configs import require_target
 from ..context import ActionContext, Outcome
 from ..disks.mappings import require_unused
@@ -121,7 +131,7 @@ class ChangeTarget(Action):
     initiator: Annotated[
         Text | None,
         Field(description="The entry of the allowed initiators whose settings are changed."),
-        Value("initiator"),
+        INITIATOR,
     ] = None
     set: Set = ()
     reset: Reset = ()

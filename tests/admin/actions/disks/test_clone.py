@@ -66,7 +66,8 @@ async def test_a_clone_inherits_the_tuning_settings_only(tmp_path):
         "thin": False,
         "removable": True,
         "multi_writer": True,
-        "copy_offload": False,
+        "copy_offload": True,
+        "odx": True,
         "max_iops": 500,
         "max_throughput": "50 MiB/s",
         "space_warning": "2 GiB",
@@ -91,7 +92,8 @@ async def test_a_clone_inherits_the_tuning_settings_only(tmp_path):
         "close_when_unmapped": True,
     }
     keys = {field.alias or name for name, field in DiskConfig.model_fields.items()}
-    assert keys == {*inherited, *own, "data_pool", "differencing_of"}, "is the new key inherited?"
+    other_kinds = {"data_pool", "differencing_of", "cdrom"}
+    assert keys == {*inherited, *own, *other_kinds}, "is the new key inherited?"
     file = tmp_path / "config.toml"
     async with serving(config_of(tmp_path, disks={"data": inherited | own}), tmp_path):
         result = await succeeds("disk", "clone", "data", "copy", "--config", file, "--json")
