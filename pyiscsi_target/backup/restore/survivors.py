@@ -7,7 +7,7 @@ recorded for the image or one of its snapshots. Whatever remains in doubt, the u
 
 import asyncio
 import os
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path, PureWindowsPath
@@ -20,6 +20,7 @@ from ...storage.base import BackingStore, StorageError
 from ...storage.blocks.content import read_into
 from ...storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES
 from ...storage.formats import ImageFormat, format_of
+from ...storage.images.snapshots import list_snapshots
 from ...storage.open import open_image
 from ...storage.schemes import image_path
 from ..checksums import digest_of, read_records
@@ -199,6 +200,19 @@ async def _has_content(
             return False
         count += 1
     return count == copy.entry.records and copy.entry.whole_digest is None
+
+
+def newer_snapshots(images: Iterable[Path], copy: Image) -> Iterator[str]:
+    """Point out the newest snapshot of each lost image, if `copy` is older. Blocking."""
+    for image in dict.fromkeys(images):
+        with suppress(StorageError):
+            intact = [one for one in list_snapshots(image) if one.is_intact]
+            if intact and intact[-1].taken_s > copy.manifest.time_s:
+                yield (
+                    f"The snapshot {intact[-1].path} has survived, and is newer than the backup."
+                    " To use it, revert the restored disk to it or, if that is in another"
+                    " directory, copy it with `disk convert`."
+                )
 
 
 def images_in(directories: Collection[Path]) -> Iterator[Path]:

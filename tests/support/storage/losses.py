@@ -54,7 +54,7 @@ class Loss(Lab):
 
     def result(self, *options):
         output = self.recover("--json", *options)
-        return json.loads(output[output.index("{") :])  # after the warnings
+        return json.JSONDecoder().raw_decode(output, output.index("{"))[0]  # among the warnings
 
     def paths(self):
         disks = load_config(self.config).disks

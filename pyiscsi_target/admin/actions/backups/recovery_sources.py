@@ -17,7 +17,14 @@ from ....backup.manifest import Origin
 from ....backup.restore.recovery import Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.selection import Candidate, candidates_in, copies_of
-from ....backup.restore.survivors import FormerImage, SurvivingState, Survivor, examine, images_in
+from ....backup.restore.survivors import (
+    FormerImage,
+    SurvivingState,
+    Survivor,
+    examine,
+    images_in,
+    newer_snapshots,
+)
 from ....backup.verification import changed_files
 from ....config.model import Config
 from ....disks.detached import is_announced, recorded_images
@@ -152,7 +159,7 @@ class Sources:
                     raise ExpectedError(why).of_kind(ErrorKind.PERMISSION_DENIED)
                 plan.copies[disk] = choice.copy
                 plan.directories[disk] = self._directory(disk, former, plan)
-                plan.notes.extend(self._unused(disk, former))
+                plan.notes.extend(self._unused(disk, former, choice.copy))
             elif not copies[disk] and disk in backup.manifest.missing:
                 plan.problems.append(f'disk "{disk}" is missing: {backup.manifest.missing[disk]}')
             elif not copies[disk]:
@@ -210,7 +217,7 @@ class Sources:
             )
         return self._writable[0]
 
-    def _unused(self, disk: str, former: FormerImage) -> Iterator[str]:
+    def _unused(self, disk: str, former: FormerImage, copy: Image) -> Iterator[str]:
         """Point out what may be newer than the copy that a disk is restored from."""
         if is_in_ceph(former.path):
             yield (
@@ -219,6 +226,8 @@ class Sources:
             )
         for path in self._files(disk, former) if disk in self._former else ():
             yield f'{path} may have newer data of disk "{disk}". It is neither used nor changed.'
+        places = (directory / former.name for directory in self._searched if former.name)
+        yield from newer_snapshots((one for one in places if not one.exists()), copy)
 
     def _other_images(self, plan: Plan) -> Iterator[str]:
         own = {path for disk, one in self._former.items() for path in self._files(disk, one)}

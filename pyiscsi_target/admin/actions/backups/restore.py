@@ -20,6 +20,7 @@ from ....backup.output_file import FileSystem
 from ....backup.restore.extraction import extracted, require_space
 from ....backup.restore.recovery import Content, Inspector
 from ....backup.restore.selection import copies_of, seed_of
+from ....backup.restore.survivors import newer_snapshots
 from ....backup.verification import Progress, problems_of
 from ....config.model import Config
 from ....config.pipe import base_dir_of
@@ -215,6 +216,8 @@ class RestoreDisk(Action):
             )
         if file is None:
             self._require_space(context, config, content, response)
+        for text in newer_snapshots(filter(None, [file]), image):
+            context.inform(logging.WARNING, text)
         response = self._check(context, config, image, file)
         if response["harmful"] and not context.dry_run:  # an initiator has connected meanwhile
             raise ControlError(response["harmful"])
@@ -335,6 +338,8 @@ class RestoreDisk(Action):
         )
         for problem in problems_of(image):
             context.explain(f"In this backup, {problem}")
+        for text in newer_snapshots(filter(None, [file]), image):
+            context.inform(logging.WARNING, text)
         if foreign := _other_identity(image, seed):
             if not self.force:
                 reason = f"{foreign}; to keep both disks, go back and enter a new name{_LOST_STATE}"

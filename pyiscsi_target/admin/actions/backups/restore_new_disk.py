@@ -88,7 +88,7 @@ def _add_copy(new: Additions, name: str) -> Outcome:
         "The copy has a new WWN, but the same partition and file system IDs as the original. Map it"
         " to an initiator that does not use the original.",
     )
-    line = f'Restored disk "{name}" from {image.backup.path}, without a target.'
+    line = f'Restored disk "{name}" from {image.backup.path} to {path}, without a target.'
     return Outcome((line,), result={"path": str(path), "size_bytes": image.entry.size_bytes})
 
 
@@ -106,7 +106,7 @@ def _add_original(new: Additions, name: str) -> Outcome:
     seeds = seeds_of(state)
     for former in recorded_images(state.directory):
         if identity and seeds.get(former.name) == identity["seed"]:
-            text = "this detached image of the disk is kept, and gets a new WWN"
+            text = "this detached image of the disk is kept with its snapshots, and gets a new WWN"
             context.inform(logging.WARNING, f"{former.path}: {text}")
         elif former.name == name:
             warn_of_former_disk(context, config, name)
@@ -128,7 +128,7 @@ def _add_original(new: Additions, name: str) -> Outcome:
     _rejoin_jobs(new, image, name)
     context.explain("The disk will have its old serial number and WWN, but no reservations.")
     where = f"and mapped it {' and '.join(mappings)}" if mappings else "without a target"
-    line = f'Restored disk "{name}" from {image.backup.path}, {where}.'
+    line = f'Restored disk "{name}" from {image.backup.path} to {path}, {where}.'
     return Outcome((line,), result={"path": str(path), "size_bytes": image.entry.size_bytes})
 
 

@@ -55,6 +55,22 @@ def test_vhdx_is_recognized_by_a_snapshot_taken_or_deleted_since_the_backup(tmp_
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("command", ["restore", "restore-server"])
+def test_newer_snapshot_of_a_lost_image_is_pointed_out(tmp_path, command):
+    lab = Lab(tmp_path, {"a": {"path": "a.vhdx", "size": MIB}})
+    with lab.serving():
+        lab.back_up()
+        lab.write("a", 0, NEW)
+        run("disk", "snapshot", "later", "a", "--config", lab.config)
+    (lab.directory / "a.vhdx").unlink()
+    disks = ["a"] if command == "restore" else []
+    if not disks:
+        EmptySetup({}).write(lab.directory)
+    output = run("backups", command, lab.config, lab.destination, *disks)
+    assert "a@later.vhdx has survived, and is newer than the backup" in output
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loses_state", "keys"), [(True, {"a": [], "b": [1]}), (False, {"a": [2], "b": [2]})]
 )
