@@ -1,5 +1,7 @@
 """The rules for dry runs: they predict the result, and announce what is added and removed."""
 
+import re
+
 from tests.lifecycle.commands import Run
 from tests.lifecycle.effects import config_changes
 from tests.lifecycle.lab import View, short
@@ -39,7 +41,7 @@ def _announced(preview: Run) -> set[str]:
         sign, (kind, _, rest) = _VERBS.get(change["action"]), change["what"].partition(" ")
         if sign and kind in ("disk", "target"):
             found.add(f"{sign}{kind}s/{short(rest)}")
-        elif sign and (kind == "snapshot" or (kind == "backup" and rest.startswith("/"))):
+        elif sign and re.match(r"snapshot \S+ of disk |backup /", change["what"]):
             found.add(f"{sign}{change['what']}")
     return found
 
