@@ -1,8 +1,10 @@
 """Every action is previewed and applied on Windows, through the web UI's API and the CLI."""
 
 import asyncio
+import os
 import re
 from contextlib import ExitStack
+from dataclasses import replace
 from http import HTTPStatus
 
 import pytest
@@ -14,6 +16,7 @@ from tests.support.frontends.https import WebClient
 from tests.support.servers.live import config_of
 from tests.support.system.process import child
 from tests.windows.server import DIRECTORY, START_S, json_in, serving
+from tests.windows.shell import commands
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -30,6 +33,19 @@ def arguments_of(command):
     """Split a command that the web UI shows, as PowerShell does."""
     words = re.findall(r'"((?:`.|[^"])*)"|(\S+)', command)
     return [re.sub("`(.)", r"\1", quoted) or bare for quoted, bare in words[1:]]
+
+
+def with_stable_creation_times(windows, directory):
+    """Return a Python for which a write does not change a file's creation time, as on Windows.
+
+    Wine 8 reports the modification time instead, so a recovery could not recognize an image that
+    was written to. Only the inode number then distinguishes files, which Linux reuses.
+    """
+    if os.name == "nt":
+        return windows
+    (directory / "usercustomize.py").write_text("import os; os.stat_result.st_birthtime_ns = 1")
+    search_path = f"{windows.environment['PYTHONPATH']};{windows.path(directory)}"
+    return replace(windows, environment={**windows.environment, "PYTHONPATH": search_path})
 
 
 class WindowsLab(Lab):
@@ -64,11 +80,14 @@ class WindowsLab(Lab):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name != "devices"])
-def test_previews_change_nothing_and_actions_take_effect(windows, run, tmp_path, scenario):
+def test_previews_change_nothing_and_actions_take_effect(windows, tmp_path, scenario):
+    if scenario == "recovery":
+        windows = with_stable_creation_times(windows, tmp_path)
     directory = tmp_path / DIRECTORY
     directory.mkdir()
     config_of(directory, **{**CONFIG, "server": {**CONFIG["server"], "web": "127.0.0.1:0"}})
     with ExitStack() as stack:
+        run = stack.enter_context(commands(windows))
         lab = WindowsLab(windows, run, directory, stack)
         with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
             runner.run(check_steps(lab, run, scenario))
