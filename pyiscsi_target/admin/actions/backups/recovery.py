@@ -16,13 +16,13 @@ from ....backup.output_file import FileSystem
 from ....backup.restore.extraction import extracted, new_images, require_space
 from ....backup.restore.recovery import Content, Inspector
 from ....backup.restore.saved_config import UNIQUE_KEYS, SavedConfig, Table
-from ....backup.restore.survivors import FormerImage, Survivor
+from ....backup.restore.survivors import FormerImage, Survivor, images_in
 from ....backup.verification import Progress, problems_of
 from ....config.create import numbers
 from ....config.edit import ConfigEdit, add_disk
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
-from ....disks.detached import announce_new_image, take_announcement
+from ....disks.detached import announce_new_image, is_announced, take_announcement
 from ....disks.reserves import least_reserves
 from ....state.store import StateStore, require_state_dir
 from ....storage.create import NewImage
@@ -44,7 +44,7 @@ from ....util.times import local_datetime
 from ...control import Json
 from ...hosting.grants import Needs
 from ...jobs.backup_client import server_reserves
-from ..configs import relative_path
+from ..configs import disk_path, listed, relative_path
 from ..context import ActionContext, Outcome
 from ..disks.new_disk import take_name
 from ..locks import Lock, backups_lock
@@ -248,6 +248,8 @@ class Recovery:
         for backup in backups:
             backup.verification.stores = "nothing" if context.dry_run else "damage"
         plan = self._plan(self._inspector)
+        if unused := self._unused_images(plan, plan.directories.values()):
+            context.inform(logging.WARNING, f"To free space, {unused}.")
         if context.dry_run and context.from_web_ui:  # it cannot wait for the images to be read
             damage = (text for image in plan.copies.values() for text in problems_of(image))
             for problem in dict.fromkeys((*plan.problems, *damage)):
@@ -288,6 +290,8 @@ class Recovery:
             if len(disks) > 1:
                 how = context.wording(cli="with --directory DISK=DIR", web="in disk_folders")
                 space.advice = f"free some space, or choose another directory for a disk {how}"
+            if unused := self._unused_images(plan, disks.values()):
+                space.advice = unused
             file_system = FileSystem.probe(nearest_existing(first))
             images = [*new_images(copies, file_system, space, context.inform, original_format=True)]
             require_space(space, [*zip(copies, images, strict=True)])
@@ -297,6 +301,22 @@ class Recovery:
                 sized = replace(image, sector_bytes=block_size)
                 staged[disk] = _Staged(copy, sized, directory, file, space)
         return staged
+
+    def _unused_images(self, plan: Plan, directories: Iterable[Path]) -> str | None:
+        """Return the advice to delete what a recovery has moved into place before it was killed.
+
+        Only the user can do that, because another program may have used such an image since.
+        """
+        config = self._config
+        paths = [disk_path(disk, self._context.file) for disk in config.disks.values()]
+        used = {*map(os.path.realpath, (*paths, *(one.path for one in plan.kept.values())))}
+        images = (one for one in images_in({*directories}) if os.path.realpath(one) not in used)
+        if names := sorted(str(it) for it in images if is_announced(it, config.server.state_dir)):
+            return (
+                "delete these images unless another program uses them; an interrupted recovery or"
+                f" another command created them, and they were never served: {listed(names)}"
+            )
+        return None
 
     def _write(self, plan: Plan, staging: ExitStack, progress: Progress) -> Content | None:
         """Write the copies that are still missing. Stops at new damage, and returns that copy."""

@@ -40,6 +40,7 @@ from ..disks.new_disk import DEFAULT_DIRECTORY, directories_for_new_images
 from .recovery import Plan, choose_copy, local_time, old_directory
 
 IMAGE, BACKUP = "image", "backup"  # the values of `--use`, besides a path
+_ONLY_BY_COMMAND = " To keep it, run `pyiscsi-target backups restore-server` on the server."
 
 
 class Undecided(UsageError):
@@ -233,7 +234,7 @@ class Sources:
         own = {path for disk, one in self._former.items() for path in self._files(disk, one)}
         own |= {it for one in plan.kept.values() for it in (one.path, *parents_of(one.path))}
         others = (one for one in self._marks.keys() - own if one.suffix.lower() in IMAGE_SUFFIXES)
-        if names := sorted(map(str, others)):
+        if names := sorted(str(one) for one in others if not is_announced(one, self._state_dir)):
             yield (
                 f"The backup does not know these images: {listed(names)}. If one is a newer disk,"
                 " attach it. It gets a new WWN, unless the state directory has survived."
@@ -280,7 +281,9 @@ class Sources:
             use = self._choices.use.get(disk, BACKUP if self._is_named else None)
             if use in (None, IMAGE):
                 found, doubt = self._find(disk, former)
-                if use == IMAGE and found is None:
+                if use == IMAGE and found is None and self._context.from_web_ui:
+                    use, doubt = None, doubt or "No image of it was found."
+                elif use == IMAGE and found is None:
                     raise UsageError(
                         f'disk "{disk}": {doubt or "no image of it was found."} To name its image,'
                         f" use --use {disk}=PATH."
@@ -295,14 +298,15 @@ class Sources:
 
     def _find(self, disk: str, former: FormerImage) -> tuple[Survivor | None, str | None]:
         """Return the only permitted image of a disk, if any, and a sentence if there is a doubt."""
-        files = self._files(disk, former)
+        files, is_web = self._files(disk, former), self._context.from_web_ui
         found = [self._examine(disk, former, path) for path in files if path in self._marks]
         if len(files) > 1:  # an older file with the same name is no reason to ask
             proven = [one for one in found if one.doubt is None]
             times = [_modified_s(path) for path in files]
             if len(proven) == 1 and _modified_s(proven[0].path) == max(times):
                 return proven[0], None
-            return None, f"Several files may be its image: {listed([*map(str, files)])}."
+            how = " To keep one, move the others elsewhere." * is_web
+            return None, f"Several files may be its image: {listed([*map(str, files)])}.{how}"
         if found:
             return found[0], found[0].doubt and f"{found[0].path} {found[0].doubt}."
         if files:
@@ -310,7 +314,8 @@ class Sources:
                 cli=f"name its directory with --directory {files[0].parent}",
                 web="add its directory to disk_folders",
             )
-            remedy = f" To have it checked, {how}." * os.path.isfile(files[0])
+            is_file = os.path.isfile(files[0])
+            remedy = f" To have it checked, {how}." if is_file else _ONLY_BY_COMMAND * is_web
             return (
                 None,
                 f"{files[0]} may be its image, but is not in a permitted directory.{remedy}",
@@ -318,7 +323,7 @@ class Sources:
         if os.path.isabs(former.path) and (point := missing_mount(Path(former.path))):
             return None, f"It was at {former.path}, but nothing is mounted at {point}."
         if is_in_ceph(former.path) and self._config.server.ceph_conf:
-            return None, f"Its Ceph image {former.path} may still exist."
+            return None, f"Its Ceph image {former.path} may still exist.{_ONLY_BY_COMMAND * is_web}"
         return None, None
 
     def _examine(self, disk: str, former: FormerImage, path: Path) -> Survivor:
@@ -345,6 +350,8 @@ class Sources:
             keep += f" (modified {local_time(found.modified_s)})"
         restore = wording(cli=f"--use {disk}={BACKUP}", web='"Backup"')
         restore += f" ({local_time(copy.manifest.time_s) if copy else 'there is no copy'})"
+        if found is None and self._context.from_web_ui:  # its form cannot name a path
+            return f'Disk "{disk}": {doubt} To restore a copy instead, choose {restore}.'
         return f'Disk "{disk}": {doubt} Choose {keep} or {restore}.'
 
 

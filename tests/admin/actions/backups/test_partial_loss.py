@@ -6,6 +6,9 @@ import shutil
 
 import pytest
 
+from pyiscsi_target.admin.actions.backups.recovery_sources import Undecided
+from pyiscsi_target.admin.actions.backups.restore_server import RestoreServer
+from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.backup.manifest import Origin, write_manifest
 from pyiscsi_target.client import Reservations
@@ -124,6 +127,26 @@ def test_image_outside_the_permitted_directories_is_neither_adopted_nor_ignored(
     lab.recover("--use", "a=image", status=2)
     lab.recover("--use", f"a={lab.images['a']}")
     assert lab.paths() == lab.images
+
+
+@pytest.mark.parametrize("use", [(), ("a=image",)])
+def test_web_ui_offers_only_the_choices_that_work_for_an_image_outside(lab, use):
+    lab.lose(permitted="b")
+    action = RestoreServer(folder=str(lab.destination), use=use)
+    with pytest.raises(Undecided, match=r'disk_folders\. To restore .* choose "Backup"') as error:
+        action.run(ActionContext(lab.config, dry_run=True, from_web_ui=True))
+    assert "Existing image" not in str(error.value)
+
+
+def test_copies_that_a_killed_recovery_has_left_are_reported_and_unchanged(lab):
+    lab.lose("a")
+    empty = lab.config.read_bytes()
+    assert "never served" not in lab.recover()
+    lab.config.write_bytes(empty)  # as if it had not been saved
+    leftover = lab.images["a"].stat()
+    for options in (["--dry-run"], []):
+        assert f"never served: {lab.images['a']}." in lab.recover(*options)
+    assert (lab.data(), lab.images["a"].stat().st_mtime_ns) == (lab.disks, leftover.st_mtime_ns)
 
 
 def replace_with_a_copy(image):
