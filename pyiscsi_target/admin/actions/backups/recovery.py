@@ -309,7 +309,8 @@ class Recovery:
         """
         config = self._config
         paths = [disk_path(disk, self._context.file) for disk in config.disks.values()]
-        used = {*map(os.path.realpath, (*paths, *(one.path for one in plan.kept.values())))}
+        paths += [str(one.path) for one in plan.kept.values()]
+        used = {os.path.realpath(path) for path in paths}
         images = (one for one in images_in({*directories}) if os.path.realpath(one) not in used)
         if names := sorted(str(it) for it in images if is_announced(it, config.server.state_dir)):
             return (
