@@ -5,6 +5,7 @@ from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.support.frontends.browser import confirm, go_to, open_page, press
 from tests.support.frontends.commands import succeeds
 from tests.support.servers.server import TARGET
@@ -51,6 +52,40 @@ async def test_snapshots_are_described_scheduled_and_deleted(tmp_path, browser):
             assert load_config(lab.config).snapshot_jobs["snapshots"].target == TARGET
             await act(page, "Delete")
             await expect(page.get_by_text("No snapshots.")).to_be_visible()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(300)
+async def test_editing_a_snapshot_of_several_disks_changes_only_the_edited_field(tmp_path, browser):
+    def labels():
+        found = (list_snapshots(lab.directory / f"{disk}.vhdx")[0] for disk in "ab")
+        return [(one.label.description, bool(one.label.exempt_from)) for one in found]
+
+    disks = {disk: {"path": f"{disk}.vhdx", "size": 8 * MIB} for disk in "ab"}
+    lab = Lab(tmp_path, disks, server={"web": "127.0.0.1:0"})
+    config = "--config", lab.config
+    with lab.serving() as server:
+        await succeeds("schedule", "add-snapshots", "auto", "a", "b", *config)
+        await succeeds("schedule", "run", "auto", *config)
+        change = "disk", "change-snapshot", list_snapshots(lab.directory / "a.vhdx")[0].name
+        await succeeds(*change, "a", "--description", "first", "--keep", *config)
+        await succeeds(*change, "b", "--description", "second", *config)
+        url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            await go_to(page, "Disks")
+            await press(row_of(page, "first"), "Edit")
+            await page.get_by_label("Retention").select_option("keep")
+            await confirm(page, {})
+            await press(page, "Close")
+            assert labels() == [("first", True), ("second", True)]
+
+            await go_to(page, "Disks", "b")
+            await press(row_of(page, "second"), "Edit")
+            await page.get_by_label("Retention").select_option("expire")
+            await press(page, "Continue")
+            await press(page, "Back")
+            await confirm(page, {})
+            assert labels() == [("first", True), ("second", False)]
 
 
 @pytest.mark.timeout(300)

@@ -241,7 +241,7 @@ class ChangeSnapshot(Action):
     description: Annotated[
         Description,
         Field(description="The new description. An empty one removes it."),
-        FormField("Description", choices="description"),
+        FormField("Description", choices="snapshot description"),
     ] = None
     retention: Annotated[
         Literal["keep", "expire"] | None,
@@ -256,7 +256,8 @@ class ChangeSnapshot(Action):
 
     def run(self, context: ActionContext) -> Outcome:
         if self.description is None and self.retention is None:
-            raise UsageError("specify --description, --keep or --expire")
+            options = "specify --description, --keep or --expire"
+            raise UsageError(context.wording(cli=options, web="nothing was changed"))
         config = context.load()
         disks = [*images_with_snapshots(config, context.file, self.disks)]
         response = context.ask(

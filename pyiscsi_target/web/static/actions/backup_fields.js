@@ -1,6 +1,6 @@
 // The rows of `CHOICES` in fields.js for backups and their jobs.
 
-import { bytes, serverZone } from "../format.js";
+import { bytes, capitalized, serverZone } from "../format.js";
 import { nameOf } from "../names.js";
 
 const NO_FOLDER = "No backup directory is configured. The Backups view shows how to set one.";
@@ -11,7 +11,13 @@ function newJobName({ jobs = [] }) {
   return ["nightly", ...jobs.map((_, index) => `job${index + 2}`)].find(isFree);
 }
 
-export const interval = (hours) => ({ 1: "Every hour", 24: "Daily" })[hours] ?? `Every ${hours} hours`;
+const interval = (hours) => ({ 1: "Every hour", 24: "Daily" })[hours] ?? `Every ${hours} hours`;
+
+// When a job runs, given its status or the request that creates it.
+export function schedule({ every = 24, every_hours: hours = every, day, days = [day ?? []].flat(), time }) {
+  const when = days.map((one) => `${capitalized(one)}s`).join(", ") || interval(hours);
+  return `${when} ${hours < 24 ? "from" : "at"} ${time}${serverZone()}`;
+}
 
 function snapshotsToKeep({ keep = 7 }) {
   return { label: "Snapshots to keep", options: null, value: String(keep), required: true, pattern: "[1-9][0-9]*", hint: "The job deletes only snapshots that it has taken." };
@@ -70,9 +76,16 @@ export const BACKUP_CHOICES = {
     unless: "target",
     hint: "They are captured at the same point in time.",
   },
-  "snapshot retention": ({ job, exempt }) => Boolean(job) && {
-    value: exempt ? "keep" : "expire",
-    options: [["expire", `Let job "${job}" delete it`], ["keep", "Keep it until it is deleted manually"]],
+  // The subject can be a snapshot of several disks, and `mixed` lists the properties in which they differ.
+  "snapshot description": ({ description, mixed = [] }) => ({
+    ...(mixed.includes("description") ? { value: "", placeholder: "Differs between the disks" } : { value: description ?? "" }),
+    sendsEmpty: true,
+    onlyIfChanged: true,
+  }),
+  "snapshot retention": ({ job, exempt, mixed = [] }) => Boolean(job) && {
+    value: mixed.includes("exempt") ? "" : exempt ? "keep" : "expire",
+    onlyIfChanged: true,
+    options: [...(mixed.includes("exempt") ? [["", "Differs between the disks"]] : []), ["expire", `Let job "${job}" delete it`], ["keep", "Keep it until it is deleted manually"]],
   },
   "snapshots to keep": snapshotsToKeep,
 

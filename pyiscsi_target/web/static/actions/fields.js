@@ -135,7 +135,7 @@ export function shownFields(fields, request) {
 export function drawFields(fields, request) {
   const valueIn = (given) => (one) => {
     if (one.entryOf) return given[one.entryOf]?.find((entry) => one.options.some(([key]) => key === entry));
-    return one.setting ? settingValue(one, given) : one.name in given ? given[one.name] : one.value;
+    return one.setting ? settingValue(one, given) : one.name in given && !(one.onlyIfChanged && given[one.name] === undefined) ? given[one.name] : one.value;
   };
   const drawAll = (some, first) => some.map((one, index) => drawField({ ...one, value: valueIn(request)(one) }, first + index));
   const [common, advanced] = [fields.filter((one) => !one.advanced), fields.filter((one) => one.advanced)];
@@ -155,11 +155,12 @@ export function filled(text, subject) {
 export function valuesOf(element, fields) {
   const data = new FormData(element);
   const settings = fields.filter(({ setting }) => setting);
-  return Object.fromEntries(fields.flatMap(({ name, multiple, type, sendsEmpty, flagIfEmpty, checkBoxes, unless, setting, entryOf, class: style }) => {
+  return Object.fromEntries(fields.flatMap(({ name, value, onlyIfChanged, multiple, type, sendsEmpty, flagIfEmpty, checkBoxes, unless, setting, entryOf, class: style }) => {
     if (entryOf) return [[entryOf, fields.filter((one) => one.entryOf === entryOf).map((one) => data.get(one.name)).filter(Boolean)]];
     if (setting) return name === settings[0].name ? Object.entries(changedSettings(data, settings)) : [];
     if (checkBoxes) return [[name, data.get(unless) ? [] : data.getAll(name)]];
     const text = type === "password" || style === "masked" ? data.get(name) : data.get(name).trim();
+    if (onlyIfChanged && text === value.replace(/[\r\n]/g, "").trim()) return [[name, undefined]];
     if (flagIfEmpty) return [[name, text || null], [flagIfEmpty, !text]];
     if (!text) return [[name, sendsEmpty ? "" : undefined]];
     return [[name, multiple ? text.split("\n").map((line) => line.trim()).filter(Boolean) : text]];
@@ -167,7 +168,7 @@ export function valuesOf(element, fields) {
 }
 
 // The field with `index` 0 gets the focus. `scope` distinguishes the forms that are shown together.
-export function drawField({ name, label, hint, options, suggestions, multiple, none, value, sendsEmpty, flagIfEmpty, checkBoxes, advanced, setting, ...rest }, index, scope = "field") {
+export function drawField({ name, label, hint, options, suggestions, multiple, none, value, onlyIfChanged, sendsEmpty, flagIfEmpty, checkBoxes, advanced, setting, ...rest }, index, scope = "field") {
   const id = `${scope}-${name}`;
   const common = { id, name, disabled: rest.disabled, autofocus: index === 0, "aria-describedby": hint && `${id}-hint` };
   const text = { ...common, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...rest };

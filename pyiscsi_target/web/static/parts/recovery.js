@@ -1,8 +1,9 @@
 // The offers to restore a lost server from the backups that a new server finds, and to resume its jobs and notifications.
 
+import { schedule } from "../actions/backup_fields.js";
 import { actionButton, canChange } from "../actions/buttons.js";
 import { h, redraw } from "../dom.js";
-import { count, dateTime, list, serverZone } from "../format.js";
+import { count, dateTime, list } from "../format.js";
 import { nameOf } from "../names.js";
 import { resource } from "../resources.js";
 import { table } from "../table.js";
@@ -21,7 +22,7 @@ const FOUND_COLUMNS = [
 
 const JOB_COLUMNS = [
   { title: "Job", cell: (job) => [job.name, h("div.iqn", job.folder ?? `Snapshots of ${job.target ?? job.disk.join(", ")}`)] },
-  { title: "Time", style: "wide", cell: ({ time }) => `${time}${serverZone()}` },
+  { title: "Schedule", style: "wide", cell: schedule },
   { title: "Keeps", style: "wide", cell: ({ keep }) => keep ?? "All" },
   actionsColumn((job) => actionButton(job.action, job, { label: "Resume", title: `Resume job "${job.name}"` })),
 ];

@@ -1,9 +1,9 @@
 // The snapshots of one disk, and those that several disks share.
 
-import { interval } from "../actions/backup_fields.js";
+import { schedule } from "../actions/backup_fields.js";
 import { actionButton, actionsFor } from "../actions/buttons.js";
 import { h } from "../dom.js";
-import { bytes, count, dateTime, serverZone } from "../format.js";
+import { bytes, count, dateTime } from "../format.js";
 import { sum } from "../model.js";
 import { table } from "../table.js";
 import { badge, link, links, none, panel } from "../widgets.js";
@@ -19,7 +19,7 @@ const TAKEN = { title: "Created", style: "wide", cell: ({ taken }) => dateTime(t
 const SIZE = { title: "Size", style: "number", cell: (one) => bytes(one.file_bytes), sort: (one) => one.file_bytes };
 
 const JOB_COLUMNS = [
-  { title: "Job", cell: (job) => [job.name, h("div.soft", `${interval(job.every_hours)} ${job.every_hours < 24 ? "from" : "at"} ${job.time}${serverZone()}, keeps ${job.keep}`)] },
+  { title: "Job", cell: (job) => [job.name, h("div.soft", `${schedule(job)}, keeps ${job.keep}`)] },
   { title: "Disks", style: "wide", cell: (job) => [links("disks", job.disks), job.target && h("div.soft", "All of target ", link("targets", job.target))] },
   { title: "Last run", cell: jobState },
   { title: "Next run", style: "wider", cell: (job) => (job.next_run ? dateTime(job.next_run) : none()) },
@@ -124,6 +124,7 @@ function snapshotSets(disks) {
     description: all[0].description,
     job: all[0].job,
     exempt: all.some((one) => one.exempt),
+    mixed: ["description", "exempt"].filter((key) => all.some((one) => one[key] !== all[0][key])),
     complete: all.every((one) => one.complete),
     disks: all.map((one) => one.disk),
     file_bytes: sum(all, (one) => one.file_bytes),

@@ -1,9 +1,10 @@
 // The Backups view: the backup jobs, and each backup directory with its last result and its backups.
 
+import { schedule } from "../actions/backup_fields.js";
 import { actionButton, actionsFor, withoutCommands } from "../actions/buttons.js";
 import { lines } from "../copy.js";
 import { h } from "../dom.js";
-import { age, bytes, capitalized, dateTime, list, quoted, sentence, serverZone } from "../format.js";
+import { age, bytes, dateTime, list, quoted, sentence } from "../format.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { actionsColumn } from "../parts/lists.js";
 import { drawRecovery, isEmptyServer } from "../parts/recovery.js";
@@ -107,10 +108,6 @@ function backupState({ status, verified }) {
   if (status === "ok") return badge("good", verified ? "Verified" : "Complete");
   if (status === "unreadable") return badge("warn", "Access denied");
   return status === "damaged" ? badge("bad", "Damaged") : badge("warn", "Incomplete");
-}
-
-function schedule({ day, days = day ? [day] : [], time }) {
-  return `${days.map((one) => `${capitalized(one)}s`).join(", ") || "Daily"} at ${time}${serverZone()}`;
 }
 
 function jobState({ running, error, last_run: last }) {
