@@ -9,7 +9,15 @@ from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.config.load import load_config
-from tests.support.frontends.browser import accessibility_violations, confirm, open_page, press
+from pyiscsi_target.disks.identity_record import seeds_of
+from pyiscsi_target.state.store import StateReader
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    confirm,
+    go_to,
+    open_page,
+    press,
+)
 from tests.support.storage.backups import run
 from tests.support.storage.losses import Loss
 
@@ -53,7 +61,7 @@ async def test_doubts_are_settled_in_the_form_and_old_jobs_outlast_a_backup(tmp_
     def prepare():
         lab = Loss(tmp_path)
         with open(lab.config, "a", encoding="utf-8") as file:
-            file.write('\n[snapshot_jobs.hourly]\ndisks = ["a"]\nkeep = 2\n')
+            file.write('\n[snapshot_jobs.hourly]\ndisks = ["a"]\nevery_hours = 6\n')
         lab.config.write_text(
             lab.config.read_text().replace("[server]", '[server]\non_problem = ["/bin/true"]')
         )
@@ -77,4 +85,19 @@ async def test_doubts_are_settled_in_the_form_and_old_jobs_outlast_a_backup(tmp_
         await page.reload()
         await expect(page.get_by_text("The old server sent notifications")).to_be_visible()
         await expect(page.get_by_role("button", name="Resume")).to_be_visible()
+        await expect(page.get_by_text("Every 6 hours from 03:00")).to_be_visible()
         assert not load_config(lab.config).jobs
+
+
+@pytest.mark.exhaustive
+async def test_moved_image_is_attached_under_its_old_name(tmp_path, browser):
+    lab = await asyncio.to_thread(Loss, tmp_path)
+    moved = lab.images["a"].rename(lab.drives["b"] / "moved.img")
+    lab.lose(state=False, web="127.0.0.1:0")
+    await asyncio.to_thread(run, "target", "add", lab.config, "new")
+    async with new_server(lab, browser) as page:
+        await go_to(page, "Disks")
+        await press(page, "Attach image")
+        await page.get_by_role("dialog").get_by_text("Advanced").click()
+        await confirm(page, {"Image file": str(moved), "old disk name": "a"})
+    assert (lab.paths(), seeds_of(StateReader(lab.state_dir))) == ({"a": moved}, lab.seeds)

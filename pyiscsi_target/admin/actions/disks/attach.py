@@ -101,6 +101,7 @@ class Attach(Action):
     name: Annotated[
         Text | None,
         Field(description="Name of the new disk.  [default: derived from the file name, or dvd]"),
+        FormField("Name (enter a moved image's old disk name to keep its WWN)", advanced=True),
     ] = None
     description: Description = None
     format: Annotated[

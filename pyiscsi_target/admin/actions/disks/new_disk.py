@@ -281,7 +281,7 @@ def warn_of_known_name(name: str, image: Path, known: KnownDisks, inform: Inform
             logging.WARNING,
             f'{image}: inherits the serial number, WWN and reservations of disk "{name}", which was'
             f" {_previous_image(name, known)}; if this is a different disk, detach it and use"
-            " another --name",
+            " another name",
         )
 
 

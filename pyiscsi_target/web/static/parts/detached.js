@@ -25,7 +25,7 @@ function detachedPanel(images, targets) {
   const describe = ({ name, path, why_kept: why, deletable_with_snapshots: hasSnapshots }) =>
     [h("b", name), h("div.iqn", path), why && !hasSnapshots && h("div.soft", `Cannot be deleted here: ${sentence(why, false)}`)];
   const buttons = (image) => [
-    actionButton("attach", { image: image.path, size: null, parent: null },
+    actionButton("attach", { image: image.path, size: null, name: null, parent: null },
       { label: "Attach", title: `Attach disk "${image.name}"`, whyUnavailable: !targets.size && "create a target first" }),
     image.deletable_with_snapshots
       ? actionButton("delete-image", { name: image.name, snapshots: true }, { label: "Delete with snapshots" })
