@@ -150,14 +150,22 @@ def require_takeable(
         raise open_error(error, str(snapshot)) from error
 
 
+def why_unschedulable(image: Path | None) -> str | None:
+    """Return why no job can cover a disk, whose image need not exist yet. Raises StorageError."""
+    if image is None or (os.path.exists(image) and not image.is_file()):
+        return "it is not an image file"
+    if supports_differencing(image) or _has_reflinks(image):
+        return None
+    return (
+        "each snapshot would be a full copy, during which I/O is paused;"
+        " convert the image to VHDX with `disk convert`"
+    )
+
+
 def require_schedulable(image: Path, reserves: Reserves) -> None:
     """Raise StorageError if a job must not take a snapshot, although an operator could."""
-    if not (supports_differencing(image) or _has_reflinks(image)):
-        message = (
-            f"{image}: each snapshot would be a full copy, during which I/O is paused;"
-            " convert the image to VHDX with `disk convert`"
-        )
-        raise StorageError(StorageFault.INVALID, message)
+    if why := why_unschedulable(image):
+        raise StorageError(StorageFault.INVALID, f"{image}: {why}")
     if (depth := len(parents_of(image)) + 1) >= MAX_DEPTH - _MANUAL_SNAPSHOTS:
         message = (
             f"{image}: its chain has {depth} of at most {MAX_DEPTH} files; delete some snapshots"

@@ -78,7 +78,7 @@ async def test_job_is_changed_listed_and_removed_like_a_backup_job(tmp_path, mon
     monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
     config_of(tmp_path, disks={**DISKS, "raw": {"path": "raw.img", "size": MIB}})
     config, add = ("--config", tmp_path / "config.toml"), ("schedule", "add-snapshots", "auto")
-    assert "full copy" in await fails(*add, "raw", *config, status=1)
+    assert 'disk "raw": each snapshot' in await fails(*add, "raw", *config, status=1)
     await fails(*add, "data", "--every", 5, *config, status=2)
     await succeeds(*add, "data", "--every", 6, *config)
     await succeeds("schedule", "change", "auto", "--every", 2, "--keep", 3, *config)
@@ -86,6 +86,18 @@ async def test_job_is_changed_listed_and_removed_like_a_backup_job(tmp_path, mon
     assert "every 2 hours" in (await succeeds("schedule", "list", *config)).stdout
     await succeeds("schedule", "remove", "auto", *config)
     assert "snapshot_jobs" not in config[1].read_text()
+
+
+async def test_mapping_a_disk_that_the_targets_job_must_skip_warns(tmp_path, monkeypatch):
+    monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
+    config_of(tmp_path, disks=DISKS)
+    config = "--config", tmp_path / "config.toml"
+    await succeeds("schedule", "add-snapshots", "auto", "--target", TARGET, *config)
+    for image, is_skipped in (("raw.img", True), ("new.vhdx", False)):
+        attach = "disk", "attach", tmp_path / image, "--create", "--size", "4MiB", *config
+        for options in (["--dry-run"], []):
+            output = (await succeeds(*attach, *options)).output
+            assert output.count('job "auto" will skip disk') == is_skipped
 
 
 def snapshot_names(directory, disk):

@@ -8,7 +8,6 @@ from ....backup.destination import Image
 from ....backup.restore.recovery import Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.survivors import FormerImage
-from ....config.edit import add_lun
 from ....config.edit_jobs import set_job_disks
 from ....config.load import config_error
 from ....disks.adoption import owner_of
@@ -18,7 +17,7 @@ from ....state.store import StateReader
 from ....util.errors import ErrorKind, ExpectedError
 from ..context import ActionContext, Outcome
 from ..disks.luns import free_lun
-from ..disks.mappings import describe_mapping, explain_rescan
+from ..disks.mappings import add_mapping, describe_mapping, explain_rescan
 from ..disks.new_disk import directories_for_new_images, require_unused_name, warn_of_former_disk
 from .recovery import Additions, Plan, Recovery, choose_copy, old_directory
 
@@ -118,7 +117,7 @@ def _add_original(new: Additions, name: str) -> Outcome:
         if luns and target in config.targets:
             wanted = None if luns[0] in config.targets[target].luns else luns[0]
             lun = free_lun(config, context.file, target, name, wanted, context.inform, is_new=False)
-            add_lun(new.edit.document, target, lun, name)
+            add_mapping(context, new.edit, target, lun, name)
             mappings.append(describe_mapping(target, lun))
         elif luns:
             context.inform(logging.WARNING, f"Its target {target} no longer exists.")

@@ -34,6 +34,7 @@ from ....config.edit_jobs import SNAPSHOT_JOBS, remove_job, set_job_disks
 from ....config.load import config_error
 from ....config.model import Config
 from ....config.pipe import base_dir_of
+from ....storage.base import StorageError
 from ....storage.images.snapshots import require_schedulable
 from ....util import debian_service
 from ....util.errors import ExpectedError, UsageError
@@ -197,12 +198,14 @@ class AddJob(Action):
         for warning in filter(None, (checked["problem"], checked["warning"])):
             context.inform(logging.WARNING, warning)
         if self.keep is not None and checked["backups"] >= self.keep:
-            text = f"{folder} already has backups, and the job will delete all but the newest"
-            context.inform(logging.WARNING, f"{text} {self.keep}.")
+            kept = _kept(BackupJobConfig.model_construct(destination=folder, keep=self.keep))
+            text = f"{folder} already has backups, and the job will keep only {kept}."
+            context.inform(logging.WARNING, text)
             with suppress(ExpectedError):  # only the server may be able to read them
                 seeds = [*filter(None, current_seeds(config).values())]
-                if old := [one.path.name for one in expired(backups_in(folder), self.keep, seeds)]:
-                    context.inform(logging.WARNING, f"Its first run will delete: {', '.join(old)}")
+                old = [one.path.name for one in expired(backups_in(folder), self.keep, seeds)]
+                which = f": {', '.join(old)}" if old else " none of them."
+                context.inform(logging.WARNING, f"Its first run will delete{which}")
         return checked
 
 
@@ -255,8 +258,12 @@ def _coverage(
     names = [require_disk(config, context.file, disk) for disk in disks]
     covered = names or config.disks_of_job(SnapshotJobConfig(target=target))
     new = [disk for disk in covered if old is None or disk not in config.disks_of_job(old)]
-    for image in images_with_snapshots(config, context.file, new).values():
-        require_schedulable(image, {})
+    for disk, image in images_with_snapshots(config, context.file, new).items():
+        try:
+            require_schedulable(image, {})
+        except StorageError as error:
+            message = f'disk "{disk}": {str(error).removeprefix(f"{image}: ")}'
+            raise StorageError(error.fault, message) from error
     return [*dict.fromkeys(names)], target
 
 

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from ....backup.verification import Progress
-from ....config.edit import ConfigEdit, add_disk, add_lun
+from ....config.edit import ConfigEdit, add_disk
 from ....config.load import config_error
 from ....config.model import Config
 from ....disks.detached import announce_new_image, take_announcement
@@ -36,7 +36,7 @@ from ..disk_inventory import list_disks
 from ..inventory import current_status
 from ..locks import POINT_IN_TIME, Lock, disk_lock
 from .luns import free_lun
-from .mappings import Lun, NoTarget, OptionalTarget, chosen_target
+from .mappings import Lun, NoTarget, OptionalTarget, add_mapping, chosen_target
 from .new_disk import new_image_path, take_name
 from .snapshots import images_with_snapshots
 
@@ -169,7 +169,7 @@ class CloneDisk(Action):
         if target is None:
             return None, None
         lun = free_lun(config, context.file, target, name, self.lun, context.inform, is_new=True)
-        add_lun(edit.document, target, lun, name)
+        add_mapping(context, edit, target, lun, name)
         return target, lun
 
     def _describe(self, source: str) -> str:

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal
@@ -12,6 +13,10 @@ from ....config.edit import ConfigEdit, add_lun, remove_luns
 from ....config.fields import MAX_LUN
 from ....config.load import config_error
 from ....config.model import Config
+from ....config.pipe import base_dir_of
+from ....storage.base import StorageError
+from ....storage.images.snapshots import why_unschedulable
+from ....storage.schemes import image_path
 from ....util.errors import ErrorKind, UsageError
 from ...control import OR_FORCE, ControlError
 from ...control.names import operating_system, rescan_command
@@ -64,6 +69,18 @@ def explain_rescan(outcome: Outcome, context: ActionContext) -> None:
         context.explain(f"If the new disk does not appear, {rescan_advice(sessions)}.")
 
 
+def add_mapping(context: ActionContext, edit: ConfigEdit, target: str, lun: int, disk: str) -> None:
+    """Add a LUN, and warn if the target's snapshot jobs will skip its disk. Raises ConfigError."""
+    add_lun(edit.document, target, lun, disk)
+    for name, job in edit.config.snapshot_jobs.items():
+        if job.target == target and disk in (config := edit.draft()[1]).disks_of_job(job):
+            image = image_path(config.disks[disk].path, base_dir_of(context.file))
+            with suppress(StorageError):  # its directory may not exist yet
+                if why := why_unschedulable(image and image.resolve()):
+                    text = f'Snapshot job "{name}" will skip disk "{disk}" and raise an alert'
+                    context.inform(logging.WARNING, f"{text}, because {why}.")
+
+
 def map_disk(
     context: ActionContext,
     edit: ConfigEdit,
@@ -75,7 +92,7 @@ def map_disk(
 ) -> int:
     """Add the disk to the target's LUN map, and return its LUN. Raises ConfigError."""
     lun = free_lun(edit.config, context.file, target, disk, wanted, context.inform, is_new=is_new)
-    add_lun(edit.document, target, lun, disk)
+    add_mapping(context, edit, target, lun, disk)
     rules = edit.config.targets[target].initiators
     masked = [str(one) for one in rules if one.luns is not None and disk not in one.luns.values()]
     if masked:

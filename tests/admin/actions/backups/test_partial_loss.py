@@ -209,6 +209,14 @@ def test_copies_from_different_times_need_a_decision(lab, copies):
     assert str(lab.backups()[1]) in output
 
 
+def test_new_job_reports_that_it_keeps_the_last_copy_of_a_disk(lab):
+    lab.images["b"].unlink()
+    lab.back_up(status=1)
+    output = run("schedule", "add", lab.config, "n", lab.destination, "--keep", 2, "--dry-run")
+    assert "will keep only the last 2 copies of each disk" in output
+    assert "Its first run will delete none of them." in output
+
+
 @pytest.mark.slow
 def test_damage_found_during_the_recovery_affects_only_that_disk(lab):
     lab.change("a", "b")
