@@ -53,12 +53,22 @@ OnConnection = Callable[[Tokens, asyncio.StreamReader, asyncio.StreamWriter], Aw
 
 async def listen(
     directory: Path, on_connection: OnConnection, line_length_maximum: int
-) -> asyncio.Server:
+) -> socket.socket:
     """Accept connections, replacing a previous server's socket. Raises OSError."""
     listening, tokens = _open_socket(directory)
-    return await asyncio.start_server(
+    await asyncio.start_server(
         partial(on_connection, tokens), sock=listening, limit=line_length_maximum
     )
+    return listening
+
+
+def stop_listening(listening: socket.socket) -> None:
+    """Close the socket. Connections that were already accepted still reach `on_connection`.
+
+    `asyncio.Server.close` would leave those open and unanswered if they have no transport yet.
+    """
+    asyncio.get_running_loop().remove_reader(listening)
+    listening.close()
 
 
 def _open_socket(directory: Path) -> tuple[socket.socket, Tokens]:

@@ -1,10 +1,11 @@
 """Accepts control connections, and passes their requests to the dispatcher."""
 
 import asyncio
+import socket
 from pathlib import Path
 from typing import Any
 
-from .channel import Tokens, listen
+from .channel import Tokens, listen, stop_listening
 from .dispatcher import Dispatcher
 from .messages import Json, encode
 from .streams import Client, StreamingResponse
@@ -20,14 +21,14 @@ class ControlServer:
     def __init__(self, directory: Path, dispatcher: Dispatcher) -> None:
         self._directory = directory
         self._dispatcher = dispatcher
-        self._server: asyncio.Server | None = None
+        self._socket: socket.socket | None = None
         self._silent: dict[Client, None] = {}  # their request has not arrived; oldest first
         self._running: set[asyncio.Task[Any]] = set()
         self._streams: dict[Client, StreamingResponse] = {}
 
     async def start(self) -> None:
         """Start listening. The caller must hold the state directory's lock. Raises OSError."""
-        self._server = await listen(self._directory, self._on_connection, LINE_LENGTH_MAXIMUM)
+        self._socket = await listen(self._directory, self._on_connection, LINE_LENGTH_MAXIMUM)
 
     def close(self) -> None:
         """Accept no more requests, and reject those that are waiting for locks. Idempotent.
@@ -35,10 +36,10 @@ class ControlServer:
         The socket file is left in place, because deleting it would block on a frozen file system.
         """
         self._dispatcher.stop()
-        if self._server is None:
+        if self._socket is None:
             return
-        self._server.close()
-        self._server = None
+        stop_listening(self._socket)
+        self._socket = None
         while self._silent:
             self._drop_oldest()
         for client, response in self._streams.items():
@@ -71,7 +72,7 @@ class ControlServer:
         client, running = Client(reader, writer), len(self._running) - self._dispatcher.locking
         if len(self._silent) + running >= CONNECTIONS_MAXIMUM and self._silent:
             self._drop_oldest()
-        if self._server is None or running >= CONNECTIONS_MAXIMUM:
+        if self._socket is None or running >= CONNECTIONS_MAXIMUM:
             client.abort()
             return
         self._silent[client] = None
@@ -87,7 +88,7 @@ class ControlServer:
             return
         finally:
             self._silent.pop(client, None)
-        if self._server is None:  # closed meanwhile
+        if self._socket is None:  # closed meanwhile
             client.abort()
             return
         task = asyncio.current_task()
@@ -103,7 +104,7 @@ class ControlServer:
     async def _respond(self, client: Client, response: Json) -> None:
         if isinstance(response, StreamingResponse):
             self._streams[client] = response
-            if self._server is None:  # closed while the handler ran
+            if self._socket is None:  # closed while the handler ran
                 _end_stream(client, response)
         try:
             await client.respond(response)

@@ -198,6 +198,19 @@ async def test_running_requests_are_answered_before_the_server_stops(tmp_path):
     await server.finished()
 
 
+@pytest.mark.parametrize("iterations", range(6))
+async def test_client_that_connects_during_the_stop_is_disconnected(tmp_path, iterations):
+    """asyncio takes several iterations of the event loop to set up a connection."""
+    server = control_server(tmp_path, HANDLERS)
+    await server.start()
+    with channel.connect(tmp_path, 30) as connection:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        server.close()
+        with contextlib.suppress(ConnectionResetError):
+            assert await asyncio.to_thread(connection.recv, 1) == b""
+
+
 async def test_silent_clients_are_evicted_for_new_ones(directory):
     silent = []
     for _ in range(2 * CONNECTIONS_MAXIMUM):
