@@ -38,7 +38,8 @@ async def test_unused_placeholder_nodes_are_not_counted(tmp_path, browser):
 
 
 async def test_pictures_follow_a_failover_and_give_way_to_tables(tmp_path, browser):
-    disks = {"data": {"path": "data.vhdx", "size": "60 TiB"}}
+    # The disk could outgrow any drive, so a space warning would send a unit attention at some time.
+    disks = {"data": {"path": "data.vhdx", "size": "60 TiB", "space_warning": 0}}
     portals = ["127.0.0.1:0", "127.0.0.2:0"]
     with serving(Setup(disks, server={"web": "127.0.0.1:0"}, portals=portals), tmp_path) as server:
         first, spare, second = Node(server, "a", 1), Node(server, "a", 2), Node(server, "b", 3)
