@@ -205,6 +205,8 @@ class TargetConnection:
 
     def _fail(self, error: ProtocolError, position: int | None) -> None:
         """Report a protocol violation to the initiator, and stop the connection."""
+        # Its frames refer to the events. That cycle would keep a write's data outside the budget.
+        error.__traceback__ = error.__context__ = error.__cause__ = None
         if self._login.begun and self._readers is _LOGIN_READERS:
             self._events.append(self.refuse_session(error))
             return

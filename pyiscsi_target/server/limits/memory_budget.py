@@ -41,6 +41,7 @@ class MemoryBudget:
     """The budget of a server. It is `short` while a connection waits for memory or exceeds it."""
 
     __slots__ = (
+        "_excess_has_ended",
         "_least_free_length",
         "_length_for_one",
         "exceeding",
@@ -59,6 +60,7 @@ class MemoryBudget:
         # Each share with the disk of its data. `waiting` is in the order of arrival.
         self.waiting: dict[Share, object] = {}
         self.exceeding: dict[Share, object] = {}
+        self._excess_has_ended = False
         self.short = False
 
     @property
@@ -67,7 +69,8 @@ class MemoryBudget:
 
     def is_past_peak(self) -> bool:
         """Return whether usage has fallen far enough below its peak to trim the heap."""
-        past = self.free_length - self._least_free_length > _MUCH_LENGTH
+        past = self._excess_has_ended or self.free_length - self._least_free_length > _MUCH_LENGTH
+        self._excess_has_ended = False
         if past or self.free_length < self._least_free_length:
             self._least_free_length = self.free_length
         return past
@@ -81,6 +84,11 @@ class MemoryBudget:
     def may_exceed(self, disk: object) -> bool:
         """Return whether a connection may exceed the budget with data for this disk."""
         return len(self.exceeding) < EXCEEDING_MAX and disk not in self.exceeding.values()
+
+    def end_excess(self, share: "Share") -> None:
+        """Record that a share has freed its memory beyond the budget, which `free_length` omits."""
+        del self.exceeding[share]
+        self._excess_has_ended = True
 
     def is_next(self, share: "Share", disk: object) -> bool:
         """Return whether no share is queued ahead, for this disk or for one that may exceed."""
@@ -190,7 +198,7 @@ class Share:
         if spare > 0:
             self._take(-spare, self._disk)
         if ended:
-            del budget.exceeding[self]
+            budget.end_excess(self)
         if ended or spare > 0:
             budget.changed()
 
@@ -217,5 +225,6 @@ class Share:
         budget = self._budget
         self.retry = _nothing  # breaks a reference cycle
         budget.waiting.pop(self, None)
-        budget.exceeding.pop(self, None)
+        if self in budget.exceeding:
+            budget.end_excess(self)
         budget.changed()

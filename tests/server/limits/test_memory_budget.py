@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import math
 import random
 from collections import deque
@@ -10,6 +11,7 @@ import pytest
 
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.model import MIN_MEMORY_LIMIT_BYTES
+from pyiscsi_target.iscsi.target.data_out import Command
 from pyiscsi_target.server.limits.memory_budget import (
     MIB,
     OWN_LENGTH,
@@ -155,6 +157,35 @@ def test_a_peak_is_reported_once():
     client.share.release_unused(0)
     assert budget.is_past_peak()
     assert not budget.is_past_peak()
+
+
+def test_exceeding_the_budget_is_a_peak():
+    budget = MemoryBudget(RESERVE_LENGTH + 4 * MIB)
+    client = Client(budget)
+    assert client.share.ask(16 * MIB, stuck=True)
+    assert not budget.is_past_peak()
+    client.share.close()
+    assert budget.is_past_peak()
+    assert not budget.is_past_peak()
+
+
+async def test_protocol_error_frees_a_write_without_a_garbage_collection(tmp_path):
+    """The budget no longer counts its data, so repeating the error would exceed the limit."""
+    data = bytes(MIB)
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        peer = await live.log_in()
+        await peer.send(peer.scsi(write_16(0, 2048), data=data, serve=False)[1])
+        r2t = await peer.r2t()
+        r2t.desired_length -= 512
+        gc.collect()
+        gc.disable()
+        try:
+            before = sum(type(one) is Command for one in gc.get_objects())
+            await peer.send(peer.data_out(r2t, data))
+            await live.until(lambda: not live.app.connections.open)
+            assert sum(type(one) is Command for one in gc.get_objects()) == before - 1
+        finally:
+            gc.enable()
 
 
 FROZEN, GOOD = 0, 1  # LUNs
