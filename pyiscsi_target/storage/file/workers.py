@@ -59,6 +59,7 @@ class Job:
                 self.result = call()
             except BaseException as error:
                 self.error = error
+                del self, call  # a cycle through the traceback would keep the buffers alive
 
 
 class Workers:
@@ -141,7 +142,10 @@ class Workers:
                     await job.context
             raise cancelled from job.error
         if job.error is not None:
-            raise job.error
+            try:
+                raise job.error
+            finally:
+                job.error = None  # breaks the same cycle as in `Job.run`
         result: R = job.result
         return result
 

@@ -1,6 +1,9 @@
 import asyncio
+import contextlib
+import gc
 import queue
 import threading
+import weakref
 
 import pytest
 
@@ -41,6 +44,21 @@ async def test_call_runs_in_another_thread(workers):
 async def test_raises_what_the_call_raises(workers):
     with pytest.raises(ZeroDivisionError):
         await workers.run(divmod, 1, 0)
+
+
+async def test_failed_call_frees_its_buffer_without_a_garbage_collection(workers):
+    def write(data):
+        raise OSError
+
+    buffers = [memoryview(b"data")]
+    reference = weakref.ref(buffers[0])
+    gc.disable()
+    try:
+        with contextlib.suppress(OSError):
+            await workers.run(write, buffers.pop())
+        assert reference() is None
+    finally:
+        gc.enable()
 
 
 async def test_hung_store_does_not_block_another(workers):
