@@ -277,6 +277,14 @@ def directories_in(destination: Path) -> list[Path]:
     return sorted(found, reverse=True)
 
 
+def with_subdirectories(root: Path | None) -> Iterator[Path]:
+    """Yield a directory and those directly inside it, each of which may be a destination."""
+    if root is not None:
+        yield root
+        with suppress(OSError):
+            yield from filter(os.path.isdir, sorted(root.iterdir()))
+
+
 def backups_in(directory: Path) -> list[Backup]:
     """Return the backups in a destination, newest first, or the backup `directory` itself.
 

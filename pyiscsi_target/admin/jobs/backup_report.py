@@ -136,6 +136,8 @@ def kept_backups(
             about = f'{"an earlier" if last.disk in current else "the removed"} disk "{last.disk}"'
             words = ("backups", "forget", str(file or "CONFIG"), str(folder), "--disk", last.disk)
             remedy = f"If you no longer need them, run `{command_line(*words)}`."
+            if not current:
+                remedy = f"If this server replaces a lost one, restore that server first. {remedy}"
         elif last.seed is None:
             about = f'a disk "{last.disk}" of unknown identity'
             remedy = "If you no longer need them, delete these backups."

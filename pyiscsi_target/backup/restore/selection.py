@@ -1,12 +1,13 @@
 """Finds the backups and the images that a restore can use, and what they lack."""
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from ...util.errors import ExpectedError, UsageError
-from ..destination import Backup, Image, backups_in
+from ..destination import Backup, Image, backups_in, is_backup
 from ..verification import Inform, changed_files
 
 
@@ -32,6 +33,17 @@ def copies_of(disk: str, seed: str | None, backups: Sequence[Backup]) -> list[Im
         elif disk in images:
             named.append(images[disk])
     return [*same, *named]
+
+
+def newest_copies(destinations: Iterable[Path], besides: Path) -> dict[str, Image]:
+    """Return the newest good copy of each identity in those destinations that can be read."""
+    images: list[Image] = []
+    for folder in destinations:
+        with suppress(ExpectedError, OSError, ValueError):  # a path from a backup is untrusted
+            if not (is_backup(folder) or folder.samefile(besides)):
+                images += [it for one in backups_in(folder) for it in one.images.values()]
+    images.sort(key=lambda image: image.manifest.time_s)
+    return {image.seed: image for image in images if image.seed and image.is_good}
 
 
 def seed_of(image: Image) -> str | None:
@@ -69,7 +81,7 @@ def _readable(source: Path, inform: Inform) -> list[Backup]:
         raise UsageError(f"{source}: contains no backup")
     readable = [backup for backup in backups if backup.manifest is not None]
     for backup in backups[: backups.index(readable[0])] if readable else backups[:-1]:
-        inform(logging.WARNING, str(backup.error))
+        inform(logging.WARNING, f"A newer backup is skipped, because of an error: {backup.error}")
     if not readable:
         raise ExpectedError(str(backups[-1].error))
     return readable

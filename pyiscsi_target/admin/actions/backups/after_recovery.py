@@ -11,7 +11,7 @@ from contextlib import suppress
 from pydantic import TypeAdapter, ValidationError
 from typing_extensions import TypedDict
 
-from ....backup.destination import Backup, directories_in
+from ....backup.destination import Backup, directories_in, with_subdirectories
 from ....backup.manifest import read_small, write_private
 from ....config.model import Config
 from ....log import iso_time
@@ -110,10 +110,7 @@ def found_backups(config: Config) -> Iterator[FoundBackup]:
 
     This server may have made them itself, if it has lost its config but not its state.
     """
-    root, known = config.server.backup_folder, known_destinations(config)
-    folders = [] if root is None else [root]
-    with suppress(OSError):
-        folders += [one for root in folders for one in sorted(root.iterdir()) if one.is_dir()]
+    folders, known = with_subdirectories(config.server.backup_folder), known_destinations(config)
     for folder in filter(lambda one: is_permitted(config, one), folders):
         with suppress(ExpectedError):
             backup = next(

@@ -12,11 +12,19 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 
-from ....backup.destination import Backup, Image, backups_in, is_backup, missing_mount
+from ....backup.destination import (
+    Backup,
+    Image,
+    backups_in,
+    is_backup,
+    missing_mount,
+    with_subdirectories,
+)
 from ....backup.manifest import Origin
+from ....backup.origin import origin_of
 from ....backup.restore.recovery import Inspector
 from ....backup.restore.saved_config import SavedConfig
-from ....backup.restore.selection import Candidate, candidates_in, copies_of
+from ....backup.restore.selection import Candidate, candidates_in, copies_of, newest_copies
 from ....backup.restore.survivors import (
     FormerImage,
     SurvivingState,
@@ -30,16 +38,20 @@ from ....config.model import Config
 from ....disks.detached import is_announced, recorded_images
 from ....disks.restore_marker import has_marker
 from ....storage.file.file_mark import file_mark
+from ....storage.formats import ImageFormat, format_of
 from ....storage.images.orphans import parents_of
 from ....storage.schemes import is_in_ceph
 from ....storage.text_file import IMAGE_SUFFIXES
 from ....util.errors import ErrorKind, ExpectedError, UsageError
+from ...jobs.backup_report import known_destinations
 from ..configs import listed
 from ..context import ActionContext
 from ..disks.new_disk import DEFAULT_DIRECTORY, directories_for_new_images
 from .recovery import Plan, choose_copy, local_time, old_directory
+from .web_backups import is_permitted
 
 IMAGE, BACKUP = "image", "backup"  # the values of `--use`, besides a path
+_DISK_SUFFIXES = sorted({*IMAGE_SUFFIXES} - {".iso"})
 _ONLY_BY_COMMAND = " To keep it, run `pyiscsi-target backups restore-server` on the server."
 
 
@@ -87,6 +99,8 @@ class Sources:
         self._searched = [*dict.fromkeys(one.resolve() for one in searched)]
         self._copies = self._copies_for(self._newest, self._saved, self.backups)
         self._former = {disk: self._former_image(disk) for disk in self._copies}
+        self._owned_names = {one.name for one in self._former.values()}
+        self._folder = folder
         self._owned_marks = {mark for one in self._former.values() for mark in one.marks}
         for disk in {*choices.use, *choices.directories} - self._copies.keys():
             known = listed(sorted(self._copies))
@@ -134,6 +148,7 @@ class Sources:
             return self._same_time(newest, inspector)
         if self._choices.copies is None and len({it.backup for it in newest.copies.values()}) > 1:
             questions = [*questions, self._which_copies(newest, inspector)]
+        questions = [*questions, *self._which_destination(newest)]
         if questions:
             raise Undecided(*questions)
         return newest
@@ -205,6 +220,38 @@ class Sources:
             f" {local_time(point.time_s)}, as a database and its log require."
         )
 
+    def _which_destination(self, plan: Plan) -> Iterator[str]:
+        for disk, copy in plan.copies.items():
+            if disk not in self._choices.use and (newer := self._newer_copy(disk, copy)):
+                older = self._context.wording(cli=f"--use {disk}={BACKUP}", web='"Backup"')
+                yield (
+                    f"{newer} Restore the server from that directory, or choose {older}"
+                    f" ({local_time(copy.manifest.time_s)})."
+                )
+
+    def _newer_copy(self, disk: str, copy: Image) -> str | None:
+        """Return a sentence if another destination has a newer copy of a disk."""
+        other = self._elsewhere.get(copy.seed or "")
+        if other is None or other.manifest.time_s <= copy.manifest.time_s:
+            return None
+        time = local_time(other.manifest.time_s)
+        return f'Disk "{disk}" has a newer copy in {other.backup.path.parent} ({time}).'
+
+    @cached_property
+    def _elsewhere(self) -> dict[str, Image]:
+        """The newest good copy of each identity in the other destinations that can be found."""
+        if self._is_named:
+            return {}
+        config, manifest = self._config, self._newest.manifest
+        assert manifest is not None
+        jobs = (job.get("destination") for job in manifest.jobs.values())
+        folders = {Path(one) for one in jobs if isinstance(one, str) and os.path.isabs(one)}
+        folders |= {*known_destinations(config), *with_subdirectories(self._folder)}
+        folders |= {*with_subdirectories(config.server.backup_folder)}
+        if self._context.from_web_ui:
+            folders = {one for one in folders if is_permitted(config, one)}
+        return newest_copies(folders, besides=self._folder)
+
     def _directory(self, disk: str, former: FormerImage, plan: Plan) -> Path:
         if disk in self._choices.directories:
             return self._choices.directories[disk]
@@ -225,6 +272,8 @@ class Sources:
                 f'Disk "{disk}" was in Ceph. If that image still exists, it is newer than the'
                 f" backup; to keep it, use --use {disk}={former.path}"
             )
+        if newer := self._newer_copy(disk, copy):
+            yield newer
         for path in self._files(disk, former) if disk in self._former else ():
             yield f'{path} may have newer data of disk "{disk}". It is neither used nor changed.'
         places = (directory / former.name for directory in self._searched if former.name)
@@ -233,7 +282,7 @@ class Sources:
     def _other_images(self, plan: Plan) -> Iterator[str]:
         own = {path for disk, one in self._former.items() for path in self._files(disk, one)}
         own |= {it for one in plan.kept.values() for it in (one.path, *parents_of(one.path))}
-        others = (one for one in self._marks.keys() - own if one.suffix.lower() in IMAGE_SUFFIXES)
+        others = (one for one in self._marks.keys() - own if one.suffix.lower() in _DISK_SUFFIXES)
         if names := sorted(str(one) for one in others if not is_announced(one, self._state_dir)):
             yield (
                 f"The backup does not know these images: {listed(names)}. If one is a newer disk,"
@@ -250,10 +299,12 @@ class Sources:
 
     @cached_property
     def _index(self) -> dict[str | None, list[Path]]:
-        """Those files by name and by mark, except for those that an interrupted recovery wrote."""
+        """Those files by name, mark and virtual disk ID, without those of a killed recovery."""
         index: dict[str | None, list[Path]] = {}
         for path, mark in self._marks.items():
-            for key in () if is_announced(path, self._state_dir) else (path.name, mark):
+            is_vhdx = format_of(path) is ImageFormat.VHDX
+            disk_id = origin_of(path, ImageFormat.VHDX).disk_id if is_vhdx else None
+            for key in () if is_announced(path, self._state_dir) else (path.name, mark, disk_id):
                 index.setdefault(key, []).append(path)
         return index
 
@@ -264,6 +315,7 @@ class Sources:
             with suppress(OSError, RuntimeError):
                 if former.may_be_at(path) and not is_announced(path, self._state_dir):
                     found.append(path.resolve() if path.resolve() in self._marks else path)
+        found += self._successors(former, is_lost=not found)
         if (directory := self._choices.directories.get(disk)) is not None:
             found = [one for one in found if one.parent == directory.resolve()] or found
         marks = {path: file_mark(path) for path in found}
@@ -271,6 +323,20 @@ class Sources:
             it
             for it, mark in marks.items()
             if mark in former.marks or mark not in self._owned_marks
+        ]
+
+    def _successors(self, former: FormerImage, *, is_lost: bool) -> list[Path]:
+        """Return the files that an image may have been converted or copied to since its backup."""
+        if (copy := former.copy) is None:
+            return []
+        keys = [f"{Path(former.name).stem}{suffix}" for suffix in _DISK_SUFFIXES]
+        if is_lost and copy.entry.origin.disk_id:
+            keys.append(copy.entry.origin.disk_id)
+        return [
+            path
+            for key in keys
+            for path in self._index.get(key, ())
+            if path.name not in self._owned_names and _modified_s(path) > copy.manifest.time_s
         ]
 
     @cached_property

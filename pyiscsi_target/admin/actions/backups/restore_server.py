@@ -235,6 +235,9 @@ def _add_disks(
         else:
             if not plan.saved.config.disks[disk].is_backed_up:
                 add_disk(new.edit.document, name, table["path"], 512, other_keys=table)
+            if plan.saved.config.disks[disk].cdrom:
+                text = f'DVD drive "{name}" is empty, because backups do not include discs.'
+                new.context.inform(logging.INFO, text)
             continue
         ports = None
         yield name, {**source, "path": str(path)}

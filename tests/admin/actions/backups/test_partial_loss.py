@@ -246,3 +246,41 @@ def test_restore_points_out_a_program_and_a_surviving_image(tmp_path):
     lab.back_up()
     lab.restored()
     assert ("/bin/true x" in lab.output, "restore-server" in lab.output) == (True, True)
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("is_inside", [True, False])
+def test_newer_copy_in_another_destination_needs_a_decision(lab, is_inside):
+    other = (lab.destination if is_inside else lab.directory) / "nightly"
+    lab.change("b")
+    run("backup", lab.config, other)
+    lab.lose("b", state=is_inside)
+    assert str(other) in lab.recover(status=2)
+    assert str(other) in lab.recover("--use", "b=backup", "--dry-run")
+    lab.recover(folder=other)
+    assert lab.data() == lab.disks
+
+
+@pytest.mark.slow
+def test_image_that_was_converted_since_the_backup_needs_a_decision(lab):
+    converted = lab.images["a"].with_suffix(".vhdx")
+    run("disk", "convert", lab.images["a"], converted)
+    lab.lose()
+    assert str(converted) in lab.recover(status=2)
+    lab.recover("--use", f"a={converted}")
+    assert (lab.paths()["a"], lab.data()) == (converted, lab.disks)
+
+
+@pytest.mark.slow
+def test_renamed_copy_of_a_lost_vhdx_needs_a_decision(tmp_path):
+    lab = Lab(tmp_path, {"a": {"path": "a.vhdx", "size": MIB}})
+    with lab.serving():
+        lab.back_up()
+        lab.write("a", 0, NEW)
+    saved = shutil.copy(lab.directory / "a.vhdx", lab.directory / "saved.vhdx")
+    (lab.directory / "a.vhdx").unlink()
+    EmptySetup({}).write(lab.directory)
+    recover = ("backups", "restore-server", lab.config, lab.destination)
+    assert str(saved) in run(*recover, status=2)
+    run(*recover, "--use", "a=image")
+    assert read_image(lab.directory / load_config(lab.config).disks["a"].path).startswith(NEW)
