@@ -36,7 +36,7 @@ _ENDPOINT = ("url", "server", "port", "security", "verify", "user")  # who is gi
 _MODES = {"starttls": "starttls", "tls": "ssl", "none": "insecure"}  # Apprise's names
 # The first two letters of the words that Apprise takes for false
 _FALSE = ("no", "fa", "of", "0", "ne", "di", "de", "f", "n")
-_ADDRESS = re.compile(r"[\w.+=~'-]+@[\w.-]+", re.ASCII)
+_ADDRESS = re.compile(r"[\w.+=~&'-]+@[\w.-]+", re.ASCII)
 _CHAT = re.compile(r"(-?\d+|@?[a-z_][\w-]+)(:\d+)?", re.ASCII | re.IGNORECASE)
 
 

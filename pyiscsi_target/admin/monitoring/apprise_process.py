@@ -24,6 +24,7 @@ Message = Mapping[str, str]  # title, body, type and link
 
 _INVALID = "the URL is incomplete or invalid for this service"
 _DISCORD_LENGTH = 1900  # of 2000, less the link
+_PLAIN_ADDRESS = re.compile(r"[\w.+=~&'-]+@[\w.-]+", re.ASCII)  # without a display name
 _TEXT, _MARKDOWN = apprise.NotifyFormat.TEXT, apprise.NotifyFormat.MARKDOWN
 # A payload extra of Apprise's JSON service removes a key if it is empty, or else renames it.
 _ONLY_MESSAGE = dict.fromkeys(("version", "title", "type", "attachments"), "")
@@ -46,6 +47,8 @@ def _instantiate(url: str, format: str, path: str | None) -> Any:
         service.payload_extras = parts["qsd:"]
         if path is not None:
             service.fullpath, service.params = path, None
+    if url.startswith("mailto"):
+        _use_exact_addresses(service, service.parse_url(url))
     if format == "slack":
         service.payload_extras = {**_ONLY_MESSAGE, "message": "text"}
     elif format == "discord":
@@ -53,6 +56,15 @@ def _instantiate(url: str, format: str, path: str | None) -> Any:
         service.payload_extras = {**_ONLY_MESSAGE, "message": "content"}
         service.payload_extras["allowed_mentions"] = no_mentions
     return service
+
+
+def _use_exact_addresses(service: Any, parts: Mapping[str, Any]) -> None:
+    """Apprise silently drops root@nas, and takes o'neil@example.com for neil@example.com."""
+    sender, recipients = parts["qsd"].get("from", ""), parts["qsd"].get("to", "").split(",")
+    if _PLAIN_ADDRESS.fullmatch(sender) and service.from_addr[1] != sender:
+        service.from_addr = (False, sender)
+    if not parts["fullpath"] and all(map(_PLAIN_ADDRESS.fullmatch, recipients)):
+        service.targets = [(False, one) for one in recipients]
 
 
 def _targets(service: Any) -> tuple[str | None, dict[str, Any]]:

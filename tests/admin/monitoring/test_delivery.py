@@ -91,6 +91,15 @@ def test_each_mailbox_gets_one_copy():
     assert sorted(one[:4] for one in mail.messages) == ["To a", "To b", "To c"]
 
 
+def test_addresses_that_apprise_misreads_are_used_as_entered():
+    recipients = ("o'neil@lab.example", "r&d+x@lab.example", "root@nas")
+    with receiving(Smtp) as mail:
+        url = email(mail, security="none", sender="o'brien@lab.example", recipient=recipients)
+        assert not send(url)
+    for address, message in zip(recipients, mail.messages, strict=True):
+        assert message.startswith(f"To {address}")
+
+
 def test_the_wrong_kind_of_tls_is_named():
     class AwaitsHandshake(socketserver.StreamRequestHandler):
         def handle(self):
