@@ -76,10 +76,15 @@ def find_disk(config: Config, disk: str) -> str | None:
 
 
 def require_disk(config: Config, path: Path, disk: str) -> str:
-    """Like `find_disk`, but raise ConfigError if the disk is unknown."""
+    """Like `find_disk`, but raise ConfigError if the disk is unknown or ambiguous."""
     name = find_disk(config, disk)
     if name is None:
         raise no_such_disk(config, path, disk)
+    if name != disk:
+        same = [key for key, one in config.disks.items() if one.path == config.disks[name].path]
+        if len(same) > 1:
+            message = f"several disks use this file; specify one of: {listed(same)}"
+            raise config_error(path, ("disks", disk), message)
     return name
 
 

@@ -19,7 +19,7 @@ from ....util.files import open_file
 from ...control import NotRunning, require_support
 from ...hosting.grants import Needs, image_needs
 from ..action import Action, Button, Disk, FormField, Text
-from ..configs import listed, relative_path, require_disk
+from ..configs import find_disk, listed, relative_path, require_disk
 from ..context import ActionContext, Outcome, change
 from ..inventory import current_status
 from .web_images import usable_image
@@ -37,6 +37,8 @@ def checked_disc(image: str, config: Config, context: ActionContext) -> tuple[st
     if split(image)[0]:
         raise UsageError(f"{image}: a DVD drive needs an ISO file")
     file = Path(os.path.abspath(image))
+    if (disk := find_disk(config, str(file))) and not config.disks[disk].read_only:
+        raise UsageError(f'{file}: is the image of disk "{disk}", which is writable')
     open_disc(str(file), Path()).close_blocking()
     with suppress(OSError), open(file, "rb", opener=open_file) as disc:
         disc.seek(_SIGNATURE_AT)

@@ -106,6 +106,7 @@ async def test_alerts_of_a_missing_disc_and_of_each_space_limit_have_their_butto
     (tmp_path / "first.iso").unlink()
     async with serving(config, tmp_path) as live:
         live.allowed_error = "disk_not_ready"
+        await live.until(lambda: len(live.events("disk_space_low")) == len(limited))
         status = json.loads((await command("status", file, "--json")).stdout)
     buttons = [one for problem in status["summary"] for one in problem["actions"]]
     assert [(one["action"], one["arguments"]["disk"]) for one in buttons] == [
@@ -177,3 +178,16 @@ async def test_backup_keeps_the_drive_but_not_its_disc(tmp_path, file):
     for config in (tmp_path / "restored/config.toml", empty):
         new = (await listed("disk", config))["dvd"]
         assert (new["format"], new["path"], new["luns"]) == ("dvd", "empty:", old["luns"])
+
+
+async def test_ambiguous_file_and_image_of_a_writable_disk_are_rejected(tmp_path, file):
+    async with serving(config_of(tmp_path, disks=DATA | DRIVE | {"cd": DRIVE["dvd"]}), tmp_path):
+        pass
+    before = file.read_text()
+    for arguments, named in (
+        (("detach", tmp_path / "first.iso"), "dvd, cd"),
+        (("change-disc", "cd", "--image", tmp_path / "data.img"), 'disk "data"'),
+    ):
+        result = await command("disk", *arguments, "--config", file)
+        assert (result.exit_code, file.read_text()) == (2, before)
+        assert named in result.output
