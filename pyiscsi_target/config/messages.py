@@ -46,6 +46,7 @@ _WORDS: Mapping[str, str] = {
 }
 
 _UNQUOTED = frozenset(_WORDS[kind] for kind in ("bool_type", "int_type", "float_type"))
+_THOUSANDS = re.compile(r"[0-9]{1,3}(,[0-9]{3})+")
 _BARE = re.compile(r"true|false|[+-]?[0-9]+(?:\.[0-9]+)?")
 
 # The values of these keys are never shown, because a secret may have been entered there.
@@ -143,7 +144,8 @@ def _with_value(message: str, path: KeyPath, data: Any, *, is_key: bool) -> str:
     if isinstance(data, dict | list):
         return message
     if message in _UNQUOTED and isinstance(data, str):
-        bare = data.strip().lower().replace(",", ".")
+        is_grouped = message == _WORDS["int_type"] and _THOUSANDS.fullmatch(data.strip())
+        bare = data.strip().lower().replace(",", "" if is_grouped else ".")
         message += f"; write {bare}" if _BARE.fullmatch(bare) else ""
     wrong, semicolon, hint = message.partition("; ")
     return f"{wrong} ({spell_value(data)}){semicolon}{hint}"

@@ -126,6 +126,8 @@ class Setting:
     def parse(self, texts: Sequence[str]) -> object:
         """Return the TOML value for what a user typed. Loading the config then validates it."""
         if self.is_list:
+            if Endpoint in self.types:  # unlike a path, an address cannot contain a separator
+                texts = re.split(r"[\s,;]+", " ".join(texts))
             return [self._parse(text) for text in texts if text]
         if len(texts) > 1:
             raise UsageError(f"{self.key} takes one value, but is set {len(texts)} times")

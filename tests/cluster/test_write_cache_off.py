@@ -79,8 +79,9 @@ async def test_operator_overrides_a_host_only_with_force(tmp_path):
     turn_on = "disk", "change", "data", "--set", "write_cache=true"
     with serving(setup_in(tmp_path), tmp_path) as server:
         await turn_off(server)
-        for words in ["--set", "write_cache=false"], ["--reset", "write_cache"]:
-            await change(config, "disk", "change", "data", *words)
+        await change(config, *turn_on[:4], "write_cache=false")
+        reset = await succeeds(*turn_on[:3], "--reset", "write_cache", "--config", config)
+        assert ONE in reset.stderr
         assert await error_kind(config, *turn_on) == "in_use"
         preview = await succeeds(*turn_on, "--force", "--dry-run", "--config", config)
         assert f"{ONE} must be rebooted" in preview.output

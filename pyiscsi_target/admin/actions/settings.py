@@ -22,7 +22,7 @@ from .action import Action, Button, Disk, Force, FormField, Value, check_storabl
 from .configs import full_initiator_name, listed, require_disk, require_target
 from .context import ActionContext, Outcome
 from .disks.web_images import require_permitted_directories
-from .disks.write_cache import CacheOverride
+from .disks.write_cache import CacheOverride, cache_off_by
 
 Changes = Mapping[Setting, object]
 """The new TOML value of each setting, or None to reset it."""
@@ -119,9 +119,12 @@ class ChangeDisk(Action):
             confine(
                 context, edit, new, new_paths(changes, edit.config.disks[name], new.disks[name])
             )
-            override = None
-            if any(one.key == "write_cache" and value for one, value in changes.items()):
+            override, cache = None, changes.get(find_setting(DiskConfig, "write_cache"), False)
+            if cache:
                 override = CacheOverride(context, new, name, force=self.force)
+            elif cache is None and (hosts := cache_off_by(new, name)):
+                text = f"The write cache stays off, because {listed(hosts)} turned it off."
+                context.inform(logging.WARNING, text)
             outcome = context.apply(edit, f'Changed disk "{name}".', force=self.force)
             was_off = not edit.config.disks[name].write_cache
             if was_off and new.disks[name].write_cache and not context.dry_run:

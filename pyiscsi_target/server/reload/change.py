@@ -76,10 +76,11 @@ class Difference:
     removed: tuple[Entry, ...] = ()
     added: tuple[Entry, ...] = ()
     inner: tuple["Difference", ...] = ()
-    """The differences inside a table, which only the sentences describe."""
+    """The differences inside a table."""
 
     def __str__(self) -> str:
         entries = [f"-{one.text}" for one in self.removed] + [f"+{one.text}" for one in self.added]
+        entries += map(str, self.inner)
         if entries:
             return f"{self.key}: {', '.join(entries)}"
         if self.after is None:
@@ -197,6 +198,8 @@ def _difference(key: str, before: object, after: object) -> Difference:
         return Difference(key, inner=compare(before, after))
     if key in SECRET_KEYS or isinstance(before, BaseModel) or isinstance(after, BaseModel):
         return Difference(key)
+    if key == "web":  # None is not its default
+        before, after = before or False, after or False
     old, new = _entries(before), _entries(after)
     if old is None or new is None:
         return Difference(key, _value(before), _value(after))

@@ -104,9 +104,22 @@ def test_every_setting_can_be_set_listed_and_reset(config, listing, command):
 
 
 @pytest.mark.parametrize(
+    ("line", "detail"),
+    [
+        ("settings change --set advertise=192.0.2.1,192.0.2.2", "+192.0.2.2"),
+        ("settings change --set web=off", "-> false"),
+        ("target change disks --set limits.queue_depth=4", "-> 4"),
+    ],
+)
+def test_preview_shows_the_new_value(config, line, detail):
+    assert detail in succeed(config, line, "--dry-run", "--json")
+
+
+@pytest.mark.parametrize(
     ("line", "message"),
     [
         ("disk change data", "--set KEY=VALUE"),
+        ("disk change data --set max_iops=5,000", "write 5000"),
         ("disk change data --set thin", "thin=VALUE"),
         ("disk change data --set thin=perhaps", "must be true or false"),
         ("disk change data --set max_iops=0", "use at least 1"),

@@ -13,15 +13,19 @@ from ...control.messages import OR_FORCE
 from ..context import ActionContext, Outcome, change
 
 
+def cache_off_by(config: Config, disk: str) -> list[str]:
+    """Return the initiators that keep a disk's write cache off. Blocking. Raises ExpectedError."""
+    with state_to_read(config) as state:
+        return sorted(load_records(state).get(disk, IdentityRecord()).cache_off_by)
+
+
 class CacheOverride:
     """Turns on a write cache that initiators have turned off, after a change of the config."""
 
     def __init__(self, context: ActionContext, config: Config, disk: str, *, force: bool) -> None:
         """Blocking. Raises ExpectedError if this needs `force`, unless it is a dry run."""
         self._context, self._config, self._disk = context, config, disk
-        with state_to_read(config) as state:
-            record = load_records(state).get(disk, IdentityRecord())
-        self._hosts = sorted(record.cache_off_by)
+        self._hosts = cache_off_by(config, disk)
         self._warning = (
             f'{" and ".join(self._hosts)} turned off the write cache of disk "{disk}" and stopped'
             " flushing it, so a power failure of the server would lose writes until you reboot each"
