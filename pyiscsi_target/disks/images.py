@@ -90,6 +90,10 @@ class KnownDisks:
         """Return the path of a disk's last image, or None if an older version did not record it."""
         return self._disks[name].last_image.path
 
+    def format_of(self, name: str) -> str | None:
+        """Return the format that a disk was last served in, if that is recorded."""
+        return self._disks[name].format if name in self._disks else None
+
     def names_of(self, image: Path) -> list[str]:
         """Return the names of the disks that were served from this image. Blocking."""
         now = mark_image(resolve_path(str(image), Path.cwd()), self._state_dir)

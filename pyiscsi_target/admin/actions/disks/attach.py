@@ -291,8 +291,11 @@ class Attach(Action):
         is_raw = (FORMATS[self.format] if self.format else format_of(image)) is ImageFormat.RAW
         if block_size != new.block_size and not is_raw and image.exists():
             raise UsageError(f"{image}: has {new.block_size}-byte sectors; omit --sector-size")
+        written: str | None = self.format
+        if self.name and not written and "format" not in keys:
+            written = _converted_format(name, image, known)
         add_disk(
-            edit.document, name, new.path, block_size, self.format, new.size_bytes, other_keys=keys
+            edit.document, name, new.path, block_size, written, new.size_bytes, other_keys=keys
         )
         if new.size_bytes is not None:
             if is_in_use(config.server.state_dir):  # otherwise it is created at the next start
@@ -370,6 +373,19 @@ def _can_close(config: Config, context: ActionContext) -> bool:
         context.inform(logging.WARNING, text)
         return False
     return True
+
+
+def _converted_format(name: str, image: Path, known: KnownDisks) -> str | None:
+    """Return the format to confirm in the config if disk `name` had another. Raises UsageError."""
+    was, now = known.format_of(name), format_of(image).name.lower()
+    if was in (None, now) or split(str(image))[0]:
+        return None
+    if now == "raw" or name in known.names_of(image):  # only its extension may have changed
+        raise UsageError(
+            f'{image}: disk "{name}" was served as {was}; use --format {now} if it was converted,'
+            f" otherwise --format {was}"
+        )
+    return now
 
 
 def _previous_settings(

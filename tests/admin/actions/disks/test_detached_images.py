@@ -196,3 +196,17 @@ async def test_web_ui_creates_disks_only_in_permitted_directories(tmp_path):
         await act(page, "create-disk", name="default", size="8 MiB")
     assert (tmp_path / "disks/new.vhdx").exists()
     assert (tmp_path / "ssd/default.vhdx").exists()
+
+
+@pytest.mark.slow
+async def test_converted_image_is_attached_under_its_old_name(tmp_path):
+    async with serving_web_api(tmp_path, disks={"data": DATA}) as page:
+        await act(page, "detach", disk="data")
+        old, raw, vhd = (tmp_path / f"disks/data.{one}" for one in ("vhdx", "img", "vhd"))
+        for new in (raw, vhd):
+            assert not (await command("disk", "convert", old, new)).exit_code
+        options = "--name", "data", "--config", page.config
+        assert (
+            "--format raw" in (await command("disk", "attach", raw, *options, "--dry-run")).output
+        )
+        await act(page, "attach", image=str(vhd), name="data")
