@@ -8,9 +8,12 @@ from tests.windows.python import unpack, windows_python, windows_runtime
 from tests.windows.shell import commands
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def windows(tmp_path_factory):
-    """Windows' Python, in a Wine prefix that the tests of this process share."""
+    """Windows' Python, in a Wine prefix that the tests of a module share.
+
+    Wine 8 can leak a socket that has unread data, and then takes a whole CPU until it is stopped.
+    """
     with windows_python(tmp_path_factory.mktemp("wine")) as python:
         yield python
 
