@@ -27,6 +27,7 @@ async def age(life: Simulation, seed: int) -> None:
     async def work() -> None:
         for name in life.view.disks:
             await events.write(life, name, random.random(), random.choice((8, 200, 500)))
+            await events.trim(life, name, random.random(), random.choice((8, 100, 300)))
 
     async def back_up() -> None:
         await work()
@@ -37,6 +38,8 @@ async def age(life: Simulation, seed: int) -> None:
     await events.start(life)
     await life.succeed("add-target", name=TARGET, allow=["*"])
     await _add_disks(life, random)
+    await life.succeed("change-disk", disk="logs", set=["write_cache=false", "max_iops=50000"])
+    await life.succeed("change-disk", disk="data", set=["multi_writer=true"])
     others = ["web"] if life.lab.layout.extra == "exfat" else ["logs", "web"]
     await life.succeed("snapshot", snapshot="monday", disks=["data", *others], description="first")
     await back_up()
@@ -57,7 +60,8 @@ async def age(life: Simulation, seed: int) -> None:
         await work()
         await life.succeed("run-backup-job", name="regular")
     await work()
-    await events.reserve(life, "quorum")
+    for name in ("quorum", "data", "logs"):  # as in a cluster
+        await events.reserve(life, name)
 
 
 async def _add_quorum(life: Simulation, random: Random, directory: str) -> None:

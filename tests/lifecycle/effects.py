@@ -374,6 +374,8 @@ def check_effects(before: View, runs: Sequence[Run], after: View) -> None:
     """Check that the commands of a step have done their work, and nothing else to the config."""
     acted = [run for run in runs if run.may_have_acted]
     patterns = [pattern for run in acted for pattern in _patterns(run)]
+    if "+disks/*" in patterns:  # one command may add a disk that the other has just removed
+        patterns += [f"{one[1:]}/*" for one in patterns if one.startswith("-disks/")]
     for change in config_changes(before, after):
         is_allowed = any(fnmatch(change, pattern) for pattern in patterns)
         require(is_allowed, "a command changes only what it is asked to", change)

@@ -290,8 +290,8 @@ class Model:
     async def _check_reservation(
         self, name: str, image: Image, runs: Sequence[Run], view: View, hosts: Hosts
     ) -> None:
-        if any(run.action in _END_RESERVATIONS and run.may_have_acted for run in runs):
-            image.is_reserved = False
+        for run in (one for one in runs if one.action in _END_RESERVATIONS and one.may_have_acted):
+            image.is_reserved &= run.action in ("detach", "unmap") and name not in run.command.disks
         image.may_have_keys |= any(run.action == "validate" for run in runs)
         if (served := view.served.get(name)) is None:
             return
