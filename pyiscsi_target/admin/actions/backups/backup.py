@@ -408,10 +408,9 @@ def _with_ways_out(
     backups = []
     with suppress(StorageError):
         backups = backups_in(folder)
-    texts = [
-        f"{one['reason']} {one['remedy']}"
-        for one in kept_backups(config, context.file, folder, backups)
-    ]
+    kept = kept_backups(config, context.file, folder, backups)
+    # One command releases all earlier disks that had a name.
+    texts = [*dict.fromkeys(f"{one['reason']} {one['remedy']}" for one in kept)]
     if len(backups) > 1:
         texts.append("A lower --keep removes older backups first.")
     return StorageError(error.fault, f"{error}. {' '.join(texts)}") if texts else error
