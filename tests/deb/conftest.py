@@ -22,7 +22,7 @@ def packages(tmp_path_factory):
     wheel = build_wheel(directory)
     newer = shutil.copy(wheel, directory / "pyiscsi_target-99.0-py3-none-any.whl")
     [architecture] = (name for name, one in MACHINES.items() if one == platform.machine())
-    return [build_deb(one, architecture, directory, compression="none") for one in (wheel, newer)]
+    return [build_deb(one, architecture, directory, compression="gzip") for one in (wheel, newer)]
 
 
 @pytest.fixture
