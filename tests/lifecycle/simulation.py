@@ -1,5 +1,6 @@
 """Runs commands against a lab, and checks the rules that concern a whole command."""
 
+import asyncio
 import re
 import shlex
 import signal
@@ -42,6 +43,7 @@ class Simulation:
     async def check(self, runs: Sequence[Run] = (), view: View | None = None) -> None:
         """Check the state after these commands. Pass its `view` if that is already known."""
         before, self.view = self.view, view or await self.lab.view()
+        await self._wait_for_late_images(before)
         if any(run.may_have_acted and not run.succeeded for run in runs):
             runs = [*runs, *await self._recover(runs)]
         await self.model.update(self.hosts, before, runs, self.view)
@@ -53,6 +55,20 @@ class Simulation:
             await self.hosts.check_access(self.view)
         for destination in {path.parent for path in changed_backups(before, self.view)}:
             await self.verify(destination)
+
+    async def _wait_for_late_images(self, before: View) -> None:
+        """The server retries creating an image that did not fit, perhaps during the inspection."""
+        offline = {name for name, one in before.served.items() if not one["ready"]}
+        for _ in range(20):
+            view = self.view
+            waiting = (name for name, one in view.served.items() if not one["ready"])
+            paths = {
+                Path(view.disks[it]["path"]) for it in offline.intersection(waiting, view.disks)
+            }
+            if paths.isdisjoint(view.files.keys() - before.files.keys()):
+                return
+            await asyncio.sleep(0.1)
+            self.view = await self.lab.view()
 
     def _check_new_files(self, before: View) -> None:
         for file in self.view.files.keys() - before.files.keys():

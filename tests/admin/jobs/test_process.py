@@ -16,7 +16,6 @@ from pyiscsi_target.admin.jobs.process import Run, run_in_process
 from pyiscsi_target.backup.destination import backups_in, locked
 from pyiscsi_target.cli import main
 from tests.support.ceph.pair import ACTIVE, Pair
-from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.server import Setup, serve_command, serving
 from tests.support.system.clock import FakeClock
 from tests.support.system.process import child, run_tool
@@ -33,7 +32,7 @@ def run(*words, status=0):
 
 
 def until(condition):
-    end_s = time.monotonic() + PATIENCE_S
+    end_s = time.monotonic() + 90  # a job has a low priority, so a busy machine delays it a lot
     while not (value := condition()):
         assert time.monotonic() < end_s
         time.sleep(0.05)
