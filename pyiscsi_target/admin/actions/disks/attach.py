@@ -18,7 +18,7 @@ from ....config.values import format_size, parse_disk_size, parse_size
 from ....disks.detached import recorded_images
 from ....disks.images import KnownDisks
 from ....state.store import is_in_use
-from ....storage.base import ImageKind, StorageError
+from ....storage.base import ImageKind, StorageError, StorageFault
 from ....storage.blocks.chain import ForbiddenParent
 from ....storage.ceph.image import Login
 from ....storage.create import SECTOR_BYTES, NewImage
@@ -300,6 +300,12 @@ class Attach(Action):
         if new.size_bytes is not None:
             if is_in_use(config.server.state_dir):  # otherwise it is created at the next start
                 require_creatable(edit.draft()[1].disks[name], context.file)
+                if self.name and known.format_of(name) and not (self.create or split(self.disk)[0]):
+                    raise StorageError(
+                        StorageFault.MISSING,
+                        f'{image}: no such file; disk "{name}" has been served before, so it is not'
+                        " recreated; for a new, empty disk, use another name, or add --create",
+                    )
             context.explain(f"A {format_size(new.size_bytes)} image will be created: {image}")
         return name
 
