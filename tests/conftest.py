@@ -1,6 +1,7 @@
 """The test tiers, the event loop, missing tools, and the fixtures that all directories share."""
 
 import gc
+import math
 import os
 import signal
 from collections import Counter
@@ -8,6 +9,7 @@ from collections import Counter
 import pytest
 from hypothesis import settings
 
+from pyiscsi_target.server.transport import liveness
 from pyiscsi_target.util.event_loop import PollingEventLoop
 from tests.support.ceph.cluster import running_ceph
 from tests.support.system.io_engines import ENGINES
@@ -56,6 +58,18 @@ def ceph(tmp_path_factory):
     """A Ceph cluster that all tests share. One that stops or fills it starts its own."""
     with running_ceph(tmp_path_factory.mktemp("ceph")) as cluster:
         yield cluster
+
+
+@pytest.fixture(autouse=True)
+def _ignore_pauses_for_external_tools(request):
+    """A tool such as `rbd` can block the event loop that a test shares with its server for seconds.
+
+    The server would detect a pause, and answer the next write with a unit attention.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.get_closest_marker("external"):
+            patch.setattr(liveness, "PATH_TIMEOUT_S", math.inf)
+        yield
 
 
 # Tiers
