@@ -16,7 +16,9 @@ from ....config.load import config_error
 from ....config.model import Config
 from ....config.values import format_size, parse_disk_size, parse_size
 from ....disks.detached import recorded_images
+from ....disks.file_checks import require_right_file
 from ....disks.images import KnownDisks
+from ....disks.records import DiskRecord
 from ....state.store import is_in_use
 from ....storage.base import ImageKind, StorageError, StorageFault
 from ....storage.blocks.chain import ForbiddenParent
@@ -299,13 +301,10 @@ class Attach(Action):
         )
         if new.size_bytes is not None:
             if is_in_use(config.server.state_dir):  # otherwise it is created at the next start
-                require_creatable(edit.draft()[1].disks[name], context.file)
-                if self.name and known.format_of(name) and not (self.create or split(self.disk)[0]):
-                    raise StorageError(
-                        StorageFault.MISSING,
-                        f'{image}: no such file; disk "{name}" has been served before, so it is not'
-                        " recreated; for a new, empty disk, use another name, or add --create",
-                    )
+                disk, was = edit.draft()[1].disks[name], known.format_of(name)
+                require_creatable(disk, context.file)
+                if self.name and was and not (self.create or split(self.disk)[0]):
+                    require_right_file(image, disk, DiskRecord(FORMATS[was]))
             context.explain(f"A {format_size(new.size_bytes)} image will be created: {image}")
         return name
 
@@ -382,14 +381,15 @@ def _can_close(config: Config, context: ActionContext) -> bool:
 
 
 def _converted_format(name: str, image: Path, known: KnownDisks) -> str | None:
-    """Return the format to confirm in the config if disk `name` had another. Raises UsageError."""
+    """Return the format to put in the config if disk `name` had another. Raises StorageError."""
     was, now = known.format_of(name), format_of(image).name.lower()
     if was in (None, now) or split(str(image))[0]:
         return None
     if now == "raw" or name in known.names_of(image):  # only its extension may have changed
-        raise UsageError(
+        raise StorageError(
+            StorageFault.INVALID,
             f'{image}: disk "{name}" was served as {was}; use --format {now} if it was converted,'
-            f" otherwise --format {was}"
+            f" otherwise --format {was}",
         )
     return now
 

@@ -206,7 +206,11 @@ async def test_converted_image_is_attached_under_its_old_name(tmp_path):
         for new in (raw, vhd):
             assert not (await command("disk", "convert", old, new)).exit_code
         options = "--name", "data", "--config", page.config
-        assert (
-            "--format raw" in (await command("disk", "attach", raw, *options, "--dry-run")).output
-        )
+        for arguments, reason in (
+            ([raw], "--format raw"),
+            ([tmp_path / "missing.vhdx", "--size", "8MiB"], "has been served before"),
+        ):
+            result = await command("disk", "attach", *arguments, *options, "--dry-run")
+            assert result.exit_code == 1
+            assert reason in result.output
         await act(page, "attach", image=str(vhd), name="data")
