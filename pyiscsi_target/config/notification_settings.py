@@ -11,6 +11,7 @@ from ipaddress import IPv6Address
 from typing import Any, Self
 from urllib.parse import quote, unquote
 
+from ..util.email_address import PLAIN_ADDRESS
 from .notifications import FORMAT_MARK, HOST, WEBHOOK, parse_url, split_format, why_ambiguous
 
 Settings = Mapping[str, Any]
@@ -36,7 +37,6 @@ _ENDPOINT = ("url", "server", "port", "security", "verify", "user")  # who is gi
 _MODES = {"starttls": "starttls", "tls": "ssl", "none": "insecure"}  # Apprise's names
 # The first two letters of the words that Apprise takes for false
 _FALSE = ("no", "fa", "of", "0", "ne", "di", "de", "f", "n")
-_ADDRESS = re.compile(r"[\w.+=~&'-]+@[\w.-]+", re.ASCII)
 _CHAT = re.compile(r"(-?\d+|@?[a-z_][\w-]+)(:\d+)?", re.ASCII | re.IGNORECASE)
 
 
@@ -197,7 +197,7 @@ def _email(url: _Url, settings: Settings, changed: Settings) -> _Url:
         ("sender", [changed.get("sender")]),
         ("recipient", changed.get("recipient", ())),
     ):
-        if not all(_ADDRESS.fullmatch(one) for one in addresses if one):
+        if not all(PLAIN_ADDRESS.fullmatch(one) for one in addresses if one):
             raise SettingError(name, "must be an address such as admin@example.com")
     if "server" in changed:
         host = _host(changed["server"])

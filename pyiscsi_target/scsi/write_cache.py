@@ -1,7 +1,7 @@
 """Turns the write cache off and on for initiators.
 
 A host that clears WCE stops flushing, and neither Windows nor Linux reads the page again after a
-unit attention. The cache must therefore never come back on by itself. Each initiator that clears
+unit attention. The cache must therefore never be enabled implicitly. Each initiator that clears
 WCE is stored, and the cache stays off until all of them have set it again.
 """
 

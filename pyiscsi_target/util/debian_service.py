@@ -48,7 +48,7 @@ def why_unfit(path: Path, *, writes: bool) -> str | None:
 
 
 def grant_command(path: Path, rights: str) -> str:
-    """Return the command that gives the service `rights`, such as "rw", and affects nobody else."""
+    """Return the command that gives only the service `rights`, such as "rw"."""
     return shlex.join(["sudo", "setfacl", "-m", f"u:{NAME}:{rights}", str(path)])
 
 

@@ -7,7 +7,7 @@ It uses owners and modes, because ZFS and NFS often have no ACLs:
 - Any other path of root gets the service's group. A directory also gets the sticky bit, so that
   the service can add files, but cannot rename or delete what is already there.
 
-Anything else would take access away from somebody, so the error has the command that adds an ACL
+Anything else would remove another user's access, so the error has the command that adds an ACL
 entry. Block devices are left to a udev rule (`storage/devices/refusals.py`). All functions block.
 """
 
@@ -95,7 +95,7 @@ def _can_take(path: Path) -> bool:
 
 
 def _is_only_for_root(path: Path) -> bool:
-    """Return whether a new group and the sticky bit would change nobody else's access."""
+    """Return whether a new group and the sticky bit would change no other user's access."""
     with suppress(OSError):  # with an ACL, the group's bits limit all of its entries
         if sys.platform == "linux" and os.getxattr(path, "system.posix_acl_access"):
             return False

@@ -18,13 +18,13 @@ from urllib.parse import unquote, urlsplit
 
 import apprise
 
+from ...util.email_address import PLAIN_ADDRESS
 from .delivery_errors import RESPONSE_S, Diagnosis
 
 Message = Mapping[str, str]  # title, body, type and link
 
 _INVALID = "the URL is incomplete or invalid for this service"
 _DISCORD_LENGTH = 1900  # of 2000, less the link
-_PLAIN_ADDRESS = re.compile(r"[\w.+=~&'-]+@[\w.-]+", re.ASCII)  # without a display name
 _TEXT, _MARKDOWN = apprise.NotifyFormat.TEXT, apprise.NotifyFormat.MARKDOWN
 # A payload extra of Apprise's JSON service removes a key if it is empty, or else renames it.
 _ONLY_MESSAGE = dict.fromkeys(("version", "title", "type", "attachments"), "")
@@ -61,9 +61,9 @@ def _instantiate(url: str, format: str, path: str | None) -> Any:
 def _use_exact_addresses(service: Any, parts: Mapping[str, Any]) -> None:
     """Apprise silently drops root@nas, and takes o'neil@example.com for neil@example.com."""
     sender, recipients = parts["qsd"].get("from", ""), parts["qsd"].get("to", "").split(",")
-    if _PLAIN_ADDRESS.fullmatch(sender) and service.from_addr[1] != sender:
+    if PLAIN_ADDRESS.fullmatch(sender) and service.from_addr[1] != sender:
         service.from_addr = (False, sender)
-    if not parts["fullpath"] and all(map(_PLAIN_ADDRESS.fullmatch, recipients)):
+    if not parts["fullpath"] and all(map(PLAIN_ADDRESS.fullmatch, recipients)):
         service.targets = [(False, one) for one in recipients]
 
 
