@@ -296,3 +296,12 @@ def test_misspelled_state_directory_is_reported(tmp_path):
     (tmp_path / "State").mkdir()
     config_of(tmp_path)
     assert f"but there is '{tmp_path}/State'" in problems(tmp_path)["server.state_dir"]
+
+
+def test_web_ui_on_the_port_of_a_portal_is_reported(tmp_path):
+    with socket.socket() as reserved:
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{reserved.getsockname()[1]}"
+        config_of(tmp_path, server={"portals": [address], "web": address})
+        assert "in use" in problems(tmp_path)["server.web"]

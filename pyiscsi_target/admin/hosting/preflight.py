@@ -101,7 +101,7 @@ def _disks(opened: ServedDisks, disks: list[ServedDisk], running: Json) -> Itera
                 yield ("disks", disk.name), problem
 
 
-def _portals(server: ServerConfig, own: list[Endpoint]) -> Iterator[Message]:
+def _portals(server: ServerConfig, own: list[Endpoint]) -> list[Message]:
     """Try to bind each portal. For a port of the running server (`own`), test only the address."""
     ports = {endpoint.port for endpoint in own}
     tried = [Endpoint(one.host, 0) if one.port in ports else one for one in server.portals]
@@ -110,16 +110,19 @@ def _portals(server: ServerConfig, own: list[Endpoint]) -> Iterator[Message]:
         wrong = portals.prepare(tried)
     except PortalError as error:
         wrong = {**error.refused}
+    problems: list[Message] = [
+        (("server", "portals", index), f"{server.portals[index]}: {wrong[endpoint]}")
+        for index, endpoint in enumerate(tried)
+        if endpoint in wrong
+    ]
+    try:  # while the portals are bound, because one of them may have the same port
+        if server.web is not None and "web" in server.model_fields_set and not own:
+            bind(server.web).close()
+    except OSError as error:
+        problems.append((("server", "web"), f"{server.web}: {error.strerror or error}"))
     finally:
         portals.discard()
-    for index, endpoint in enumerate(tried):
-        if endpoint in wrong:
-            yield ("server", "portals", index), f"{server.portals[index]}: {wrong[endpoint]}"
-    if server.web is not None and "web" in server.model_fields_set and not own:
-        try:
-            bind(server.web).close()
-        except OSError as error:
-            yield ("server", "web"), f"{server.web}: {error.strerror or error}"
+    return problems
 
 
 def _certificate(server: ServerConfig) -> Iterator[Message]:
