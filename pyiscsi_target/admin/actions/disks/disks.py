@@ -12,6 +12,7 @@ from ....config.model import Config, DiskConfig
 from ....config.values import format_size
 from ....disks.identities import record_image
 from ....server.reload.change import Difference, Subject
+from ....state.store import is_in_use
 from ....storage.formats import FORMATS
 from ....storage.schemes import is_volatile
 from ...hosting.grants import image_needs
@@ -100,6 +101,10 @@ class CreateDisk(Action):
             require_creatable(edit.draft()[1].disks[name], context.file)
             context.explain(f"A {self.kind} {format_size(size)} image will be created: {image}")
             result = f'Added disk "{name}" ({format_size(size)}) {describe_mapping(target, lun)}.'
+            if is_in_use(config.server.state_dir):
+                result += f" Its image is {image}."
+            else:
+                result += f" The server will create {image} when it starts."
             take_name(context, config, name)
             outcome = context.apply(edit, result, named=image_needs(image) if directory else {})
         explain_rescan(outcome, context)

@@ -31,6 +31,7 @@ from ....storage.request import DiskRequest
 from ....storage.schemes import NO_DISC, check_scheme, image_path, without_filters
 from ....storage.truncation import why_incomplete
 from ....util.errors import ErrorKind, UsageError
+from ....util.mount_table import MountEntry, mount_table
 from ....util.similar_names import SimilarNames
 from ...control.command_line import command_line
 from ...control.config_detection import configs_with
@@ -40,6 +41,7 @@ from ..context import ActionContext, Inform
 DEFAULT_DIRECTORY = "disks"  # for new images, next to the config
 
 _BLOCK_BYTES = 512
+_TEMPORARY_DIRECTORIES = ("/tmp", "/var/tmp")
 _DISK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
@@ -172,9 +174,24 @@ def directories_for_new_images(config: Config, file: Path) -> list[Path]:
     """Return `disk_folders` and the directories of the writable images, with the default first."""
     writable = (disk for disk in config.disks.values() if not (disk.read_only or disk.is_volatile))
     images = reversed([image_path(disk.path, Path()) for disk in writable])
-    in_use = (one.parent for one in images if one and not one.is_relative_to("/dev"))
-    directories = dict.fromkeys((*config.server.disk_folders, *in_use))
-    return [*directories] or [file.absolute().parent / DEFAULT_DIRECTORY]
+    in_use = dict.fromkeys(one.parent for one in images if one and not one.is_relative_to("/dev"))
+    own, mounts = file.absolute().parent / DEFAULT_DIRECTORY, mount_table()
+    # One scratch disk must not make later disks temporary too.
+    is_scratch_lab = _is_temporary(own, mounts)
+    lasting = (one for one in in_use if is_scratch_lab or not _is_temporary(one, mounts))
+    preferred = [*config.server.disk_folders, *lasting] or [own]
+    return [*dict.fromkeys((*preferred, *in_use))]
+
+
+def _is_temporary(directory: Path, mounts: Sequence[MountEntry]) -> bool:
+    """Return whether the system may empty a directory. It is not accessed, because it may hang."""
+    types = {one.point: one.fs_type for one in mounts}
+    for path in map(str, (directory, *directory.parents)):
+        if path in _TEMPORARY_DIRECTORIES:
+            return True
+        if path in types:
+            return types[path] in ("tmpfs", "ramfs")
+    return False
 
 
 def require_unused_name(config: Config, file: Path, name: str) -> None:

@@ -3,14 +3,17 @@
 import asyncio
 import ntpath
 import os
+from pathlib import Path
 
 import pytest
 
 from pyiscsi_target.admin.actions.context import ActionContext
+from pyiscsi_target.admin.actions.disks import new_disk
 from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identity_record import ImageRecord
 from pyiscsi_target.disks.images import has_same_path
+from pyiscsi_target.util.mount_table import MountEntry
 from tests.support.frontends.commands import change, error_kind, listed, result_of
 from tests.support.frontends.disk_commands import image_info
 from tests.support.servers.live import MIB, config_of, serving
@@ -169,3 +172,23 @@ async def test_derived_names_differ_in_more_than_case(tmp_path):
     create = await change(tmp_path / "config.toml", *CREATE, tmp_path / "a/Data.img", "--size=1M")
     attach = await change(tmp_path / "config.toml", *ATTACH, tmp_path / "b/DATA.img", "--size=1M")
     assert (create["disk"], attach["disk"]) == ("Data-2", "DATA-3")
+
+
+@pytest.mark.parametrize(
+    ("lab", "used", "default"),
+    [
+        ("/lab", ["/srv", "/tmp/a", "/ram"], "/srv"),
+        ("/lab", ["/var/tmp"], "/lab/disks"),
+        ("/lab", ["/srv", "/ram/drive"], "/ram/drive"),
+        ("/tmp/lab", ["/srv", "/tmp/a"], "/tmp/a"),
+    ],
+)
+def test_new_disks_avoid_temporary_directories(tmp_path, monkeypatch, lab, used, default):
+    types = {"/": "ext4", "/ram": "tmpfs", "/ram/drive": "xfs"}
+    mounts = [MountEntry(1, "0:1", "/", point, "", kind, "") for point, kind in types.items()]
+    monkeypatch.setattr(new_disk, "mount_table", lambda: mounts)
+    disks = {f"d{number}": {"path": f"{one}/a.img"} for number, one in enumerate(used)}
+    config = config_of(tmp_path, disks=disks)
+    directories = new_disk.directories_for_new_images(config, Path(lab, "config.toml"))
+    assert directories[0] == Path(default)
+    assert set(directories) >= set(map(Path, used))
