@@ -18,6 +18,7 @@ from bench.progress import Progress
 from bench.sampling import RunOptions
 from bench.targets import disk_command, filled_image, pinned
 from pyiscsi_target.cli.systemd import CPU_WEIGHT
+from pyiscsi_target.util.scheduling import PRIORITY_VARIABLE, RAISED
 from tests.support.servers.server import ROOT, TARGET, Server, Setup, serving
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import MIB, sparse_image
@@ -109,11 +110,12 @@ class Luns:
 
 
 @contextmanager
-def _scheduling_group(route: Route, weight: int = DEFAULT_WEIGHT) -> Iterator[list[str]]:
+def _scheduling_group(route: Route, *, is_service: bool = False) -> Iterator[list[str]]:
     """Yield a prefix that runs a command in a new control group, if the route has those."""
     if route in (Route.SLICES, Route.PRIORITY):
-        with top_level_group(weight if route is Route.PRIORITY else DEFAULT_WEIGHT) as prefix:
-            yield prefix
+        is_raised = is_service and route is Route.PRIORITY
+        with top_level_group(CPU_WEIGHT if is_raised else DEFAULT_WEIGHT) as prefix:
+            yield [*prefix, "env", f"{PRIORITY_VARIABLE}={RAISED}"] if is_raised else prefix
     else:
         yield []
 
@@ -246,8 +248,8 @@ class ClusterBenchmark:
         our_images, their_images = images[: len(self.formats)], images[len(self.formats) :]
         common = (new_count, self.directory)
         with (
-            _scheduling_group(route, CPU_WEIGHT) as our_group,
-            _scheduling_group(route, CPU_WEIGHT if self.against else DEFAULT_WEIGHT) as their_group,
+            _scheduling_group(route, is_service=True) as our_group,
+            _scheduling_group(route, is_service=bool(self.against)) as their_group,
             _this_server(our_images, *common, our_group + pin, route, ROOT) as ours,
             _this_server(their_images, *common, their_group + pin, route, self.against)
             if self.against

@@ -26,7 +26,7 @@ class Route(Enum):
     TWO_DRIVES = auto()  # another disk is on another file system, so no write runs inline
     THREADS = auto()  # each request uses a thread, as on Windows, NFS, SMB and FUSE
     SLICES = auto()  # as under systemd, each server and the busy processes are in separate groups
-    PRIORITY = auto()  # the same, and this server has the CPU weight of its systemd unit
+    PRIORITY = auto()  # the same, and this server has the priority of its systemd unit
 
 
 @dataclass(frozen=True)

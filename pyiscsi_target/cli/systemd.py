@@ -44,6 +44,7 @@ LimitNOFILE=65536
 # siblings, so the service cannot be in system.slice.
 Slice=-.slice
 CPUWeight={weight}
+Environment=PYISCSI_TARGET_PRIORITY=raised
 
 {file_access}
 ProtectHome=read-only

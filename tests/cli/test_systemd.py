@@ -31,6 +31,7 @@ def test_systemd_accepts_the_unit_for_any_directory_name(tmp_path):
     assert result.exit_code == 0, result.output
     assert "\nTimeoutStopSec=360\n" in result.output
     assert "\nSlice=-.slice\nCPUWeight=400\n" in result.output
+    assert "\nEnvironment=PYISCSI_TARGET_PRIORITY=raised\n" in result.output
     assert f" -{other} -{saved}\n" in result.output
     unit = tmp_path / "test.service"
     unit.write_text(result.output)

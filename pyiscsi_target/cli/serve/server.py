@@ -26,6 +26,7 @@ from ...server.limits.descriptors import raise_limit
 from ...server.local_addresses import enabled_portals
 from ...util import shell
 from ...util.event_loop import PollingEventLoop
+from ...util.scheduling import shorten_time_slice
 from ...util.spare_space import keep_spare_space, using_spare_space
 from ...util.threads import run_in_thread
 from ..output import echo, echo_json, print_table
@@ -81,6 +82,7 @@ def run_server(file: Path, options: ServerOptions, supervisor: Supervisor) -> in
     if options.create_missing:
         create_missing_images(config, base_dir_of(file))
     raise_limit()
+    shorten_time_slice()
     with contextlib.ExitStack() as logged, asyncio.Runner(loop_factory=PollingEventLoop) as runner:
         logged.enter_context(log.written_in_thread())
         logged.enter_context(log.logging_unhandled_errors())

@@ -14,14 +14,13 @@ from ...app import Application
 from ...service import host as service_host
 from ...service.log_file import LogFile
 from ...util.errors import ExpectedError
+from ...util.scheduling import PRIORITY_VARIABLE
 from ...windows.api import kernel32
 from ...windows.service_command import State, log_of
 from ..output import prepare_output
 from ..serve.server import EXIT_START, ServerOptions, Supervisor, run_server
 
 assert sys.platform == "win32"  # for mypy
-
-PRIORITY_VARIABLE = "PYISCSI_TARGET_PRIORITY"
 
 
 class ServiceSupervisor(Supervisor):

@@ -24,6 +24,7 @@ NUMBERS = {
     "memfd_create": (319, 279),
     "preadv2": (327, 286),
     "pwritev2": (328, 287),
+    "sched_setattr": (314, 274),
     "statx": (332, 291),
 }
 IO_URING_SETUP = 425  # on all architectures
