@@ -2,6 +2,7 @@
 
 import logging
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import click
 
+from ..admin.hosting import debian_grants
 from ..admin.hosting.grants import services_of
 from ..admin.hosting.preflight import host_problems
 from ..admin.monitoring.certificate_problems import inspect_certificate
@@ -25,6 +27,7 @@ from ..state.store import DryRunStore
 from ..storage.formats import ImageFormat
 from ..storage.schemes import image_path
 from ..storage.truncation import why_incomplete
+from ..util import debian_service
 from .config_file import config_argument
 from .output import echo
 
@@ -46,12 +49,14 @@ def check(config: Path, config_only: bool) -> None:
     """Validate CONFIG and check that this machine can serve it. Changes nothing.
 
     Reports all errors in the file. If there are none, reports everything that would prevent the
-    server from starting or a disk from becoming ready. Run it as the user that runs the server. It
-    is safe to run while the server is running.
+    server from starting or a disk from becoming ready. Run it as the user that runs the server, or
+    with sudo for the Debian package. It is safe to run while the server is running.
 
     Exit status: 0 if CONFIG can be served (there may be warnings), 1 if it is valid but this
     machine cannot currently serve it, 2 if CONFIG has errors.
     """
+    if not config_only and debian_grants.applies_to(config):
+        sys.exit(_check_as_service())
     loaded = load_config(config)
     for warning in warnings_of(loaded, config):
         echo(f"{warning.describe(config)} [warning]", err=True)
@@ -76,6 +81,15 @@ def check(config: Path, config_only: bool) -> None:
     if problems:
         raise HostError(config, problems)
     echo(f"{config}: OK: {_summary(loaded)}")
+
+
+def _check_as_service() -> int:
+    """Run the command as the Debian package's user, who cannot open every file that root can."""
+    result = debian_grants.run_as_service(debian_service.PROGRAM, "check", debian_service.CONFIG)
+    for text, is_error in ((result.stderr, True), (result.stdout, False)):
+        for line in text.splitlines():
+            echo(line, err=is_error)
+    return result.returncode
 
 
 def check_host(config: Config, path: Path) -> None:

@@ -12,6 +12,7 @@ The config is the first of these that is present:
 A config that is not on the command line is reported before it is used, if stderr is a terminal.
 """
 
+import errno
 import os
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -35,6 +36,7 @@ from ..storage.text_file import IMAGE_SUFFIXES
 from ..util import debian_service
 from ..util.errors import ExpectedError
 from ..util.files import open_file
+from ..util.os_errors import reason
 from .output import notice
 
 if TYPE_CHECKING:
@@ -57,10 +59,10 @@ def _from_environment() -> Path | None:
 
 def _candidates() -> list[Path]:
     """Return the configs that an omitted CONFIG can mean. It is ambiguous if there are several."""
-    return _local_candidates() or [*_service_configs()]
+    return _local_candidates() or [*service_configs()]
 
 
-def _service_configs() -> dict[Path, str]:
+def service_configs() -> dict[Path, str]:
     """Return the names of the installed services by their configs."""
     if sys.platform != "win32":
         return {debian_service.CONFIG: debian_service.NAME} if debian_service.is_installed() else {}
@@ -83,7 +85,7 @@ def _report(config: Path) -> Path:
     elif not config.is_absolute():
         notice(f"Using {config} in the current directory.", is_routine=True)
     else:
-        name = _service_configs().get(config)
+        name = service_configs().get(config)
         if _is_denied(config):
             how = "with sudo" if config == debian_service.CONFIG else "from an elevated shell"
             raise ExpectedError(
@@ -191,8 +193,8 @@ def _has_config_suffix(word: str) -> bool:
 # The parameters
 
 
-class ConfigPath(click.Path):
-    """The path of a config. If it is a disk image instead, the error names that disk's config."""
+class ReadablePath(click.Path):
+    """A path that must be readable if it exists. The error explains how to get access."""
 
     def __init__(self) -> None:
         super().__init__(path_type=Path)
@@ -200,9 +202,21 @@ class ConfigPath(click.Path):
     def convert(
         self, value: Any, param: click.Parameter | None, context: click.Context | None
     ) -> Path:
+        if os.path.exists(value) and not os.access(value, os.R_OK):
+            error = OSError(errno.EACCES, os.strerror(errno.EACCES), value)
+            self.fail(f"{value} is not readable: {reason(error)}", param, context)
+        return Path(os.fsdecode(super().convert(value, param, context)))
+
+
+class ConfigPath(ReadablePath):
+    """The path of a config. If it is a disk image instead, the error names that disk's config."""
+
+    def convert(
+        self, value: Any, param: click.Parameter | None, context: click.Context | None
+    ) -> Path:
         if value == "":  # as from an unset shell variable
             self.fail("must not be empty", param, context)
-        path = Path(os.fsdecode(super().convert(value, param, context)))
+        path = super().convert(value, param, context)
         if isinstance(param, click.Argument):
             if path.name[:4].lower() in PREFIXES and not path.exists():
                 self.fail(f"{path} is an iSCSI name; specify the config before it", param, context)

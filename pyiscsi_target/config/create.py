@@ -15,6 +15,7 @@ from tomlkit import TOMLDocument
 
 from ..storage.file.new_file import new_file
 from ..storage.text_file import IMAGE_SUFFIXES
+from ..util import debian_service
 from ..util.files import remove, remove_if_empty
 from ..util.permissions import make_private_directory
 from .edit import add_disk, set_web
@@ -234,7 +235,9 @@ def new_secret_file(
     with _new_secret(config, file, secret) as temporary:
         if sys.platform != "win32" and os.getuid() == 0:  # the server may run as another user
             status = config.stat()
-            os.chown(temporary, status.st_uid, status.st_gid)
+            # An editor may have made root the owner of the service's config.
+            service = debian_service.serves(config) and debian_service.account()
+            os.chown(temporary, *(service or (status.st_uid, status.st_gid)))
     try:
         yield file
     except BaseException:

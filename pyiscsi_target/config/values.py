@@ -298,6 +298,8 @@ def read_secret(path: Path, min_bytes: int = MIN_SECRET_BYTES) -> bytes:
     """Read a secret from a one-line file. Error messages never quote the content."""
     try:
         lines = nonblank_lines(read_text(path, MAX_SECRET_FILE_BYTES, errors="surrogateescape"))
+    except PermissionError as error:
+        raise ValueError(f"{path}: {reason(error)}") from None
     except OSError as error:
         raise ValueError(
             f"{path}: {reason(error)}; create it with the secret as its only line and mode 0600"

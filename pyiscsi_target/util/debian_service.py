@@ -1,6 +1,7 @@
 """The service that the Debian package installs, and the paths that it must never be given."""
 
 import errno
+import glob
 import os
 import shlex
 import sys
@@ -8,9 +9,11 @@ from pathlib import Path
 
 NAME = "pyiscsi-target"  # of the unit, the user and the group
 CONFIG = Path("/var/lib", NAME, "config.toml")
+STATE_DIR = CONFIG.with_suffix(".state")
 PROGRAM = Path("/usr/lib", NAME, "bin", NAME)
 UNIT = Path(f"/usr/lib/systemd/system/{NAME}.service")
 OWN_UNIT = Path("/etc/systemd/system", UNIT.name)  # an administrator's, which replaces `UNIT`
+START = f"sudo systemctl start {NAME}"
 
 _SYSTEM = "bin boot dev efi etc lib lib32 lib64 libx32 opt proc run sbin snap sys usr var"
 _HOMES = ("home", "root")  # read-only because of ProtectHome
@@ -20,6 +23,11 @@ DEDICATED = "keep disks and backups in a dedicated directory, such as /srv/iscsi
 def is_installed() -> bool:
     """Return whether the package's unit serves `CONFIG`. Blocking."""
     return os.path.isfile(UNIT) and not os.path.isfile(OWN_UNIT)
+
+
+def serves(config: Path) -> bool:
+    """Return whether this is the config of the package's service. Blocking."""
+    return is_installed() and os.path.realpath(config) == os.path.realpath(CONFIG)
 
 
 def account() -> tuple[int, int] | None:
@@ -52,6 +60,12 @@ def grant_command(path: Path, rights: str) -> str:
     return shlex.join(["sudo", "setfacl", "-m", f"u:{NAME}:{rights}", str(path)])
 
 
+def snapshots_of(image: Path) -> list[Path]:
+    """Return the files that the service must own together with an image. Blocking."""
+    files = image.parent.glob(f"{glob.escape(image.stem)}@*{glob.escape(image.suffix)}")
+    return sorted(one for one in files if one.is_file() and not one.is_symlink())
+
+
 def advice(file: Path, number: int) -> str:
     """Return what to append to the service's own EACCES or EROFS error. Blocking."""
     file = Path(os.path.realpath(file))
@@ -64,7 +78,7 @@ def advice(file: Path, number: int) -> str:
     if number == errno.EROFS:
         return ""
     if not path.is_dir():
-        command = shlex.join(["sudo", "chown", NAME, str(path)])
+        command = shlex.join(["sudo", "chown", NAME, *map(str, (path, *snapshots_of(path)))])
     else:
         command = grant_command(path, "x" if is_unreadable else "rwx")
     return f"; to give the service access, run: {command}"

@@ -170,7 +170,7 @@ def services(tmp_path, monkeypatch):
     (directory := tmp_path / "service").mkdir()
     config_of(directory)
     configs = {directory / "config.toml": "lab"}
-    monkeypatch.setattr(config_file, "_service_configs", lambda: configs)
+    monkeypatch.setattr(config_file, "service_configs", lambda: configs)
     return configs
 
 

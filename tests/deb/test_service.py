@@ -136,3 +136,26 @@ def test_root_commands_grant_only_the_paths_in_their_arguments(machine, packages
     machine.run(error.rpartition("run: sudo ")[2])
     attach("/mnt/private/disks/c.img")
     assert machine.run("id -Gn pyiscsi-target") == "pyiscsi-target"
+
+
+def test_hints_lead_back_to_the_service_after_root_has_replaced_its_config(machine, packages):
+    def follow_hint(command):
+        machine.run(machine.run(command, succeeds=False).rpartition("run: sudo ")[2])
+
+    machine.install(packages[0])
+    machine.run("pyiscsi-target target add lab --allow 127.0.0.1")
+    machine.run("pyiscsi-target disk add data 8MiB")
+    for command in ("pyiscsi-target check", "runuser -u pyiscsi-target pyiscsi-target serve"):
+        machine.run(f"chown root: {HOME}/config.toml")
+        follow_hint(f"{command} {HOME}/config.toml")
+        assert "OK" in machine.run("pyiscsi-target check")
+    machine.run(f"chown root: {HOME}/config.toml; chmod 644 {HOME}/config.toml")
+    machine.run(
+        "pyiscsi-target notification add hook --service webhook --stdin <<E\nhttp://localhost/\nE"
+    )
+    for command in ("status", "validate"):
+        machine.run("systemctl stop pyiscsi-target")
+        follow_hint(f"pyiscsi-target {command}")
+        assert machine.service("ActiveState") == "active"
+    output = machine.run("cd /root; pyiscsi-target serve", succeeds=False)
+    assert 'a separate server from service "pyiscsi-target"' in output

@@ -267,4 +267,4 @@ def effects_on_jobs(before: Config, after: Config) -> list[str]:
 
 
 def _describe(problem: Json) -> str:
-    return f"{problem['key']}: {problem['message']}"
+    return ": ".join(filter(None, (problem["key"], problem["message"])))

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from ...state.store import is_in_use
 from ...storage.base import Buffer
-from ...util import shell
+from ...util import debian_service, shell
 from ...util.errors import ExpectedError
 from ...util.os_errors import reason
 from ...util.printable import one_line
@@ -132,9 +132,10 @@ def _errors(directory: Path) -> Iterator[None]:
                 " (docker exec)"
             ) from error
         start = shell.advice(posix="to start one,", windows="use Start-Service for a service, or")
+        is_service = directory == debian_service.STATE_DIR and debian_service.is_installed()
+        command = debian_service.START if is_service else "pyiscsi-target serve CONFIG"
         raise NotRunning(
-            f"no server is running with state_dir {directory}; {start} run:"
-            " pyiscsi-target serve CONFIG"
+            f"no server is running with state_dir {directory}; {start} run: {command}"
         ) from error
     except ConnectionError as error:
         raise ControlError(

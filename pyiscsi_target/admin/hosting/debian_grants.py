@@ -12,7 +12,6 @@ entry. Block devices are left to a udev rule (`storage/devices/refusals.py`). Al
 """
 
 import errno
-import glob
 import os
 import stat
 import subprocess
@@ -22,12 +21,12 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from ...util.debian_service import (
-    CONFIG,
     DEDICATED,
     NAME,
     account,
     grant_command,
-    is_installed,
+    serves,
+    snapshots_of,
     why_unfit,
 )
 from ...util.errors import ErrorKind, ExpectedError
@@ -40,9 +39,9 @@ _SRV_RULE = Path(f"/etc/tmpfiles.d/{NAME}-srv.conf")
 
 
 def applies_to(file: Path) -> bool:
-    """Return whether root is changing the service's config."""
+    """Return whether root is using the service's config."""
     is_root = sys.platform == "linux" and os.geteuid() == 0
-    return is_root and is_installed() and resolved(file) == resolved(CONFIG) and bool(account())
+    return is_root and serves(file) and bool(account())
 
 
 def lacking(
@@ -65,9 +64,7 @@ def lacking(
                 )
         yield path, _possible(path, access, {resolved(one) for one in named})
         if path.is_file() and access != _READ:
-            for snapshot in sorted(path.parent.glob(f"{glob.escape(path.stem)}@*{path.suffix}")):
-                if snapshot.is_file() and not snapshot.is_symlink() and not _passes("O", snapshot):
-                    yield snapshot, access
+            yield from ((one, access) for one in snapshots_of(path) if not _passes("O", one))
 
 
 def _possible(path: Path, access: Access, named: set[Path]) -> Access:
@@ -115,11 +112,27 @@ def _has(path: Path, access: Access) -> bool:
 
 def _passes(tests: str, path: Path) -> bool:
     """Run test(1) as the service, so that its groups, ACLs and NFS servers count."""
+    script = " && ".join(f'test -{one} "$0"' for one in tests)
+    return run_as_service("/bin/sh", "-c", script, path.absolute()).returncode == 0
+
+
+def run_as_service(*command: str | Path) -> subprocess.CompletedProcess[str]:
+    """Run a command without root's terminal and environment, because the service can trace it."""
     assert sys.platform != "win32"  # for mypy
-    (user, group), script = _ids(), " && ".join(f'test -{one} "$0"' for one in tests)
-    groups = os.getgrouplist(NAME, group)
-    command = ["/bin/sh", "-c", script, str(path)]
-    return subprocess.call(command, user=user, group=group, extra_groups=groups, env={}) == 0
+    user, group = _ids()
+    return subprocess.run(
+        command,
+        user=user,
+        group=group,
+        extra_groups=os.getgrouplist(NAME, group),
+        env={},
+        cwd="/",
+        start_new_session=True,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        errors="replace",
+        check=False,
+    )
 
 
 def _ids() -> tuple[int, int]:

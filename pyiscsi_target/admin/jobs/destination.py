@@ -73,7 +73,7 @@ def check_destination(config: Config, file: str, destination: Path) -> Json:
     except StorageError as error:
         has_job = any(job.destination == destination for job in config.backup_jobs.values())
         remedy = _remedy(file, destination, has_job=has_job)
-        return _unusable(f"the server cannot write to {error}; {remedy}")
+        return _unusable(f"the server cannot write to {error}{remedy and '; '}{remedy}")
 
 
 def _unusable(problem: str) -> Json:
@@ -85,7 +85,7 @@ def _is_outside_volumes(destination: Path) -> bool:
 
 
 def _remedy(file: str, destination: Path, *, has_job: bool) -> str:
-    """Explain how to give this process access to a directory."""
+    """Explain how to give this process access to a directory, unless the error already does."""
     if any(map(os.path.isfile, (destination, *destination.parents))):
         return "specify a directory"
     if sys.platform == "win32":  # the error has the remedy for a service that is denied access
@@ -97,8 +97,9 @@ def _remedy(file: str, destination: Path, *, has_job: bool) -> str:
     user = os.geteuid()
     if VOLUME in os.environ:
         return f"mount a writable volume there that belongs to user {user}"
-    if debian_service.is_current_user():  # the error has the command that grants access
-        return "also check that its file system is mounted read-write"
+    if debian_service.is_current_user():
+        is_fit = not debian_service.why_unfit(destination.resolve(), writes=True)
+        return "mount its file system read-write" if is_fit and _is_read_only(destination) else ""
     if os.path.lexists(destination):  # others may use it, so do not suggest taking it over
         grant = f"make sure that user {user} can write to {destination}"
     else:

@@ -11,7 +11,7 @@ from ... import log
 from ...admin.control.config_detection import is_config
 from ...config.load import load_config
 from ...util.files import remove
-from ..config_file import config_option, environment_config, given_config
+from ..config_file import ReadablePath, config_option, environment_config, given_config
 from ..container import record_state_dir, volume
 from ..options import DISK_SIZE, WEB, allow_option, portal_option
 from .images import Options, config_for, default_or_empty_config, set_up_empty_volume
@@ -25,7 +25,7 @@ _IN_OVERVIEW = ("listening", "ready", "web")  # on a terminal, the overview repl
     "paths",
     metavar="[CONFIG|IMAGE...]",
     nargs=-1,
-    type=click.Path(path_type=Path),
+    type=ReadablePath(),
 )
 @config_option()
 @click.option("--size", "size_bytes", type=DISK_SIZE, help="Create missing images with this size.")

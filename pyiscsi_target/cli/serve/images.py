@@ -42,7 +42,7 @@ from ...state.store import is_in_use
 from ...storage.schemes import image_path
 from ...util import shell
 from ...util.os_errors import reason
-from ..config_file import DEFAULT_CONFIG
+from ..config_file import DEFAULT_CONFIG, service_configs
 from ..container import volume
 from ..output import inform
 
@@ -75,6 +75,12 @@ def default_or_empty_config(options: Options) -> Path:
                 logging.WARNING,
                 f"{other} is not served. To serve it instead, stop this server, delete {path}, and"
                 f" run: {command_line('serve', str(other))}",
+            )
+        for other, service in service_configs().items():
+            inform(
+                logging.WARNING,
+                f'This is a separate server from service "{service}", whose config is {other}.'
+                f" Commands in this directory will use {path} until you delete it.",
             )
         create_empty_config(path, portals=options.portals, web=options.web)
         inform(logging.INFO, f"Created {path} without targets or disks.")

@@ -46,6 +46,7 @@ def test_an_image_in_a_shared_directory_exposes_no_other_file(drive):
     for file in files:
         file.touch(0o600)
     before = [*map(permissions, (drive, *files))]
+    assert advice(image, errno.EACCES).endswith(f"chown pyiscsi-target {image} {snapshot}")
     with ExitStack() as undo:
         for path, access in lacking(image):
             debian_grants.perform(path, access, undo)

@@ -42,6 +42,7 @@ from ....storage.formats import ImageFormat, format_of
 from ....storage.images.orphans import parents_of
 from ....storage.schemes import is_in_ceph
 from ....storage.text_file import IMAGE_SUFFIXES
+from ....util import shell
 from ....util.errors import ErrorKind, ExpectedError, UsageError
 from ...jobs.backup_report import known_destinations
 from ..configs import listed
@@ -377,7 +378,7 @@ class Sources:
             return found[0], found[0].doubt and f"{found[0].path} {found[0].doubt}."
         if files:
             how = self._context.wording(
-                cli=f"name its directory with --directory {files[0].parent}",
+                cli=f"name its directory with --directory {shell.quote(str(files[0].parent))}",
                 web="add its directory to disk_folders",
             )
             is_file = os.path.isfile(files[0])

@@ -15,6 +15,7 @@ from ....config.model import TargetConfig, is_pattern
 from ....config.values import Endpoint, parse_endpoint
 from ....server.access.acl import ConfiguredTargets, credentials
 from ....server.local_addresses import address, enabled_portals
+from ....util import debian_service
 from ....util.errors import UsageError
 from ....util.remedy import Remedy
 from ...control.command_line import command_line
@@ -62,7 +63,8 @@ def find_access(
         )
     status = current_status(config)
     if status is None:
-        command = command_line("serve", str(file))
+        is_service = debian_service.serves(file)
+        command = debian_service.START if is_service else command_line("serve", str(file))
         raise UsageError(f"the server is not running; to start it, run: {command}")
     listening = [*map(parse_endpoint, status["server"]["portals"])]
     portals = list(_local_portals(enabled_portals(config.server, listening)))
