@@ -80,6 +80,7 @@ async def test_editing_a_snapshot_of_several_disks_changes_only_the_edited_field
             assert labels() == [("first", True), ("second", True)]
 
             await go_to(page, "Disks", "b")
+            await expect(row_of(page, "second")).to_contain_text("Kept")  # the list is refreshed
             await press(row_of(page, "second"), "Edit")
             await page.get_by_label("Retention").select_option("expire")
             await press(page, "Continue")
