@@ -5,11 +5,20 @@ import math
 import os
 import signal
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import settings
 
 from pyiscsi_target.server.transport import liveness
+from pyiscsi_target.storage.file.engine import (
+    blocking_budget,
+    device_queue,
+    direct_io,
+    late_completions,
+    request_queue,
+)
+from pyiscsi_target.storage.file.freeze import probe
 from pyiscsi_target.util.event_loop import PollingEventLoop
 from tests.support.ceph.cluster import running_ceph
 from tests.support.system.io_engines import ENGINES
@@ -51,6 +60,26 @@ def io_engine(request, monkeypatch):
     with request.param.selected():
         yield request.param
         monkeypatch.undo()  # later, it would restore the values of this engine
+
+
+@pytest.fixture
+def quiet_machine(monkeypatch):
+    """Keep other programs from deciding whether a call runs inline.
+
+    A call uses a thread while they keep the device busy, or after one of them has opened `/`.
+    """
+    monkeypatch.setattr(device_queue, "_count_in_flight", lambda path: 0)
+    monkeypatch.setattr(device_queue, "_queues", type(device_queue._queues)())
+    monkeypatch.setattr(probe, "_hints", SimpleNamespace(watch=lambda fd: False))
+
+
+@pytest.fixture
+def fast_drive(monkeypatch):
+    """Keep the latency of a busy machine from moving requests to threads or to group commit."""
+    monkeypatch.setattr(blocking_budget, "CREDIT_S", 60.0)
+    monkeypatch.setattr(direct_io, "STALL_S", 60.0)
+    monkeypatch.setattr(late_completions, "LATE_S", 60.0)
+    monkeypatch.setattr(request_queue, "SLOW_S", 60.0)
 
 
 @pytest.fixture(scope="session")

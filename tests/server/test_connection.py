@@ -70,7 +70,7 @@ async def read_slowly(live, content, commands):
     assert peer.finished[-commands:] == [tag for tag, _ in requests]
 
 
-async def test_a_slow_reader_needs_limited_memory(tmp_path):
+async def test_a_slow_reader_needs_limited_memory(tmp_path, quiet_machine):
     content = fill(tmp_path, seed=1)
     async with serving(config_of(tmp_path), tmp_path) as live:
         shrink_send_buffers(live)
@@ -326,7 +326,7 @@ async def test_lost_connection_with_queued_responses_is_released(tmp_path):
         await live.until(lambda: not live.app.connections.open)
 
 
-async def test_no_command_begins_after_a_failed_send(tmp_path):
+async def test_no_command_begins_after_a_failed_send(tmp_path, quiet_machine):
     """A read and a write arrive together, and the read's response cannot be sent."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.client import Portal, Session
-from pyiscsi_target.storage.file.engine import blocking_budget, direct_io
 from pyiscsi_target.util.memory import page_aligned
 from pyiscsi_target.util.mount_table import mount_table
 from tests.support.servers.live import MIB, config_of, serving
@@ -102,10 +101,8 @@ async def hung(drive, mounted):
     ],
 )
 async def test_a_second_command_for_a_hung_drive_stalls_no_other_disk(
-    tmp_path, monkeypatch, kind, first, second, lba
+    tmp_path, fast_drive, kind, first, second, lba
 ):
-    monkeypatch.setattr(direct_io, "STALL_S", 60.0)  # on a busy machine, too, the disk is fast
-    monkeypatch.setattr(blocking_budget, "CREDIT_S", 60.0)
     with (
         small_file_system(tmp_path, size_bytes=512 * MIB) as drive,
         small_file_system(drive, kind) as mounted,
@@ -155,11 +152,9 @@ async def reload_with(live, directory, disks):
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("command", [write, fua_write])
 async def test_a_write_during_a_hung_journal_commit_stalls_no_other_disk(
-    tmp_path, monkeypatch, command
+    tmp_path, fast_drive, command
 ):
     """The server does not know of the commit, which the kernel starts every five seconds."""
-    monkeypatch.setattr(direct_io, "STALL_S", 60.0)
-    monkeypatch.setattr(blocking_budget, "CREDIT_S", 60.0)
     with (
         small_file_system(tmp_path, size_bytes=512 * MIB) as drive,
         small_file_system(drive) as mounted,
@@ -187,9 +182,8 @@ async def test_a_write_during_a_hung_journal_commit_stalls_no_other_disk(
 
 
 async def test_writes_run_inline_only_while_all_disks_with_storage_share_a_drive(
-    tmp_path, monkeypatch
+    tmp_path, fast_drive, quiet_machine
 ):
-    monkeypatch.setattr(blocking_budget, "CREDIT_S", 60.0)
     disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("one", "two")}
     disks["ram"] = {"path": "ram:", "size": MIB}
     with small_file_system(tmp_path) as mounted:

@@ -86,7 +86,7 @@ class Rig:
 
 
 @pytest.fixture
-async def rig(tmp_path):
+async def rig(tmp_path, quiet_machine):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         rig = Rig(live, await live.log_in(), await live.log_in(initiator=OTHER))
         yield rig

@@ -2,13 +2,10 @@
 
 import os
 from dataclasses import dataclass
-from types import SimpleNamespace
 
 import pytest
 
 from pyiscsi_target.storage.file import allocation as holes
-from pyiscsi_target.storage.file.engine import device_queue
-from pyiscsi_target.storage.file.freeze import probe
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest
 
@@ -19,14 +16,8 @@ HINTS = ("SEEK_DATA", "SEEK_HOLE", "posix_fadvise", "fdatasync", "memfd_create")
 
 
 @pytest.fixture(autouse=True)
-def quiet_machine(monkeypatch):
-    """Keep other programs from deciding whether a call runs inline, which these tests assert.
-
-    A call uses a thread while they keep the device busy, or after one of them has opened `/`.
-    """
-    monkeypatch.setattr(device_queue, "_count_in_flight", lambda path: 0)
-    monkeypatch.setattr(device_queue, "_queues", type(device_queue._queues)())
-    monkeypatch.setattr(probe, "_hints", SimpleNamespace(watch=lambda fd: False))
+def _always_quiet(quiet_machine):
+    """Many of these tests assert that a call runs inline."""
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from tests.support.system.small_file_system import small_file_system
 
 
 @pytest.fixture
-async def direct_file(tmp_path):
+async def direct_file(tmp_path, fast_drive):
     """A `cold_file` on its own ext4 file system, which supports direct I/O."""
     with small_file_system(tmp_path) as mounted:
         opened = cold_file(mounted)

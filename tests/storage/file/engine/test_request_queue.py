@@ -16,7 +16,6 @@ from pyiscsi_target.storage.file import file_system
 from pyiscsi_target.storage.file.engine import (
     FileIo,
     aio,
-    blocking_budget,
     direct_io,
     in_flight,
     late_completions,
@@ -121,7 +120,6 @@ async def test_a_write_to_a_bad_medium_fails_and_so_do_later_flushes(tmp_path, i
 
 
 async def test_durable_writes_need_no_thread_and_share_a_system_call(direct_file, monkeypatch):
-    monkeypatch.setattr(direct_io, "STALL_S", 60.0)
     monkeypatch.setattr(direct_file._inline, "is_thawed", lambda: True)
     batches, submit = [], aio.AioContext.submit
 
@@ -180,7 +178,6 @@ async def test_waiting_writes_share_a_thread_and_then_return_to_the_event_loop(
         return [submitted(direct_file.submit_write, at * PAGE, data, False) for at in pages]
 
     monkeypatch.setattr(aio.AioContext, "prepare", recording)
-    monkeypatch.setattr(blocking_budget, "CREDIT_S", 60.0)
     with direct_file._in_flight:
         await asyncio.gather(*write(range(20)))
     assert batches == [1, 19]

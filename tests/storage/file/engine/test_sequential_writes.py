@@ -19,14 +19,6 @@ from tests.support.system.small_file_system import fill_up
 RUN = MIN_RUN_BYTES
 
 
-@pytest.fixture(autouse=True)
-def always_inline(monkeypatch):
-    """On a busy machine, threads would otherwise submit some writes without a first attempt."""
-    monkeypatch.setattr("pyiscsi_target.storage.file.engine.direct_io.STALL_S", 60.0)
-    monkeypatch.setattr("pyiscsi_target.storage.file.engine.blocking_budget.CREDIT_S", 60.0)
-    monkeypatch.setattr("pyiscsi_target.storage.file.engine.late_completions.LATE_S", 60.0)
-
-
 @pytest.fixture
 async def thin_file(direct_file):
     await direct_file.punch(0, SIZE)
