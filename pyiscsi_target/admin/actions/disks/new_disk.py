@@ -3,7 +3,7 @@
 import logging
 import os
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from ....config.create import NewDisk, numbers
@@ -31,7 +31,7 @@ from ....storage.request import DiskRequest
 from ....storage.schemes import NO_DISC, check_scheme, image_path, without_filters
 from ....storage.truncation import why_incomplete
 from ....util.errors import ErrorKind, UsageError
-from ....util.mount_table import MountEntry, mount_table
+from ....util.mount_table import mount_table
 from ....util.similar_names import SimilarNames
 from ...control.command_line import command_line
 from ...control.config_detection import configs_with
@@ -175,22 +175,23 @@ def directories_for_new_images(config: Config, file: Path) -> list[Path]:
     writable = (disk for disk in config.disks.values() if not (disk.read_only or disk.is_volatile))
     images = reversed([image_path(disk.path, Path()) for disk in writable])
     in_use = dict.fromkeys(one.parent for one in images if one and not one.is_relative_to("/dev"))
-    own, mounts = file.absolute().parent / DEFAULT_DIRECTORY, mount_table()
+    own = file.absolute().parent / DEFAULT_DIRECTORY
+    fs_types = {one.point: one.fs_type for one in mount_table()}
     # One scratch disk must not make later disks temporary too.
-    is_scratch_lab = _is_temporary(own, mounts)
-    lasting = (one for one in in_use if is_scratch_lab or not _is_temporary(one, mounts))
-    preferred = [*config.server.disk_folders, *lasting] or [own]
+    is_scratch_lab = _is_temporary(own, fs_types)
+    persistent = (one for one in in_use if is_scratch_lab or not _is_temporary(one, fs_types))
+    preferred = [*config.server.disk_folders, *persistent] or [own]
     return [*dict.fromkeys((*preferred, *in_use))]
 
 
-def _is_temporary(directory: Path, mounts: Sequence[MountEntry]) -> bool:
+def _is_temporary(directory: Path, fs_types: Mapping[str, str]) -> bool:
     """Return whether the system may empty a directory. It is not accessed, because it may hang."""
-    types = {one.point: one.fs_type for one in mounts}
+    directory = Path(os.path.normpath(directory))
     for path in map(str, (directory, *directory.parents)):
         if path in _TEMPORARY_DIRECTORIES:
             return True
-        if path in types:
-            return types[path] in ("tmpfs", "ramfs")
+        if path in fs_types:
+            return fs_types[path] in ("tmpfs", "ramfs")
     return False
 
 
