@@ -44,7 +44,8 @@ def snapshot_pause(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]
 def _longest_waits(
     target: TargetUnderTest, home: Path, names: list[str], suffix: str
 ) -> dict[str, float]:
-    setup = Setup({name: {"path": name + suffix} for name in names})
+    # By default, a snapshot needs free space for 10% of each of these large disks.
+    setup = Setup({name: {"path": name + suffix, "space_warning": 0} for name in names})
     longest_s: dict[str, float] = {}
     with (
         serving(setup, home, command=target.prefix, source=target.source) as server,
