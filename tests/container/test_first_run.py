@@ -54,6 +54,7 @@ def new_container(engine, backups, host_network, workstation):
         enter(host_network)
 
 
+@pytest.mark.exhaustive
 async def test_a_cluster_is_set_up_backed_up_and_recovered_in_a_remote_browser(
     engine, host_network, workstation, tmp_path
 ):

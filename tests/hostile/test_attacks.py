@@ -12,8 +12,8 @@ from tests.hostile.runner import AREAS, run_attack
 from tests.support.scenarios.attack_harness import attacking
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.timeout(600)
-@pytest.mark.slow
 @pytest.mark.parametrize("areas", AREAS, ids=["small", "large"])
 async def test_server_withstands_every_attack(tmp_path, areas):
     """The attacks run in sequence against one server."""

@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 FIO = "fio --name=load --filename=/mnt/load --ioengine=libaio --iodepth=16 --verify=crc32c"
 
 
+@pytest.mark.exhaustive
 def test_scan_for_one_lun_finds_only_that_lun(linux, tmp_path):
     """Kubernetes and OpenStack scan like this. The command may be the first one of the session."""
     disks = {f"disk{lun}": {"path": "ram:", "size": f"{lun + 1} MiB"} for lun in range(4)}

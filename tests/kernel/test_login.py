@@ -22,7 +22,7 @@ def test_host_discovers_the_target_and_reads_the_disk(linux, tmp_path):
         linux.run(f"dd if={disk(linux)} of=/dev/null bs=1M count=1")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_mutual_chap_fails_with_a_wrong_secret_and_succeeds_with_the_right_one(linux, tmp_path):
     settings = {
         f"{CHAP}authmethod": "CHAP",
@@ -46,7 +46,7 @@ def test_mutual_chap_fails_with_a_wrong_secret_and_succeeds_with_the_right_one(l
         linux.run(f"dd if={disk(linux)} of=/dev/null bs=1M count=1")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_writes_succeed_with_header_and_data_digests(linux, tmp_path):
     with serving_to(linux, Setup(DISK), tmp_path) as server:
         log_in(linux, DIGESTS)

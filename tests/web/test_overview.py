@@ -37,6 +37,7 @@ async def test_unused_placeholder_nodes_are_not_counted(tmp_path, browser):
         await node.session.close()
 
 
+@pytest.mark.exhaustive
 async def test_pictures_follow_a_failover_and_give_way_to_tables(tmp_path, browser):
     # The disk could outgrow any drive, so a space warning would send a unit attention at some time.
     disks = {"data": {"path": "data.vhdx", "size": "60 TiB", "space_warning": 0}}
@@ -81,6 +82,7 @@ async def test_pictures_follow_a_failover_and_give_way_to_tables(tmp_path, brows
             await node.session.close()
 
 
+@pytest.mark.exhaustive
 async def test_checklist_is_reached_by_the_skip_link_and_adds_a_notification(tmp_path, browser):
     with serving(Setup({}, server={"web": "127.0.0.1:0"}), tmp_path) as server:
         url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)

@@ -77,6 +77,7 @@ async def failed_over(server):
     await second.session.close()
 
 
+@pytest.mark.exhaustive
 async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
     with served(tmp_path) as (server, url):
         async with open_page(browser, url) as page, failed_over(server) as second:

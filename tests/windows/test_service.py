@@ -103,6 +103,7 @@ def serve(config, host):
 """
 
 
+@pytest.mark.exhaustive
 def test_package_installs_upgrades_rolls_back_and_uninstalls(
     fresh_windows, windows_package, tmp_path
 ):

@@ -90,7 +90,7 @@ async def work_of_steps(directory, suffix, size_bytes, depth):
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize(("suffix", "size_bytes"), [(".vhdx", 2 * GIB), (".vhd", 16 * GIB)])
 async def test_pause_does_not_depend_on_size_use_or_depth(tmp_path, suffix, size_bytes):
     """Each further layer costs only a lookup of its path."""

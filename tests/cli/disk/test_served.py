@@ -100,7 +100,7 @@ def contents(folder):
     return {path.name: path.read_bytes() for path in folder.iterdir() if path.is_file()}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 def test_resize_and_snapshot_commands_work_with_and_without_a_server(tmp_path, run, suffix):
     disks = {name: {"path": f"{name}{suffix}", "size": 8 * MIB} for name in ("quorum", "data")}

@@ -4,6 +4,8 @@ import asyncio
 import json
 import signal
 
+import pytest
+
 from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.state import pools
 from tests.support.servers.live import MIB, config_of, serving
@@ -12,6 +14,7 @@ from tests.support.servers.server import TARGET
 FILES = "iqn.2026-11.example.test:files"
 
 
+@pytest.mark.exhaustive
 async def test_only_logins_to_ceph_targets_wait_for_the_cluster(ceph, tmp_path):
     ceph.rbd("create", "late", "--size", "64M")
     conf = tmp_path / "ceph.conf"

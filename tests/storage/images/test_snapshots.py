@@ -341,8 +341,7 @@ async def test_failed_directory_sync_keeps_the_snapshot(dynamic_image, monkeypat
     assert await content(dynamic_image) == b"first"
 
 
-@pytest.mark.exhaustive(after=1)
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_snapshot_beyond_the_maximum_chain_depth_is_rejected(dynamic_image):
     await change(dynamic_image, b"first")
     for number in range(1, chain.MAX_DEPTH):

@@ -46,6 +46,7 @@ async def apply(page, fields=None):
     await press(page.get_by_role("dialog"), "Close")
 
 
+@pytest.mark.exhaustive
 async def test_alert_rate_limit_and_discovery_secret_need_no_shell(tmp_path, browser):
     with served(tmp_path) as (server, url):
         portal = Portal(*server.address)

@@ -89,6 +89,7 @@ async def test_editing_a_snapshot_of_several_disks_changes_only_the_edited_field
             assert labels() == [("first", True), ("second", False)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(300)
 async def test_tree_shows_the_position_and_a_dialog_uses_its_time_zone(tmp_path, browser):
     disks = {"data": {"path": "data.vhdx", "size": 8 * MIB}}

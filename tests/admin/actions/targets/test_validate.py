@@ -40,7 +40,7 @@ async def test_only_an_empty_unused_disk_is_reserved_and_none_is_written(tmp_pat
         assert image.stat().st_mtime_ns == modified_ns
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_target_that_allows_only_remote_addresses_is_validated(tmp_path):
     async with serving_web_api(tmp_path) as page:
         page.config.write_text(page.config.read_text().replace('["*"]', '["192.0.2.7"]'))
