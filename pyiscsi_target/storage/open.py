@@ -342,7 +342,10 @@ def require_creatable(image: Path, base: Path) -> None:
     # On Windows, a volume that is not mounted has no drive letter.
     is_on_drive = sys.platform == "win32" and os.path.isdir(image.absolute().anchor)
     if not is_on_drive and not may_create(image.parent, base):
-        message = f"{image.parent}: no such directory; only directories below {base} are created"
+        message = (
+            f"{image.parent}: no such directory; only directories below {base} are created,"
+            " so mount its file system or create it"
+        )
         raise StorageError(StorageFault.MISSING, message)
     try:
         require_writable(image.parent)

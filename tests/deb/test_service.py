@@ -129,6 +129,12 @@ def test_root_commands_grant_only_the_paths_in_their_arguments(machine, packages
     attach("/mnt/shared/a.img")
     machine.run("pyiscsi-target disk snapshot new a; pyiscsi-target disk delete-snapshot old a")
     can("! rm -f /mnt/shared/b.img && ! test -w /mnt/shared/b.img")
+    for command in ("add one 8MiB --directory /mnt/one/new", "attach /mnt/two/two.img --size 8MiB"):
+        command, before = f"pyiscsi-target disk {command} --no-target", machine.run(owners)
+        assert "will be allowed" in machine.run(f"{command} --dry-run")
+        assert machine.run(owners) == before
+        machine.run(command)
+    can("test -O /mnt/one/new/one.vhdx && test -O /mnt/two/two.img")
     attach("/srv/child.vhdx --create --parent /mnt/other/base.vhdx")
     machine.run("systemd-tmpfiles --create --boot --prefix /srv")
     can("test -w /srv && ! test -w /mnt/other/base.vhdx && ! test -w /mnt/other")

@@ -18,6 +18,7 @@ from ..control import ControlError, Json, NotRunning, ask_for_change
 from ..control.dispatcher import NOTICE_DELAY_S
 from ..control.messages import without_override
 from ..handlers.offline import MAX_WAIT_S, change_disks
+from ..hosting.grantable import resolved
 from ..hosting.grants import Grant, Needs, awaits_grants, for_change, granted
 from .locks import Lock, holding_locks
 from .secret_files import release_unused
@@ -173,8 +174,8 @@ class ActionContext:
         """Save the edited config and reload the server, or preview this in a dry run.
 
         `result` is the sentence that reports success. `force` permits removing disks that are in
-        use. `delete_secrets` deletes generated secret files that are no longer needed. The Windows
-        service is given access only to the paths that the user has `named`; see `for_change`.
+        use. `delete_secrets` deletes generated secret files that are no longer needed. A service
+        is given access only to the paths that the user has `named`; see `for_change`.
 
         Raises ConfigError, or ControlError if the server rejects the change. In both cases the file
         is left unchanged.
@@ -193,9 +194,14 @@ class ActionContext:
         return Outcome(tuple(lines), tuple(errors or ()), config=config).with_grants(grants)
 
     def grants_for(self, saved: Config, new: Config, named: Needs | None) -> list[Grant]:
-        """Return the access that the Windows service needs for `new`. See `for_change`."""
+        """Return the access that an installed service needs for `new`. See `for_change`."""
         warn = partial(self.inform, logging.WARNING)
         return for_change(self.file, saved, new, warn, named=named, may_grant=not self.from_web_ui)
+
+    def will_grant(self, path: Path, saved: Config, new: Config, named: Needs) -> bool:
+        """Return whether `grants_for` includes a path, without repeating its warnings."""
+        quiet = replace(self, inform=lambda level, text: None)
+        return any(resolved(path) == one.path for one in quiet.grants_for(saved, new, named))
 
     def reload(self, config: Config, *, force: bool = False) -> list[str] | None:
         """Reload the running server and return its errors, or None if no server is running.

@@ -213,9 +213,7 @@ def _try_destination(context: ActionContext, config: Config, folder: Path) -> Js
     """Let the server check a new destination, unless it is stopped or is yet to be given access."""
     jobs = {"": BackupJobConfig.model_construct(destination=folder)}
     new = config.model_copy(update={"backup_jobs": jobs})
-    quiet = replace(context, inform=lambda level, text: None)
-    grants = quiet.grants_for(config, new, directory_needs(folder))
-    if not any(folder.resolve() == grant.path for grant in grants):
+    if not context.will_grant(folder, config, new, directory_needs(folder)):
         try:
             return ask(config.server.state_dir, "check_destination", folder=str(folder))
         except NotRunning:

@@ -302,7 +302,7 @@ class Attach(Action):
         if new.size_bytes is not None:
             if is_in_use(config.server.state_dir):  # otherwise it is created at the next start
                 disk, was = edit.draft()[1].disks[name], known.format_of(name)
-                require_creatable(disk, context.file)
+                require_creatable(context, edit, name, image_needs(image))
                 if self.name and was and not (self.create or split(self.disk)[0]):
                     require_right_file(image, disk, DiskRecord(FORMATS[was]))
             context.explain(f"A {format_size(new.size_bytes)} image will be created: {image}")

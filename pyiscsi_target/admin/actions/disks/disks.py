@@ -98,7 +98,8 @@ class CreateDisk(Action):
                 if target is None
                 else map_disk(context, edit, target, name, self.lun, is_new=True)
             )
-            require_creatable(edit.draft()[1].disks[name], context.file)
+            named = image_needs(image) if directory else {}
+            require_creatable(context, edit, name, named)
             context.explain(f"A {self.kind} {format_size(size)} image will be created: {image}")
             result = f'Added disk "{name}" ({format_size(size)}) {describe_mapping(target, lun)}.'
             if is_in_use(config.server.state_dir):
@@ -106,7 +107,7 @@ class CreateDisk(Action):
             else:
                 result += f" The server will create {image} when it starts."
             take_name(context, config, name)
-            outcome = context.apply(edit, result, named=image_needs(image) if directory else {})
+            outcome = context.apply(edit, result, named=named)
         explain_rescan(outcome, context)
         return outcome.with_result(
             disk=name, path=str(image.absolute()), size_bytes=int(size), target=target, lun=lun

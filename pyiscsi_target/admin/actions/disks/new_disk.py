@@ -7,9 +7,9 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from ....config.create import NewDisk, numbers
-from ....config.edit import disk_name
+from ....config.edit import ConfigEdit, disk_name
 from ....config.load import config_error
-from ....config.model import Config, DiskConfig
+from ....config.model import Config
 from ....config.values import format_size
 from ....disks.detached import recorded_images
 from ....disks.file_checks import parent_warning
@@ -35,6 +35,7 @@ from ....util.mount_table import mount_table
 from ....util.similar_names import SimilarNames
 from ...control.command_line import command_line
 from ...control.config_detection import configs_with
+from ...hosting.grants import Needs
 from ..configs import relative_path
 from ..context import ActionContext, Inform
 
@@ -153,12 +154,21 @@ def _reject_misspelled_name(image: Path) -> None:
             raise UsageError(f"{str(image)!r}: no such file; did you mean {str(similar)!r}?")
 
 
-def require_creatable(disk: DiskConfig, config: Path) -> None:
-    """Raise StorageError if the server would fail to create the disk's missing image file."""
-    if image_path(disk.path, Path()) is not None:
+def require_creatable(context: ActionContext, edit: ConfigEdit, name: str, named: Needs) -> None:
+    """Raise ExpectedError if the server would fail to create the disk's missing image file.
+
+    `named` is as for `ActionContext.apply`, whose grants create a missing directory.
+    """
+    new = edit.draft()[1]
+    disk, base = new.disks[name], context.file.absolute().parent
+    if (image := image_path(disk.path, Path())) is not None:
+        if not os.path.exists(image.parent) and context.will_grant(
+            image.parent, edit.config, new, named
+        ):
+            base = image.parent
         request = DiskRequest(
             size_bytes=disk.size_bytes,
-            base=config.absolute().parent,
+            base=base,
             block_size=disk.block_size,
             kind=ImageKind(disk.kind),
             format=disk.image_format,
