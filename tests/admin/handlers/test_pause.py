@@ -18,6 +18,7 @@ from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.file.engine.blocking import BlockingFile
+from pyiscsi_target.storage.file.engine.inline import InlineIo
 from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.check import check_image
 from pyiscsi_target.storage.kept_layers import KeptLayers, image_chain
@@ -92,8 +93,13 @@ async def work_of_steps(directory, suffix, size_bytes, depth):
 
 @pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize(("suffix", "size_bytes"), [(".vhdx", 2 * GIB), (".vhd", 16 * GIB)])
-async def test_pause_does_not_depend_on_size_use_or_depth(tmp_path, suffix, size_bytes):
+async def test_pause_does_not_depend_on_size_use_or_depth(
+    tmp_path, monkeypatch, suffix, size_bytes
+):
     """Each further layer costs only a lookup of its path."""
+    # Inline I/O would not be counted, and its share depends on the load of the machine.
+    for method in ("_read_cached", "_read_within_budget", "_write_if_idle"):
+        monkeypatch.setattr(InlineIo, method, lambda *_: False)
     small = await work_of_steps(tmp_path / "small", suffix, 8 * MIB, 2)
     large = await work_of_steps(tmp_path / "large", suffix, size_bytes, 6)
     for step, work in large.items():
