@@ -5,8 +5,9 @@ lengths are in bytes, and are multiples of the disk's block size. Buffers are `b
 or one-dimensional byte views, so that `len` counts bytes.
 """
 
+import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, ClassVar, Self
@@ -203,6 +204,17 @@ Completion = tuple[Any, bytes | StorageError | None]
 
 OnComplete = Callable[[list[Completion]], None]
 """Receives all of its requests that completed in one wake-up of the event loop. Must not raise."""
+
+
+def deliver_completions(batches: Mapping[OnComplete, list[Completion]]) -> None:
+    """Call each callback with its completions."""
+    for on_complete, completions in batches.items():
+        try:
+            on_complete(completions)
+        except Exception as error:  # a bug in one connection must not stall the others
+            context = {"message": "a completion callback failed", "exception": error}
+            asyncio.get_running_loop().call_exception_handler(context)
+
 
 THREADS_PER_STORE = 8  # the number of blocking calls that run concurrently
 COPIED_EXTENTS = 64  # per call of `copy_to`, so that the caller can stop between calls

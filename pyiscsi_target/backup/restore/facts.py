@@ -25,6 +25,7 @@ from ...storage.schemes import is_in_ceph
 from ...storage.snapshot_names import parse_snapshot_path
 from ...storage.text_file import IMAGE_SUFFIXES
 from ...storage.vhd.layout import read_origin
+from ...storage.vhdx.journal.file import SUFFIX as JOURNAL_SUFFIX
 from ...storage.vhdx.metadata import read_header_and_metadata
 from ...util.mount_table import missing_mount
 from ...util.spare_space import SPARE_FILE
@@ -35,7 +36,7 @@ from .decision import Doubt, Evidence, Survivor
 from .search import search
 from .survivors import FormerImage, SurvivingState, examine
 
-_NEVER_DISKS = {".iso", ".dmg", ".vmdk", ".vdi", ".qcow", ".qcow2", ".qed", ".journal"}
+_NEVER_DISKS = {".iso", ".dmg", ".vmdk", ".vdi", ".qcow", ".qcow2", ".qed", JOURNAL_SUFFIX}
 _DISK_SUFFIXES = IMAGE_SUFFIXES - _NEVER_DISKS
 
 

@@ -92,7 +92,7 @@ class BlockingBudget:
         started_s = self._clock()
         try:
             return call(*arguments)
-        finally:  # a call that fails may be slow, too
+        finally:  # a call that fails may also be slow
             if self._clock() - started_s > SLOW_S:
                 self.slow_call()
 

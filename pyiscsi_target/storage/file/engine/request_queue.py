@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from time import monotonic
 
 from ....util.event_loop import running_reactor
-from ...base import Buffer, Completion, OnComplete
+from ...base import Buffer, Completion, OnComplete, deliver_completions
 from .aio import NO_BUFFER, READ, WRITE, AioContext
 from .buffered_reads import BufferedReads
 from .buffered_writes import BufferedWrites
@@ -181,12 +181,7 @@ class RequestQueue:
             del in_flight.requests[request]
             device.room += request.load
             batches.setdefault(request.on_complete, []).append((request.token, request.outcome))
-        for on_complete, completions in batches.items():
-            try:
-                on_complete(completions)
-            except Exception as error:  # a bug in one connection must not stall the others
-                message = "a completion callback failed"
-                self._loop.call_exception_handler({"message": message, "exception": error})
+        deliver_completions(batches)
         if self._aio is not None:
             self._aio.return_buffers(requests)
         in_flight.record_latency(monotonic() - requests[0].started_s)

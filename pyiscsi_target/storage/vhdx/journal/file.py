@@ -38,7 +38,7 @@ class JournalFile:
     def __init__(self, image: FileIo) -> None:
         self._image = image
         self._image_path = Path(os.path.realpath(image.name))
-        self._path = journal_path(self._image_path)
+        self._path = Path(f"{self._image_path}{SUFFIX}")
         self._status: os.stat_result | None = None  # of the file that was read or created
         self.name = str(self._path)
 

@@ -12,9 +12,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ....util.tasks import BackgroundTasks, uninterrupted
-from ...base import Buffer, Completion, OnComplete, StorageError
+from ...base import Buffer, Completion, OnComplete, StorageError, deliver_completions
 from ..allocation import Allocator
 from ..batch import SEQUENTIAL_UNIT_BYTES
+from ..bitmaps import mask
 from ..format import MIB
 from ..pending import PendingBlock
 from ..tables import Tables
@@ -134,8 +135,7 @@ class FirstWrites:
         completions: dict[OnComplete, list[Completion]] = {}
         for write in writes:
             completions.setdefault(write.on_complete, []).append((write.token, error))
-        for on_complete, batch in completions.items():
-            on_complete(batch)
+        deliver_completions(completions)
 
     # The slow path
 
@@ -208,7 +208,7 @@ class FirstWrites:
             await self.committer.commit()
 
     def _sectors(self, start: int, length_bytes: int) -> int:
-        return (1 << length_bytes // self._sector_bytes) - 1 << start // self._sector_bytes
+        return mask(start // self._sector_bytes, (start + length_bytes) // self._sector_bytes)
 
     def _count(self, journal: JournalWriter, length_bytes: int) -> None:
         self._unflushed_bytes += length_bytes

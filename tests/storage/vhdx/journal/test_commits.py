@@ -12,7 +12,7 @@ from pyiscsi_target.storage.vhdx.journal import commits
 from pyiscsi_target.storage.vhdx.journal.file import journal_path
 from tests.support.storage.images import KIB, MIB
 from tests.support.storage.journaled_drive import new_drive
-from tests.support.storage.submitted import submit_write
+from tests.support.storage.submitted import submit_write, submitted
 from tests.support.storage.vhdx_disks import child_of_full_image, fill, read, write
 from tests.support.system.small_file_system import fill_up, small_file_system
 
@@ -33,6 +33,29 @@ async def test_first_writes_and_their_rewrites_need_no_sync(drive):
         for offset in [*SCATTERED] * 2:
             await submit_write(disk, offset, DATA, durable=False)
         assert drive.image.flushes == before
+
+
+async def test_failing_callback_does_not_stall_another_write_of_its_batch(drive):
+    def fail(completions):
+        raise RuntimeError
+
+    def hold(offset_bytes, data, durable, on_complete, token):
+        held.setdefault(on_complete, []).append((token, None))
+        return True
+
+    held = {}
+    reported = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
+    async with drive.open() as disk:
+        await write(disk, 0, DATA)  # creates the journal
+        drive.image.submit_write = hold
+        assert disk.submit_write(PAGE, [DATA], False, fail, None)
+        other_write = submitted(disk.submit_write, 2 * PAGE, [DATA], False)
+        del drive.image.submit_write  # the commit must complete
+        [(on_complete, batch)] = held.items()
+        on_complete(batch)
+        await other_write
+    assert [type(context["exception"]) for context in reported] == [RuntimeError]
 
 
 async def test_log_with_a_flush_after_each_write_needs_about_one_sync_for_each(drive):
