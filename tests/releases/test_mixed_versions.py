@@ -116,10 +116,14 @@ def commands_of(release):
     return [command for one in releases for command in COMMANDS[one]]
 
 
-def run_commands(source, folder, commands):
+def adapt_config(source, folder):
     if not (source / "pyiscsi_target/web").exists():  # the first release rejects this key
         config = folder / "config.toml"
         config.write_text(config.read_text().replace("web = false", ""))
+
+
+def run_commands(source, folder, commands):
+    adapt_config(source, folder)
     arguments = str(source), json.dumps([*map(shlex.split, commands)])
     command = [sys.executable, "-c", DRIVER, *arguments]
     with child(command, cwd=folder, env={"PYTHONPATH": str(source)}) as process:
@@ -154,6 +158,19 @@ def test_older_commands_control_the_new_server(tmp_path, folder, release):
 @pytest.mark.parametrize("release", [*COMMANDS][-2:])
 def test_new_commands_control_an_older_server(tmp_path, folder, release):
     serve(source_of(release, tmp_path / "source"), folder, ROOT, commands_of(release))
+
+
+def test_new_commands_ask_to_restart_the_first_release(tmp_path, folder):
+    source = source_of("1aff784", tmp_path / "source")
+    adapt_config(source, folder)
+    program = [sys.executable, "-m", "pyiscsi_target"]
+    environment = {"PYTHONPATH": str(source)}
+    with child([*program, "serve", "config.toml"], cwd=folder, env=environment) as server:
+        server.wait_for_line(r"event=ready\b", timeout_s=120)
+        with child([*program, "stop", "config.toml"], cwd=folder) as command:
+            assert command.wait(timeout_s=120) == 1
+            assert command.matches(r"version 0\.1\.0.*systemctl"), command.output
+        assert server.stop() == 0
 
 
 def test_downgrade_keeps_disks_snapshots_and_backups(previous, folder):

@@ -18,6 +18,8 @@ _INTRODUCED_WITH: Mapping[str, str] = {
     "disabled targets": "dismiss_denied_login",
 }
 
+_REJECTED_BY_FIRST_RELEASE = "this server has no request 'hello'"  # it lists none
+
 # Arguments that a request can do without. Each is also the name of its feature.
 _HINTS = frozenset({"offers_force", "reopen"})
 
@@ -34,6 +36,12 @@ class Features:
         """Parse the response to `hello`. Raises ControlError."""
         if "requests" in response:
             return cls(frozenset(response["requests"]), frozenset(response["features"]))
+        if response.get("error") == _REJECTED_BY_FIRST_RELEASE:
+            # Callers continue after OutdatedServer, but none of their requests would work.
+            raise ControlError(
+                "the running server is version 0.1.0, which this command cannot control. Stop it"
+                " with systemctl or Ctrl-C, and start it again"
+            )
         _, found, names = str(response.get("error")).partition("; known: ")
         if not found:
             raise ControlError(response.get("error", "the control socket is another program's"))
