@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.servers.server import ROOT
+from tests.support.storage.images import MIB
 from tests.support.system.process import Child, run_tool
 
 BLOCK = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -33,6 +34,7 @@ FILE_NAME = re.compile(r"# ([\w-]+\.toml)\b")
 EXAMPLE_CONFIG_LINK = re.compile(r"\[the\s+example\s+config\]\((\.\./)?configuration\.md#example\)")
 EXAMPLE_CONFIG = next(text for language, text in PAGES["configuration.md"] if language == "toml")
 SERVE = re.compile(r"^(make serve|\S*pyiscsi-target serve .*[^&\n])$", re.MULTILINE)
+EXISTING_IMAGES = {"migration.md": "data.img"}  # the reader brings these
 TIMEOUT_S = 300  # per block: each command starts a process, on a busy machine
 
 
@@ -116,6 +118,8 @@ WITH_COMMANDS.sort(key=lambda name: name != "troubleshooting.md")  # a short pag
 @pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize("page", WITH_COMMANDS)
 def test_commands_of_each_page_succeed(reader, page):
+    if page in EXISTING_IMAGES:
+        reader.write(EXISTING_IMAGES[page], "x" * MIB)
     if EXAMPLE_CONFIG_LINK.search(TEXTS[page]):
         reader.write("config.toml", EXAMPLE_CONFIG)
     for language, text in PAGES[page]:
