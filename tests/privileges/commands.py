@@ -25,6 +25,8 @@ class Line:
     """For a command that runs until Ctrl-C, the output that shows that it has started."""
     fails: bool = False
     """Whether it fails even without an attack, whether the service runs or not."""
+    accepts_dry_run: bool = True
+    """False if the command's --dry-run needs an option that this line lacks."""
 
 
 # The arguments of each command. One without a row runs without any.
@@ -101,6 +103,7 @@ _ARGUMENTS = {
     "service run": [Line(f"--name x {CONFIG}", fails=True)],
     "service uninstall": [Line("", fails=True)],
     "settings change": [f"--set disk_folders={DISKS}"],
+    "status": [Line("", accepts_dry_run=False), Line("--dismiss crash", fails=True)],
     "target add": ["second"],
     "target change": [Line("lab --chap on --chap-user node --chap-stdin", "a-secret-of-16-b\n")],
     "target disable": ["lab"],
@@ -141,7 +144,7 @@ def lines_of(name):
         line = row if isinstance(row, Line) else Line(row)
         text = f"{name} {line.text.format(backup=oldest_backup)}"
         lines.append(Line(text, line.stdin, line.until, line.fails))
-        if has_dry_run:
+        if has_dry_run and line.accepts_dry_run:
             lines.append(Line(f"{text} --dry-run", line.stdin, line.until, line.fails))
     return lines
 
