@@ -19,7 +19,7 @@ _HEADLINES = {
     "OLTP through threads, as on Windows (measured on Linux)": "threads-oltp",
     "OLTP on a VHDX with a new snapshot": _SNAPSHOT_OLTP,
     "Scattered write-back writes to a VHDX with a new snapshot": _SNAPSHOT_WRITES,
-    "Scattered write-back writes to 128 GiB, with a new snapshot": "VHDX, 1 snapshot, 128 GiB",
+    "Scattered write-back writes to a large VHDX with a new snapshot": "VHDX, 1 snapshot, 128 GiB",
     "Scattered write-back writes through threads, with a new snapshot": "VHDX, 1 snapshot, threads",
     "Scattered FUA writes to a VHDX with a new snapshot": "VHDX, 1 snapshot: checkpoint",
 }

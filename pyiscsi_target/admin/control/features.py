@@ -18,7 +18,8 @@ _INTRODUCED_WITH: Mapping[str, str] = {
     "disabled targets": "dismiss_denied_login",
 }
 
-_REJECTED_BY_FIRST_RELEASE = "this server has no request 'hello'"  # it lists none
+# Version 0.1.0 rejects `hello` without listing its requests.
+_REJECTED_BY_FIRST_RELEASE = "this server has no request 'hello'"
 
 # Arguments that a request can do without. Each is also the name of its feature.
 _HINTS = frozenset({"offers_force", "reopen"})
@@ -37,7 +38,7 @@ class Features:
         if "requests" in response:
             return cls(frozenset(response["requests"]), frozenset(response["features"]))
         if response.get("error") == _REJECTED_BY_FIRST_RELEASE:
-            # Callers continue after OutdatedServer, but none of their requests would work.
+            # Not OutdatedServer, because callers would then fall back to other requests.
             raise ControlError(
                 "the running server is version 0.1.0, which this command cannot control. Stop it"
                 " with systemctl or Ctrl-C, and start it again"
