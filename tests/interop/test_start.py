@@ -44,7 +44,7 @@ def test_installed_wheel_serves_a_disk(tmp_path):
     run_tool([tmp_path / "venv/bin/pip", "install", "--no-compile", wheel], timeout_s=400)
     program = [str(tmp_path / "venv/bin/pyiscsi-target")]
     use(program, tmp_path, ("data.vhdx", "--size", "8MiB", *LOOPBACK), WRITE)
-    options = ("--disk", "other.vhdx=8MiB", "--chap", *LOOPBACK)
+    options = ("--disk", f"{tmp_path}/other.vhdx=8MiB", "--chap", *LOOPBACK)
     done = run_tool([*program, "init", str(tmp_path / "lab.toml"), *options])
     assert re.search("serve .*lab.toml", done.stdout)
     use(program, tmp_path, ("lab.toml",), WRITE)
