@@ -27,7 +27,7 @@ from ..storage.devices.identity import (
     shared_id,
 )
 from ..storage.file.errors import open_error
-from ..storage.file.locks import Locks, open_locked
+from ..storage.file.locks import Locks, require_unused
 from ..storage.formats import ImageFormat, format_of
 from ..storage.images.orphans import listed
 from ..storage.kept_layers import image_chain
@@ -284,7 +284,7 @@ def _exists(image: Path) -> bool:
 def _is_in_use(image: Path, locks: Locks | None) -> bool:
     """Return whether another disk has the file open. If it opens it later, this disk retries."""
     try:
-        os.close(open_locked(image, os.O_RDWR, shared=False, locks=locks))
+        require_unused(image, locks)
     except (StorageError, OSError) as error:
         return isinstance(error, StorageError) and error.fault is StorageFault.BUSY
     return False

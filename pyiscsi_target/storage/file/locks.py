@@ -21,7 +21,7 @@ import errno
 import os
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -34,7 +34,7 @@ from ...util.threads import run_in_thread
 from ..base import StorageError, StorageFault
 from ..devices.writers import local_writers
 from .errors import open_error
-from .os_lock import lock_image
+from .os_lock import lock_image, probe_image
 
 _ATTEMPTS = 100  # to open a file that is being replaced
 _MAY_MEAN_OPEN = frozenset({errno.EACCES, errno.EBUSY, errno.EPERM})
@@ -220,6 +220,25 @@ def open_locked(path: Path, flags: int, *, shared: bool, locks: Locks | None = N
 
     Raises OSError and StorageError (BUSY, INVALID).
     """
+    return _open(path, flags, partial(lock_image, shared=shared), shared=shared, locks=locks)
+
+
+def require_unused(path: Path, locks: Locks | None = None) -> None:
+    """Raise what opening the image for writing would raise: OSError or StorageError.
+
+    This avoids locking the image, because even a brief lock can make another operation fail.
+    """
+    os.close(_open(path, os.O_RDWR, probe_image, shared=False, locks=locks))
+
+
+def _open(
+    path: Path,
+    flags: int,
+    lock_or_probe: Callable[[int, str], None],
+    *,
+    shared: bool,
+    locks: Locks | None,
+) -> int:
     if locks is not None and (lent := locks.lend(path, shared=shared)) is not None:
         return lent
     for _ in range(_ATTEMPTS):
@@ -229,7 +248,7 @@ def open_locked(path: Path, flags: int, *, shared: bool, locks: Locks | None = N
             raise open_error(error, str(path)) from error
         try:
             _require_image(fd, path)
-            lock_image(fd, str(path), shared=shared)
+            lock_or_probe(fd, str(path))
             if _has_name(fd, path):
                 if not shared:
                     require_no_writer(path)

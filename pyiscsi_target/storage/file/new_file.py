@@ -21,7 +21,7 @@ from .allocation import data_runs, make_sparse, overwrite_in_place, overwrites_i
 from .durability import sync_directory
 from .errors import open_error
 from .file_system import reports_holes_reliably
-from .locks import Locks, open_locked, replace_file
+from .locks import Locks, replace_file, require_unused
 from .ntfs import fill_ntfs_holes
 from .os_lock import try_lock
 
@@ -92,7 +92,7 @@ def _is_unused(path: Path) -> bool:
         with open(path / ".lock", "ab") as lock:
             return try_lock(lock.fileno(), shared=False)
     if path.is_file() and (status := path.stat()).st_size and status.st_nlink == 1:
-        os.close(open_locked(path, os.O_RDWR, shared=False))
+        require_unused(path)
     return True
 
 

@@ -47,7 +47,27 @@ def lock_image(fd: int, name: str, *, shared: bool) -> None:
     except OSError as error:
         if error.errno not in _CONFLICT:
             raise
-        raise StorageError(StorageFault.BUSY, f"{name}: in use by another process") from error
+        raise _in_use(name) from error
+
+
+def probe_image(fd: int, name: str) -> None:
+    """Raise StorageError (BUSY) if the open image could not be locked exclusively.
+
+    Linux can test a lock without taking it. Other systems lock the image until `fd` is closed.
+    """
+    if hasattr(fcntl, "F_OFD_SETLK"):
+        try:
+            if _is_locked(fd, DOES_NOT_SHARE_WRITING) or _is_locked(fd, WRITES):
+                raise _in_use(name)
+            return
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+    lock_image(fd, name, shared=False)
+
+
+def _in_use(name: str) -> StorageError:
+    return StorageError(StorageFault.BUSY, f"{name}: in use by another process")
 
 
 def try_lock(fd: int, *, shared: bool) -> bool:

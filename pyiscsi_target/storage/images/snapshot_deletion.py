@@ -42,7 +42,7 @@ from ..blocks.image import BlockImage
 from ..deletion_mark import deletion_mark
 from ..file.durability import sync_directory, sync_file
 from ..file.engine import FileIo
-from ..file.locks import Locks, open_locked, replace_file
+from ..file.locks import Locks, open_locked, replace_file, require_unused
 from ..formats import ImageFormat, format_of
 from ..open import open_image
 from ..snapshot_names import snapshot_path
@@ -137,7 +137,7 @@ class Deletion:
         with mapped_errors(self.image):
             if self.snapshot.exists() and self.snapshot.stat().st_mode & stat.S_IWUSR:
                 # It may be a live disk.
-                os.close(open_locked(self.snapshot, os.O_RDWR, shared=False, locks=locks))
+                require_unused(self.snapshot, locks)
             files.remove(self.snapshot, missing_ok=True)
             self._remove_mark()
 

@@ -6,7 +6,7 @@ import pytest
 
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.file import os_lock as lock
-from pyiscsi_target.storage.file.os_lock import lock_image
+from pyiscsi_target.storage.file.os_lock import lock_image, probe_image
 
 OPEN = """
 import os, sys
@@ -67,6 +67,18 @@ def test_every_name_of_a_file_is_locked(image, alias):
         lock_image(second, "second", shared=False)
     os.close(first)
     os.close(second)
+
+
+@pytest.mark.usefixtures("kind")
+@pytest.mark.parametrize("shared", [True, False])
+def test_probe_finds_readers_and_writers(image, shared):
+    user, probe = open_image(image, shared=shared), open_image(image, shared=False)
+    lock_image(user, "user", shared=shared)
+    with pytest.raises(StorageError, match="probe: in use by another process"):
+        probe_image(probe, "probe")
+    os.close(user)
+    probe_image(probe, "probe")
+    os.close(probe)
 
 
 def in_another_process(image, how):

@@ -1,8 +1,8 @@
 """Lists the images of detached disks, and deletes those that nothing else can depend on."""
 
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -19,7 +19,7 @@ from ....storage.base import StorageError
 from ....storage.file.allocation import space_used
 from ....storage.file.durability import sync_directory
 from ....storage.file.file_mark import file_mark
-from ....storage.file.locks import Locks
+from ....storage.file.locks import Locks, require_unused
 from ....storage.file.new_file import remove_leftovers
 from ....storage.formats import format_of
 from ....storage.images import orphans
@@ -146,17 +146,12 @@ class DetachedImages:
 
 def _why_locked(path: Path) -> str | None:
     try:
-        with _locked(path):
-            return None
+        require_unused(path)
+    except OSError as error:
+        return reason(error)
     except StorageError as error:
         return str(error).removeprefix(f"{path}: ")
-
-
-@contextmanager
-def _locked(path: Path) -> Iterator[None]:
-    with Locks() as locks:
-        locks.lock(path)
-        yield
+    return None
 
 
 class DeleteImage(Action):
@@ -193,7 +188,8 @@ class DeleteImage(Action):
         with context.edit() as edit:  # so that no other action attaches the image meanwhile
             path, *snapshots = files = self._deletable(edit.config, context.file)
             try:
-                with _locked(path):
+                with Locks() as locks:
+                    locks.lock(path)
                     if self._deletable(edit.config, context.file) != files:  # under the lock
                         raise ControlError(f"{path}: not deleted, because it has just been moved")
                     used_bytes = sum(space_used(one, one.stat()) for one in files)

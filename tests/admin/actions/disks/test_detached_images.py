@@ -4,12 +4,14 @@ import asyncio
 import json
 import os
 import shutil
+import sys
 
 import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
 from pyiscsi_target.storage.file.locks import Locks
+from pyiscsi_target.storage.file.os_lock import lock_image
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.snapshot_marks import label_file
 from pyiscsi_target.storage.snapshot_names import snapshot_path
@@ -52,6 +54,23 @@ async def test_image_is_deleted_only_after_its_name_is_typed(tmp_path):
         await page.do(preview)
         assert not (tmp_path / DATA["path"]).exists()
         assert await why_kept(page) == {}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tests a lock without taking it")
+async def test_listing_does_not_lock_an_image(tmp_path, monkeypatch):
+    """The web UI polls the list, also while the image is being attached or deleted."""
+    locked = []
+
+    def lock_meanwhile(path):
+        with path.open("r+b") as file:
+            lock_image(file.fileno(), str(path), shared=False)
+        locked.append(path)
+
+    async with serving_web_api(tmp_path, disks={"data": DATA}) as page:
+        await act(page, "detach", disk="data")
+        monkeypatch.setattr("pyiscsi_target.storage.file.locks.local_writers", lock_meanwhile)
+        assert await why_kept(page) == {"data": None}
+    assert locked == [tmp_path / DATA["path"]]
 
 
 async def test_image_stays_deletable_after_it_was_served_under_another_name(tmp_path):
