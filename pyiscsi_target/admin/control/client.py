@@ -159,6 +159,10 @@ def _errors(directory: Path) -> Iterator[None]:
         raise ControlError(f"{directory}: {reason(error)}") from error
 
 
+class _ServerGone(ConnectionRefusedError):
+    """The server has exited, but another program keeps its port open."""
+
+
 def _hello(directory: Path) -> Json:
     """Return the response to `hello`. Raises OSError, or ControlError if the server is hung."""
     try:
@@ -166,8 +170,8 @@ def _hello(directory: Path) -> Json:
             connection.sendall(encode({"request": "hello"}))
             response: Json = json.loads(Incoming(connection).line())
     except TimeoutError as error:
-        if not is_in_use(directory):  # another program has taken over its port
-            raise ConnectionRefusedError from error
+        if not is_in_use(directory):
+            raise _ServerGone from error
         remedy = shell.advice(
             posix="If it is suspended, send it SIGCONT. Otherwise, terminate it with SIGKILL",
             windows="If text is selected in its window, press Esc there. Otherwise, end its"
@@ -181,12 +185,16 @@ def _hello(directory: Path) -> Json:
 
 
 def _require_responsive(directory: Path) -> None:
-    """Raise ControlError if the server is hung.
+    """Raise ControlError if the server is hung, and ConnectionResetError if it has exited.
 
     One that is busy or stopping rejects new connections, but still completes running requests.
     """
-    with suppress(ConnectionError):
+    try:
         _hello(directory)
+    except _ServerGone as error:
+        raise ConnectionResetError from error
+    except ConnectionError:
+        pass
 
 
 class Incoming:

@@ -349,6 +349,15 @@ async def test_client_detects_a_server_that_freezes_during_a_request(tmp_path, m
     await server.finished()
 
 
+async def test_client_stops_waiting_if_the_sockets_outlive_the_server(directory, monkeypatch):
+    """Wine can keep them open after a kill: nothing responds, and the state is not locked."""
+    with monkeypatch.context() as patch:
+        patch.setattr(client, "FROZEN_S", 0.01)
+        with pytest.raises(ConnectionResetError):
+            client._require_responsive(directory)  # in the event loop, so that nothing responds
+    await asyncio.to_thread(client._require_responsive, directory)
+
+
 # On a loopback port, which every local user can reach
 
 
