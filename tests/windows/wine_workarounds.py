@@ -4,16 +4,33 @@ import _frozen_importlib_external as importer
 import _winapi
 import ctypes
 import nt
+import socket
 import stat
 import sys
 import zipimport
 from _io import BytesIO
+from _thread import RLock
 from ctypes import wintypes
 from types import SimpleNamespace
 
 # Python uses CopyFile2 and WMI only if they are available. Wine's terminate the process.
 vars(_winapi).pop("CopyFile2", None)
 sys.modules["_wmi"] = None
+
+# A non-blocking send fails with WSAEWOULDBLOCK while another thread's send is still returning.
+# asyncio takes that for a full buffer, so `call_soon_threadsafe` would not wake the event loop.
+_send = socket.socket.send
+_send_lock = RLock()  # a signal handler may send, too
+
+
+def _send_serially(connection, *arguments):
+    if connection.getblocking():
+        return _send(connection, *arguments)
+    with _send_lock:
+        return _send(connection, *arguments)
+
+
+socket.socket.send = _send_serially
 
 # Each stat or fstat makes four round trips to Wine's mount manager, which is two thirds of the
 # start-up time. The rest of this file lets imports do without them, and changes nothing else.
