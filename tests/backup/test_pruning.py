@@ -177,6 +177,7 @@ def test_list_shows_a_backup_without_its_parent_as_damaged(lab):
     assert {backup["status"] for backup in lab.listed()} == {"ok"}
 
 
+@pytest.mark.slow
 def test_merging_alters_neither_a_hard_linked_copy_nor_a_renamed_backup(lab, tmp_path):
     expected = chain(lab, 3)
     first, second, third = expected

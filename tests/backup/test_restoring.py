@@ -177,6 +177,7 @@ def overwrite(lab, disk, seed, file=None):
     (lab.directory / f"{file or disk}.img").write_bytes(lab.disks[disk])
 
 
+@pytest.mark.slow
 def test_a_complete_backup_is_preferred_to_a_newer_partial_one(lab):
     lab.back_up()
     complete = lab.disks.copy()

@@ -30,6 +30,7 @@ def allowed(file="config.toml"):
     return [str(rule) for rule in load_config(Path(file)).targets[TARGET].initiators]
 
 
+@pytest.mark.slow
 def test_the_default_config_is_reported_only_to_a_terminal(tmp_path):
     """PowerShell remoting turns each line on stderr into an error."""
     config_of(tmp_path)

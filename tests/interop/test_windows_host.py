@@ -72,6 +72,7 @@ async def test_served_disks_can_be_snapshotted_restored_and_cleaned_up(serve, tm
     assert (tmp_path / "raw.img").read_bytes()[7 * 512 : 8 * 512] == TEXT
 
 
+@pytest.mark.slow
 async def test_unmap_frees_the_space_of_a_raw_image_but_never_makes_a_vhdx_sparse(serve, tmp_path):
     """The raw image starts without the sparse attribute, like one that Explorer has copied."""
     raw, vhdx, mib = tmp_path / "raw.img", tmp_path / "data.vhdx", 2048

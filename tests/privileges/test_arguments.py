@@ -228,6 +228,7 @@ def test_root_declines_whatever_a_hostile_command_asks_beyond_its_arguments(sand
     assert sorted(os.listdir(PRIVATE)) == ["report.zip", "secret"]
 
 
+@pytest.mark.slow
 @in_sandbox
 def test_the_standard_library_works_in_a_directory_that_only_root_can_use(sandbox):
     def use_directory():

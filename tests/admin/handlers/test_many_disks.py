@@ -30,6 +30,7 @@ async def change_all(config, request):
     await asyncio.to_thread(ask, state_dir, request, disks=[*config.disks], snapshot="monday")
 
 
+@pytest.mark.slow
 async def test_work_for_each_disk_does_not_grow_with_the_number_of_disks(tmp_path, monkeypatch):
     calls = Counter()
 

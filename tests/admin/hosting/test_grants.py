@@ -293,6 +293,7 @@ def test_edit_keeps_the_acl_of_the_config(machine):
     assert not can(OTHER_USER, Access.READ_DATA, machine.config)
 
 
+@pytest.mark.slow
 def test_service_but_no_user_can_use_an_administrators_backup_and_restore(machine):
     destination = machine.home / "backups"
     machine.json("backup", machine.config, destination)

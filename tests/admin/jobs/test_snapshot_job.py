@@ -30,6 +30,7 @@ def test_job_runs_every_few_hours_around_its_time():
     assert hours == ["03:30", "09:30", "15:30", "21:30", "03:30"]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("groups", [1, 2])
 async def test_job_deletes_only_its_own_snapshots_that_nothing_depends_on(
     tmp_path, monkeypatch, groups

@@ -83,6 +83,7 @@ def alerts(live):
     return [one for one in live.app.alerts.find() if one.kind == "secret_unavailable"]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("name", "content", "denied"),
     [
@@ -194,6 +195,7 @@ async def test_notification_without_its_url_can_be_removed(file):
         assert not alerts(live)
 
 
+@pytest.mark.slow
 async def test_retention_keeps_the_last_backup_that_has_a_secret(file, tmp_path_factory):
     folder = tmp_path_factory.mktemp("backups")
 

@@ -406,6 +406,7 @@ def test_deletion_opens_each_file_of_a_deep_chain_only_a_few_times(tmp_path, mon
     assert opened.count(snapshot_path(disk.image, "0")) < 10
 
 
+@pytest.mark.slow
 def test_holes_in_the_child_take_no_space_in_the_parent(tmp_path):
     """Where its parent is empty, a child owns the whole block around a write."""
     image = tmp_path / "data.vhdx"

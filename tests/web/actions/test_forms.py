@@ -1,5 +1,7 @@
 """What the server tells forms: labels and defaults, errors by field, previews and confirmations."""
 
+import pytest
+
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.live import MIB
 from tests.support.servers.server import TARGET
@@ -55,6 +57,7 @@ async def test_errors_are_attributed_to_fields(tmp_path):
         assert "fields" not in error
 
 
+@pytest.mark.slow
 async def test_previews_show_old_and_new_values_with_labels(tmp_path):
     async with serving_web_api(tmp_path, disks=DISKS) as page:
         preview = await page.preview("change-disk", disk="data", reset=["max_iops"])

@@ -143,6 +143,7 @@ def test_web_ui_offers_only_the_choices_that_work_for_an_image_outside(lab, use)
     assert "Existing image" not in str(error.value)
 
 
+@pytest.mark.slow
 def test_unserved_copies_without_a_receipt_are_reported_and_unchanged(lab):
     lab.lose("a")
     empty = lab.config.read_bytes()
@@ -168,6 +169,7 @@ def truncate(image):
     os.truncate(image, MIB)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("harm", [replace_with_a_copy, roll_back, truncate])
 @pytest.mark.parametrize("use", ["backup", pytest.param("image", marks=pytest.mark.slow)])
 def test_doubtful_image_needs_a_decision_and_is_never_overwritten(lab, harm, use):
@@ -201,6 +203,7 @@ def test_named_backup_is_used_as_given(lab):
     assert (lab.data(), read_image(lab.images["a"])) == (lab.backed_up, lab.disks["a"])
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("copies", ["newest", "same-time"])
 def test_copies_from_different_times_need_a_decision(lab, copies):
     lab.change("a")

@@ -73,6 +73,7 @@ async def test_job_runs_on_each_of_several_days(tmp_path):
         assert (await jobs_of(file))[0]["days"] == []
 
 
+@pytest.mark.slow
 async def test_typo_in_the_config_fails_the_job_and_raises_an_alert(tmp_path):
     config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
     async with serving(config, tmp_path):
