@@ -18,9 +18,9 @@ vars(_winapi).pop("CopyFile2", None)
 sys.modules["_wmi"] = None
 
 # A non-blocking send fails with WSAEWOULDBLOCK while another thread's send is still returning.
-# asyncio takes that for a full buffer, so `call_soon_threadsafe` would not wake the event loop.
+# asyncio treats that as a full buffer, so `call_soon_threadsafe` would not wake the event loop.
 _send = socket.socket.send
-_send_lock = RLock()  # a signal handler may send, too
+_send_lock = RLock()  # a signal handler may also send
 
 
 def _send_serially(connection, *arguments):
