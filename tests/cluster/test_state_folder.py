@@ -198,7 +198,7 @@ async def test_partially_written_state_is_never_loaded(tmp_path):
             assert sense is not None
             assert (sense.key, sense.code) == FAILED
         assert await a.read_reservation() is None
-        assert not list((tmp_path / "state").glob("*.new"))
+        assert not list((tmp_path / "state").glob("reservations-*.new"))
         server.disarm()
         await a.reserve(KEY_A, kind)
         server.arm()

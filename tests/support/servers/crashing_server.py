@@ -5,6 +5,7 @@ import contextlib
 import os
 import resource
 import signal
+import threading
 from collections.abc import Callable, Iterator
 from io import FileIO
 from multiprocessing.connection import Connection
@@ -14,11 +15,11 @@ from typing import Any
 from pyiscsi_target.app import Application
 from pyiscsi_target.client import Portal
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks import reservations, state_router
 from pyiscsi_target.disks import served as served_disks
-from pyiscsi_target.disks import state_router
 from pyiscsi_target.scsi.logical_unit import LogicalUnit
 from pyiscsi_target.state import state_file
-from pyiscsi_target.state.store import StateStore
+from pyiscsi_target.state.store import Document, StateStore
 from pyiscsi_target.storage.file.durability import sync_file
 from tests.support.servers.forked import CONTEXT
 
@@ -61,12 +62,17 @@ def _put(owner: Any, name: str, call: Callable[..., object]) -> None:
     setattr(owner, name, call)
 
 
-class _Steps:
-    """Wraps the functions that save reservations."""
+class _Steps(threading.local):
+    """Wraps the functions that save reservations.
+
+    Other threads save other documents with the same functions, at any time. Those saves are not
+    steps, so each thread has its own attributes.
+    """
 
     def __init__(self, last: str, armed: Path) -> None:
         self._last = last
         self._armed = armed
+        self._is_other_document = False
         self._file = ""  # the one that is being written
 
     def reach(self, step: str) -> None:
@@ -74,21 +80,10 @@ class _Steps:
             _die()
 
     def is_last(self, step: str) -> bool:
-        return step == self._last and self._armed.exists()
-
-    def around(self, owner: Any, name: str, before: str, after: str) -> None:
-        call = getattr(owner, name)
-
-        def run(*args: Any) -> Any:
-            self.reach(before)
-            result = call(*args)
-            self.reach(after)
-            return result
-
-        _put(owner, name, run)
+        return step == self._last and not self._is_other_document and self._armed.exists()
 
     def install(self) -> None:
-        self.around(StateStore, "save", "save called", "saved")
+        self._wrap_save()
         self._wrap_write_copy()
         self._wrap_write()
         self._wrap_sync()
@@ -99,6 +94,20 @@ class _Steps:
             self.reach("committed")
 
         _put(LogicalUnit, "_commit", run)
+
+    def _wrap_save(self) -> None:
+        save = StateStore.save
+
+        def run(store: StateStore, name: str, document: Document) -> None:
+            self._is_other_document = not reservations.is_per_disk(name)
+            try:
+                self.reach("save called")
+                save(store, name, document)
+                self.reach("saved")
+            finally:
+                self._is_other_document = False
+
+        _put(StateStore, "save", run)
 
     def _wrap_write_copy(self) -> None:
         write_copy = state_file.write_copy
