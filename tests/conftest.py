@@ -57,8 +57,12 @@ def pytest_asyncio_loop_factories():
     return {"server": PollingEventLoop}
 
 
-def pytest_collection_finish():
-    """Exclude the collected tests from `gc.collect`, which the checks for leaks call."""
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_earlier_objects():
+    """Exclude the collected tests, and the reports and caches of earlier ones, from `gc.collect`.
+
+    The checks for leaks call it after every server, and would take longer with every test.
+    """
     gc.collect()
     gc.freeze()
 
