@@ -14,7 +14,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "5eb09ece"
+PREVIOUS = "eb8296e2"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -73,12 +73,16 @@ COMMANDS = {
         "backup config.toml copies",
         "backups restore config.toml copies vhdx --as-copy --name copy",
     ],
-    PREVIOUS: [
+    "5eb09ece": [
         "disk change config.toml raw --set max_iops=5000",
         "disk change-snapshot three vhdx --description other --config config.toml",
         "settings list config.toml --disk raw",
         "settings change config.toml --set memory_limit=512MiB",
         f"target change config.toml {TARGET} --set queue_depth=64",
+    ],
+    PREVIOUS: [
+        "disk change config.toml raw --set io_route=threads",
+        "settings list config.toml --disk raw --json",
     ],
 }
 # One process runs them all, because starting each release's program takes seconds.
