@@ -69,7 +69,15 @@ def log_event(
     if logger.isEnabledFor(level):
         if (attribution := _attribution.get()) and "peer" not in fields:
             fields = {**fields, **attribution}
+        if getattr(fields.get("peer"), "is_validator", False):
+            fields["validator"] = True
         logger.log(level, event, exc_info=exc, extra={"event_fields": fields})
+
+
+def is_not_validation(record: logging.LogRecord) -> bool:
+    """A filter that omits the events that the validator provokes, except errors."""
+    fields = getattr(record, "event_fields", {})
+    return not fields.get("validator") or record.levelno >= logging.ERROR
 
 
 def configure(
@@ -78,11 +86,14 @@ def configure(
     stream: TextIO | None = None,
     *,
     without: Collection[str] = (),
+    without_validations: bool = False,
 ) -> None:
     """Send this process's log to `stream` (default: stderr), omitting the events in `without`."""
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(_FORMATTERS[log_format]())
     handler.addFilter(lambda record: record.msg not in without)
+    if without_validations:
+        handler.addFilter(is_not_validation)
     handler.addFilter(RateLimitFilter())
     root = logging.getLogger()
     for old in root.handlers[:]:

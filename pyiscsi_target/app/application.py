@@ -12,7 +12,9 @@ from ..admin.control import ControlError, Json
 from ..admin.control.dispatcher import Dispatcher, Handler
 from ..admin.control.requests import (
     ConnectionsRequest,
+    DismissAlertRequest,
     InitiatorChangeRequest,
+    InitiatorRequest,
     ReloadRequest,
     Request,
 )
@@ -22,7 +24,7 @@ from ..admin.handlers.connect_commands import answer_connect
 from ..admin.handlers.disks import operator_requests, report_of
 from ..admin.handlers.faults import ActiveFaults
 from ..admin.handlers.reload import answer_reload
-from ..admin.handlers.validator_access import allow_validator
+from ..admin.handlers.validator_access import allow_validator, announce_validation
 from ..admin.hosting.web_process import web_listeners
 from ..admin.jobs.operations import LongOperations
 from ..admin.jobs.scheduler import Scheduler
@@ -40,7 +42,6 @@ from ..admin.monitoring.recorder import History
 from ..admin.monitoring.redundancy import Redundancy
 from ..admin.monitoring.server_status import ServerStatus
 from ..admin.monitoring.traces import Traces
-from ..admin.monitoring.validations import Validations
 from ..backup.offline_lock import preempting_offline_backup
 from ..config.iscsi_names import normalise
 from ..config.load import ConfigError, check_restart
@@ -113,8 +114,7 @@ class Application:
             self._background,
             base_dir,
         )
-        self._validations = Validations(self._peers_of)
-        self._events = RecentEvents(self._validations)
+        self._events = RecentEvents()
         self.alerts = Problems(self.running, self._disks, file)
         notifier = self.alerts.notifier
         self._redundancy = Redundancy(self.running, self._ownership.is_active)
@@ -150,14 +150,14 @@ class Application:
             "check_destination": lambda request: self._schedule.check_destination(request.folder),
             "connect": partial(answer_connect, self.running),
             "corrupt": self._corrupt,
-            "dismiss_alert": self._history.answer_dismiss,
+            "dismiss_alert": self._dismiss_alert,
             "dismiss_denied_login": self._dismiss_denied_login,
             "drop": self._drop,
             "move": self._ownership.answer_move,
             "stop": self._answer_stop,
             "events": self._events.answer,
             "record_event": self._events.answer_record,
-            "validation": self._validations.answer,
+            "validation": partial(announce_validation, self.running),
             "metrics": lambda request: answer_metrics(self._metric_sources, request),
             "history": lambda request: self.status.answer_history(request),
             "live": lambda request: self.status.answer_live(request),
@@ -165,7 +165,7 @@ class Application:
             "test_message": self.alerts.notifier.answer_test,
             "test_notification": self.alerts.notifier.answer_test_notification,
             "trace": lambda request: self._traces.answer(request),
-            "writes_checked": lambda request: self._lost_writes.answer_checked(request),
+            "writes_checked": self._dismiss_lost_writes,
         }
         if self._file is not None:
             handlers["reload"] = partial(self._reload, self._file)
@@ -175,14 +175,6 @@ class Application:
         for name in handlers.keys() & {"backup_ended", "reload", "restore_identity"}:
             handlers[name] = self._destinations.after(handlers[name])
         return handlers
-
-    def _peers_of(self, initiator_port: str) -> list[str]:
-        return [
-            str(connection.peer)
-            for session in self.connections.sessions.by_tsih.values()
-            if session.login_result.initiator_port_name == initiator_port
-            for connection in session.connections.values()
-        ]
 
     async def _running_config(self, request: Request) -> Json:
         """Return the text of the config that is being served, which the file may no longer have."""
@@ -350,9 +342,29 @@ class Application:
         """Return the registrations and reservation of each disk, as plain values."""
         return [report_of(unit) for unit in self._units.values()]
 
+    async def _dismiss_alert(self, request: DismissAlertRequest) -> Json:
+        """Dismiss the two writers of a `disk`, the lost paths of an `initiator`, or the crashes."""
+        if request.disk is not None:
+            if request.disk in self._units:
+                self._units[request.disk].writing_hosts.dismiss()
+            self.alerts.notifier.dismissed.add(("two_writers", request.disk))
+        elif request.initiator is not None:
+            self._redundancy.dismiss(request.initiator)
+            self.alerts.notifier.dismissed.add(("redundancy_lost", request.initiator))
+        else:
+            await self._history.dismiss_crashes()
+        return {}
+
+    async def _dismiss_lost_writes(self, request: InitiatorRequest) -> Json:
+        """Clear the alert of an `initiator`, and return whether one was `reported`."""
+        self.alerts.notifier.dismissed.add(("writes_lost", request.initiator))
+        return {"reported": self._lost_writes.dismiss(request.initiator)}
+
     async def _dismiss_denied_login(self, request: InitiatorChangeRequest) -> Json:
         """Clear the denied logins of an `initiator`, and with them its alert."""
         dismissed = self.running.denied_logins.dismiss(request.initiator, dry_run=request.dry_run)
+        if not request.dry_run:
+            self.alerts.notifier.dismissed.add(("initiator_refused", request.initiator))
         return {"dismissed": dismissed}
 
     async def _drop(self, request: ConnectionsRequest) -> Json:

@@ -2,8 +2,9 @@
 
 import contextlib
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import click
@@ -21,6 +22,7 @@ from .results import result_as_json
 WATCH_INTERVAL_S = 2.0
 SLOW_S = 0.05  # even hard disks reach this average latency only when overloaded
 _EVENTS = 5
+_VALIDATOR = "(validator)"  # in place of the names that it borrows from real nodes
 
 
 @click.command()
@@ -28,8 +30,9 @@ _EVENTS = 5
 @click.option("--watch", is_flag=True, help="Refresh every 2 seconds until Ctrl-C.")
 @click.option(
     "--dismiss",
-    metavar="crash|INITIATOR",
-    help="Dismiss the warning about a crash, or about an initiator's lost paths.",
+    metavar="ALERT",
+    help="Dismiss an alert. ALERT is `crash`, an initiator with lost paths or denied logins, or the"
+    " kind and subject of an alert, such as writes_lost:node1 or two_writers:data.",
 )
 @click.option("--dry-run", is_flag=True, help="With --dismiss, change nothing.")
 @json_option
@@ -135,13 +138,14 @@ def _print_disks(disks: list[Json], names: Mapping[str, str], console: Console) 
     rows = []
     for disk in disks:
         registrations = disk["reservations"]["registrations"]
+        name_of = partial(_name_of_port, disk, names)
         owners = [one for one in registrations if one["holder"]]
         others = [one for one in registrations if not one["holder"]]
         reserved_by = disk["reservations"]["reserved_by"]
         is_ready = disk.get("ready", not disk["problem"])
         size = "no disc" if disk.get("has_disc") is False else format_size(disk["size_bytes"])
         not_ready = "RESTORING" if disk.get("restoring") else "NOT READY"
-        owner = names[_initiator(reserved_by)] if reserved_by else _nodes(owners, names)
+        owner = name_of(reserved_by) if reserved_by else _nodes(owners, name_of)
         rows.append(
             (
                 disk["name"],
@@ -150,7 +154,7 @@ def _print_disks(disks: list[Json], names: Mapping[str, str], console: Console) 
                 _size(disk["available_bytes"]),
                 _disk_latency(disk.get("latency_s")),
                 owner or "-",
-                _nodes(others, names) or "-",
+                _nodes(others, name_of) or "-",
             )
         )
     titles = ("Disk", "Size", "Used", "Free", "Latency", "Owner", "Registered")
@@ -161,11 +165,17 @@ def _print_disks(disks: list[Json], names: Mapping[str, str], console: Console) 
             console.print(plain(text), soft_wrap=True)
 
 
-def _nodes(registrations: Iterable[Json], names: Mapping[str, str]) -> str:
+def _name_of_port(disk: Json, names: Mapping[str, str], port: str) -> str:
+    if port in disk.get("validator_ports", ()):
+        return _VALIDATOR
+    return names[_initiator(port)]
+
+
+def _nodes(registrations: Iterable[Json], name_of: Callable[[str], str]) -> str:
     """List the registered nodes, each once even if it has several paths."""
     connected: dict[str, bool] = {}
     for one in registrations:
-        node = names[one["initiator"]]
+        node = name_of(one["initiator_port"])
         connected[node] = connected.get(node, False) or one["connected"]
     return ", ".join(node if here else f"{node} (offline)" for node, here in connected.items())
 
@@ -181,7 +191,7 @@ def _print_sessions(sessions: list[Json], names: Mapping[str, str], console: Con
     users = [session.get("parameters", {}).get("chap_user") for session in sessions]
     rows = [
         (
-            names[session["initiator"]],
+            _node_of(session, names),
             ", ".join(
                 one["address"].rpartition(":")[0] for one in session.get("connections", [session])
             ),
@@ -197,6 +207,13 @@ def _print_sessions(sessions: list[Json], names: Mapping[str, str], console: Con
     titles = ["Node", "Address", "Since", "In flight", "IOPS", "Throughput", "Latency"]
     titles += ["User"] if any(users) else []
     print_table(titles, rows, console, borders=False)
+
+
+def _node_of(session: Json, names: Mapping[str, str]) -> str:
+    if session.get("validator"):
+        return _VALIDATOR
+    name = names[session["initiator"]]
+    return name if session.get("responding", True) else f"{name} (no response)"
 
 
 def _age(started: str) -> str:
@@ -261,14 +278,19 @@ def _short_names(report: Json) -> dict[str, str]:
 
 
 def _failover(failover: Json, names: Mapping[str, str]) -> str:
-    gap_s = failover["gap_s"]
-    gap = f"{gap_s:.1f} s without writes" if gap_s is not None else "no writes yet"
-    old, new = names[failover["from"]], failover["to"]
+    disk, old, new = failover["disk"], names[failover["from"]], failover["to"]
     if new is None:
-        time = local_time(failover["steps"][0]["time"])
-        return f"{failover['disk']}: {old} lost the disk or disconnected; no writes since {time}"
-    time = local_time(failover["steps"][-1]["time"])
-    return f"{failover['disk']}: failover at {time} from {old} to {names[new]}, {gap}"
+        time = local_time(failover.get("began") or failover["steps"][0]["time"])
+        return f"{disk}: {old} lost the disk or disconnected at {time}; no new owner yet"
+    takeover = [step for step in failover["steps"] if step["step"] != "first_write"][-1]
+    text = f"{disk}: failover at {local_time(takeover['time'])} from {old} to {names[new]}"
+    if failover.get("duration_s") is not None:
+        text += f" in {failover['duration_s']:.1f} s"
+    if not failover.get("was_busy", True):
+        return text
+    if failover["gap_s"] is None:
+        return f"{text}, no writes yet"
+    return f"{text}, {failover['gap_s']:.1f} s without writes"
 
 
 def _event(event: Json, names: Mapping[str, str]) -> str:

@@ -120,6 +120,8 @@ def format_record(record: Json, short_names: Mapping[str, str]) -> str:
     if (notice := _NOTICES.get(record["kind"])) is not None:
         return f"{record['time']} {notice.format_map(record)}"
     initiator = short_names.get(record["initiator"]) or record["initiator"] or "-"
+    if record.get("validator"):
+        initiator = f"validator({initiator})"
     words = [record["time"], initiator, record["address"], _disk_of(record), record["request"]]
     details = {**record["details"], "tag": record["tag"], "cdb": record["cdb"]}
     if record["kind"] == "login":

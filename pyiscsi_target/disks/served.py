@@ -238,7 +238,7 @@ class ServedDisks:
         """Record that the initiators of a disk may have lost what was in its write cache."""
         unit = disk.unit
         if unit.mode.write_cache_enabled and not unit.read_only:
-            self.lost_writers.update(nexus.initiator_name for nexus in unit.attentions.nexuses)
+            self.lost_writers.update(unit.hosts)
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run background work on disks, such as closing removed ones. `close` waits for it."""

@@ -170,7 +170,7 @@ class FastPath:
         statistics.write_commands += 1
         statistics.write_bytes += length
         if nexus.initiator_name is not lu.writing_hosts.last:
-            lu.notice_writer(nexus.initiator_name)
+            lu.notice_writer(nexus)
         lu.failover_watch.last_write_s = time()
         return outcome
 

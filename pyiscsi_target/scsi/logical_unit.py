@@ -9,7 +9,6 @@ import asyncio
 import logging
 from contextlib import nullcontext
 from time import time
-from typing import Any
 
 from ..log import log_event
 from ..storage.base import BackingStore, StorageError, StorageFault
@@ -87,7 +86,7 @@ class LogicalUnit:
         self.last_failure: tuple[str, bool, float] | None = None  # reason, permanent, Unix time
         self.last_out_of_space: tuple[str, float] | None = None  # reason, Unix time
         self.writing_hosts = WritingHosts()
-        self.failover_watch = FailoverWatch()
+        self.failover_watch = FailoverWatch(name)
         self.tasks = TaskSet()
         self.slow_path = self.tasks.slow_path
         self.faults = Faults(self.tasks)
@@ -202,16 +201,15 @@ class LogicalUnit:
                 self.attentions.establish_for_others(Asc.THIN_PROVISIONING_SOFT_THRESHOLD_REACHED)
         self.space_is_low = low
 
-    def notice_writer(self, host: str) -> None:
+    def notice_writer(self, nexus: Nexus) -> None:
         """Record a write by a different host than the previous one.
 
-        Logs a failover if this completes one, and a warning if both write without a reservation.
+        Logs a failover if this ends one, and a warning if both write without a reservation.
         """
-        if (failover := self.failover_watch.wrote(host, time())) is not None:
-            hosts: dict[str, Any] = {"from": failover.old, "to": failover.new}
-            log_event(
-                logger, logging.INFO, "failover", disk=self.name, **hosts, gap_s=failover.gap_s
-            )
+        if nexus.is_validator:
+            return
+        host = nexus.initiator_name
+        self.failover_watch.wrote(host, time())
         reserved = self._reserved_by is not None or self._reservations.reservation is not None
         agreed = reserved or self.settings.multi_writer
         for other in self.writing_hosts.wrote(host, agreed=agreed):
@@ -220,15 +218,14 @@ class LogicalUnit:
                 logging.WARNING,
                 "two_writers",
                 disk=self.name,
-                initiators=f"{other}, {host}",
+                initiators=f"{host}, {other}",
                 hint=_TWO_WRITERS,
             )
 
-    def failovers(self) -> list[Failover]:
-        """Return the recent failovers, newest last. The newest one may be incomplete."""
-        connected = {nexus.initiator_name for nexus in self.attentions.nexuses}
-        current = self.failover_watch.current(self._reservations, connected)
-        return [*self.failover_watch.past, *([current] if current else [])]
+    def current_failover(self) -> Failover | None:
+        """Return the failover in progress, if there is one."""
+        live = (nexus.initiator_name for nexus in self.attentions.nexuses if nexus.is_live_host)
+        return self.failover_watch.current(self._reservations, live)
 
     def storage_failure(self, error: StorageError, *, writing: bool) -> ScsiError:
         """Count and log a failed read or write of the store, and return its sense data."""
@@ -273,19 +270,32 @@ class LogicalUnit:
 
     # Nexuses and their tasks
 
+    @property
+    def hosts(self) -> set[str]:
+        """The names of the connected initiators, except the validator."""
+        return {one.initiator_name for one in self.attentions.nexuses if not one.is_validator}
+
+    @property
+    def is_off(self) -> bool:
+        """Whether no host is connected. The sessions of a host without power linger for a while."""
+        return not any(nexus.is_live_host for nexus in self.attentions.nexuses)
+
     def attach(self, nexus: Nexus, attention: Asc) -> None:
         """Let a nexus use the logical unit; `attention` is its first unit attention."""
+        if self.is_off:
+            self.failover_watch.reset()
         self.attentions.attach(nexus)
         self.attentions.establish(nexus, attention)
-        self.failover_watch.connected(nexus.initiator_name)
+        if not nexus.is_validator:
+            self.failover_watch.connected(nexus.initiator_name, self._reservations)
 
     def detach(self, nexus: Nexus) -> None:
         """Remove a lost nexus (SAM-6 clause 6.3.4). The caller has aborted its tasks."""
         self.attentions.detach(nexus)
         host = nexus.initiator_name
-        if all(other.initiator_name != host for other in self.attentions.nexuses):
+        if not nexus.is_validator and host not in self.hosts:
             self.writing_hosts.left(host)
-            self.failover_watch.disconnected(host, time())
+            self.failover_watch.disconnected(host, time(), _silent_s([nexus]))
         self.prevented_by.discard(nexus)
         if self.reserved_by is nexus:
             self.reserved_by = None
@@ -323,6 +333,8 @@ class LogicalUnit:
     def reserved_by(self, nexus: Nexus | None) -> None:
         self._reserved_by = nexus
         self._update_unrestricted()
+        if nexus is not None and not nexus.is_validator:
+            self.writing_hosts.reserved()
 
     @property
     def reservations(self) -> State:
@@ -372,8 +384,7 @@ class LogicalUnit:
                     logger, logging.ERROR, "reservations_not_saved", disk=self.name, reason=error
                 )
                 raise ScsiError(SenseKey.HARDWARE_ERROR, Asc.INTERNAL_TARGET_FAILURE) from error
-            isid = task.nexus.initiator_port_name.rpartition(",i,0x")[2]
-            self._log_change(before, request.name, task.nexus.initiator_name, isid)
+            self._log_change(before, request.name, task.nexus)
             ending = self._abort_preempted(result.aborts, task) + self._fenced_tasks()
             self.tasks.mark_stale(ending)
         await self.tasks.stopped([it for it in ending if not it.is_stale_read], by=task)
@@ -389,7 +400,7 @@ class LogicalUnit:
             before = self._reservations
             result = purge(before, initiator)
             await self._commit(result)
-            self._log_change(before, "purge", "operator")
+            self._log_change(before, "purge")
             self._abort_preempted(result.aborts)
             self.tasks.mark_stale(self._fenced_tasks())
         return len(result.aborts)
@@ -414,13 +425,17 @@ class LogicalUnit:
             if (asc := result.attentions.get(nexus.key)) is not None:
                 self.attentions.establish(nexus, asc)
 
-    def _log_change(self, before: State, action: str, by: str, isid: str | None = None) -> None:
-        """Record and log a change of the registrations or the reservation, ignoring repeats."""
+    def _log_change(self, before: State, action: str, nexus: Nexus | None = None) -> None:
+        """Record and log a change by a nexus or else the operator, ignoring repeats."""
         now = self._reservations
         if (now.registrations, now.reservation) == (before.registrations, before.reservation):
             return
         self.statistics.reservation_changes += 1
-        self.failover_watch.reservations_changed(before, now, by, time())
+        by, isid, is_validator = "operator", None, False
+        if nexus is not None:
+            by = nexus.initiator_name
+            isid = nexus.initiator_port_name.rpartition(",i,0x")[2]
+            is_validator = nexus.is_validator
         gone = {device_name(port) for port, _ in before.registrations.keys() - now.registrations}
         lost = sorted(gone - {by})
         log_event(
@@ -433,7 +448,25 @@ class LogicalUnit:
             removed=", ".join(lost) or None,
             holder=now.holder_name,
             isid=isid,
+            validator=is_validator or None,
         )
+        if is_validator:
+            self.failover_watch.reset()
+        else:
+            self._notice_change(before, by, lost)
+
+    def _notice_change(self, before: State, by: str, preempted: list[str]) -> None:
+        """Update what is reported about the hosts after a reservation change."""
+        watch = self.failover_watch
+        nexuses = [nexus for nexus in self.attentions.nexuses if not nexus.is_validator]
+        silent_s = _silent_s([nexus for nexus in nexuses if nexus.initiator_name == watch.user])
+        watch.reservations_changed(before, self._reservations, by, time(), silent_s)
+        self.writing_hosts.last = None  # the next write tells who uses the disk now
+        if self._reservations.reservation is not None:
+            self.writing_hosts.reserved()
+        for nexus in nexuses:
+            if nexus.initiator_name in preempted and nexus.transport is not None:
+                nexus.transport.probe()  # a host is usually preempted because it has failed
 
     def _abort_preempted(
         self, preempted: frozenset[NexusKey], by: Task | None = None
@@ -465,6 +498,12 @@ class MappedNexus(Nexus):
     __slots__ = ()
 
     luns: dict[int, LogicalUnit]
+
+
+def _silent_s(nexuses: list[Nexus]) -> float:
+    """Return how long a host has sent nothing on any of its nexuses."""
+    transports = [nexus.transport for nexus in nexuses if nexus.transport is not None]
+    return min((transport.silent_s for transport in transports), default=0.0)
 
 
 def units_of(nexus: Nexus) -> list[LogicalUnit]:

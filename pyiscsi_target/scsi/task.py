@@ -70,6 +70,22 @@ class Throttle(Protocol):
     async def acquire(self, task: "Task", length: int) -> bool: ...
 
 
+class Transport(Protocol):
+    """What the session of a nexus knows about its initiator. It affects only what is reported."""
+
+    @property
+    def silent_s(self) -> float:
+        """How long the initiator has sent nothing."""
+        ...
+
+    @property
+    def is_responding(self) -> bool: ...
+
+    def probe(self) -> None:
+        """Ping the initiator, so that `is_responding` is up to date in a few seconds."""
+        ...
+
+
 class CommandInfo(Protocol):
     """What scheduling needs to know about a command. `commands.row.CommandRow` documents it."""
 
@@ -106,12 +122,14 @@ class Nexus:
         "in_doubt",
         "initiator_name",
         "initiator_port_name",
+        "is_validator",
         "key",
         "limit",
         "lost_luns",
         "luns",
         "relative_target_port",
         "target_port_name",
+        "transport",
         "waited_s",
     )
 
@@ -135,6 +153,17 @@ class Nexus:
         self.in_doubt: Callable[[Task], bool] | None = None
         self.waited_s = 0.0  # as in `Statistics`
         self.copies: dict[bytes, CopyResult] = {}  # by list identifier
+        self.transport: Transport | None = None
+        self.is_validator = (
+            False  # it only borrows its name, so reports must not count it as a host
+        )
+
+    @property
+    def is_live_host(self) -> bool:
+        """Whether this is a real host that has not stopped responding."""
+        if self.is_validator:
+            return False
+        return self.transport is None or self.transport.is_responding
 
 
 def fresh_buffer(length_bytes: int) -> memoryview:

@@ -104,10 +104,10 @@ class Connection:
         self.closing = False
         self.closed = False
         self._ending: asyncio.Task[None] | None = None
-        self._opened_at_s = self._received_at_s = self._slice_began_s = self._loop.time()
-        self._liveness = PathLiveness(self._opened_at_s)
+        self.opened_at_s = self.received_at_s = self._slice_began_s = self._loop.time()
+        self._liveness = PathLiveness(self.opened_at_s)
         self._pinged_at_s: float | None = None
-        self._stalls = StallWatch(self._opened_at_s)
+        self._stalls = StallWatch(self.opened_at_s)
         running_reactor().add_reader(accepted.fileno(), self._queue_read)
 
     # The socket
@@ -134,8 +134,8 @@ class Connection:
             self.close(CloseReason.CLOSED_BY_INITIATOR)
             return
         now_s = self._slice_began_s = self._loop.time()
-        was_silent = now_s - self._received_at_s > DOUBT_S
-        self._received_at_s = now_s
+        was_silent = now_s - self.received_at_s > DOUBT_S
+        self.received_at_s = now_s
         if was_silent:
             self._check_liveness(now_s)
         self._process(length)
@@ -301,12 +301,12 @@ class Connection:
     def _resume_reading(self) -> None:
         """Read again. The pause does not count as silence of the initiator."""
         self._reading = True
-        self._received_at_s = self._loop.time()
+        self.received_at_s = self._loop.time()
         if self._pinged_at_s is not None:
-            self._pinged_at_s = self._received_at_s
+            self._pinged_at_s = self.received_at_s
         on_readable = self._queue_read if self._session is None else self._receive
         running_reactor().add_reader(self._socket.fileno(), on_readable)
-        self._check_liveness(self._received_at_s)
+        self._check_liveness(self.received_at_s)
 
     def _dispatch(self, event: Event) -> None:
         if event.__class__ is Command:
@@ -338,9 +338,9 @@ class Connection:
             self.close(CloseReason.DONE)
 
     def _on_writable(self) -> None:
-        self._received_at_s = self._stalls.sent_at_s = self._slice_began_s = self._loop.time()
-        self._liveness.responses_were_read(self._received_at_s)
-        self._check_liveness(self._received_at_s)
+        self.received_at_s = self._stalls.sent_at_s = self._slice_began_s = self._loop.time()
+        self._liveness.responses_were_read(self.received_at_s)
+        self._check_liveness(self.received_at_s)
         self.resume()
         if not (self.closed or self._engine.outgoing):
             self._writing = False
@@ -567,7 +567,12 @@ class Connection:
     def silent_s(self) -> float:
         """How long the initiator has sent nothing, or 0 while the server is not reading."""
         is_known = self._reading or self._writing
-        return self._loop.time() - self._received_at_s if is_known else 0.0
+        return self._loop.time() - self.received_at_s if is_known else 0.0
+
+    @property
+    def is_responding(self) -> bool:
+        now_s = self._loop.time()
+        return not self.silent_s or self._liveness.is_responding(now_s, self.received_at_s)
 
     def bytes_moved(self) -> Mapping[str, int]:
         return bytes_moved(self._socket)
@@ -579,14 +584,14 @@ class Connection:
 
     def check(self, now_s: float, server: ServerConfig, stall_timeout_s: float) -> None:
         """Free unused memory, ping the initiator and apply the timeouts. Called every second."""
-        silent_s = now_s - self._received_at_s
+        silent_s = now_s - self.received_at_s
         if self._memory.share.room > OWN_LENGTH and silent_s > IDLE_S:
             self._memory.release_unused(self._waiting_length())
         self._check_liveness(now_s)
         if self.closed or not (self._reading or self._writing or self.closing):
             return  # silence means nothing while the server is not reading
         if self._session is None and self._nexus is None:
-            if now_s - self._opened_at_s > server.login_timeout_s:
+            if now_s - self.opened_at_s > server.login_timeout_s:
                 log_event(_log, logging.WARNING, "login_timeout", peer=self.peer)
                 self.close(CloseReason.LOGIN_TIMEOUT)
         elif self.closing:
@@ -596,12 +601,11 @@ class Connection:
             self.close(CloseReason.PING_TIMEOUT)
         elif (reason := self._stalled(now_s, stall_timeout_s)) is not None:
             self.close(reason)
-        elif silent_s > server.ping_interval_s:
-            self._ping(now_s)
-
-    def fell_silent_before(self, other: "Connection") -> bool:
-        """Return whether nothing has arrived since the other connection was opened."""
-        return self._received_at_s < other._opened_at_s
+        elif silent_s > server.ping_interval_s and self._nexus is None:
+            self.close(CloseReason.IDLE_DISCOVERY)  # initiators ignore pings in such sessions
+        elif silent_s > server.ping_interval_s and self._pinged_at_s is None:
+            self._pinged_at_s = now_s
+            self.probe()
 
     def _stalled(self, now_s: float, timeout_s: float) -> CloseReason | None:
         """Return what the initiator has stalled on for longer than `timeout_s`, if anything."""
@@ -610,13 +614,12 @@ class Connection:
             owed.pop(RESERVED_TAG, None)  # the missing command may be in its socket
         return self._stalls.overdue(now_s, timeout_s, unread=self._writing, owed=owed)
 
-    def _ping(self, now_s: float) -> None:
-        if self._nexus is None:
-            self.close(CloseReason.IDLE_DISCOVERY)  # initiators ignore pings in such sessions
-        elif self._pinged_at_s is None:
-            self._pinged_at_s = now_s
+    def probe(self) -> None:
+        """Ping the initiator, unless it already owes a reply. This starts no timeout."""
+        if not (self.closed or self.closing):
+            self._liveness.asked(self._loop.time(), self.received_at_s)
             self._engine.ping()
-            self._flush()
+            self.schedule_slice()
 
     def _check_liveness(self, now_s: float) -> None:
         """Ping the initiator, and put the nexus in doubt if it may have abandoned this path."""
@@ -625,11 +628,12 @@ class Connection:
         if commands is None or self.closed or self.closing:
             return
         waits = self._engine.session.is_waiting(self._engine.cid)
-        if self._reading and liveness.needs_ping(now_s, self._received_at_s, waits=waits):
+        if self._reading and liveness.needs_ping(now_s, self.received_at_s, waits=waits):
             liveness.pinged(now_s)
+            liveness.asked(now_s, self.received_at_s)
             self._engine.ping(again=True)
             self._flush()
-        is_doubtful = liveness.is_doubtful(now_s, self._received_at_s, waits=waits)
+        is_doubtful = liveness.is_doubtful(now_s, self.received_at_s, waits=waits)
         if is_doubtful != commands.in_doubt and not self.closed:
             commands.set_in_doubt(is_doubtful)
 

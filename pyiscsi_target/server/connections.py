@@ -43,6 +43,7 @@ from .running_config import RunningConfig
 from .sessions import Session, SessionRegistry
 from .stale_registrations import warn_of_stale_registrations
 from .tracing.monitor import Monitor
+from .transport.liveness import NO_RESPONSE_S
 
 CHECK_INTERVAL_S = 1.0
 FEW_CONNECTIONS = 256  # the server warns if it can have fewer
@@ -139,7 +140,7 @@ class Connections:
         self._held_logins = DeferredLogins()
         self._cut_cables: dict[str, CutCable] = {}  # by initiator
         self.logins: Counter[str] = Counter()  # by result
-        # Called with the reason when a normal session has ended without a logout
+        # Called with the reason when a host's normal session has ended without a logout
         self.on_lost: Callable[[Session, Connection, CloseReason | str], None] = lambda *_: None
 
     def _update_limits(self) -> None:
@@ -211,14 +212,17 @@ class Connections:
             raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, CloseReason.INJECTED_FREEZE)
         session = self.sessions.open(login_result, connection, connection.peer.address)
         self.logins["accepted"] += 1
-        if session.nexus is not None:  # discovery is open to everybody
-            self.limits.keep(connection)
+        if session.nexus is None:  # discovery is open to everybody
+            return session
+        self.limits.keep(connection)
+        self._running.validations.session_opened(session.nexus)
+        if not session.nexus.is_validator:
             self._running.denied_logins.forget(
                 login_result.initiator_name,
                 connection.peer.address,
                 login_result.options.name or "",
             )
-            warn_of_stale_registrations(session.nexus)
+            warn_of_stale_registrations(session.nexus, self._running.validations)
         return session
 
     def login_held(self, event: LoginHeld, connection: Connection) -> None:
@@ -253,15 +257,20 @@ class Connections:
             reason=event.error,
             hint=ALLOW_HINT if status == LoginStatus.AUTHORIZATION_FAILURE else None,
         )
-        self._running.denied_logins.add(
-            event.initiator_name, peer.address, event.target_name, str(event.error), status
-        )
+        if not peer.is_validator:
+            self._running.denied_logins.add(
+                event.initiator_name, peer.address, event.target_name, str(event.error), status
+            )
 
     def session_closed(self, tsih: int, reason: CloseReason | str, *, nexus_lost: bool) -> None:
         session = self.sessions.by_tsih[tsih]
         self.sessions.close(session, nexus_lost=nexus_lost)
-        if session.nexus is not None:
-            warn_of_stale_registrations(session.nexus)  # the initiator may already have reconnected
+        if session.nexus is None:
+            return
+        self._running.validations.session_closed(session.nexus)
+        if not session.nexus.is_validator:
+            # The initiator may already have reconnected.
+            warn_of_stale_registrations(session.nexus, self._running.validations)
             is_frozen = session.login_result.initiator_name in self._cut_cables
             if not (session.connection.closing or is_frozen):
                 self.on_lost(session, session.connection, reason)
@@ -344,7 +353,16 @@ class Connections:
         now_s = asyncio.get_running_loop().time()
         for connection in list(self.open):
             connection.check(now_s, server, stall_timeout_s)
+        self._probe_other_sessions()
         self._update_limits()
+
+    def _probe_other_sessions(self) -> None:
+        """Ping the quiet sessions of each host that has stopped responding on another."""
+        sessions = [one for one in self.sessions.by_tsih.values() if one.nexus is not None]
+        suspects = {one.login_result.initiator_name for one in sessions if not one.is_responding}
+        for session in sessions:
+            if session.login_result.initiator_name in suspects and session.silent_s > NO_RESPONSE_S:
+                session.probe()
 
     async def _free_memory(self) -> None:
         self._receive_buffers.shrink()

@@ -42,6 +42,7 @@ class PeerPolicy:
 
     def discovery_options(self, initiator_name: str) -> LoginOptions:
         """Return the options for discovery, which is open to every initiator."""
+        self._running.validations.mark(self._peer)
         _require_normalized(initiator_name)
         return LoginOptions(
             name=None,
@@ -64,6 +65,7 @@ class PeerPolicy:
 
     def target_options(self, initiator_name: str, target_name: str) -> LoginOptions:
         """Return the options of a target that allows the initiator. Raises LoginError."""
+        self._running.validations.mark(self._peer)
         _require_normalized(initiator_name)
         targets = self._running.targets
         target = targets.get(target_name)
@@ -114,7 +116,9 @@ class PeerPolicy:
             reason=_NOT_ALLOWED,
             hint=ALLOW_HINT,
         )
-        self._running.denied_logins.add(initiator_name, self._peer.address, NO_TARGET, _NOT_ALLOWED)
+        if not self._peer.is_validator:
+            address = self._peer.address
+            self._running.denied_logins.add(initiator_name, address, NO_TARGET, _NOT_ALLOWED)
 
     def _report_found(self, initiator_name: str, targets: int, addresses: Sequence[str]) -> None:
         """Log a discovery. If no login follows, these addresses may be unreachable for it."""

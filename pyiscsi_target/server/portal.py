@@ -61,7 +61,7 @@ class Portal:
     group_tag: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Peer:
     """Both ends of an accepted connection, as numeric addresses."""
 
@@ -69,6 +69,8 @@ class Peer:
     port: int
     local_address: str
     portal: Portal
+    is_validator: bool = False
+    """Set at the login (see `validations`). Log events about such a peer are marked."""
 
     @property
     def local_endpoint(self) -> Endpoint:

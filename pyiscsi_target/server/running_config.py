@@ -16,6 +16,7 @@ from .access.denied_logins import DeniedLogins
 from .identity.lun_history import LunDisks
 from .login_routing import FindTarget
 from .portal import Portal
+from .validations import Validations
 
 
 class RunningConfig:
@@ -33,6 +34,7 @@ class RunningConfig:
         self.devices: Mapping[str, TargetDevice] = {}
         self.portals: Sequence[Portal] = ()
         self.denied_logins = DeniedLogins()
+        self.validations = Validations()
         self.find_target: FindTarget | None = None  # None if all targets are served here
         self.on_takeover_notice: Callable[[], None] = lambda: None  # see `pair.takeover_notice`
         self.twins: Mapping[int, Endpoint] = {}  # the other gateway's portals, by group tag

@@ -3,6 +3,7 @@
 All of this is synchronous, so a login never waits for a disk.
 """
 
+import asyncio
 import time
 from collections import Counter
 from dataclasses import dataclass, field
@@ -46,6 +47,21 @@ class Session:
     def remove(self, cid: int) -> None:
         """Remove a connection from a session that has others."""
         self._former_bytes.update(self.connections.pop(cid).bytes_moved())
+
+    @property
+    def silent_s(self) -> float:
+        """How long the initiator has sent nothing on any connection."""
+        received_at_s = max(one.received_at_s for one in self.connections.values())
+        return asyncio.get_running_loop().time() - received_at_s
+
+    @property
+    def is_responding(self) -> bool:
+        return any(connection.is_responding for connection in self.connections.values())
+
+    def probe(self) -> None:
+        """Ping the initiator on each connection."""
+        for connection in self.connections.values():
+            connection.probe()
 
     def counters(self) -> dict[str, float]:
         """Return the totals of the session. None of them is counted on the fast path."""
@@ -195,6 +211,7 @@ class SessionRegistry:
                 kept.device.detach(kept.nexus, lost=True)
                 raise LoginError(LoginStatus.SESSION_DOES_NOT_EXIST, "its LUNs have changed")
             session.device, session.nexus = kept.device, kept.nexus
+            session.nexus.transport = session
             return
         tag = login_result.options.portal_group_tag
         port = self.running.ports.get((name, tag))
@@ -213,6 +230,8 @@ class SessionRegistry:
         session.nexus.limit = self.running.rate_limit_for(
             name, login_result.initiator_name, address
         )
+        session.nexus.transport = session
+        session.nexus.is_validator = session.connection.peer.is_validator
         session.device.attach(session.nexus)
 
     def close(self, session: Session, *, nexus_lost: bool) -> None:
@@ -230,3 +249,4 @@ class SessionRegistry:
         else:
             luns = [command.lun for command in session.protocol.commands.values()]
             session.device.abort_tasks(session.nexus, luns)
+        session.nexus.transport = None  # breaks a reference cycle

@@ -12,11 +12,12 @@ from ..scsi.logical_unit import LogicalUnit, MappedNexus
 from ..scsi.reservations import Access
 from ..scsi.transport_ids import device_name
 from ..util import shell
+from .validations import Validations
 
 _log = logging.getLogger(__name__)
 
 
-def left_registrations(unit: LogicalUnit) -> list[str]:
+def left_registrations(unit: LogicalUnit, validations: Validations) -> list[str]:
     """Return the registered ports whose initiator is connected on another and cannot write."""
     if unit.unrestricted is None:
         return []
@@ -25,10 +26,12 @@ def left_registrations(unit: LogicalUnit) -> list[str]:
     shut_out = {
         device_name(nexus.initiator_port_name)
         for nexus in nexuses
-        if unit.reservations.conflicts(nexus.key, Access.WRITES)
+        if not nexus.is_validator and unit.reservations.conflicts(nexus.key, Access.WRITES)
     }
     left = unit.reservations.registrations.keys() - connected
-    return sorted({port for port, _ in left if device_name(port) in shut_out})
+    ports = {port for port, _ in left if device_name(port) in shut_out}
+    # A validation leaves registrations behind deliberately, and removes them again.
+    return sorted(port for port in ports if not validations.is_using(port))
 
 
 def why_left(unit: LogicalUnit, port: str) -> str:
@@ -40,11 +43,11 @@ def why_left(unit: LogicalUnit, port: str) -> str:
     return "with a different ISID"
 
 
-def warn_of_stale_registrations(nexus: MappedNexus) -> None:
+def warn_of_stale_registrations(nexus: MappedNexus, validations: Validations) -> None:
     """Log the stale registrations of an initiator whose session has just started or ended."""
     initiator = device_name(nexus.initiator_port_name)
     for unit in set(nexus.luns.values()):
-        for port in left_registrations(unit):
+        for port in left_registrations(unit, validations):
             if device_name(port) == initiator:
                 log_event(
                     _log,

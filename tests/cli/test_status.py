@@ -31,7 +31,9 @@ def shown(report):
 
 
 def registration(number, **more):
-    return {"initiator": NODE.format(number), "holder": False, "connected": True, **more}
+    name = NODE.format(number)
+    port = f"{name},i,0x400001370000"
+    return {"initiator": name, "initiator_port": port, "holder": False, "connected": True, **more}
 
 
 def disk(**more):
@@ -102,22 +104,26 @@ def test_status_accepts_the_report_of_an_older_server():
 
 
 def test_status_shows_the_last_failover_of_each_disk():
-    def failover(disk, old, new, gap_s):
-        steps = [{"time": "2026-12-17T12:00:00.000Z"}]
+    def failover(disk, old, new, gap_s, **more):
+        steps = [{"time": "2026-12-17T12:00:00.000Z", "step": "preempted"}]
         ends = {"from": NODE.format(old), "to": new and NODE.format(new)}
-        return {"disk": disk, **ends, "steps": steps, "gap_s": gap_s}
+        return {"disk": disk, **ends, "steps": steps, "gap_s": gap_s, **more}
 
     failovers = [
         failover("a", 1, 2, 9.0),
         failover("b", 1, 2, None),
         failover("c", 1, None, None),
         failover("a", 2, 1, 11.26),
+        failover("idle", 1, 2, 107.0, duration_s=7.0, was_busy=False),
+        failover("busy", 1, 2, 9.0, duration_s=7.0, was_busy=True),
     ]
     lines = shown(report(failovers=failovers))
     for expected in (
         r"a: failover at .* from node2 to node1, 11\.3 s without writes",
         r"b: failover at .* from node1 to node2, no writes yet",
-        r"c: node1 lost the disk or disconnected; no writes since .*",
+        r"c: node1 lost the disk or disconnected at .*; no new owner yet",
+        r"idle: failover at .* from node1 to node2 in 7\.0 s",
+        r"busy: failover at .* from node1 to node2 in 7\.0 s, 9\.0 s without writes",
     ):
         assert [line for line in lines if re.fullmatch(expected, line)], lines
 

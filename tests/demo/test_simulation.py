@@ -190,7 +190,7 @@ async def test_consecutive_simulations_each_record_one_failover(scenario):
         outcome = await scenario.run(POWER_OF_A)
         assert len(outcome.results) == 1
     names = [node.session.initiator.name for node in (scenario.a, scenario.b)]
-    assert [[one.old, one.new] for one in scenario.unit.failovers()] == [names] * 2
+    assert [[one.old, one.new] for one in scenario.unit.failover_watch.past] == [names] * 2
 
 
 class TestFaultyServers:

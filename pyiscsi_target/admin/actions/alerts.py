@@ -1,22 +1,76 @@
-"""The action that dismisses a warning about a crash or lost redundancy."""
+"""The action that dismisses an alert."""
 
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
-from ..control import ControlError, ask
+from ...config.model import Config
+from ...util.remedy import Remedy
+from ..control import ControlError, Json, ask
 from ..control.command_line import command_line
 from ..control.requests import CRASH
+from ..monitoring.problem import KINDS
 from .action import Action, Button, Text
 from .configs import full_initiator_name, listed
 from .context import ActionContext, Outcome, change
 
 
+class _Dismissal(NamedTuple):
+    """How the alerts of one kind are dismissed."""
+
+    request: str
+    argument: str | None  # of the request, for the alert's subject
+    what: str  # for messages
+    preview: str = "It will be raised again if the failure recurs."
+
+
+# An initiator's name alone selects the first of these warnings that it has.
+_BY_INITIATOR = ("redundancy_lost", "initiator_refused")
+_DISMISSALS = {
+    "unclean_stop": _Dismissal("dismiss_alert", None, "the warning about the crash"),
+    "redundancy_lost": _Dismissal("dismiss_alert", "initiator", "the warning about {}"),
+    "initiator_refused": _Dismissal(
+        "dismiss_denied_login",
+        "initiator",
+        "the warning about the denied logins of {}",
+        "Identical attempts will be ignored for 24 hours.",
+    ),
+    "writes_lost": _Dismissal(
+        "writes_checked",
+        "initiator",
+        "the alert about the lost writes of {}",
+        "Restart the initiator or check its file systems first.",
+    ),
+    "two_writers": _Dismissal(
+        "dismiss_alert",
+        "disk",
+        'the alert about two writers on disk "{}"',
+        "It will be raised again if the hosts keep taking turns. Check the file system.",
+    ),
+}
+_DISMISSING_ACTIONS = {"dismiss-alert", "dismiss", "clear-lost-writes"}
+
+
+class _Alert(NamedTuple):
+    kind: str
+    subject: str
+
+    def __str__(self) -> str:
+        """Return the shortest name that selects the alert."""
+        if self.kind in ("unclean_stop", "redundancy_lost"):
+            return self.subject
+        return f"{self.kind}:{self.subject}"
+
+
 class DismissAlert(Action):
-    """Dismiss a warning. ALERT is `crash`, or an initiator that has lost a path or vanished."""
+    """Dismiss an alert.
+
+    ALERT is `crash`, an initiator with lost paths or denied logins, or the kind and subject of an
+    alert, such as writes_lost:node1 or two_writers:data. A critical alert requires its kind.
+    """
 
     command = "status"
-    summary = "Dismiss a warning about a crash or lost redundancy."
-    button = Button("remedy", "Dismiss", "Dismiss this warning", "Dismiss")
+    summary = "Dismiss an alert."
+    button = Button("remedy", "Dismiss", "Dismiss this alert", "Dismiss")
 
     action: Literal["dismiss-alert"] = "dismiss-alert"
     alert: Text
@@ -26,23 +80,56 @@ class DismissAlert(Action):
 
     def run(self, context: ActionContext) -> Outcome:
         config = context.load()
-        names = []
-        for alert in ask(config.server.state_dir, "status").get("alerts", ()):
-            if alert["kind"] == "unclean_stop":
-                names.append(CRASH)
-            elif alert["kind"] == "redundancy_lost":
-                names.append(alert["initiator"])
-        name = full_initiator_name(self.alert, names, config)
-        if name not in names:
-            raise ControlError(
-                f"there is no warning about {self.alert!r}; warnings that can be dismissed:"
-                f" {listed(names)}"
-            )
-        subject = "the crash" if name == CRASH else name
-        facts = {"alert": name}
+        alert = self._select(config, context.file)
+        dismissal = _DISMISSALS[alert.kind]
+        what = dismissal.what.format(alert.subject)
+        facts = {"alert": str(alert)}
         if context.dry_run:
-            context.explain("It will be raised again if the failure recurs.")
-            cleared = change("cleared", f"the warning about {subject}")
-            return Outcome(changes=(cleared,), result=facts)
-        ask(config.server.state_dir, "dismiss_alert", initiator=None if name == CRASH else name)
-        return Outcome((f"Dismissed the warning about {subject}.",), result=facts)
+            context.explain(dismissal.preview)
+            return Outcome(changes=(change("cleared", what),), result=facts)
+        arguments: Json = {}
+        if dismissal.argument is not None:
+            arguments[dismissal.argument] = alert.subject
+        ask(config.server.state_dir, dismissal.request, **arguments)
+        return Outcome((f"Dismissed {what}.",), result=facts)
+
+    def _select(self, config: Config, file: Path) -> _Alert:
+        """Return the alert that the operator has named. Raises ControlError and UsageError."""
+        alerts = _dismissible(ask(config.server.state_dir, "status"))
+        kind, _, subject = self.alert.partition(":")
+        kinds: tuple[str, ...] = (kind,)
+        if kind not in KINDS:
+            kinds = ("unclean_stop", *_BY_INITIATOR)
+            subject = self.alert
+        if kind == "reservations_lost":
+            remedy = Remedy("Clear", "clear-lost-reservations", {"disk": subject}, str(file))
+            raise ControlError(
+                "lost reservations cannot be dismissed, because clearing them lets every node"
+                f" write. Shut down all nodes but one, then run: {remedy}"
+            )
+        candidates = [alert for alert in alerts if alert.kind in kinds]
+        subjects = [alert.subject for alert in candidates]
+        if not subject and len(candidates) == 1:
+            return candidates[0]
+        if subject and kind != "two_writers":
+            subject = full_initiator_name(subject, subjects, config)
+        for alert in candidates:
+            if alert.subject == subject:
+                return alert
+        raise ControlError(
+            f"{self.alert!r} is not an alert that can be dismissed; the current ones are:"
+            f" {listed([str(alert) for alert in alerts])}"
+        )
+
+
+def _dismissible(status: Json) -> list[_Alert]:
+    """Return the alerts that the server offers to dismiss, in the order of `_DISMISSALS`."""
+    found: dict[_Alert, None] = {}
+    # `problems` omits the advisory kinds, and `alerts` merges similar entries.
+    for report in (*status.get("alerts", ()), *status.get("problems", ())):
+        actions = {remedy["action"] for remedy in report.get("actions", ())}
+        if report["kind"] in _DISMISSALS and actions & _DISMISSING_ACTIONS:
+            subject = report["initiator"] or report["disk"] or report["address"] or CRASH
+            found[_Alert(report["kind"], subject)] = None
+    order = list(_DISMISSALS)
+    return sorted(found, key=lambda alert: order.index(alert.kind))

@@ -134,7 +134,8 @@ class InitiatorChangeRequest(InitiatorRequest):
 
 
 class DismissAlertRequest(Request):
-    initiator: str | None = None  # None for the crash
+    initiator: str | None = None  # that has lost redundancy
+    disk: str | None = None  # that has two writers; without either, the crash is dismissed
 
 
 class ConnectionsRequest(Request):

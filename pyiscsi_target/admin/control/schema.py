@@ -148,6 +148,8 @@ class DiskReport(Activity):
     left_registrations: list[str]
     """stale registrations: initiator ports whose initiator has reconnected with a different ISID
     and is now unable to write"""
+    validator_ports: list[str]
+    """the connected or registered initiator ports that belong to `validate`, not to real nodes"""
 
 
 @_described
@@ -189,6 +191,10 @@ class SessionReport(Activity):
     """all its connections; `address` and `portal` are those of the first"""
     parameters: dict[str, str | int | bool | None]
     """the negotiated parameters (RFC 7143 section 13); lengths are in bytes"""
+    responding: bool
+    """false if it has left a ping without a response for 3 s, as after a power failure"""
+    validator: bool
+    """whether this is a simulated node of `validate`, which may use the name of a real one"""
     in_flight: int
     """the number of outstanding commands"""
 
@@ -257,7 +263,14 @@ class FailoverReport(_Ends):
     steps: list[StepReport]
     gap_s: float | None
     """the time from the last write of the old initiator to the first one of the new initiator; null
-    if the new one has not written yet"""
+    until both have written"""
+    began: str | None
+    """the old initiator's last sign of life, or its release; null if an earlier release recorded
+    the failover"""
+    duration_s: float | None
+    """the time from `began` to the takeover, which excludes idle time; null until then"""
+    was_busy: bool
+    """whether the failover interrupted writes, so that `gap_s` is not idle time"""
 
 
 @_open

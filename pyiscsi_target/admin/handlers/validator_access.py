@@ -1,20 +1,35 @@
-"""Lets the validator log in to a target that allows only the addresses of other machines.
+"""The validator's requests: it announces its run and its connections, and may need access.
 
-The rules exist only in memory, until the validator or a reload removes them. They require a secret
-that only the validator receives, so no other initiator gains access, even if it is killed.
+A target that allows only the addresses of other machines gets temporary rules. They exist only in
+memory, until the validator or a reload removes them. They require a secret that only the validator
+receives, so no other initiator gains access, even if it is killed.
 """
 
+import logging
 import secrets
 from pathlib import Path
 
 from ...config.model import ChapConfig, InitiatorRule
 from ...config.values import Secret
+from ...log import log_event
 from ...server.access.acl import ConfiguredTargets
 from ...server.running_config import RunningConfig
 from ..control import ControlError, Json
-from ..control.requests import AllowValidatorRequest
+from ..control.requests import AllowValidatorRequest, ValidationRequest
 
 _USER = "validator"
+
+_log = logging.getLogger(__name__)
+
+
+async def announce_validation(running: RunningConfig, request: ValidationRequest) -> Json:
+    """Record a connection of a validation, or else log its start or its result."""
+    if request.peer is not None:
+        running.validations.announce(request.peer)
+    else:
+        target, run, result = request.target, request.run, request.result
+        log_event(_log, logging.INFO, "validation", target=target, run=run, result=result)
+    return {}
 
 
 async def allow_validator(running: RunningConfig, request: AllowValidatorRequest) -> Json:

@@ -58,6 +58,7 @@ def describe_record(record: Record) -> Json:
         "time": iso_time(record.time_s),
         "kind": kind,
         "initiator": record.source.initiator,
+        "validator": record.source.is_validator,
         "address": record.source.address,
         "target": record.source.target,
         "lun": _number_of(record.lun),

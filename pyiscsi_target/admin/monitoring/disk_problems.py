@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
 
+from ...client.initiator import VALIDATOR_ISID
 from ...config.values import format_size
 from ...disks.disk import ServedDisk
 from ...scsi.transport_ids import device_name
@@ -226,29 +227,35 @@ class DiskProblems:
     def _unreserved_writers(self, disk: ServedDisk) -> Iterator[Problem]:
         unit = disk.unit
         hosts = unit.writing_hosts.together
-        reserved = unit.reserved_by is not None or unit.reservations.reservation is not None
-        if not hosts or reserved or unit.settings.multi_writer:
+        if not hosts or unit.settings.multi_writer:
             return
         yield Problem(
             "two_writers",
-            f'{" and ".join(hosts)} have written to disk "{disk.name}" without a reservation, and'
-            " are still connected. This corrupts most file systems.",
+            f'{" and ".join(hosts)} have taken turns writing to disk "{disk.name}" without a'
+            " reservation, and are still connected. This corrupts most file systems.",
             "Disconnect all but one, unless the disk holds a cluster file system. In that case, set"
             " multi_writer for it:",
             self._remedy(
                 "Allow multiple writers", "change-disk", disk=disk.name, set=["multi_writer=true"]
             ),
             disk=disk.name,
+            others=[self._remedy("Dismiss", "dismiss-alert", alert=f"two_writers:{disk.name}")],
             harm="several hosts write to it without a reservation",
         )
 
     def _left_registrations(self, disk: ServedDisk) -> Iterator[Problem]:
-        for port in left_registrations(disk.unit):
-            initiator = device_name(port)
+        for port in left_registrations(disk.unit, self._running.validations):
+            initiator: str | None = device_name(port)
+            text = (
+                f"{initiator} reconnected {why_left(disk.unit, port)}, and its stale registration"
+                f' prevents it from writing to disk "{disk.name}".'
+            )
+            if _has_validator_isid(port):
+                text = _left_by_validator(disk, "registration")
+                initiator = None
             yield Problem(
                 "registration_left",
-                f"{initiator} reconnected {why_left(disk.unit, port)}, and its stale registration"
-                f' prevents it from writing to disk "{disk.name}".',
+                text,
                 "Remove the stale registration:",
                 _purge(port, self._config_file),
                 disk=disk.name,
@@ -258,16 +265,30 @@ class DiskProblems:
 
     def _absent_holder(self, disk: ServedDisk) -> Iterator[Problem]:
         """Yield an alert if the reservation holder is disconnected or no longer allowed."""
-        state = disk.unit.reservations
-        if state.reservation is None or not disk.unit.target_ports:  # it blocks no initiator
+        unit, state = disk.unit, disk.unit.reservations
+        if state.reservation is None or not unit.target_ports:  # it blocks no initiator
             return
-        holders = {device_name(key[0]) for key in state.registrations if state.is_holder(key)}
+        if self._running.validations.has_reserved(unit):
+            return
+        ports = sorted(key[0] for key in state.registrations if state.is_holder(key))
+        holders = {device_name(port) for port in ports}
         removed = held_by_denied(holders, disk.name, self._running.targets, self._config_file)
-        present = {nexus.initiator_name for nexus in disk.unit.attentions.nexuses}
         if removed is not None:
             yield removed
-        elif holders and holders.isdisjoint(present) and disk.name not in self._running.offline:
-            holder = min(holders)
+            return
+        if not holders or holders & unit.hosts or disk.name in self._running.offline:
+            return
+        holder = device_name(ports[0])
+        if _has_validator_isid(ports[0]):  # it will not return, even if the cluster is only off
+            yield Problem(
+                "holder_gone",
+                _left_by_validator(disk, "reservation"),
+                "Remove it:",
+                _purge(ports[0], self._config_file),
+                disk=disk.name,
+                port=ports[0],
+            )
+        elif not unit.is_off:
             yield Problem(
                 "holder_gone",
                 f'{holder} holds the reservation on disk "{disk.name}", but is not connected.'
@@ -278,6 +299,18 @@ class DiskProblems:
                 disk=disk.name,
                 initiator=holder,
             )
+
+
+def _has_validator_isid(port: str) -> bool:
+    """Return whether a port looks like the validator's. Anyone can, so this hides no alert."""
+    return f",i,0x{VALIDATOR_ISID.hex()}" in port
+
+
+def _left_by_validator(disk: ServedDisk, what: str) -> str:
+    return (
+        f'An unfinished validation has left a {what} on disk "{disk.name}". Nodes may be unable to'
+        " write."
+    )
 
 
 def _is_low_on_space(disk: ServedDisk) -> bool:

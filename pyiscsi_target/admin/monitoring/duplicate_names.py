@@ -6,14 +6,21 @@ logs in again.
 
 A host that changes its address also replaces its session, but the old address reappears once at
 most. An alert therefore requires `RETURNS_MIN` returns to an earlier address.
+
+Behind NAT, clones have the same address. They differ from one host in that the replaced session was
+still in use: a host gives up on a connection only after it has been silent for `PATH_TIMEOUT_S`.
 """
 
+from collections import deque
 from collections.abc import Iterable
 
 from ...scsi.transport_ids import device_name
 from ...server.sessions import Session, SessionKey
+from ...server.transport.liveness import PATH_TIMEOUT_S
+from .flapping import IPXE_ISID
 
 RETURNS_MIN = 2  # from a to b, back to a, and back to b
+REPLACEMENTS_MIN = 4  # of a session that was in use
 WINDOW_S = 120.0  # for those changes; initiators reconnect within seconds
 CHANGES_KEPT = 12  # per port: enough to detect several clones
 ABSENT_KEPT = 256  # ports without a session, which may be about to reconnect
@@ -25,6 +32,8 @@ class DuplicateNames:
     def __init__(self) -> None:
         # The time and address of each change, oldest first
         self._addresses: dict[SessionKey, list[tuple[float, str]]] = {}
+        # The times and addresses of the last sessions that were replaced while in use
+        self._replaced: dict[SessionKey, deque[tuple[float, str]]] = {}
         self._now_s = 0.0  # of the last update
 
     def update(self, sessions: Iterable[Session], now_s: float) -> None:
@@ -42,9 +51,25 @@ class DuplicateNames:
             for key in absent[:-ABSENT_KEPT]:
                 del self._addresses[key]
 
+    def replaced(self, session: Session) -> None:
+        """Record that a new login has closed a session."""
+        if session.silent_s >= PATH_TIMEOUT_S:
+            return
+        if session.login_result.isid.startswith(IPXE_ISID):
+            return  # it abandons its session at every boot
+        recent = self._replaced.pop(session.key, None) or deque(maxlen=REPLACEMENTS_MIN)
+        recent.append((self._now_s, session.address))
+        self._replaced[session.key] = recent
+        if len(self._replaced) > ABSENT_KEPT:
+            del self._replaced[next(iter(self._replaced))]
+
     def current(self) -> dict[str, list[str]]:
         """Return the names that several hosts currently share, each with their addresses."""
         shared = {}
+        for (port, _, _), replaced in self._replaced.items():
+            oldest_s, _ = replaced[0]
+            if len(replaced) == REPLACEMENTS_MIN and oldest_s >= self._now_s - WINDOW_S:
+                shared[device_name(port)] = sorted({address for _, address in replaced})
         for (port, _, _), seen in self._addresses.items():
             if len(seen) <= RETURNS_MIN:
                 continue

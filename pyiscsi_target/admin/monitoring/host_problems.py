@@ -10,6 +10,8 @@ from ...iscsi.constants import LoginStatus
 from ...iscsi.target.login import CHAP_NOT_CONFIGURED, CHAP_REQUIRED, NO_TARGET
 from ...log import iso_time
 from ...server.access.denied_logins import DeniedLogin
+from ...server.close_reason import CloseReason
+from ...server.connection import Connection
 from ...server.connections import Connections
 from ...server.running_config import RunningConfig
 from ...server.sessions import Session
@@ -50,7 +52,7 @@ class HostProblems:
         self._config_file = config_file
         self.names = DuplicateNames()
         self.flapping = FlappingPaths()
-        connections.on_lost = self.flapping.closed
+        connections.on_lost = self._session_lost
         self.lost_writes = lost_writes
 
     def update(self, sessions: Sequence[Session], now_s: float) -> None:
@@ -58,6 +60,13 @@ class HostProblems:
         self.names.update(sessions, now_s)
         self.flapping.update(sessions, now_s)
         self.lost_writes.update(sessions, now_s)
+
+    def _session_lost(
+        self, session: Session, connection: Connection, reason: CloseReason | str
+    ) -> None:
+        self.flapping.closed(session, connection, reason)
+        if reason == CloseReason.REINSTATED:
+            self.names.replaced(session)
 
     def find(self) -> Iterator[Problem]:
         yield from self._lost_writes()
@@ -83,9 +92,12 @@ class HostProblems:
 
     def _duplicate_names(self) -> Iterator[Problem]:
         for initiator, addresses in self.names.current().items():
+            hosts = f"The hosts {' and '.join(addresses)}"
+            if len(addresses) == 1:
+                hosts = f"Several hosts behind the address {addresses[0]}"
             yield Problem(
                 "name_shared",
-                f"The hosts {' and '.join(addresses)} use the same initiator name, {initiator}."
+                f"{hosts} use the same initiator name, {initiator}."
                 " They disconnect each other, and reservations cannot fence one from the other."
                 " One may be a clone.",
                 _NEW_NAME,

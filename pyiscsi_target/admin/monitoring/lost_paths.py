@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ...client.initiator import VALIDATOR_ISID
 from ...config.values import Endpoint
 from ...log import iso_time
 from ...scsi.transport_ids import device_name
@@ -16,8 +15,6 @@ from ..control.schema import LostPathReport
 from .flapping import HOSTS_KEPT, IPXE_ISID
 
 KEPT_S = 86400.0  # an initiator that has a new address never uses its old path again
-
-_IGNORED_ISIDS = (IPXE_ISID, VALIDATOR_ISID)  # these abandon their connections deliberately
 
 
 class NetworkPath(NamedTuple):
@@ -41,6 +38,8 @@ class Loss:
     degraded_since_s: float | None = None
     """The event loop time since which the loss has reduced redundancy."""
     has_alert: bool = False
+    off_since_s: float | None = None
+    """The event loop time since which no host has been connected to the initiator's disks."""
 
 
 class LostPaths:
@@ -57,7 +56,7 @@ class LostPaths:
         self._open = {}
         self.in_use = {}
         for session in sessions:
-            if session.login_result.isid.startswith(_IGNORED_ISIDS):
+            if session.login_result.isid.startswith(IPXE_ISID):  # it abandons its connections
                 continue
             for connection in session.connections.values():
                 self._open[connection] = session
@@ -98,7 +97,8 @@ class LostPaths:
         loss = self.losses.setdefault(lost, Loss(time.time(), set(), set()))
         for connection, path in paths.items():
             # Boot firmware, or a host with a new address, leaves a dead connection behind.
-            is_successor = path.portal == lost.portal and closed.fell_silent_before(connection)
+            was_silent = closed.received_at_s < connection.opened_at_s
+            is_successor = path.portal == lost.portal and was_silent
             if path != lost and not is_successor:
                 loss.other_paths.add(path)
         for path, earlier in self.losses.items():

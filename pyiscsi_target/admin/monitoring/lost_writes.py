@@ -26,8 +26,6 @@ from ...storage.kept_layers import image_chain
 from ...storage.vhdx.disk import VhdxDisk
 from ...util.tasks import periodically
 from ...util.threads import run_in_thread
-from ..control import Json
-from ..control.requests import InitiatorRequest
 
 DOCUMENT = "hosts"
 KEPT_S = 60.0  # after a session ends; by then, Linux has written back its cached data
@@ -98,7 +96,7 @@ class LostWrites:
 
     def _find_journal_losses(self, now_s: float) -> None:
         for name, disk in self._disks.by_name.items():
-            if disk.unit.read_only or not disk.unit.attentions.nexuses:
+            if disk.unit.read_only or disk.unit.is_off:
                 continue
             image = next(image_chain(disk.store), None)
             if isinstance(image, VhdxDisk) and image.has_lost_writes:
@@ -109,7 +107,7 @@ class LostWrites:
             if unit is None or now_s > loss.until_s:
                 del self._journal_losses[name]
                 continue
-            initiators = {nexus.initiator_name for nexus in unit.attentions.nexuses}
+            initiators = unit.hosts
             self._disks.lost_writers.update(initiators - loss.alerted)
             loss.alerted.update(initiators)
 
@@ -133,9 +131,9 @@ class LostWrites:
         except StateError as error:
             log_event(_log, logging.WARNING, "hosts_not_stored", reason=error)
 
-    async def answer_checked(self, request: InitiatorRequest) -> Json:
-        """Clear the alert of an `initiator`, and return whether one was `reported`."""
-        return {"reported": self._lost_at.pop(request.initiator, None) is not None}
+    def dismiss(self, initiator: str) -> bool:
+        """Clear the alert of an initiator. Return False if it has none."""
+        return self._lost_at.pop(initiator, None) is not None
 
 
 def _later_than(time_s: float, events: dict[str, float]) -> dict[str, float]:

@@ -96,6 +96,8 @@ def _waits(sources: Sources) -> Iterator[Sample]:
 
 def _holders(sources: Sources) -> Iterator[Sample]:
     for disk in sources.disks.by_name.values():
+        if sources.running.validations.has_reserved(disk.unit):
+            continue
         reserved_by = disk.unit.reserved_by
         holder = reserved_by.initiator_name if reserved_by else disk.unit.reservations.holder_name
         if holder is not None:
@@ -123,8 +125,9 @@ def _problems(sources: Sources) -> Iterable[Sample]:
 
 
 def _alerts(sources: Sources) -> Iterable[Sample]:
-    found = Counter(problem.kind for problem in sources.problems.find())
-    return [(name, kind.level, found[name]) for name, kind in KINDS.items()]
+    found = Counter({(name, kind.level): 0 for name, kind in KINDS.items()})
+    found.update((problem.kind, problem.level) for problem in sources.problems.find())
+    return [(name, level, count) for (name, level), count in found.items()]
 
 
 def _parent_bytes(disk: ServedDisk) -> int | None:

@@ -85,8 +85,7 @@ class _Queue:
         critical = [_entry_of(alert, names) for alert in begun if alert.level == CRITICAL]
         warnings = [_entry_of(alert, names) for alert in begun if alert.level != CRITICAL]
         entries = critical + entries + warnings
-        resolved = (one_line(shorten(one.text, names)) for one in ended)
-        return entries + [Entry(f"Resolved: {text}", Severity.SUCCESS) for text in resolved]
+        return entries + [_entry_of_ended(alert, names) for alert in ended]
 
 
 def _entry_of(alert: Problem, names: Mapping[str, str]) -> Entry:
@@ -99,6 +98,14 @@ def _entry_of(alert: Problem, names: Mapping[str, str]) -> Entry:
     return Entry(text, Severity.FAILURE)
 
 
+def _entry_of_ended(alert: Problem, names: Mapping[str, str]) -> Entry:
+    text = one_line(shorten(alert.text, names))
+    if alert.ended_because is None:
+        return Entry(f"Resolved: {text}", Severity.SUCCESS)
+    why = alert.ended_because.capitalize()
+    return Entry(f"{why}, so this alert has ended: {text}", Severity.INFO)
+
+
 class Notifier:
     """Collects new and resolved alerts, and sends them to all recipients."""
 
@@ -109,8 +116,8 @@ class Notifier:
         self.last_run: LastRun | None = None
         self.short_names: Callable[[set[str]], Mapping[str, str]] = lambda names: {}
         """Returns the short names of these initiators, and of all that the web UI shows."""
-        self.dismissed: set[str] = set()
-        """The initiators whose lost redundancy has just been dismissed, and so is not resolved."""
+        self.dismissed: set[tuple[str, str]] = set()
+        """The kinds and subjects of alerts that were just dismissed, and so are not resolved."""
         self._queue = _Queue()
         self._pending = asyncio.Event()
         self._backlogs: dict[str, _Backlog] = {}  # by recipient
@@ -133,7 +140,7 @@ class Notifier:
             queued.extend(one for one in problems if one.kind != _FAILED or names - {one.cause})
             del queued[KEPT_MAX:]
         for event in events:
-            if event["event"] == "failover":
+            if event["event"] == "takeover":
                 ends = str(event["from"]), str(event["to"])
                 queue.takeovers.setdefault(ends, []).append(f'disk "{event["disk"]}"')
             elif event["event"] == "active" and event.get("instead_of"):
@@ -143,8 +150,8 @@ class Notifier:
             self._pending.set()
 
     def _is_news(self, alert: Problem) -> bool:
-        if alert.kind == "redundancy_lost":
-            return alert.initiator not in self.dismissed
+        if (alert.kind, alert.subject) in self.dismissed:
+            return False
         return alert.kind != "unclean_stop"  # `last_run` decides when to report that
 
     def recipients(self) -> set[str]:

@@ -15,7 +15,8 @@ NAMES_SHOWN = 5  # disks listed in one summary entry
 TRANSIENT_S = 30.0  # delay before logging an alert that is often transient
 
 Level = Literal["critical", "warning"]
-CRITICAL: Level = "critical"  # initiators cannot use a disk, or its data is at risk
+# A disk cannot be served, a connected host is being harmed, or data is at risk now.
+CRITICAL: Level = "critical"
 WARNING: Level = "warning"  # the disks are being served, but something needs attention
 
 
@@ -104,10 +105,17 @@ class Problem:
     cause: str | None = None  # separates alerts that have the same kind and remedy
     others: Sequence[Remedy] = ()  # alternatives, and actions that need the operator's input
     extent: int = 1  # how much has failed; the alert is reported again if this grows
+    is_harmless: bool = False  # nothing is harmed now, so it is a warning whatever its kind
+    ended_because: str | None = None  # why it has ended, if it was not resolved
 
     @property
     def level(self) -> Level:
-        return KINDS[self.kind].level
+        return WARNING if self.is_harmless else KINDS[self.kind].level
+
+    @property
+    def subject(self) -> str | None:
+        """The name by which the operator dismisses the alert, together with its kind."""
+        return self.initiator or self.disk or self.address
 
     def report(self) -> ProblemReport:
         return {
@@ -142,6 +150,7 @@ def summary(problems: Iterable[Problem]) -> list[Problem]:
             key = one.kind, one.initiator
         elif KINDS[one.kind].spreads:
             key = one.kind, one.initiator, one.port, one.remedy, str(one.command), one.cause
+            key = key, one.ended_because
         entries.setdefault(key, []).append(one)
     return [_merged(same) for same in entries.values()]
 

@@ -1,11 +1,13 @@
 """Logs each alert once when it is raised, and once when it clears."""
 
 import logging
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
 
 from ...log import log_event
 from .problem import KINDS, Problem
+
+NO_NODE = "no node is connected"
 
 _log = logging.getLogger(__name__)
 
@@ -26,7 +28,9 @@ class ProblemLog:
     An alert clears only after it has been absent for the `settles_s` of its kind.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_off: Callable[[Problem], bool] = lambda alert: False) -> None:
+        """`is_off` returns whether an alert has ended only because its cluster is off."""
+        self._is_off = is_off
         self._seen: dict[_Key, _Seen] = {}
 
     def update(
@@ -55,11 +59,18 @@ class ProblemLog:
                 continue
             del self._seen[key]
             has_worsened = (kind.worsens_to, disk, initiator, cause) in self._seen
+            why = NO_NODE if self._is_off(seen.problem) else None
             if seen.is_logged and not has_worsened:
-                ended.append(seen.problem)
+                ended.append(replace(seen.problem, ended_because=why))
             if seen.is_logged and not kind.ends:
                 log_event(
-                    _log, logging.INFO, "problem_ended", kind=name, disk=disk, initiator=initiator
+                    _log,
+                    logging.INFO,
+                    "problem_ended",
+                    kind=name,
+                    disk=disk,
+                    initiator=initiator,
+                    reason=why,
                 )
         return begun, ended
 

@@ -13,11 +13,10 @@ from enum import Enum, auto
 from itertools import takewhile
 
 from ...iscsi.target.login import NO_TARGET
-from ...log import RateLimitFilter, fields_of, iso_time, log_event
+from ...log import RateLimitFilter, fields_of, is_not_validation, iso_time, log_event
 from ..control import Json
 from ..control.requests import EventsRequest, RecordEventRequest
 from ..control.schema import Event
-from .validations import Validations
 
 EVENTS_MAX = 500  # in each group
 MERGED_S = 3600.0  # how recent an event of an earlier run must be to merge with a repeat
@@ -37,6 +36,7 @@ class _Group(Enum):
 _GROUPS = {
     "accept_failed": _Group.ANONYMOUS,
     "failover": _Group.FAILOVERS,
+    "takeover": _Group.FAILOVERS,
     "sign_in_error": _Group.ANONYMOUS,
     "reservation_changed": _Group.SESSIONS,
     "registration_left": _Group.SESSIONS,
@@ -55,10 +55,9 @@ _OF_THIS_RUN = {"listening", "web", "metrics", "certificate", "config_warning"}
 class RecentEvents(logging.Handler):
     """Numbers and retains the events that this package logs."""
 
-    def __init__(self, validations: Validations | None = None) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.validations = validations or Validations(lambda port: ())
-        self.filters = [self.validations, RateLimitFilter()]
+        self.filters = [is_not_validation, RateLimitFilter()]
         self._groups: dict[_Group, dict[Hashable, Event]] = {group: {} for group in _Group}
         self._count = 0
         self.last_restored = 0  # the number of the last event of earlier runs

@@ -5,7 +5,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
 from itertools import chain
@@ -20,8 +20,7 @@ from ...util.os_errors import reason
 from ...util.remedy import Remedy
 from ...util.tasks import periodically
 from ...util.threads import run_in_thread
-from ..control import Json
-from ..control.requests import CRASH, DismissAlertRequest
+from ..control.requests import CRASH
 from ..control.schema import Event
 from .history.files import DAMAGE, read_records, write_records
 from .history.last_run import ADVICE, LastRun
@@ -40,7 +39,7 @@ WAIT_S = 5.0  # for the state directory, at a stop
 FAILOVERS_MAX = 200
 
 T = TypeVar("T")
-_Failovers = dict[tuple[str, Failover], None]  # with their disks, oldest first
+_Failovers = dict[tuple[str, Step], Failover]  # by disk and takeover, oldest first
 
 _log = logging.getLogger(__name__)
 
@@ -58,10 +57,23 @@ def _parse(records: Iterable[Any]) -> tuple[list[Event], _Failovers, dict[str, L
         elif kind == "failover":
             disk, old, new, (first, *rest) = value
             steps = (Step(float(at), StepType(what), by) for at, what, by in (first, *rest))
-            failovers[disk, Failover(old, new, tuple(steps))] = None
+            failover = Failover(old, new, tuple(steps))
+            failovers[disk, failover.takeover] = failover
+        elif kind == "failover_began" and failovers:
+            key, failover = failovers.popitem()
+            failovers[key] = replace(failover, began_s=float(value))
         elif kind == "delivery":
             deliveries[value[0]] = LastDelivery(*value[1:])
     return events, failovers, deliveries
+
+
+def _failover_records(failovers: _Failovers) -> Iterator[object]:
+    """Encode failovers. Earlier releases reject a longer record, but skip an unknown one."""
+    for (disk, _), failover in failovers.items():
+        steps = [(step.time_s, step.type, step.initiator) for step in failover.steps]
+        yield "failover", (disk, failover.old, failover.new, steps)
+        if failover.began_s is not None:
+            yield "failover_began", failover.began_s
 
 
 @dataclass(slots=True)
@@ -116,8 +128,7 @@ class History:
         self._events, self._notifier = events, notifier
         self._redundancy = redundancy
         self._last_run = notifier.last_run = LastRun(state_dir)
-        self.failovers: _Failovers = {}
-        """The completed failovers, except those of the last seconds."""
+        self._failovers: _Failovers = {}
         self._newest: dict[str, Failover] = {}  # by disk: the last one that was collected
         self._files: list[_File] = []
 
@@ -132,7 +143,7 @@ class History:
 
     async def start(self) -> None:
         """Load the history, and report an unclean stop. The state directory must be locked."""
-        events, self.failovers, deliveries = await self._read(EVENTS_FILE, _parse)
+        events, self._failovers, deliveries = await self._read(EVENTS_FILE, _parse)
         samples = await self._read(GRAPHS_FILE, Samples.parse)
         self._redundancy.paths.losses = await self._read(PATHS_FILE, parse_losses)
         self._events.restore(events)
@@ -192,38 +203,31 @@ class History:
             dismiss = Remedy("Dismiss", "dismiss-alert", {"alert": CRASH}, config_file)
             yield Problem("unclean_stop", text, ADVICE, others=[dismiss])
 
-    async def answer_dismiss(self, request: DismissAlertRequest) -> Json:
-        """Dismiss the lost redundancy of an `initiator`, or else the crashes."""
-        if request.initiator is None:
-            await run_in_thread(self._last_run.dismiss)
-        else:
-            self._redundancy.dismiss(request.initiator)
-            self._notifier.dismissed.add(request.initiator)
-        return {}
+    async def dismiss_crashes(self) -> None:
+        await run_in_thread(self._last_run.dismiss)
+
+    def all_failovers(self) -> list[tuple[str, Failover]]:
+        """Return the completed failovers with their disks, including those of earlier runs."""
+        self._collect_failovers()
+        return [(disk, failover) for (disk, _), failover in self._failovers.items()]
 
     def _collect_failovers(self) -> None:
-        failovers = self.failovers
         for disk, unit in self._units.items():
             past = unit.failover_watch.past
             if past and past[-1] is not self._newest.get(disk):
-                failovers.update(dict.fromkeys((disk, one) for one in past))
+                self._failovers.update({(disk, one.takeover): one for one in past})
                 self._newest[disk] = past[-1]
-        if len(failovers) > FAILOVERS_MAX:
-            by_time = sorted(failovers, key=lambda one: one[1].steps[-1].time_s)
-            self.failovers = dict.fromkeys(by_time[-FAILOVERS_MAX:])
+        if len(self._failovers) > FAILOVERS_MAX:
+            by_time = sorted(self._failovers.items(), key=lambda item: item[1].takeover.time_s)
+            self._failovers = dict(by_time[-FAILOVERS_MAX:])
         self._newest = {disk: one for disk, one in self._newest.items() if disk in self._units}
 
     def _version(self) -> object:
-        newest = next(reversed(self.failovers), None)
-        return self._events.last_important, newest, {**self._notifier.last_deliveries}
+        return self._events.last_important, {**self._newest}, {**self._notifier.last_deliveries}
 
     def _snapshot(self) -> Iterable[object]:
-        failovers = (
-            (disk, one.old, one.new, [(it.time_s, it.type, it.initiator) for it in one.steps])
-            for disk, one in [*self.failovers]
-        )
         return chain(
             (("event", event) for event in self._events.important()),
-            (("failover", one) for one in failovers),
+            _failover_records({**self._failovers}),
             [("delivery", (name, *one)) for name, one in self._notifier.last_deliveries.items()],
         )

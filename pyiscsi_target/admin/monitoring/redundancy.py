@@ -4,6 +4,9 @@ Raising it takes more than keeping it. A lost path raises it after reducing redu
 `GRACE_S`, unless another alert explains the loss. It then lasts, even across a restart, until the
 path is used again or replaced, the config no longer allows it, or the operator dismisses it. A
 host that later loses its last path is therefore never reported as resolved.
+
+A cluster with no node connected is off, and has no such alert. Once it has been off for `GRACE_S`,
+its nodes are no longer expected, so that they can start one after the other.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -38,7 +41,10 @@ class Redundancy:
                 loss.targets.clear()  # it is no longer expected on any of them
                 loss.has_alert = False
                 loss.degraded_since_s = None
-            elif not self._reduces_redundancy(path, loss):
+                loss.off_since_s = None
+                continue
+            self._notice_if_off(path, loss, now_s)
+            if loss.off_since_s is not None or not self._reduces_redundancy(path, loss):
                 loss.degraded_since_s = None
             elif loss.degraded_since_s is None:
                 loss.degraded_since_s = now_s
@@ -63,6 +69,30 @@ class Redundancy:
         luns_for = self._running.targets.luns_for
         return any(luns_for(target, path.initiator, path.address) for target in loss.targets)
 
+    def _notice_if_off(self, path: NetworkPath, loss: Loss, now_s: float) -> None:
+        if self._is_cluster_running(path, loss):
+            loss.off_since_s = None
+        elif loss.off_since_s is None:
+            loss.off_since_s = now_s
+        elif now_s - loss.off_since_s >= GRACE_S:
+            loss.has_alert = False
+            loss.was_sharing = False
+
+    def _is_cluster_running(self, path: NetworkPath, loss: Loss) -> bool:
+        """Return whether the initiator, or a host with which it shares a writable disk, is up."""
+        for target in loss.targets:
+            luns = self._running.luns_for(target, path.initiator, path.address) or {}
+            for unit in luns.values():
+                is_relevant = not unit.read_only or path.initiator in unit.hosts
+                if is_relevant and not unit.is_off:
+                    return True
+        return False
+
+    def is_off(self, initiator: str) -> bool:
+        """Return whether the initiator's alert is withheld because no node is connected."""
+        losses = [loss for path, loss in self.paths.losses.items() if path.initiator == initiator]
+        return any(loss.off_since_s is not None for loss in losses)
+
     def _is_replaced(self, path: NetworkPath, loss: Loss) -> bool:
         """Return whether the initiator has returned on a different path."""
         new_paths = self.paths.in_use.get(path.initiator, set()) - loss.other_paths
@@ -78,7 +108,9 @@ class Redundancy:
 
     def find(self, config_file: str) -> Iterator[Problem]:
         """Yield one alert for each initiator."""
-        alerted = self._alerted()
+        alerted = [
+            path for path, loss in self._alerted().items() if self._is_cluster_running(path, loss)
+        ]
         for initiator in sorted({path.initiator for path in alerted}):
             lost = [path for path in alerted if path.initiator == initiator]
             if remaining := len(self.paths.in_use.get(initiator, ())):

@@ -46,6 +46,8 @@ class SecretProblems:
                 target=use.target,
                 cause=use.subject,
                 others=[_replacement(use, config_file)],
+                # The server still has the value of a secret whose file was lost after it was read.
+                is_harmless=use.notification is not None or use.secret.is_available,
             )
 
 

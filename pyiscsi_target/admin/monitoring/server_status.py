@@ -46,7 +46,7 @@ from ..handlers.snapshots import unknown_disk
 from .decoding import describe_failed_command, describe_rejected_pdu
 from .host_problems import HostProblems
 from .logged_problems import LoggedProblems
-from .problem import KINDS, critical_first, summary
+from .problem import KINDS, Problem, critical_first, summary
 from .problem_log import ProblemLog
 from .problems import Problems
 from .rates import Counters, Rates, disk_counters
@@ -98,7 +98,7 @@ class ServerStatus:
         self._snapshot_jobs = snapshot_jobs
         self._logged = LoggedProblems()
         problems.add(self._logged.find)
-        self._problem_log = ProblemLog()
+        self._problem_log = ProblemLog(self._is_off)
         self._redundancy = redundancy
         self._aliases: dict[str, str] = {}  # including those of disconnected initiators
         self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start
@@ -128,7 +128,7 @@ class ServerStatus:
         self.loop_lag.add(lag_s)
         self.samples.add(now_s, time.time())
         self._rates.sample(now_s)
-        sessions = [*self._sessions()]
+        sessions = self._host_sessions()
         self._learn_aliases(sessions)
         self._redundancy.paths.update(sessions)
         self._initiators.update(sessions, now_s)
@@ -136,11 +136,19 @@ class ServerStatus:
         if events:
             self._last_event = int(str(events[-1]["number"]))
         self._logged.update(events)
-        # A validation creates stale registrations on purpose, and removes them again.
-        found = [one for one in self.problems.find() if not self._events.validations.owns(one.port)]
+        found = self.problems.find()
         self._redundancy.update(found, now_s)
         begun, ended = self._problem_log.update(found, now_s)
         self.problems.notifier.add(begun, ended, events)
+
+    def _is_off(self, alert: Problem) -> bool:
+        """Return whether an alert that has ended is only withheld because no node is connected."""
+        if alert.kind == "redundancy_lost":
+            return self._redundancy.is_off(str(alert.initiator))
+        unit = self._disks.units.get(str(alert.disk))
+        if alert.kind != "holder_gone" or unit is None:
+            return False
+        return unit.is_off and unit.reservations.reservation is not None
 
     def _learn_aliases(self, sessions: Iterable[Session]) -> None:
         for session in sessions:
@@ -167,6 +175,10 @@ class ServerStatus:
             if session.nexus is not None:
                 yield session
 
+    def _host_sessions(self) -> list[Session]:
+        """Return the normal sessions, except the validator's."""
+        return [session for session in self._sessions() if not session.connection.peer.is_validator]
+
     # The report
 
     async def answer(self, request: Request) -> Json:
@@ -191,7 +203,7 @@ class ServerStatus:
     def report(self) -> StatusReport:
         """Return the complete status report."""
         now_s = self._loop.time()
-        sessions = list(self._sessions())
+        sessions = self._host_sessions()
         self._redundancy.paths.update(sessions)
         found = self.problems.find()
         alerts = critical_first(summary(found))
@@ -227,7 +239,7 @@ class ServerStatus:
                 for name, target in self._running.config.targets.items()
             ],
             "disks": disks,
-            "sessions": [self._session(one, now_s) for one in sessions],
+            "sessions": [self._session(one, now_s) for one in self._sessions()],
             "aliases": self._aliases,
             "short_names": {},
             "missing": self._missing(connected),
@@ -260,6 +272,7 @@ class ServerStatus:
     def _disk(self, disk: ServedDisk, now_s: float) -> DiskReport:
         unit, is_restoring = disk.unit, disk.tracker.is_restoring
         route = unit.store.describe_route()
+        validations = self._running.validations
         return {
             "name": disk.name,
             "path": str(disk.path or disk.config.path),
@@ -279,7 +292,8 @@ class ServerStatus:
             "allocated_bytes": disk.allocated_bytes,
             "available_bytes": disk.available_bytes,
             "reservations": report_of(unit),
-            "left_registrations": left_registrations(unit),
+            "left_registrations": left_registrations(unit, validations),
+            "validator_ports": sorted(validations.ports.intersection(unit.known_initiator_ports())),
             **self._rates.describe(disk.name, disk_counters(unit), now_s),
         }
 
@@ -301,21 +315,21 @@ class ServerStatus:
                 **{name: getattr(login_result.parameters, name) for name in _PARAMETERS},
                 "chap_user": login_result.chap_user,
             },
+            "responding": session.is_responding,
+            "validator": peer.is_validator,
             "in_flight": session.protocol.window.outstanding,
             **self._rates.describe(_key(session), session.counters(), now_s),
         }
 
     def _failovers(self) -> list[FailoverReport]:
         disks = self._running.config.disks
-        found = {(one, name) for name, one in self._history.failovers if name in disks} | {
-            (one, name)
-            for name, unit in self._disks.units.items()
-            for one in unit.failovers()
+        found = [(name, one) for name, one in self._history.all_failovers() if name in disks]
+        for name, unit in self._disks.units.items():
             # The initiators of a disabled target log out one by one, which looks like a failover.
-            if one.gap_s is not None or name not in self._running.offline
-        }
-        by_time = sorted(found, key=lambda one: (one[0].steps[-1].time_s, one[1]))
-        return [_describe(failover, name) for failover, name in by_time[-KEPT:]]
+            if name not in self._running.offline and (current := unit.current_failover()):
+                found.append((name, current))
+        found.sort(key=lambda item: (item[1].takeover.time_s, item[0]))
+        return [_describe(failover, name) for name, failover in found[-KEPT:]]
 
     def _missing(self, connected: set[str]) -> list[str]:
         if self._gateway is not None and not self._gateway.is_active:
@@ -335,6 +349,7 @@ class ServerStatus:
             for unit in self._disks.units.values()
             if unit.name not in offline
             for port, _ in unit.reservations.registrations
+            if port not in self._running.validations.ports
         }
         return sorted((named | registered) - connected)
 
@@ -349,6 +364,9 @@ def _describe(failover: Failover, disk: str) -> FailoverReport:
             for step in failover.steps
         ],
         "gap_s": failover.gap_s,
+        "began": None if failover.began_s is None else iso_time(failover.began_s),
+        "duration_s": failover.duration_s,
+        "was_busy": failover.was_busy(time.time()),
     }
 
 

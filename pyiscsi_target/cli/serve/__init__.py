@@ -90,7 +90,9 @@ def serve(
     command line is invalid.
     """
     interactive = log_format == "kv" and sys.stdout.isatty() and sys.stderr.isatty()
-    log.configure(log_format, without=_IN_OVERVIEW if interactive else ())
+    log.configure(
+        log_format, without=_IN_OVERVIEW if interactive else (), without_validations=interactive
+    )
     if ready is not None:
         with contextlib.suppress(OSError):  # then writing it fails too, which is reported
             remove(ready)  # left behind by a killed server

@@ -204,7 +204,7 @@ def _write(lu: LogicalUnit, task: Task, fua: int, lba: int, blocks: int) -> Outc
         data = whole_blocks(data, length, size)
     if length:
         if task.nexus.initiator_name is not lu.writing_hosts.last:
-            lu.notice_writer(task.nexus.initiator_name)
+            lu.notice_writer(task.nexus)
         lu.failover_watch.last_write_s = time()
     statistics = lu.statistics
     statistics.write_commands += 1

@@ -1,25 +1,36 @@
-"""Detect failovers: the last writer loses access to a disk, and another host starts writing.
+"""Detect failovers: the host that uses a disk loses access to it, and another host takes over.
 
-A host loses access when it loses its reservation or its registration, so there are two cases:
+The host that uses a disk is its last writer, or else the one that has reserved it since. It loses
+access when it loses its reservation or its registration. The takeover is complete in two cases:
 
-- Another host preempts the reservation, or reserves the disk after a release.
-- Another host that already holds the reservation removes the registration. Nodes that fence each
-  other do this.
+- Another host holds the reservation, and no third one may write.
+- Another host writes. If several may, as with nodes that fence each other, only that tells which.
+
+A failover lasts from the old host's last sign of life, or its release, to the last reservation
+change, so that idle time does not count. The time without writes is recorded separately.
 
 Only a reservation change starts a failover. Hosts that merely alternate writes, as with a cluster
-file system, do not cause one.
+file system, do not cause one. Neither does a cluster that starts after all of its nodes were off.
 """
 
+import logging
 from collections import deque
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from enum import IntEnum, StrEnum
+from typing import Any
 
+from ...log import log_event
 from ..reservations import State
 from ..transport_ids import device_name
 
 KEPT = 20  # the number of past failovers to keep
 STEPS_MAX = 20  # per failover; hosts may keep contending for a disk without writing to it
+BUSY_S = 2.0  # a disk was busy if it was written this shortly before the failover
+RESUMES_S = 60.0  # after the takeover; a later first write shows that the disk has become idle
+RELEASED_S = 300.0  # a disk that stays released for longer has been taken offline, not moved
+
+_log = logging.getLogger(__name__)
 
 
 class StepType(StrEnum):
@@ -44,14 +55,29 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Failover:
-    """The move of a disk from one host to another. It is complete after a `FIRST_WRITE` step.
-
-    `new` is None until the new host is known.
-    """
+    """The move of a disk from one host to another."""
 
     old: str
     new: str | None
+    """None until the takeover is complete."""
     steps: tuple[Step, ...]
+    """If the old host has not written, they include neither a last nor a first write."""
+    began_s: float | None = None
+    """The Unix time of the old host's last sign of life. Earlier releases did not record it."""
+
+    @property
+    def takeover(self) -> Step:
+        """The last step before the first write, which may be added later."""
+        if self.steps[-1].type is StepType.FIRST_WRITE:
+            return self.steps[-2]
+        return self.steps[-1]
+
+    @property
+    def duration_s(self) -> float | None:
+        """The time between the old host's last sign of life and the takeover."""
+        if self.new is None or self.began_s is None:
+            return None
+        return round(max(0.0, self.takeover.time_s - self.began_s), 3)
 
     @property
     def gap_s(self) -> float | None:
@@ -61,81 +87,170 @@ class Failover:
             return None
         return round(last.time_s - first.time_s, 3)
 
+    def was_busy(self, now_s: float) -> bool:
+        """Return whether the failover has interrupted writes, so that `gap_s` is not idle time."""
+        first, last = self.steps[0], self.steps[-1]
+        if self.began_s is None:
+            return True
+        if first.type is not StepType.LAST_WRITE or self.began_s - first.time_s > BUSY_S:
+            return False
+        if self.new is None:
+            return True
+        resumed_s = last.time_s if last.type is StepType.FIRST_WRITE else now_s
+        return resumed_s - self.takeover.time_s <= RESUMES_S
+
 
 class FailoverWatch:
-    """Detects the failovers of one disk.
+    """Detects and logs the failovers of one disk.
 
     - `last_write_s`: the time of the most recent write, updated by every write
     - `past`: the most recent completed failovers, newest last
+    - `user`: the host that uses the disk, or None if no host has since the cluster was off
     """
 
-    __slots__ = ("_steps", "_writer", "last_write_s", "past")
+    __slots__ = (
+        "_awaits_write",
+        "_began_s",
+        "_disk",
+        "_steps",
+        "_writer",
+        "last_write_s",
+        "past",
+        "user",
+    )
 
-    def __init__(self) -> None:
+    def __init__(self, disk: str) -> None:
+        self._disk = disk
         self.last_write_s = 0.0
         self.past: deque[Failover] = deque(maxlen=KEPT)
+        self.user: str | None = None
         self._writer: str | None = None  # the host that wrote last
         self._steps: list[Step] = []  # some may be older than the last write
+        self._began_s = 0.0  # the user's last sign of life before the first of those steps
+        self._awaits_write = False  # the newest past failover lacks only its first write
 
-    def wrote(self, host: str, time_s: float) -> Failover | None:
-        """Record that the writing host has changed. Return the failover this completes, if any."""
-        steps = self._steps_since_last_write()
-        old, self._writer = self._writer, host
+    def reset(self) -> None:
+        """Forget who uses the disk, so that its next user does not count as taking it over."""
+        self.user = None
         self._steps = []
-        if old is None or old == host or not _has_lost(steps):
-            return None
-        last = Step(self.last_write_s, StepType.LAST_WRITE, old)
-        failover = Failover(old, host, (last, *steps, Step(time_s, StepType.FIRST_WRITE, host)))
-        self.past.append(failover)
-        return failover
+        self._awaits_write = False
 
-    def disconnected(self, host: str, time_s: float) -> None:
+    def wrote(self, host: str, time_s: float) -> None:
+        """Record the first write of a host after another's, or after a reservation change."""
+        if self._steps:
+            self._drop_outdated_steps(time_s)
+        if host != self.user and _has_lost(self._steps):
+            self._complete(host)
+        if self._awaits_write and host == self.user:
+            failover = self.past[-1]
+            first_write = Step(time_s, StepType.FIRST_WRITE, host)
+            self.past[-1] = replace(failover, steps=(*failover.steps, first_write))
+            self._log_newest("failover")
+        self.user = self._writer = host
+        self._steps = []
+        self._awaits_write = False
+
+    def disconnected(self, host: str, time_s: float, silent_s: float) -> None:
         """Record that a host's last session closed, unless it has already lost the disk."""
-        if host == self._writer and not self._steps_since_last_write():
-            self._steps = [Step(time_s, StepType.DISCONNECTED, host)]
+        self._drop_outdated_steps(time_s)
+        if host == self.user and not self._steps:
+            self._add(Step(time_s, StepType.DISCONNECTED, host), silent_s)
 
-    def connected(self, host: str) -> None:
+    def connected(self, host: str, state: State) -> None:
         """Record a host's new session. If it still owns the disk, there was no failover."""
-        if host == self._writer and not _has_lost(self._steps):
+        if self.user is None and host == _holder(state):
+            self.user = host
+        if host == self.user and not _has_lost(self._steps):
             self._steps = []
 
-    def reservations_changed(self, before: State, after: State, by: str, time_s: float) -> None:
-        """Record how a reservation change made by initiator `by` affects the last writer."""
-        if self._writer is None:
+    def reservations_changed(
+        self, before: State, after: State, by: str, time_s: float, silent_s: float
+    ) -> None:
+        """Record a change made by initiator `by`. The `user` has been silent for `silent_s`."""
+        self._drop_outdated_steps(time_s)
+        user, holder = self.user, _holder(after)
+        if user is None or (before.reservation is None and not _has_lost(self._steps)):
+            # Cluster validation passes a reservation around before the disk has ever been used.
+            is_used = user is not None or self._writer is not None
+            if is_used and holder not in (None, _holder(before)):
+                self.reset()
+                self.user = holder
             return
-        had, has = _rights(before, self._writer), _rights(after, self._writer)
-        steps = self._steps_since_last_write()
-        if has < had:
-            type = StepType.RELEASED if by == self._writer else StepType.PREEMPTED
-            if not steps or (steps[-1].type, steps[-1].initiator) != (type, by):
-                steps.append(Step(time_s, type, by))  # first the reservation, then the registration
+        had, has = _rights(before, user), _rights(after, user)
+        if has < had and by == user:
+            self._add(Step(time_s, StepType.RELEASED, by), 0.0)
+        elif has < had:
+            self._add(Step(time_s, StepType.PREEMPTED, by), silent_s)
         elif has > had and has is _Rights.RESERVED:
-            steps.clear()  # the writer has regained the disk
-        elif _has_lost(steps) and _holder(after) not in (None, _holder(before)):
-            steps.append(Step(time_s, StepType.RESERVED, by))
-        self._steps = steps[:STEPS_MAX]
+            self._steps = []  # the user has regained the disk
+        elif _has_lost(self._steps) and holder not in (None, _holder(before)):
+            self._add(Step(time_s, StepType.RESERVED, by), silent_s)
+        if _has_lost(self._steps) and by == holder and _writers(after) - {user} == {by}:
+            self._complete(by)
 
-    def current(self, state: State, connected: Collection[str]) -> Failover | None:
-        """Return the failover in progress, whose new host has not written yet, or None.
+    def current(self, state: State, connected: Iterable[str]) -> Failover | None:
+        """Return the failover in progress, whose new host is not known yet, or None.
 
-        A failover also starts when the holder is no longer `connected`. It needs another host that
-        is registered and connected, so shutting down a whole cluster is not one. If several other
-        hosts may write, the new host is not yet known.
+        A failover also starts when the holder has disconnected. It needs another host that is
+        registered and `connected`, so shutting down a whole cluster is not one.
         """
-        old, holder, steps = self._writer, _holder(state), self._steps_since_last_write()
-        if old is None or holder is None:
+        holder = _holder(state)
+        steps = [step for step in self._steps if step.time_s >= self.last_write_s]
+        if not steps or holder is None:
             return None
-        hosts = {device_name(port) for port, _ in state.registrations}
-        has_left = _has_lost(steps) if holder != old else old not in connected
-        if not has_left or not any(host != old and host in connected for host in hosts):
+        if holder == self.user:
+            has_left = steps[-1].type is StepType.DISCONNECTED
+        else:
+            has_left = _has_lost(steps)
+        others = {device_name(port) for port, _ in state.registrations} - {self.user}
+        if not has_left or others.isdisjoint(connected):
             return None
-        may_write = filter(state.has_full_access, state.registrations)
-        others = {device_name(port) for port, _ in may_write} - {old}
-        last = Step(self.last_write_s, StepType.LAST_WRITE, old)
-        return Failover(old, holder if others == {holder} else None, (last, *steps))
+        return self._failover(None, steps)
 
-    def _steps_since_last_write(self) -> list[Step]:
-        return [step for step in self._steps if step.time_s >= self.last_write_s]
+    def _add(self, step: Step, silent_s: float) -> None:
+        if not self._steps:
+            self._began_s = step.time_s - silent_s
+        elif (self._steps[-1].type, self._steps[-1].initiator) == (step.type, step.initiator):
+            return  # first the reservation, then the registration
+        del self._steps[STEPS_MAX - 1 :]
+        self._steps.append(step)
+
+    def _drop_outdated_steps(self, now_s: float) -> None:
+        """Drop the steps after which the user has written, and a release that was not a move."""
+        steps = [step for step in self._steps if step.time_s >= self.last_write_s]
+        if steps and len(steps) < len(self._steps):
+            self._began_s = steps[0].time_s
+        if steps and steps[-1].type is StepType.RELEASED and now_s - steps[-1].time_s > RELEASED_S:
+            steps = []
+        self._steps = steps
+
+    def _failover(self, new: str | None, steps: list[Step]) -> Failover:
+        assert self.user is not None
+        if self._writer != self.user:
+            return Failover(self.user, new, tuple(steps), self._began_s)
+        last_write = Step(self.last_write_s, StepType.LAST_WRITE, self.user)
+        began_s = max(self._began_s, self.last_write_s)
+        return Failover(self.user, new, (last_write, *steps), began_s)
+
+    def _complete(self, new: str) -> None:
+        self.past.append(self._failover(new, self._steps))
+        self._awaits_write = self._writer == self.user
+        self.user = new
+        self._steps = []
+        self._log_newest("takeover")
+
+    def _log_newest(self, event: str) -> None:
+        failover = self.past[-1]
+        hosts: dict[str, Any] = {"from": failover.old, "to": failover.new}
+        log_event(
+            _log,
+            logging.INFO,
+            event,
+            disk=self._disk,
+            **hosts,
+            gap_s=failover.gap_s,
+            duration_s=failover.duration_s,
+        )
 
 
 def _has_lost(steps: list[Step]) -> bool:
@@ -163,3 +278,9 @@ def _holder(state: State) -> str | None:
     if state.reservation is None or state.reservation.holder is None:
         return None
     return device_name(state.reservation.holder[0])
+
+
+def _writers(state: State) -> set[str]:
+    """Return the registered hosts that may write."""
+    may_write = filter(state.has_full_access, state.registrations)
+    return {device_name(port) for port, _ in may_write}

@@ -94,6 +94,7 @@ class ConnectionObserver(Observer):
         "_all_traces",
         "_failures",
         "_opened_s",
+        "_peer",
         "_requests",
         "_shows_routine",
         "_source",
@@ -103,6 +104,7 @@ class ConnectionObserver(Observer):
     )
 
     def __init__(self, peer: Peer, failures: Failures, all_traces: Iterable[Trace]) -> None:
+        self._peer = peer
         self._failures = failures
         self._all_traces = all_traces
         self._opened_s = perf_counter()
@@ -149,6 +151,7 @@ class ConnectionObserver(Observer):
             login_result.initiator_name,
             login_result.initiator_alias,
             login_result.options.name,
+            self._peer.is_validator,
         )
         self.select_traces()
         if not self._traces:
@@ -174,7 +177,12 @@ class ConnectionObserver(Observer):
     def _identify(self, initiator_name: str, target_name: str) -> None:
         """Use the names from a login that has not succeeded."""
         target = None if target_name in ("", NO_TARGET) else target_name
-        self._source = Source(self._source.address, initiator_name or None, target=target)
+        self._source = Source(
+            self._source.address,
+            initiator_name or None,
+            target=target,
+            is_validator=self._peer.is_validator,
+        )
         self.select_traces()
 
     def protocol_violated(self, error: ProtocolError) -> None:
@@ -223,7 +231,7 @@ class ConnectionObserver(Observer):
             sense,
             data_in_length,
         )
-        if has_failed(status):
+        if has_failed(status) and not self._source.is_validator:
             self._failures.add_command(record)
         self._publish(record)
 
@@ -233,7 +241,8 @@ class ConnectionObserver(Observer):
         record = self._new_record(Kind.REJECT, name, in_words(RejectReason, reason))
         if detail is not None:
             record.details["reason"] = detail
-        self._failures.add_reject(record)
+        if not self._source.is_validator:
+            self._failures.add_reject(record)
         self._publish(record)
 
     def pdu_sent(self, pdu: TargetPdu, data: Buffer) -> None:

@@ -38,6 +38,7 @@ class Source:
     initiator: str | None = None
     alias: str | None = None
     target: str | None = None
+    is_validator: bool = False
 
 
 @dataclass(slots=True)

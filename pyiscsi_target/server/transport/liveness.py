@@ -18,6 +18,7 @@ is running, not that the initiator still wants its commands.
 PING_S = 1.0  # of uncertainty, after which the server pings
 PATH_TIMEOUT_S = 5.0  # the shortest path timeout of a multipath initiator
 DOUBT_S = PATH_TIMEOUT_S - 1.0  # because the server checks each connection once a second
+NO_RESPONSE_S = 3.0  # after a ping; the initiator is then reported as not responding
 
 
 class PathLiveness:
@@ -27,11 +28,12 @@ class PathLiveness:
     it has outstanding commands.
     """
 
-    __slots__ = ("_pinged_at_s", "_stopped_at_s", "_unread_since_s", "checked_at_s")
+    __slots__ = ("_asked_at_s", "_pinged_at_s", "_stopped_at_s", "_unread_since_s", "checked_at_s")
 
     def __init__(self, now_s: float) -> None:
         self.checked_at_s = now_s
         self._pinged_at_s = self._stopped_at_s = float("-inf")
+        self._asked_at_s = float("-inf")  # the first ping of any kind during the last silence
         # The data that is read next may be this old. None means that it is fresh.
         self._unread_since_s: float | None = None
 
@@ -67,6 +69,15 @@ class PathLiveness:
             self._unread_since_s = None
         elif self._unread_since_s is not None:  # a response fence may have sent a later ping
             self._unread_since_s = max(self._unread_since_s, self._pinged_at_s)
+
+    def asked(self, now_s: float, received_at_s: float) -> None:
+        """Record that the initiator owes a reply to a ping, for `is_responding`."""
+        if self._asked_at_s <= received_at_s:
+            self._asked_at_s = now_s
+
+    def is_responding(self, now_s: float, received_at_s: float) -> bool:
+        """Return False if the initiator has sent nothing for `NO_RESPONSE_S` since a ping."""
+        return self._asked_at_s <= received_at_s or now_s - self._asked_at_s < NO_RESPONSE_S
 
     def is_doubtful(self, now_s: float, received_at_s: float, *, waits: bool) -> bool:
         """Return whether the initiator may have abandoned the connection."""

@@ -28,7 +28,9 @@ export const isCritical = (alert) => alert.level !== "warning";
 
 // Return `targets`, `disks` and `initiators`, each a Map by name. While `isIncomplete`, they lack what
 // only the config has, so an empty one proves nothing.
-export function buildModel(status) {
+export function buildModel(report) {
+  // The validator borrows the names of real nodes, so no view may show its sessions as theirs.
+  const status = { ...report, sessions: report.sessions.filter((session) => !session.validator) };
   setServerZone(status.server.time_zone);
   // The inventory also reports which connected initiators match each access rule.
   const version = `${configVersion(status)} ${status.sessions.length}`;
@@ -52,26 +54,32 @@ function targetsOf(status, inventory) {
 function disksOf(status, inventory, targets) {
   const details = new Map((inventory?.disks ?? []).map((disk) => [disk.name, disk]));
   const disks = new Map(status.disks.map((disk) => [disk.name, {
-    snapshots: [], luns: [], ...details.get(disk.name), ...disk, users: new Set(), owners: ownersOf(disk),
+    snapshots: [], luns: [], ...details.get(disk.name), ...disk, users: new Set(), isOff: true, ...holdersOf(disk),
   }]));
   for (const target of targets.values()) {
     for (const { lun, disk } of target.luns) {
       if (!details.has(disk)) disks.get(disk)?.luns.push({ target: target.name, lun });
     }
   }
-  for (const { initiator, target, known_luns: luns } of status.sessions) {
+  for (const { initiator, target, responding = true, known_luns: luns } of status.sessions) {
     for (const disk of luns.map((one) => disks.get(one.disk))) {
       // A session also remembers the disks that have been unmapped.
-      if (disk?.luns.some((one) => one.target === target)) disk.users.add(initiator);
+      if (!disk?.luns.some((one) => one.target === target)) continue;
+      disk.users.add(initiator);
+      if (responding) disk.isOff = false;
     }
   }
   return disks;
 }
 
-// Return the initiators that hold the disk's reservation.
-function ownersOf({ reservations: { registrations, reserved_by: port } }) {
-  if (port) return [initiatorOf(port)];
-  return [...new Set(registrations.filter((one) => one.holder).map((one) => one.initiator))];
+export const isValidatorPort = (disk, port) => disk.validator_ports?.includes(port) ?? false;
+
+// Return the real initiators that hold the disk's reservation, and whether the validator does.
+function holdersOf(disk) {
+  const { registrations, reserved_by: reservedBy } = disk.reservations;
+  const ports = reservedBy ? [reservedBy] : registrations.filter((one) => one.holder).map((one) => one.initiator_port);
+  const real = ports.filter((port) => !isValidatorPort(disk, port));
+  return { owners: [...new Set(real.map(initiatorOf))], isValidatorHolder: real.length < ports.length };
 }
 
 function initiatorsOf(status, targets, disks) {
@@ -93,7 +101,9 @@ function initiatorsOf(status, targets, disks) {
   }
   for (const disk of disks.values()) {
     for (const name of disk.owners) get(name).owns.push(disk.name);
-    for (const { initiator } of disk.reservations.registrations) get(initiator).registered.add(disk.name);
+    for (const { initiator, initiator_port: port } of disk.reservations.registrations) {
+      if (!isValidatorPort(disk, port)) get(initiator).registered.add(disk.name);
+    }
   }
   status.missing.forEach(get);
   for (const problem of alertsOf(status)) {
@@ -102,6 +112,9 @@ function initiatorsOf(status, targets, disks) {
   }
   return new Map([...initiators].sort(([a], [b]) => compareNames(a, b)));
 }
+
+// Whether an initiator has a session that replies to pings. A server of an earlier release does not tell.
+export const isResponding = ({ sessions }) => sessions.some(({ responding = true }) => responding);
 
 export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 

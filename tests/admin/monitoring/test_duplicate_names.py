@@ -5,7 +5,14 @@ import asyncio
 import pytest
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.admin.monitoring.duplicate_names import ABSENT_KEPT, WINDOW_S, DuplicateNames
+from pyiscsi_target.admin.monitoring import duplicate_names
+from pyiscsi_target.admin.monitoring.duplicate_names import (
+    ABSENT_KEPT,
+    REPLACEMENTS_MIN,
+    WINDOW_S,
+    DuplicateNames,
+)
+from pyiscsi_target.server.transport.liveness import PATH_TIMEOUT_S
 from tests.support.protocol.peer import INITIATOR, ISID
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
@@ -90,4 +97,27 @@ async def test_multipath_raises_no_alert(tmp_path):
             for source, isid in (("127.0.0.2", ISID), ("127.0.0.3", bytes(5) + b"\x01")):
                 await live.log_in(source=source, isid=isid)
                 live.app.status.measure(0)
+        assert await shared_name_alerts(live) == []
+
+
+async def test_clones_behind_one_address_are_detected(tmp_path, monkeypatch):
+    monkeypatch.setattr(duplicate_names, "PATH_TIMEOUT_S", 3600)  # the machine may be busy
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        for _ in range(REPLACEMENTS_MIN + 1):
+            assert await shared_name_alerts(live) == []
+            await live.log_in()
+        (text,) = await shared_name_alerts(live)
+        assert "127.0.0.1" in text
+
+
+@pytest.mark.parametrize("ends", ["silence", "logout"])
+async def test_one_host_that_keeps_reconnecting_is_not_a_clone(tmp_path, ends):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        for _ in range(REPLACEMENTS_MIN + 1):
+            peer = await live.log_in()
+            if ends == "logout":
+                await peer.log_out()
+            else:
+                (session,) = live.app.connections.sessions.by_key.values()
+                session.connection.received_at_s -= PATH_TIMEOUT_S
         assert await shared_name_alerts(live) == []

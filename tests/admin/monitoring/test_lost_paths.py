@@ -5,7 +5,6 @@ import pytest
 from pyiscsi_target.admin.monitoring import lost_paths
 from pyiscsi_target.admin.monitoring.flapping import IPXE_ISID
 from pyiscsi_target.client import Initiator, Portal, Session
-from pyiscsi_target.validate.nodes import isid_of
 from tests.admin.monitoring.test_status import status
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
@@ -56,7 +55,6 @@ async def test_lost_path_expires(live, monkeypatch):
     assert await lost(live) == []
 
 
-async def test_ipxe_and_the_validator_lose_no_paths(live):
+async def test_ipxe_loses_no_paths(live):
     await drop(live, await connect(live, IPXE_ISID + bytes(2)))
-    await drop(live, await connect(live, isid_of(1, 1)))
     assert await lost(live) == []

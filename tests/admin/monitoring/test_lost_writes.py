@@ -11,12 +11,12 @@ from click.testing import CliRunner
 
 from pyiscsi_target.admin.actions.all import action_of
 from pyiscsi_target.admin.actions.context import ActionContext
-from pyiscsi_target.admin.control.requests import InitiatorRequest
 from pyiscsi_target.admin.monitoring import lost_writes
 from pyiscsi_target.admin.monitoring.lost_writes import DOCUMENT, REPORTED_S
 from pyiscsi_target.cli import main
 from pyiscsi_target.state.store import StateReader, StateStore
 from tests.admin.monitoring.test_problems import problems, run
+from tests.support.frontends.commands import fails, succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, Live, config_of, serving
 from tests.support.storage.vhdx_disks import child_of_full_image, kill_after_writes
@@ -127,6 +127,8 @@ async def test_writes_that_a_journal_has_lost_raise_the_alert_once(start, tmp_pa
         (problem,) = await problems(live)
         assert (problem["kind"], problem["initiator"]) == ("writes_lost", INITIATOR)
         await live.until(lambda: not (tmp_path / "child.vhdx.journal").exists())
-        await live.app._lost_writes.answer_checked(InitiatorRequest(initiator=INITIATOR))
+        dismiss = "status", tmp_path / "config.toml", "--dismiss"
+        assert f"writes_lost:{INITIATOR}" in await fails(*dismiss, INITIATOR, status=1)
+        await succeeds(*dismiss, f"writes_lost:{INITIATOR}")
         live.app.status.measure(0)
         assert await problems(live) == []

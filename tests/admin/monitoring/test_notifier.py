@@ -51,7 +51,7 @@ def gone(disk):
 async def test_alerts_with_the_same_cause_are_merged_into_one_entry(tmp_path):
     """Shell syntax in an initiator name is not interpreted."""
     program = [sys.executable, "-c", PROGRAM, str(tmp_path)]
-    failover: Any = {"event": "failover", "from": "a", "to": "b", "disk": "data"}
+    failover: Any = {"event": "takeover", "from": "a", "to": "b", "disk": "data"}
     full = Problem("disk_full", "No space.", "Free some.", disk="data")
     async with serving(config_of(tmp_path, server={"on_problem": program}), tmp_path) as live:
         sender = live.app.status.problems.notifier

@@ -156,6 +156,8 @@ async def test_disconnected_reservation_holder_raises_an_alert(live):
     await peer.log_out()
     assert "holder_gone" not in [problem["kind"] for problem in await problems(live)]
     await second.log_out()
+    assert await problems(live) == []  # the cluster is off
+    await live.log_in(initiator=OTHER)
     (problem,) = await problems(live)
     assert (problem["kind"], problem["initiator"]) == ("holder_gone", INITIATOR)
     assert "Removed 1 registration of" in await run(problem)
@@ -173,6 +175,7 @@ async def test_alerts_for_the_disks_of_one_host_are_summarized(tmp_path):
                 while (await persistent_reserve_out(peer, action, *keys, lun=lun)).status:
                     pass  # a unit attention of a LUN that was not used yet
         await peer.log_out()
+        await live.log_in(initiator=OTHER)
         found = await report(live)
         assert [one["disk"] for one in found["problems"]] == names
         (entry,) = found["summary"]
@@ -184,7 +187,7 @@ async def test_alerts_for_the_disks_of_one_host_are_summarized(tmp_path):
 
 async def test_two_writers_raise_an_alert_until_one_disconnects(live):
     first, second = await live.log_in(), await live.log_in(initiator=OTHER, isid=ISID)
-    for peer in (first, second):
+    for peer in (first, second, first):
         assert not (await peer.command(write_16(0, 1), data=bytes(512))).status
     (problem,) = await problems(live)
     assert (problem["kind"], problem["disk"]) == ("two_writers", "disk")

@@ -9,9 +9,8 @@ from pyiscsi_target.admin.monitoring.flapping import IPXE_ISID
 from pyiscsi_target.admin.monitoring.problem import Problem
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from pyiscsi_target.client.initiator import random_isid
-from pyiscsi_target.validate.nodes import isid_of
 from tests.support.frontends.commands import succeeds
-from tests.support.servers.live import config_of, serving
+from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
 
 A, B = (f"iqn.2026-11.lab.example:{name}" for name in "ab")
@@ -120,10 +119,9 @@ async def test_shutdown_raises_nothing_even_if_one_path_is_dropped(cluster, monk
     assert cluster.alerts() == []
 
 
-async def test_ipxe_and_the_validator_raise_nothing(cluster):
+async def test_ipxe_raises_nothing(cluster):
     await cluster.connect(A)
-    for isid in (IPXE_ISID + bytes(2), isid_of(2, 1)):
-        await cluster.end(await cluster.connect(B, isid=isid))
+    await cluster.end(await cluster.connect(B, isid=IPXE_ISID + bytes(2)))
     assert cluster.notified() == (0, 0)
 
 
@@ -181,16 +179,43 @@ async def test_warning_ends_if_the_config_excludes_the_path(cluster, tmp_path, c
     assert (cluster.alerts(), cluster.notified()) == ([], (1, 1))
 
 
-async def test_warning_survives_restarts_until_it_is_dismissed(config, tmp_path):
+async def test_warning_survives_restarts_until_it_is_dismissed(config, tmp_path, monkeypatch):
     async with serving(config, tmp_path) as live:
         cluster = Cluster(live)
         survivor = await cluster.connect(A)
         await cluster.end(await cluster.connect(B))
+        monkeypatch.setattr(redundancy, "GRACE_S", 3600)
         await survivor.logout()
     async with serving(config, tmp_path) as live:
         cluster = Cluster(live)
+        assert cluster.alerts() == []
+        survivor = await cluster.connect(A)
         assert cluster.alerts() == [("redundancy_lost", B)]
         await succeeds("status", tmp_path / "config.toml", "--dismiss", "b")
         assert (cluster.alerts(), cluster.notified()) == ([], (1, 0))
+        await survivor.logout()
     async with serving(config, tmp_path) as live:
-        assert Cluster(live).alerts() == []
+        cluster = Cluster(live)
+        survivor = await cluster.connect(A)
+        assert cluster.alerts() == []
+        await survivor.logout()
+
+
+async def test_cluster_is_off_even_if_another_one_is_running(tmp_path, monkeypatch):
+    """They share only a read-only disk."""
+    monkeypatch.setattr(redundancy, "GRACE_S", 0)
+    (tmp_path / "setup.img").write_bytes(bytes(MIB))
+    disks = {
+        "disk": {"path": "ram:", "size": MIB},
+        "setup": {"path": "setup.img", "read_only": True},
+    }
+    other = f"{TARGET}2"
+    targets = {TARGET: {}, other: {"luns": {0: "setup"}}}
+    async with serving(config_of(tmp_path, disks=disks, targets=targets), tmp_path) as live:
+        await live.log_in(other)
+        cluster = Cluster(live)
+        first, second = await cluster.connect(A), await cluster.connect(B)
+        await cluster.end(first)
+        assert cluster.alerts() == [("redundancy_lost", A)]
+        await cluster.end(second)
+        assert cluster.alerts() == []

@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from pyiscsi_target.scsi.monitoring.failovers import STEPS_MAX, FailoverWatch
+from pyiscsi_target.scsi.monitoring.failovers import RELEASED_S, RESUMES_S, STEPS_MAX, FailoverWatch
 from pyiscsi_target.scsi.reservations import (
     Request,
     Reservation,
@@ -29,8 +29,9 @@ class Disk:
     """A disk and its hosts, all registered. Each call happens one second after the last one."""
 
     def __init__(self, holder, type=REGISTRANTS_ONLY, hosts="abc"):
-        self.watch = FailoverWatch()
+        self.watch = FailoverWatch("disk")
         self.now_s = 0.0
+        self.silent_s = 0.0  # of the host that uses the disk
         self.connected = set(hosts)
         held = Reservation(type, make_nexus(holder).key if holder else None)
         self.state = State({make_nexus(name).key: KEYS[name] for name in hosts}, held)
@@ -42,12 +43,12 @@ class Disk:
             self.watch.last_write_s = self.now_s
 
     def connect(self, host):
-        self.watch.connected(host)
+        self.watch.connected(host, self.state)
         self.connected.add(host)
 
     def disconnect(self, host):
         self.now_s += 1
-        self.watch.disconnected(host, self.now_s)
+        self.watch.disconnected(host, self.now_s, self.silent_s)
         self.connected.discard(host)
 
     def reserve_out(self, host, action, other=None):
@@ -68,7 +69,7 @@ class Disk:
 
     def _change(self, after, by):
         self.now_s += 1
-        self.watch.reservations_changed(self.state, after, by, self.now_s)
+        self.watch.reservations_changed(self.state, after, by, self.now_s, self.silent_s)
         self.state = after
 
     @property
@@ -92,7 +93,7 @@ def test_preempting_a_disconnected_owner_is_a_failover():
     assert disk.current() == "a>None None: last_write a, disconnected a"
     disk.reserve_out("b", ServiceAction.PREEMPT, "a")
     before = "last_write a, disconnected a, preempted b"
-    assert disk.current() == f"a>b None: {before}"
+    assert (disk.current(), disk.past) == ("", [f"a>b None: {before}"])
     disk.disconnect("a")
     disk.write("b", "b")
     assert disk.past == [f"a>b 4.0: {before}, first_write b"]
@@ -165,6 +166,47 @@ def test_changes_that_do_not_move_the_writer_are_not_failovers():
     assert disk.past == []
 
 
+def test_duration_excludes_idle_time_before_and_after():
+    disk = Disk("a", hosts="ab")
+    disk.write("a")
+    disk.now_s += 100
+    disk.silent_s = 45
+    disk.disconnect("a")
+    disk.reserve_out("b", ServiceAction.PREEMPT, "a")
+    disk.now_s += 100
+    disk.write("b")
+    (failover,) = disk.watch.past
+    assert (failover.duration_s, failover.gap_s) == (46, 203)
+    assert not failover.was_busy(disk.now_s)
+
+
+def test_disk_stops_counting_as_busy_if_the_new_owner_does_not_write():
+    disk = Disk("a", hosts="ab")
+    disk.write("a")
+    disk.reserve_out("b", ServiceAction.PREEMPT, "a")
+    (failover,) = disk.watch.past
+    assert failover.was_busy(disk.now_s + RESUMES_S)
+    assert not failover.was_busy(disk.now_s + RESUMES_S + 1)
+
+
+def test_owner_that_has_not_written_since_the_server_started_can_fail_over():
+    disk = Disk("a", hosts="ab")
+    disk.connect("a")
+    disk.reserve_out("b", ServiceAction.PREEMPT, "a")
+    disk.write("b")
+    assert disk.past == ["a>b None: preempted b"]
+
+
+def test_disk_that_was_offline_for_long_has_not_failed_over():
+    disk = Disk("a", hosts="ab")
+    disk.write("a")
+    disk.reserve_out("a", ServiceAction.RELEASE)
+    disk.now_s += RELEASED_S
+    disk.reserve_out("b", ServiceAction.RESERVE)
+    disk.write("b")
+    assert disk.past == []
+
+
 def test_alternating_writers_cause_at_most_one_failover():
     """Otherwise, a cluster file system would flood the log."""
     disk = Disk("a")
@@ -186,7 +228,7 @@ def test_number_of_recorded_steps_is_bounded():
     assert len(failover.steps) == STEPS_MAX + 2
 
 
-def test_failover_is_logged_once(caplog):
+def test_takeover_and_first_write_are_logged_once(caplog):
     caplog.set_level(logging.INFO)
     lu = make_disk()
     a, b = (make_nexus(name) for name in "ab")
@@ -205,15 +247,18 @@ def test_failover_is_logged_once(caplog):
     for writer in (a, a):
         assert run(lu, writer, WRITE, [bytes(512)]).status == Status.GOOD
     lu.detach(a)
-    (in_progress,) = lu.failovers()
+    in_progress = lu.current_failover()
     assert [step.type for step in in_progress.steps] == ["last_write", "disconnected"]
     lu.attach(a, Asc.POWER_ON_OCCURRED)  # a reconnects
-    assert not lu.failovers()
+    assert not lu.current_failover()
     reserve_out(b, ServiceAction.PREEMPT, 2, 1)
     for _ in range(2):
         assert run(lu, b, WRITE, [bytes(512)]).status == Status.GOOD
-    (record,) = (record for record in caplog.records if record.getMessage() == "failover")
-    fields = record.__dict__["event_fields"]
-    (failover,) = lu.failovers()
-    assert fields == {"disk": "disk", "from": "a", "to": "b", "gap_s": failover.gap_s}
+    (failover,) = lu.failover_watch.past
+    fields = {"disk": "disk", "from": "a", "to": "b", "duration_s": failover.duration_s}
+    records = [record for record in caplog.records if record.msg != "reservation_changed"]
+    assert [(record.msg, record.event_fields) for record in records] == [
+        ("takeover", {**fields, "gap_s": None}),
+        ("failover", {**fields, "gap_s": failover.gap_s}),
+    ]
     assert [step.type for step in failover.steps] == ["last_write", "preempted", "first_write"]

@@ -1,15 +1,21 @@
-"""Two hosts that write one disk without a reservation: the log warns, once for each pair."""
+"""Two hosts that write one disk without a reservation: when that raises and ends the alert."""
 
+import asyncio
 import logging
 
 import pytest
 
-from pyiscsi_target.scsi.monitoring import multi_writer as unreserved_writers
-from pyiscsi_target.scsi.reservations import Reservation, ReservationType, State
+from pyiscsi_target.scsi.reservations import (
+    Request,
+    Reservation,
+    ReservationType,
+    ServiceAction,
+    State,
+)
 from pyiscsi_target.scsi.sense import Asc
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Nexus, Status
-from tests.support.storage.logical_unit import make_disk, make_nexus, run
+from tests.support.storage.logical_unit import make_disk, make_nexus, run, task_for
 
 WRITE = "2a 00 00000000 00 0001"
 WRITE_NOTHING = "2a 00 00000000 00 0000"
@@ -46,6 +52,19 @@ class Hosts:
     def command(self, name, cdb):
         assert run(self.lu, self._nexuses[name, 1], cdb).status == Status.GOOD
 
+    def reserve_and_clear(self, name):
+        for request in (
+            Request(ServiceAction.REGISTER, scope_and_type=0, key=0, action_key=1),
+            Request(ServiceAction.RESERVE, scope_and_type=5, key=1, action_key=0),
+            Request(ServiceAction.CLEAR, scope_and_type=0, key=1, action_key=0),
+        ):
+            task = task_for(self._nexuses[name, 1], "5f")
+            asyncio.run(self.lu.change_reservations(task, request))
+
+    @property
+    def together(self):
+        return self.lu.writing_hosts.together
+
     @property
     def warned(self):
         records = [r for r in self._caplog.records if r.getMessage() == "two_writers"]
@@ -61,28 +80,32 @@ def hosts(caplog):
     return hosts
 
 
-def test_each_pair_of_writers_is_logged_once(hosts):
-    hosts.write("a", "a")
-    assert not hosts.warned
-    hosts.write("b", "a", "b", "a")
-    assert hosts.warned == [("a", "b")]
-    hosts.log_out("b")
-    hosts.log_in("b")
-    hosts.write("b", "a")
-    assert hosts.warned == [("a", "b")]
-    hosts.write("c")
-    assert hosts.warned == [("a", "b"), ("a", "c"), ("b", "c")]
-    assert hosts.lu.writing_hosts.pairs == {frozenset(pair) for pair in ("ab", "ac", "bc")}
-
-
-def test_hosts_are_listed_as_concurrent_writers_until_one_logs_out(hosts):
-    writers = hosts.lu.writing_hosts
+def test_writers_alternate_only_when_the_first_writes_again(hosts):
+    hosts.write("a", "a", "b", "b", "c")
+    assert (hosts.warned, hosts.together) == ([], [])
+    hosts.write("b", "c", "b")
+    assert (hosts.warned, hosts.together) == ([("b", "c")], ["b", "c"])
     hosts.write("a")
-    assert not writers.together
-    hosts.write("b")
-    assert writers.together == ["a", "b"]
-    hosts.log_out("a")
-    assert not writers.together
+    assert (hosts.warned, hosts.together) == ([("b", "c"), ("a", "c")], ["a", "b", "c"])
+
+
+@pytest.mark.parametrize("end", ["logout", "RESERVE", "persistent reservation", "dismiss"])
+def test_alert_ends_and_returns_at_the_next_alternation(hosts, end):
+    hosts.write("a", "b", "a")
+    if end == "logout":
+        hosts.log_out("b")
+        hosts.log_in("b")
+    elif end == "RESERVE":
+        hosts.command("a", "16")
+        hosts.command("a", "17")
+    elif end == "persistent reservation":
+        hosts.reserve_and_clear("a")
+    else:
+        hosts.lu.writing_hosts.dismiss()
+    hosts.write("a")
+    assert hosts.together == []
+    hosts.write("b", "a")
+    assert (len(hosts.warned), hosts.together) == (2, ["a", "b"])
 
 
 def test_hosts_that_all_use_compare_and_write_cause_no_warning(hosts):
@@ -92,10 +115,10 @@ def test_hosts_that_all_use_compare_and_write_cause_no_warning(hosts):
     hosts.log_out("b")
     hosts.log_in("b")
     hosts.write("b", "a")
-    assert (hosts.warned, hosts.lu.writing_hosts.together) == ([], [])
-    hosts.write("c")
+    assert (hosts.warned, hosts.together) == ([], [])
+    hosts.write("c", "a", "b")
     assert hosts.warned == [("a", "c"), ("b", "c")]
-    assert hosts.lu.writing_hosts.together == ["a", "b", "c"]
+    assert hosts.together == ["a", "b", "c"]
 
 
 def test_several_paths_of_one_host_cause_no_warning(hosts):
@@ -104,7 +127,7 @@ def test_several_paths_of_one_host_cause_no_warning(hosts):
         hosts.write("a", port=port)
     hosts.log_out("a", port=2)
     assert not hosts.warned
-    hosts.write("b")
+    hosts.write("b", "a")
     assert hosts.warned == [("a", "b")]
 
 
@@ -122,20 +145,10 @@ def test_disk_that_moves_between_hosts_causes_no_warning(hosts):
     assert not hosts.warned
 
 
-def test_host_that_reconnects_and_writes_again_causes_a_warning(hosts):
-    """Its session was lost, and another host took the disk."""
-    hosts.write("a")
-    hosts.log_out("a")
-    hosts.write("b")
-    hosts.log_in("a")
-    assert not hosts.warned
-    hosts.write("a")
-    assert hosts.warned == [("b", "a")]
-
-
 def test_zero_length_writes_do_not_count(hosts):
     hosts.write("a")
     hosts.command("b", WRITE_NOTHING)
+    hosts.write("a")
     assert not hosts.warned
 
 
@@ -155,7 +168,7 @@ def test_registrations_without_a_reservation_still_cause_a_warning(caplog):
     hosts = Hosts(make_disk(reservations=state), caplog)
     for name in ("a", "b"):
         hosts.log_in(name)
-        hosts.write(name)
+    hosts.write("a", "b", "a")
     assert hosts.warned == [("a", "b")]
 
 
@@ -166,7 +179,7 @@ def test_handover_with_reserve_causes_no_warning(hosts):
     hosts.command("b", "17")
     hosts.write("b")
     assert not hosts.warned
-    hosts.write("a", "b")
+    hosts.write("a", "b", "a")
     assert hosts.warned == [("a", "b")]
 
 
@@ -178,11 +191,5 @@ def test_multi_writer_suppresses_the_warning_until_it_is_disabled(caplog):
     hosts.write("a", "b", "a", "b")
     assert not hosts.warned
     lu.take_store(lu.store, DiskSettings())
-    hosts.write("a", "b")  # a unit attention would fail these writes
+    hosts.write("a", "b", "a")  # a unit attention would fail these writes
     assert hosts.warned == [("a", "b")]
-
-
-def test_number_of_recorded_pairs_is_bounded(hosts, monkeypatch):
-    monkeypatch.setattr(unreserved_writers, "PAIRS_MAX", 2)
-    hosts.write("a", "b", "c", "a")
-    assert len(hosts.warned) == len(hosts.lu.writing_hosts.pairs) == 2

@@ -45,7 +45,7 @@ const SENTENCES = {
   drain_cut_short: () => "The server is stopping without waiting for initiators to log out",
   draining: () => "The server is stopping, and waiting for initiators to log out",
   failover: ({ disk, from, to, gap_s: gap }) =>
-    `Disk "${disk}" failed over from ${nameOf(from)} to ${nameOf(to)}, after ${wait(gap)} without writes`,
+    `${nameOf(to)} wrote to disk "${disk}", ${wait(gap)} after the last write by ${nameOf(from)}`,
   fault_added: ({ fault }) => `Fault ${fault} was injected`,
   fault_ended: ({ fault }) => `Injected fault ${fault} was cleared`,
   few_descriptors: ({ possible }) => `The open file limit allows only ${possible} connections`,
@@ -126,6 +126,8 @@ const SENTENCES = {
   takeover_failed: () => "This gateway could not take over the disks",
   target_admits_nobody: ({ target }) => `Target "${nameOf(target)}" has no allowed initiators`,
   task_management: ({ who, function: name }) => `${who} sent a task management request: ${name.replaceAll("_", " ")}`,
+  takeover: ({ disk, from, to, duration_s: duration }) =>
+    `Disk "${disk}" failed over from ${nameOf(from)} to ${nameOf(to)} in ${wait(duration)}`,
   two_writers: ({ disk, initiators }) => `${names(initiators)} are writing to disk "${disk}" without a reservation`,
   unclean_stop: ({ last_activity: last }) => `The server stopped unexpectedly. Its last recorded activity was at ${dateTime(last)}`,
   validation: ({ target, result }) => `Target "${nameOf(target)}" ${result ? `was validated. ${result}` : "is being validated"}`,
@@ -141,7 +143,7 @@ const SENTENCES = {
 const REQUESTS = {
   backup: () => "A backup was started",
   corrupt: (who) => `Digest errors were injected for ${who}`,
-  dismiss_alert: () => "A warning was dismissed",
+  dismiss_alert: () => "An alert was dismissed",
   dismiss_denied_login: (who) => `The denied logins of ${who} were dismissed`,
   drop: (who) => `The connections of ${who} were closed`,
   move: () => "A failover to the other gateway was requested",

@@ -4,7 +4,7 @@ import { draw, h, redraw } from "../dom.js";
 import { clock, day, wait, zone } from "../format.js";
 import { nameOf } from "../names.js";
 import { panel } from "../widgets.js";
-import { drawTimeline, gapOf, isInProgress, startOf } from "./timeline.js";
+import { drawTimeline, durationOf, isInProgress, startOf } from "./timeline.js";
 
 const FEW = 3; // disks shown initially; many can fail over together
 
@@ -45,7 +45,7 @@ export function drawFailovers(status, now) {
           h("h3", last.disk),
           h("span", `${nameOf(shown.from)} → ${nameOf(shown.to)}`),
           h("span.soft", when(shown, now)),
-          h("b.last", wait(gapOf(shown, now)))),
+          h("b.last", wait(durationOf(shown, now)))),
         drawTimeline(shown, now),
         h("div.tools",
           all.length > 1 && choice(all, shown, now),
@@ -63,7 +63,7 @@ function choice(all, shown, now) {
   };
   return h("label", "Failover: ", h("select", { onchange }, all.map((one, index) =>
     h("option", { selected: one === shown },
-      `${index === 0 ? "Latest, " : ""}${when(one, now)}, ${wait(gapOf(one, now))}`))));
+      `${index === 0 ? "Latest, " : ""}${when(one, now)}, ${wait(durationOf(one, now))}`))));
 }
 
 function when(failover, now) {

@@ -4,7 +4,7 @@ import { actionButton } from "../actions/buttons.js";
 import { buttonWithMenu } from "../actions/menu.js";
 import { h } from "../dom.js";
 import { age, bytes, isSlow, latency, number } from "../format.js";
-import { addressesOf, compareNames, connectionsOf, iopsOf, sum, throughputOf } from "../model.js";
+import { addressesOf, compareNames, connectionsOf, iopsOf, isResponding, sum, throughputOf } from "../model.js";
 import { nameOf } from "../names.js";
 import { table } from "../table.js";
 import { badge, capacity, link, links, none } from "../widgets.js";
@@ -45,7 +45,8 @@ export const DISK = {
 };
 
 export function initiatorState({ sessions, denied }) {
-  if (sessions.length) return badge("good", "Connected");
+  if (isResponding({ sessions })) return badge("good", "Connected");
+  if (sessions.length) return badge("warn", "No response");
   return denied?.length ? badge("bad", "Denied") : badge("", "Not connected");
 }
 

@@ -5,12 +5,12 @@
 
 import { h, redraw } from "../dom.js";
 import { clock, count, list, number, wait } from "../format.js";
-import { addressesOf, alertsOf, compareNames, connectionsOf, sum } from "../model.js";
+import { addressesOf, alertsOf, compareNames, connectionsOf, isResponding, sum } from "../model.js";
 import { nameOf } from "../names.js";
 import { badge, capacity, icon, link, panel } from "../widgets.js";
 import { wrappable } from "../wrapping.js";
 import { diskState } from "./lists.js";
-import { gapOf, isInProgress, startOf } from "./timeline.js";
+import { durationOf, finalDurationOf, isInProgress, startOf } from "./timeline.js";
 
 const [MAX_NODES, MAX_DISKS] = [4, 8];
 const MAX_TARGET_DISKS = 12; // a larger target is divided
@@ -92,17 +92,27 @@ function nodeOf(initiator, { status, targets, disks }) {
   const allowedDisks = new Set(allowed.map((lun) => lun.disk));
   const uses = (disk) => disk.owners.includes(name)
     || (sessions.length ? disk.users.has(name) : registered.has(disk.name) || allowedDisks.has(disk.name));
-  const isLost = !sessions.length && lost.length + owns.length + registered.size > 0;
-  const state = isLost ? "lost" : !sessions.length ? "absent" : owns.length ? "holder" : "";
-  return { ...initiator, paths, lost, state, uses: new Set([...disks.values()].filter(uses)) };
+  const used = [...disks.values()].filter(uses);
+  const node = { ...initiator, paths, lost, uses: new Set(used) };
+  return { ...node, state: stateOf(node, used.filter((disk) => !disk.read_only)) };
+}
+
+// A node can be lost only while another still uses its disks. Otherwise, the cluster is off.
+function stateOf(node, writableDisks) {
+  const { sessions, lost, owns, registered } = node;
+  if (isResponding(node)) return owns.length ? "holder" : "";
+  const isMissed = sessions.length + lost.length + owns.length + registered.size > 0;
+  return isMissed && writableDisks.some((disk) => !disk.isOff) ? "lost" : "absent";
 }
 
 function describe(nodes, disks) {
-  return nodes.map(({ name, lost, state }) => {
+  if (nodes.every(({ state }) => state === "absent")) return "No node is connected.";
+  return nodes.map(({ name, sessions, lost, state }) => {
     const owns = disks.filter((disk) => disk.owners.includes(name)).map((disk) => disk.name);
     const facts = [
       owns.length > 0 && `owns ${list(owns)}`,
-      state === "lost" ? "is disconnected" : state !== "absent" && lost.length > 0 && `has lost ${count(lost.length, "path")}`,
+      state === "lost" && (sessions.length ? "is not responding" : "is disconnected"),
+      !["lost", "absent"].includes(state) && lost.length > 0 && `has lost ${count(lost.length, "path")}`,
     ].filter(Boolean);
     return facts.length ? `${nameOf(name)} ${facts.join(", but ")}. ` : "";
   }).join("") || "No disk is reserved.";
@@ -115,7 +125,7 @@ const wiring = (wires) => h("svg.wiring", { viewBox: "0 0 100 100", preserveAspe
 function side(where, nodes, disks) {
   const wires = nodes.flatMap((node, row) => disks.map((disk, slot) => {
     const [from, to] = [middle(row, nodes), middle(slot, disks)];
-    const state = `${node.state === "holder" ? "" : node.state} ${disk.owners.includes(node.name) ? "holder" : ""}`;
+    const state = `${node.state === "holder" ? "" : node.state} ${disk.owners.includes(node.name) && !disk.isOff ? "holder" : ""}`;
     return node.uses.has(disk) && h("path", { key: `${node.name} ${disk.name}`, class: state, d: `M0 ${from}C55 ${from} 45 ${to} 100 ${to}` });
   }));
   return h("div", { class: `side ${where}`, key: where },
@@ -124,34 +134,43 @@ function side(where, nodes, disks) {
 }
 
 function drawNode({ name, sessions, owns, paths, state, uses }) {
-  const [tone, text] = { lost: ["bad", "Disconnected"], absent: ["", "Not connected"], holder: ["info", `Owns ${count(owns.length, "disk")}`] }[state] ?? ["good", "Connected"];
+  const [tone, text] = {
+    lost: ["bad", sessions.length ? "No response" : "Disconnected"],
+    absent: ["", sessions.length ? "No response" : "Not connected"],
+    holder: ["info", `Owns ${count(owns.length, "disk")}`],
+  }[state] ?? ["good", "Connected"];
+  const isLost = (time) => time && state !== "absent";
   return h("li", { class: `host ${state}`, key: name, style: { "--paths": paths.length } },
     h("div.box", icon("initiators"), h("b", link("initiators", name)), badge(tone, text),
       h("span.soft.rate", sessions.length ? `${number(sum(sessions, (one) => one.per_second.commands))} IOPS` : "No sessions"),
       h("span.unseen", `Disks: ${list([...uses].map((disk) => disk.name)) || "none"}.`)),
     h("div.paths",
       wiring((paths.length ? paths : [["none", {}]]).map(([key, { time }], row, rows) =>
-        h("path", { key, class: time && "lost", d: `M0 ${middle(row, rows)}H72C88 ${middle(row, rows)} 84 50 100 50` }))),
+        h("path", { key, class: isLost(time) && "lost", d: `M0 ${middle(row, rows)}H72C88 ${middle(row, rows)} 84 50 100 50` }))),
       h("ul", paths.map(([key, { address, portal, time }]) =>
-        h("li", { key, class: time && "lost", title: `From ${address} to ${portal}${time ? `, lost at ${clock(time)}` : ""}` },
-          h("span.unseen", time ? "Lost path from " : "Path from "), h("span.address", address), time && h("i.sign.cross"))))));
+        h("li", { key, class: isLost(time) && "lost", title: `From ${address} to ${portal}${time ? `, lost at ${clock(time)}` : ""}` },
+          h("span.unseen", isLost(time) ? "Lost path from " : "Path from "), h("span.address", address), isLost(time) && h("i.sign.cross"))))));
 }
 
 function drawDisk(disk, nodes, { status, now }) {
   const { name, owners } = disk;
   const failover = status.failovers.findLast((one) => one.disk === name);
-  const isOrphaned = owners.length > 0 && nodes.every((node) => !owners.includes(node.name) || node.state === "lost");
-  return h("li", { key: name, class: `box ${isOrphaned || disk.problem || !disk.ready ? "lost" : owners.length ? "holder" : ""}` },
+  const isHeld = owners.length > 0 && !disk.isOff;
+  const isOrphaned = isHeld && nodes.every((node) => !owners.includes(node.name) || node.state === "lost");
+  return h("li", { key: name, class: `box ${isOrphaned || disk.problem || !disk.ready ? "lost" : isHeld ? "holder" : ""}` },
     icon("disks"),
     // The note takes the place of the size, so that the rows keep their height during a failover.
     h("div.row", h("b", link("disks", name)), diskState(disk), failoverNote(failover, now) ?? h("div.soft.size", capacity(disk))),
-    h("p.held.soft", owners.length ? ["Reserved by ", h("b", wrappable(list(owners.map(nameOf))))] : "Not reserved"));
+    h("p.held.soft", owners.length ? ["Reserved by ", h("b", wrappable(list(owners.map(nameOf))))] : unowned(disk)));
 }
+
+const unowned = (disk) => (disk.isValidatorHolder ? "Reserved by the validator" : "Not reserved");
 
 function failoverNote(failover, now) {
   if (!failover) return null;
-  if (isInProgress(failover, now)) return h("p.problem.note", `No writes for ${wait(gapOf(failover, now))}`);
-  const isRecent = now - startOf(failover) - 1000 * failover.gap_s < RECENT_MS;
-  if (failover.gap_s > 0 && isRecent) return h("p.soft.note", `Failed over in ${wait(failover.gap_s)}`);
-  return null;
+  if (isInProgress(failover, now)) return h("p.problem.note", `Failing over for ${wait(durationOf(failover, now))}`);
+  const duration = finalDurationOf(failover);
+  if (duration === null) return null;
+  const isRecent = now - startOf(failover) - 1000 * duration < RECENT_MS;
+  return isRecent ? h("p.soft.note", `Failed over in ${wait(duration)}`) : null;
 }

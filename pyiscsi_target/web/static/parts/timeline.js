@@ -7,7 +7,7 @@ import { wrappable } from "../wrapping.js";
 
 const MARGIN = 0.18; // of the line, before the first step and after the last
 const APART = 4; // the minimum distance between two markers, in percent of the line
-const SETTLED_MS = 60000; // a new owner that has not written by then is considered idle
+const SETTLED_MS = 60000; // a failover that has had no step for this long has stalled
 
 const TICKS = 6; // at most, in the gap
 const TICKS_S = [
@@ -18,6 +18,7 @@ const TICKS_S = [
 // Each step has a lane, a marker and a description.
 const STEPS = {
   last_write: ["from", "dot", (who) => `Last write by ${who}`],
+  last_seen: ["from", "dot", (who) => `Last sign of life from ${who}`],
   disconnected: ["from", "cross", (who) => `${who} disconnected`],
   released: ["from", "ring", (who) => `${who} released the reservation`],
   preempted: ["to", "diamond", (who, from) => `${who} preempted ${from}`],
@@ -25,25 +26,42 @@ const STEPS = {
   first_write: ["to", "dot", (who) => `First write by ${who}`],
 };
 
+// The time without writes matters only on a busy disk. A server of an earlier release reports nothing else.
+const isBusy = (failover) => failover.was_busy ?? true;
+
 export function startOf(failover) {
-  return Date.parse(failover.steps[0].time); // its last write
+  return Date.parse(failover.began ?? failover.steps[0].time);
 }
 
-// Return the seconds without writes, up to `now` if the new owner has not written yet.
-export function gapOf(failover, now) {
-  return failover.gap_s ?? Math.max(0, (now - startOf(failover)) / 1000);
+// Return how many seconds the failover took, or null if it is unfinished.
+export const finalDurationOf = (failover) => failover.duration_s ?? failover.gap_s;
+
+// Return the seconds that the failover has taken, up to `now` if it is unfinished.
+export function durationOf(failover, now) {
+  return finalDurationOf(failover) ?? Math.max(0, (now - startOf(failover)) / 1000);
 }
 
 export function isInProgress(failover, now) {
-  return failover.gap_s === null && now - Date.parse(failover.steps.at(-1).time) < SETTLED_MS;
+  return finalDurationOf(failover) === null && now - Date.parse(failover.steps.at(-1).time) < SETTLED_MS;
+}
+
+// Return the span that the picture shows: its `start`, its final `length` if known, and its `steps`.
+function spanOf(failover) {
+  const { steps, began, from } = failover;
+  if (isBusy(failover)) return { start: Date.parse(steps[0].time), length: failover.gap_s, label: "without writes", steps };
+  const shown = steps.filter(({ step }) => !step.endsWith("_write"));
+  if (shown[0].step !== "released") shown.unshift({ step: "last_seen", time: began, initiator: from });
+  const label = failover.duration_s === null ? "so far" : "to fail over";
+  return { start: startOf(failover), length: failover.duration_s, label, steps: shown };
 }
 
 export function drawTimeline(failover, now) {
+  const span = spanOf(failover);
   return h(isInProgress(failover, now) ? "div.timeline.live" : "div.timeline",
-    picture(failover, now),
-    h("ol.steps", failover.steps.map((step, index) => {
+    picture(failover, span, now),
+    h("ol.steps", span.steps.map((step, index) => {
       const [, sign, sentence] = STEPS[step.step];
-      const after = (Date.parse(step.time) - startOf(failover)) / 1000;
+      const after = (Date.parse(step.time) - span.start) / 1000;
       return h("li",
         h("i", { class: `sign ${sign}` }),
         h("span.after", index === 0 ? clock(step.time) : `+${after.toFixed(2)} s`),
@@ -52,34 +70,33 @@ export function drawTimeline(failover, now) {
 }
 
 // Screen readers get only the length of the gap, because the steps are listed separately.
-function picture(failover, now) {
-  const gap = gapOf(failover, now);
-  const { at, ticks } = scale(failover, gap);
+function picture(failover, span, now) {
+  const gap = span.length ?? Math.max(0, (now - span.start) / 1000);
+  const { at, ticks } = scale(span, gap);
   const [start, end] = [at(0), at(gap)];
-  const writes = failover.gap_s !== null;
   const middle = Math.min(75, Math.max(25, (start + end) / 2)); // so that the text has room
   return h("div.picture",
-    lane(failover, "from", at, 0, start),
+    lane(failover, span, "from", at, 0, start),
     h("div.gap", { style: { left: `${start}%`, width: `${end - start}%` } }),
-    h("p.gap-text", { style: { left: `${middle}%` } }, h("strong", wait(gap)), " without writes"),
-    lane(failover, "to", at, writes ? end : 100, 100),
+    h("p.gap-text", { style: { left: `${middle}%` } }, h("strong", wait(gap)), ` ${span.label}`),
+    lane(failover, span, "to", at, span.length === null ? 100 : end, 100),
     h("div.axis", { "aria-hidden": "true" }, ticks.map((seconds) =>
       h("span", { style: { left: `${at(seconds)}%` } }, tick(seconds)))));
 }
 
-// A node's lane, which is thick while the node writes.
-function lane(failover, side, at, from, to) {
+// A node's lane, which is thick while the node uses the disk.
+function lane(failover, span, side, at, from, to) {
   return h("div", { class: `lane ${side}`, "aria-hidden": "true" },
     h("span.node", nameOf(failover[side])),
     h("span.bar", { style: { left: `${from}%`, width: `${to - from}%` } }),
-    signs(failover, side, at).map(([sign, place]) =>
+    signs(span, side, at).map(([sign, place]) =>
       h("span.mark", { style: { left: `${place}%` } }, h("i", { class: `sign ${sign}` }))));
 }
 
 // Return a lane's markers and their positions. Simultaneous markers are spread out into the gap.
-function signs(failover, side, at) {
-  const found = failover.steps.filter(({ step }) => STEPS[step][0] === side).map(({ step, time }) =>
-    [STEPS[step][1], at((Date.parse(time) - startOf(failover)) / 1000)]);
+function signs(span, side, at) {
+  const found = span.steps.filter(({ step }) => STEPS[step][0] === side).map(({ step, time }) =>
+    [STEPS[step][1], at((Date.parse(time) - span.start) / 1000)]);
   if (side === "to") found.reverse();
   for (let index = 1; index < found.length; index += 1) {
     const [before, own] = [found[index - 1][1], found[index][1]];
@@ -89,10 +106,10 @@ function signs(failover, side, at) {
   return found;
 }
 
-// Return `at`, which maps seconds since the last write to a position in percent, and the ticks.
-function scale(failover, gap) {
+// Return `at`, which maps seconds since the start of the span to a position in percent, and the ticks.
+function scale(span, gap) {
   const step = TICKS_S.find((one) => gap / one <= TICKS) ?? gap / TICKS;
-  const length = failover.gap_s ?? step * TICKS; // keeps the scale steady while the gap grows
+  const length = span.length ?? step * TICKS; // keeps the scale steady while the gap grows
   const at = (seconds) => 100 * (MARGIN + (seconds / (length || 1)) * (1 - 2 * MARGIN));
   const ticks = [];
   for (let seconds = 0; at(seconds) < 97 && length; seconds += step) ticks.push(seconds);

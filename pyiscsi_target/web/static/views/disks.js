@@ -77,21 +77,24 @@ function properties(disk, faults) {
     ["Injected faults", list(faults.map((fault) => `#${fault.fault}`))]);
 }
 
-function reservationPanel({ name, owners, reservations, left_registrations: stale }) {
+function reservationPanel(disk) {
+  const { name, owners, reservations, left_registrations: stale } = disk;
+  const isValidator = (one) => isValidatorPort(disk, one.initiator_port);
+  const unowned = disk.isValidatorHolder ? "Reserved by the validator." : "Not reserved. Every allowed initiator can write to this disk.";
   const state = (one) => {
     if (stale.includes(one.initiator_port)) return badge("warn", "Stale");
     return one.connected ? badge("good", "Connected") : badge("", "Not connected");
   };
   // A stale port is removed on its own, because its initiator has reconnected through another.
   const buttons = (one) => !one.connected
-    && actionsFor({ kind: "node", name: stale.includes(one.initiator_port) ? one.initiator_port : one.initiator });
+    && actionsFor({ kind: "node", name: stale.includes(one.initiator_port) || isValidator(one) ? one.initiator_port : one.initiator });
   return panel("Reservation", null,
     reservations.lost ? h("p.problem", "The reservation state is lost, so all access is denied until you clear it.")
       : h("p.owner", owners.length
         ? ["Reserved by ", h("b", links("initiators", owners, 8)), h("span.soft", ` (${reservations.type ?? "SCSI-2 RESERVE"})`)]
-        : "Not reserved. Every allowed initiator can write to this disk."),
+        : unowned),
     reservations.registrations.length > 0 && table(`registrations ${name}`, [
-      { title: "Registered initiator", cell: (one) => [link("initiators", one.initiator), one.holder && [" ", badge("info", "Owner")]] },
+      { title: "Registered initiator", cell: (one) => [isValidator(one) ? "Validator" : link("initiators", one.initiator), one.holder && [" ", badge("info", "Owner")]] },
       { title: "Status", cell: state },
       { title: "Key", style: "wide", cell: (one) => h("code", one.key) },
       { title: "ISID", style: "wider", cell: (one) => h("code", one.initiator_port.split(",").at(-1)) },

@@ -1,0 +1,106 @@
+"""Nothing that a validation does is attributed to real nodes, and no initiator can pose as one."""
+
+import asyncio
+import shlex
+
+import pytest
+from click.testing import CliRunner
+
+from pyiscsi_target.cli import main
+from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
+from pyiscsi_target.client.connection import on_connected
+from pyiscsi_target.log import is_not_validation
+from pyiscsi_target.server import validations
+from pyiscsi_target.validate.nodes import isid_of
+from tests.support.frontends.commands import succeeds
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
+
+
+def retained(live):
+    """Return the events since the server became ready."""
+    events = live.app._events.later_than(0)
+    return events[[one["event"] for one in events].index("ready") + 1 :]
+
+
+async def log_in(live, isid, *, is_announced):
+    """Log in under the name of the real node."""
+
+    def announce(host, port):
+        if is_announced:
+            live.app.running.validations.announce(f"{host}:{port}")
+
+    token = on_connected.set(announce)
+    session = await Session.connect(Portal(*live.address()), TARGET, Initiator(INITIATOR, isid))
+    on_connected.reset(token)
+    await session.ready(0)
+    return session
+
+
+@pytest.mark.slow
+async def test_validation_is_one_event_and_is_never_attributed_to_the_nodes(tmp_path):
+    config = config_of(tmp_path, targets={TARGET: {"initiators": [INITIATOR, f"{INITIATOR}2"]}})
+    async with serving(config, tmp_path) as live:
+        await live.log_in()
+        before = len(live.records)
+        quiet = live.app.status.report()
+        words = [
+            "validate",
+            str(tmp_path / "config.toml"),
+            "--challenge-wait",
+            "0",
+            "--allow-writes",
+        ]
+        validation = asyncio.create_task(asyncio.to_thread(CliRunner().invoke, main, words))
+        while not validation.done():
+            live.app.status.measure(0.0)
+            status = live.app.status.report()
+            for key in ("alerts", "failovers", "failed_commands", "lost_paths"):
+                assert status[key] == quiet[key], key
+            assert status["missing"] == [f"{INITIATOR}2"]
+            assert [one["validator"] for one in status["sessions"]].count(False) == 1
+            await asyncio.wait([validation], timeout=0.005)
+        assert validation.result().exit_code == 0, validation.result().output
+        assert [one["event"] for one in retained(live)] == ["login", "validation"]
+        assert "result" in retained(live)[-1]
+        records = [one for one in live.records[before:] if one.name.startswith("pyiscsi_target")]
+        assert {"login", "reservation_changed"} <= {one.msg for one in records}
+        assert {one.msg for one in filter(is_not_validation, records)} == {"validation"}
+
+
+async def test_initiator_with_the_validators_name_and_isid_is_not_hidden(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        validator = await log_in(live, isid_of(1, 1), is_announced=True)
+        await Reservations(validator, 0).register(1)
+        await Reservations(validator, 0).register_and_ignore(0)
+        assert retained(live) == []
+        impostor = await log_in(live, isid_of(1, 1), is_announced=False)
+        await Reservations(impostor, 0).register(2)
+        assert live.app.status.report()["disks"][0]["validator_ports"] == []
+        await impostor.logout()
+        events = [one["event"] for one in retained(live)]
+        assert events == ["login", "reservation_changed", "logout"]
+        validator.drop()
+
+
+@pytest.mark.parametrize(
+    ("node_is_up", "kind"), [(True, "registration_left"), (False, "holder_gone")]
+)
+async def test_killed_validator_raises_an_alert(tmp_path, monkeypatch, node_is_up, kind):
+    monkeypatch.setattr(validations, "PAUSE_S", 3600)
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        if node_is_up:
+            await live.log_in()
+        validator = await log_in(live, isid_of(1, 1), is_announced=True)
+        await Reservations(validator, 0).register(1)
+        await Reservations(validator, 0).reserve(1, ReservationType.WRITE_EXCLUSIVE)
+        assert "(validator)" in (await succeeds("status", tmp_path / "config.toml")).output
+        validator.drop()
+        await live.until(lambda: len(live.app.connections.sessions.by_key) == node_is_up)
+        assert live.app.alerts.find() == []
+        monkeypatch.setattr(validations, "PAUSE_S", 0)
+        (alert,) = live.app.alerts.find()
+        assert (alert.kind, alert.initiator) == (kind, None)
+        await succeeds(*shlex.split(str(alert.command))[1:])
+        assert live.app.alerts.find() == []
