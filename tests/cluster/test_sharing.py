@@ -399,5 +399,6 @@ async def test_two_hosts_that_write_without_a_reservation_are_logged(tmp_path):
         assert not cluster.live.events("two_writers")
         b = await cluster.connect(B, SECOND, 1)
         assert await write_status(b) == Status.GOOD
+        assert await write_status(path) == Status.GOOD
         (warning,) = cluster.live.events("two_writers")
         assert (warning["disk"], warning["initiators"]) == ("disk", f"{A.name}, {B.name}")

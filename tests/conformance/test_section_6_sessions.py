@@ -1,6 +1,7 @@
 """RFC 7143 sections 6.3.1, 6.3.4 and 6.3.5: what ISID, TSIH and CID of a login mean together."""
 
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 import pytest
 
@@ -43,6 +44,7 @@ class Connection:
     registry: SessionRegistry
     session: Session | None = None
     closed: bool = False
+    peer = SimpleNamespace(is_validator=False)
 
     def close(self, reason, *, nexus_lost):
         self.closed = True
