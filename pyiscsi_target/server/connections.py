@@ -357,11 +357,17 @@ class Connections:
         self._update_limits()
 
     def _probe_other_sessions(self) -> None:
-        """Ping the quiet sessions of each host that has stopped responding on another."""
+        """Ping the quiet sessions that have the host or the target of one that is not responding.
+
+        That shows within seconds whether a path, a host or the whole cluster has gone.
+        """
         sessions = [one for one in self.sessions.by_tsih.values() if one.nexus is not None]
-        suspects = {one.login_result.initiator_name for one in sessions if not one.is_responding}
+        suspects = [session for session in sessions if not session.is_responding]
+        hosts = {suspect.login_result.initiator_name for suspect in suspects}
+        devices = {suspect.device for suspect in suspects}
         for session in sessions:
-            if session.login_result.initiator_name in suspects and session.silent_s > NO_RESPONSE_S:
+            is_related = session.login_result.initiator_name in hosts or session.device in devices
+            if is_related and session.silent_s > NO_RESPONSE_S:
                 session.probe()
 
     async def _free_memory(self) -> None:

@@ -272,7 +272,7 @@ async def test_every_report_of_a_day_is_true(lab, tmp_path):
 
     # Save both nodes for the night, and resume the owner first.
     node1.freeze()
-    await lab.wait(10)
+    await lab.wait(30)
     node2.freeze()
     await lab.expect()
     await lab.pass_night()
