@@ -287,7 +287,7 @@ class LogicalUnit:
         self.attentions.attach(nexus)
         self.attentions.establish(nexus, attention)
         if not nexus.is_validator:
-            self.failover_watch.connected(nexus.initiator_name, self._reservations)
+            self.failover_watch.connected(nexus.initiator_name, self._reservations, time())
 
     def detach(self, nexus: Nexus) -> None:
         """Remove a lost nexus (SAM-6 clause 6.3.4). The caller has aborted its tasks."""

@@ -10,7 +10,8 @@ A failover lasts from the old host's last sign of life, or its release, to the l
 change, so that idle time does not count. The time without writes is recorded separately.
 
 Only a reservation change starts a failover. Hosts that merely alternate writes, as with a cluster
-file system, do not cause one. Neither does a cluster that starts after all of its nodes were off.
+file system, do not cause one. Neither does a cluster that starts after all of its nodes were off,
+or a cluster validation, which passes a reservation around quickly without writing.
 """
 
 import logging
@@ -29,6 +30,7 @@ STEPS_MAX = 20  # per failover; hosts may keep contending for a disk without wri
 BUSY_S = 2.0  # a disk was busy if it was written this shortly before the failover
 RESUMES_S = 60.0  # after the takeover; a later first write shows that the disk has become idle
 RELEASED_S = 300.0  # a disk that stays released for longer has been taken offline, not moved
+HELD_S = 30.0  # a holder that has not written counts as using the disk after this time
 
 _log = logging.getLogger(__name__)
 
@@ -111,6 +113,7 @@ class FailoverWatch:
     __slots__ = (
         "_awaits_write",
         "_began_s",
+        "_counts_from_s",
         "_disk",
         "_steps",
         "_writer",
@@ -124,7 +127,8 @@ class FailoverWatch:
         self.last_write_s = 0.0
         self.past: deque[Failover] = deque(maxlen=KEPT)
         self.user: str | None = None
-        self._writer: str | None = None  # the host that wrote last
+        self._counts_from_s = 0.0  # if the user loses the disk earlier, that is no failover
+        self._writer: str | None = None  # the host that wrote last, unless it has lost the disk
         self._steps: list[Step] = []  # some may be older than the last write
         self._began_s = 0.0  # the user's last sign of life before the first of those steps
         self._awaits_write = False  # the newest past failover lacks only its first write
@@ -147,19 +151,20 @@ class FailoverWatch:
             self.past[-1] = replace(failover, steps=(*failover.steps, first_write))
             self._log_newest("failover")
         self.user = self._writer = host
+        self._counts_from_s = 0.0
         self._steps = []
         self._awaits_write = False
 
     def disconnected(self, host: str, time_s: float, silent_s: float) -> None:
         """Record that a host's last session closed, unless it has already lost the disk."""
         self._drop_outdated_steps(time_s)
-        if host == self.user and not self._steps:
+        if host == self.user and not self._steps and time_s >= self._counts_from_s:
             self._add(Step(time_s, StepType.DISCONNECTED, host), silent_s)
 
-    def connected(self, host: str, state: State) -> None:
+    def connected(self, host: str, state: State, time_s: float) -> None:
         """Record a host's new session. If it still owns the disk, there was no failover."""
         if self.user is None and host == _holder(state):
-            self.user = host
+            self._assign(host, time_s)
         if host == self.user and not _has_lost(self._steps):
             self._steps = []
 
@@ -169,12 +174,10 @@ class FailoverWatch:
         """Record a change made by initiator `by`. The `user` has been silent for `silent_s`."""
         self._drop_outdated_steps(time_s)
         user, holder = self.user, _holder(after)
-        if user is None or (before.reservation is None and not _has_lost(self._steps)):
-            # Cluster validation passes a reservation around before the disk has ever been used.
-            is_used = user is not None or self._writer is not None
-            if is_used and holder not in (None, _holder(before)):
-                self.reset()
-                self.user = holder
+        is_unreserved = before.reservation is None and not _has_lost(self._steps)
+        if user is None or is_unreserved or time_s < self._counts_from_s:
+            if holder != _holder(before):
+                self._assign(holder, time_s)
             return
         had, has = _rights(before, user), _rights(after, user)
         if has < had and by == user:
@@ -207,6 +210,12 @@ class FailoverWatch:
             return None
         return self._failover(None, steps)
 
+    def _assign(self, holder: str | None, time_s: float) -> None:
+        """Make the holder of a reservation the user, without a failover."""
+        self.reset()
+        self.user = holder
+        self._counts_from_s = 0.0 if holder == self._writer else time_s + HELD_S
+
     def _add(self, step: Step, silent_s: float) -> None:
         if not self._steps:
             self._began_s = step.time_s - silent_s
@@ -235,7 +244,10 @@ class FailoverWatch:
     def _complete(self, new: str) -> None:
         self.past.append(self._failover(new, self._steps))
         self._awaits_write = self._writer == self.user
+        if not self._awaits_write:
+            self._counts_from_s = self.past[-1].takeover.time_s + HELD_S
         self.user = new
+        self._writer = None
         self._steps = []
         self._log_newest("takeover")
 

@@ -5,7 +5,13 @@ import logging
 
 import pytest
 
-from pyiscsi_target.scsi.monitoring.failovers import RELEASED_S, RESUMES_S, STEPS_MAX, FailoverWatch
+from pyiscsi_target.scsi.monitoring.failovers import (
+    HELD_S,
+    RELEASED_S,
+    RESUMES_S,
+    STEPS_MAX,
+    FailoverWatch,
+)
 from pyiscsi_target.scsi.reservations import (
     Request,
     Reservation,
@@ -43,7 +49,7 @@ class Disk:
             self.watch.last_write_s = self.now_s
 
     def connect(self, host):
-        self.watch.connected(host, self.state)
+        self.watch.connected(host, self.state, self.now_s)
         self.connected.add(host)
 
     def disconnect(self, host):
@@ -192,9 +198,19 @@ def test_disk_stops_counting_as_busy_if_the_new_owner_does_not_write():
 def test_owner_that_has_not_written_since_the_server_started_can_fail_over():
     disk = Disk("a", hosts="ab")
     disk.connect("a")
+    disk.now_s += HELD_S
     disk.reserve_out("b", ServiceAction.PREEMPT, "a")
     disk.write("b")
     assert disk.past == ["a>b None: preempted b"]
+
+
+def test_passing_a_reservation_around_without_writing_is_not_a_failover():
+    disk = Disk("a", hosts="ab")
+    disk.connect("a")
+    for old, new in ("ab", "ba") * int(HELD_S):
+        disk.reserve_out(old, ServiceAction.RELEASE)
+        disk.reserve_out(new, ServiceAction.RESERVE)
+    assert disk.past == []
 
 
 def test_disk_that_was_offline_for_long_has_not_failed_over():
