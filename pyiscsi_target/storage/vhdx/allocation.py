@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import islice
 
 from ...util.tasks import uninterrupted
-from ..base import Buffer, StorageError
+from ..base import Buffer, StorageError, StorageFault
 from ..blocks.image import BlockImage
 from ..blocks.layout import Source
 from ..blocks.table import UNKNOWN
@@ -81,11 +81,19 @@ class Allocator:
         return self.reserve_now(block)
 
     async def _is_in_file(self, block: int, start: int, end: int) -> bool:
-        """Return whether the range can be written in place."""
+        """Return whether the range can be written in place. Raises StorageError.
+
+        The caller must have committed the range. A change would invalidate the checksums of a
+        pending page, and the BAT may lack its block, which would then seem to be at offset 0.
+        """
         if self._tables.own_sectors(block, start, end) == 0:  # the common case, which is cheaper
             return False
         while (pieces := self._tables.pieces(block, start, end)) is None:
             await self._tables.load(block)
+        if self._tables.is_pending(block, start, end):
+            name = self._tables.file.name
+            message = f"{name}: internal error: a write to block {block} has not been committed"
+            raise StorageError(StorageFault.MEDIUM, message)
         return len(pieces) == 1 and pieces[0].source is Source.FILE
 
     async def _process(self, request: Request) -> None:
