@@ -7,7 +7,6 @@ import pytest
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.vhdx.pending import PendingBlock, PendingMarks
 from tests.support.storage.images import KIB
-from tests.support.storage.journaled_drive import new_drive
 from tests.support.storage.vhdx_disks import fill, read, write
 
 PAGE = 4 * KIB
@@ -28,19 +27,18 @@ async def run_ready_tasks():
     ],
     ids=["unmap", "write", "partly pending"],
 )
-async def test_changing_a_pending_page_without_a_commit_fails(is_in_bat, change):
+async def test_changing_a_pending_page_without_a_commit_fails(steady_drive, is_in_bat, change):
     async def skip_commit(block, start, end):
         pass
 
-    drive = await new_drive(1)
-    async with drive.open() as disk:
+    async with steady_drive.open() as disk:
         if is_in_bat:
             await disk.write(512 * KIB, [DATA], durable=True)
         await write(disk, 0, DATA)
         disk._commit_range = skip_commit
         with pytest.raises(StorageError, match="not been committed"):
             await change(disk)
-        assert await read(drive.after_kill().open(), 0, PAGE) == DATA
+        assert await read(steady_drive.after_kill().open(), 0, PAGE) == DATA
 
 
 async def test_excluding_a_block_waits_for_all_of_its_writes():
