@@ -1,5 +1,6 @@
 """The table that chooses the source of a disk."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -71,6 +72,62 @@ def test_first_row_that_applies_decides(survivors, answer, expected):
 def test_newer_copy_elsewhere_matters_only_without_an_image(copy_s):
     assert decide(DiskFacts([], copy_s, elsewhere_s=11)).question is Question.NEWER_COPY
     assert decide(DiskFacts([PROVEN], copy_s, elsewhere_s=11)).question is None
+
+
+def test_copy_of_the_same_time_elsewhere_is_not_newer():
+    assert decide(DiskFacts([], COPY_S, elsewhere_s=COPY_S)).question is None
+
+
+@pytest.mark.parametrize(
+    "doubt", ["UNKNOWN", "SNAPSHOT", "NOT_PERMITTED", "DEVICE", "UNMOUNTED", "IN_CEPH"]
+)
+def test_answer_image_does_not_adopt_what_needs_a_path(doubt):
+    image = survivor("x", Evidence.PLACE, 20, Doubt[doubt])
+    assert decide(DiskFacts([image], COPY_S), Use.IMAGE).question is Question.DOUBTFUL_IMAGE
+
+
+@pytest.mark.parametrize(
+    ("image_s", "created_s", "modified_s", "is_rival"),
+    [
+        (20, 15, 25, True),
+        (20, 15, 24, False),
+        (20, 20, 20, False),
+        (20, None, 21, True),
+        (20, 15, None, True),
+        (None, 15, 21, True),
+    ],
+)
+def test_unknown_file_is_a_rival_unless_its_times_rule_that_out(
+    image_s, created_s, modified_s, is_rival
+):
+    image = replace(PROVEN, modified_s=image_s)
+    other = replace(UNKNOWN, created_s=created_s, modified_s=modified_s)
+    assert [*decide(DiskFacts([image, other], COPY_S)).others] == [other] * is_rival
+
+
+def test_unknown_file_is_no_rival_of_a_read_only_disk():
+    assert decide(DiskFacts([PROVEN, UNKNOWN], COPY_S, is_read_only=True)).question is None
+
+
+def test_answers_report_what_they_pass_over_with_the_most_likely_first():
+    undated = survivor("undated", Evidence.SIZE, None, Doubt.UNKNOWN)
+    facts = DiskFacts([NEIGHBOR, UNKNOWN, undated, ARCHIVED, PROVEN], COPY_S)
+    assert decide(facts, Use.BACKUP).others == [PROVEN, undated, UNKNOWN, NEIGHBOR]
+    assert decide(facts, Use.IMAGE).others == [undated, UNKNOWN]
+    assert decide(facts, replace(PROVEN, modified_s=19)).others == [undated, UNKNOWN]
+
+
+def test_selected_directory_outranks_the_evidence_of_a_usable_image():
+    selected = replace(LINKED, path=Path("/selected/disk.img"))
+    facts = DiskFacts([SERVED, selected], COPY_S, directory=selected.path.parent)
+    assert decide(facts).image == selected
+    unusable = replace(selected, doubt=Doubt.SNAPSHOT)
+    assert decide(replace(facts, survivors=[SERVED, unusable])).image == SERVED
+
+
+def test_image_without_a_doubt_outranks_one_with_the_same_evidence():
+    doubtful = replace(LINKED, doubt=Doubt.OLDER)
+    assert decide(DiskFacts([doubtful, PROVEN], COPY_S)).image == PROVEN
 
 
 @pytest.mark.parametrize("doubt", Doubt)

@@ -13,9 +13,10 @@ from pyiscsi_target.scsi.reservations import (
     ServiceAction,
     State,
     change,
+    clear_lost,
     purge,
 )
-from pyiscsi_target.scsi.sense import Asc, ReservationConflict, ScsiError
+from pyiscsi_target.scsi.sense import Asc, FieldPointer, ReservationConflict, ScsiError
 
 A, B, C = (f"iqn.2026-11.lab.example:{name},i,0x400001370000" for name in "abc")
 ONE, TWO, THREE = (A, 1), (B, 1), (C, 1)
@@ -421,7 +422,44 @@ def test_invalid_replace_lost_reservation_is_rejected():
         assert rejection_asc(LOST, ONE, request) is asc
 
 
+@pytest.mark.parametrize(
+    ("state", "rejected", "byte", "bit"),
+    [
+        (State({ONE: KEY_1}), Request(REGISTER, KEY_1, OTHER, initiator_ports=(C,)), 20, 3),
+        (State({TWO: KEY_2}), Request(REGISTER, 0, KEY_1, initiator_ports=(B,)), 24, 7),
+        (held(WE), Request(MOVE, KEY_1, 0, destination=THREE), 8, 7),
+        (held(WE), Request(MOVE, KEY_1, OTHER, destination=(C, 7)), 18, 7),
+        (held(WE), Request(MOVE, KEY_1, OTHER, destination=ONE), 24, 7),
+        (held(WE), Request(PREEMPT, KEY_1, 0, WE), 8, 7),
+        (LOST, Request(REPLACE, 0, 0, WE), 8, 7),
+        (LOST, Request(REPLACE, 0, KEY_1, WE, all_target_ports=True), 20, 2),
+        (ALL_REGISTERED, Request(MOVE, KEY_1, OTHER, destination=THREE), 1, 4),
+        (ALL_REGISTERED, Request(RESERVE, KEY_1, scope_and_type=0x11), 2, 7),
+        (ALL_REGISTERED, Request(RESERVE, KEY_1, scope_and_type=0x02), 2, 3),
+    ],
+)
+def test_sense_data_points_at_the_invalid_field(state, rejected, byte, bit):
+    with pytest.raises(ScsiError) as error:
+        change(state, ONE, rejected)
+    in_cdb = error.value.asc is Asc.INVALID_FIELD_IN_CDB
+    assert error.value.field == FieldPointer(byte, bit, in_cdb=in_cdb)
+
+
 # Operator actions
+
+
+def test_clearing_lost_reservations_notifies_every_nexus_and_spares_intact_ones():
+    notified = dict.fromkeys((ONE, TWO), Asc.REGISTRATIONS_PREEMPTED)
+    assert clear_lost(LOST, [ONE, TWO]) == Change(NOTHING, notified)
+    assert clear_lost(held(WE), [ONE, TWO]) == Change(held(WE))
+
+
+def test_holders_and_requests_have_names_for_display():
+    assert ALL_REGISTERED.holder_name is None
+    assert held(WE).holder_name == A.partition(",")[0]
+    assert held(WE_AR).holder_name == "all registrants"
+    requests = [Request(REGISTER, 0, KEY_1), Request(REGISTER), Request(IGNORE), Request(CLEAR)]
+    assert [request.name for request in requests] == ["register", *["unregister"] * 2, "clear"]
 
 
 @pytest.mark.parametrize("kind", TYPES)
