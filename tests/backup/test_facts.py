@@ -226,7 +226,9 @@ def test_old_path_does_not_weaken_the_evidence_of_a_mark(site):
 
 
 def test_device_at_the_old_path_is_in_doubt(site):
-    assert site.found(lost(os.devnull)) == {"null": (Evidence.PLACE, Doubt.DEVICE)}
+    (survivor,) = site.survey(lost(os.devnull)).survivors("data")
+    assert survivor.doubt is Doubt.DEVICE
+    assert survivor.modified_s is None  # writing to a device need not change its time
 
 
 def test_unmounted_drive_may_have_the_image_unless_a_mark_has_found_it(site, monkeypatch):

@@ -1,6 +1,7 @@
 """The order of a commit's steps, what a failed one leaves behind, and how much may be pending."""
 
 import asyncio
+from itertools import count
 
 import pytest
 
@@ -165,6 +166,13 @@ async def test_concurrent_first_writes_share_one_journal(drive):
         assert len(records.parse(drive.read()).records) == 2
 
 
+async def test_no_journal_is_opened_after_a_merge_has_begun(drive, disk):
+    await disk.begin_merge()
+    await write(disk, PAGE, DATA)
+    assert drive.journal is None
+    assert disk.tables.pending.blocks == {}
+
+
 async def test_forgetting_lost_writes_spares_a_journal_in_use(drive, disk):
     await disk.forget_lost_writes()
     assert drive.journal is not None
@@ -188,6 +196,12 @@ async def test_write_at_the_load_limit_waits_for_a_commit(disk, committer):
     assert not disk.write_now(PAGE, [DATA])
     await disk.write(PAGE, [DATA])
     assert committer._started == 1
+
+
+async def test_slow_commit_lowers_the_load_limit(committer, monkeypatch):
+    monkeypatch.setattr(commits, "monotonic", count(step=60).__next__)
+    await committer.commit()
+    assert committer._load_limit == LOAD_MIN
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ def test_file_that_is_too_large_is_rejected(image, journal):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_journal_in_a_sticky_directory_must_belong_to_the_owner_of_the_image(image, journal):
+def test_journal_in_a_sticky_directory_needs_a_trusted_owner(image, journal, monkeypatch):
     journal_path(image).write_bytes(b"records")
     os.chown(journal_path(image), 1234, -1)
     assert journal.read() == b"records"
@@ -40,7 +40,10 @@ def test_journal_in_a_sticky_directory_must_belong_to_the_owner_of_the_image(ima
     with pytest.raises(StorageError, match="another user"):
         journal.read()
     os.chown(image, 1234, -1)
-    assert journal.read() == b"records"
+    monkeypatch.setattr(os, "geteuid", lambda: 5678)
+    for owner in (0, 1234, 5678):
+        os.chown(journal_path(image), owner, -1)
+        assert journal.read() == b"records"
 
 
 def test_unreadable_journal_is_not_taken_for_a_missing_one(image, journal, monkeypatch):

@@ -92,6 +92,10 @@ async def test_write_counts_towards_the_next_commit(disk, write_on_route):
     assert disk._journaled.committer._load == 2 * (load_per_write(MIB) + PAGE)
 
 
+async def test_first_write_completes_inline(disk):
+    assert disk.write_now(PAGE, [SECOND])
+
+
 async def test_write_that_the_image_declines_is_not_marked(drive, disk):
     drive.image.slow = True
     drive.image.submit_write = lambda *arguments: False

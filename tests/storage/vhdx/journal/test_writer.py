@@ -54,6 +54,7 @@ async def test_no_record_overtakes_one_that_is_being_written(writer):
     second = asyncio.create_task(writer.append([body(3)]))
     for _ in range(5):
         await asyncio.sleep(0)
+    assert not second.done()
     first.cancel()
     may_finish.set()
     assert await second
