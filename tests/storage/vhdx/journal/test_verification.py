@@ -16,7 +16,7 @@ OTHER_GUID = UUID(int=1)
 
 
 class Killed:
-    """A killed child. Blocks 0 and 1 start with FIRST at their `offsets`, and are not in the BAT."""
+    """A killed child. Blocks 0 and 1 have FIRST at their `offsets`, and are not in the BAT."""
 
     def __init__(self, drive, disk):
         self.drive = drive.after_kill()
