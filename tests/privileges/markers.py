@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from pyiscsi_target.util.debian_service import CONFIG
-from pyiscsi_target.util.files import remove_tree
+from scripts.deletion import delete_tree
 from tests.privileges.commands import BACKUPS, DISKS
 from tests.privileges.sandbox import HOME
 
@@ -72,7 +72,7 @@ def _make_marker(path, number):
     marker = MARKERS / str(number) / path.name
     marker.parent.mkdir()
     subprocess.run(["cp", "-a", path, marker], check=True)
-    remove_tree(path)
+    delete_tree(path)
     for one in (marker, *(marker.rglob("*") if marker.is_dir() else ())):
         os.lchown(one, 0, 0)
         if not one.is_symlink():
@@ -94,7 +94,7 @@ def _plant(sandbox, attack):
         owner = path.parent.stat()
         marker = _make_marker(path, number)
         if kind == "hard":
-            os.link(sandbox.stored(marker), sandbox.stored(path))
+            os.link(sandbox.drives.stored(marker), sandbox.drives.stored(path))
         else:
             path.symlink_to(marker if kind == "symbolic" else marker.with_name("missing"))
             os.lchown(path, owner.st_uid, owner.st_gid)

@@ -1,8 +1,9 @@
 """A machine with the Debian package's user, unit and directories, but without systemd. Needs root.
 
 A test with `@in_sandbox` runs in new mount, network and PID namespaces. All that it can change in
-/etc, /var/lib, /srv, /mnt, /home and /tmp is stored in its temporary directory. It forks for each
-command, which is much faster than starting Python.
+/etc, /var/lib, /srv, /mnt, /home and /tmp is stored in its temporary directory. A checkout or a
+Python installation in the last four stays visible, but read-only. The test forks for each command,
+which is much faster than starting Python.
 """
 
 import functools
@@ -12,7 +13,6 @@ import inspect
 import json
 import os
 import shlex
-import shutil
 import signal
 import stat
 import subprocess
@@ -30,6 +30,7 @@ from pyiscsi_target import cli
 from pyiscsi_target.cli.systemd import packaged_unit
 from pyiscsi_target.config.create import create_empty_config
 from pyiscsi_target.util.debian_service import CONFIG, NAME, STATE_DIR, UNIT
+from scripts.deletion import delete_tree
 from tests.support.system.process import tool
 
 SERVICE = 470
@@ -124,6 +125,61 @@ def become_service():
     os.setuid(SERVICE)
 
 
+class Drives:
+    """Covers `DRIVES`, /home and /tmp with empty directories, which are stored in `directory`.
+
+    `programs` are the directories that Python needs. Those that would be hidden are mounted
+    read-only at their old paths, and are neither saved nor restored.
+    """
+
+    def __init__(self, directory, programs):
+        self._directory = directory
+        self._programs = programs
+        for drive in (*DRIVES, Path("/home"), Path("/tmp")):
+            self._replace(drive)
+        Path("/tmp").chmod(0o1777)
+
+    def _replace(self, drive):
+        hidden = sorted(program for program in self._programs if program.is_relative_to(drive))
+        descriptors = {program: os.open(program, os.O_PATH) for program in hidden}
+        self.stored(drive).mkdir(parents=True)
+        _mount("--bind", self.stored(drive), drive)
+        for program, descriptor in descriptors.items():
+            program.mkdir(parents=True, exist_ok=True)
+            _mount("--bind", "--read-only", f"/proc/{os.getpid()}/fd/{descriptor}", program)
+            os.close(descriptor)
+            assert os.statvfs(program).f_flag & os.ST_RDONLY
+
+    def stored(self, path):
+        """Return a file's name on the one mount that has all drives, as a hard link needs it.
+
+        The programs are empty directories there.
+        """
+        return self._directory / f"drives{path}"
+
+    def _saved(self, drive):
+        return self._directory / f"saved{drive}"
+
+    def save(self):
+        for drive in DRIVES:
+            self._saved(drive).mkdir(parents=True)
+            subprocess.run(["cp", "-aT", self.stored(drive), self._saved(drive)], check=True)
+
+    def restore(self):
+        for drive in DRIVES:
+            self._delete_all_but_programs(drive)
+            subprocess.run(["cp", "-aT", self._saved(drive), self.stored(drive)], check=True)
+
+    def _delete_all_but_programs(self, directory):
+        if directory in self._programs:
+            return
+        for entry in directory.iterdir():
+            if any(program.is_relative_to(entry) for program in self._programs):
+                self._delete_all_but_programs(entry)
+            else:
+                delete_tree(entry)
+
+
 class Sandbox:
     def __init__(self, directory):
         self.store = os.open(directory, os.O_PATH)
@@ -141,9 +197,8 @@ class Sandbox:
         for layer in sorted({Path("/etc"), Path("/usr/lib"), Path("/var/lib"), *closed}):
             self._add_layer(layer)
         HOME.mkdir(exist_ok=True)
-        for drive in (*DRIVES, Path("/home"), Path("/tmp")):
-            self._replace(drive, programs)
-        Path("/tmp").chmod(0o1777)
+        self.drives = Drives(directory, programs)
+        os.chdir(CHECKOUT)  # the old working directory is on the writable mount
         os.environ.pop("TMPDIR", None)
         subprocess.run([tool("ip"), "link", "set", "lo", "up"], check=True)
         self._install()
@@ -157,14 +212,6 @@ class Sandbox:
         upper, work = (self._make(f"layers/{name}{path}/top") for name in ("upper", "work"))
         options = f"lowerdir={path},upperdir={upper},workdir={work}"
         _mount("-t", "overlay", "none", "-o", options, path)
-
-    def _replace(self, path, programs):
-        """Mount an empty directory, which still has the programs that were there."""
-        new = self._make(f"drives{path}")
-        for program in sorted(one for one in programs if one.is_relative_to(path)):
-            (inner := new / program.relative_to(path)).mkdir(parents=True, exist_ok=True)
-            _mount("--bind", program, inner)
-        _mount("--rbind", new, path)
 
     def _install(self):
         for file, fields in (("passwd", f"{SERVICE}::{HOME}:/usr/sbin/nologin"), ("group", "")):
@@ -180,10 +227,6 @@ class Sandbox:
         for path in (HOME, CONFIG):
             os.chown(path, SERVICE, SERVICE)
         HOME.chmod(0o751)
-
-    def stored(self, path):
-        """Return a file's name on the one mount that has all drives, as a hard link needs it."""
-        return self._directory / f"drives{path}"
 
     # Commands
 
@@ -226,21 +269,6 @@ class Sandbox:
             finally:
                 os.killpg(pid, signal.SIGKILL)
                 exit_status(pid)
-
-    # The content of the drives
-
-    def save(self):
-        for drive in DRIVES:
-            subprocess.run(["cp", "-aT", drive, self._make(f"saved{drive}")], check=True)
-
-    def restore(self):
-        for drive in DRIVES:
-            for entry in drive.iterdir():
-                if entry.is_dir() and not entry.is_symlink():
-                    shutil.rmtree(entry)
-                else:
-                    entry.unlink()
-            subprocess.run(["cp", "-aT", self._directory / f"saved{drive}", drive], check=True)
 
 
 def _mount(*arguments):

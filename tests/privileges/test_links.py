@@ -15,7 +15,7 @@ pytestmark = pytest.mark.timeout(3600)
 
 def run(sandbox, line, *, is_running, attack=None):
     """Run a command on the saved drives. Returns its result, and the touched markers."""
-    sandbox.restore()
+    sandbox.drives.restore()
     with (
         sandbox.service() if is_running else nullcontext(),
         attacked(sandbox, attack) if attack else nullcontext(list) as touched,
@@ -24,11 +24,11 @@ def run(sandbox, line, *, is_running, attack=None):
         return result, touched()
 
 
-def layout():
+def layout(sandbox):
     """Return the names and inodes of the files on the drives, other than the state and markers."""
     found = {}
     for drive in DRIVES:
-        for directory, subdirectories, names in os.walk(drive):
+        for directory, subdirectories, names in os.walk(sandbox.drives.stored(drive)):
             subdirectories[:] = set(subdirectories) - {STATE_DIR.name, MARKERS.name}
             found |= {(directory, name): os.lstat(f"{directory}/{name}").st_ino for name in names}
     return found
@@ -42,7 +42,7 @@ def every_line():
 @in_sandbox
 def test_markers_are_touched_only_without_the_unit_that_names_the_account(sandbox):
     furnish(sandbox)
-    sandbox.save()
+    sandbox.drives.save()
     backup = Line(f"backup {CONFIG} {BACKUPS} --keep 1")
     snapshot = Line(f"disk snapshot {CONFIG} new data")
     cases = [
@@ -74,7 +74,7 @@ def test_markers_are_touched_only_without_the_unit_that_names_the_account(sandbo
 def test_every_command_works_for_the_service(sandbox):
     """Otherwise a command would pass the next test only because of its arguments."""
     furnish(sandbox)
-    sandbox.save()
+    sandbox.drives.save()
     problems = []
     for line in every_line():
         results = [run(sandbox, line, is_running=state)[0] for state in (True, False)]
@@ -91,16 +91,16 @@ def test_every_command_works_for_the_service(sandbox):
 @in_sandbox
 def test_no_command_touches_a_marker(sandbox, attack, is_running):
     furnish(sandbox)
-    sandbox.save()
+    sandbox.drives.save()
     lines = [line for line in every_line() if attack in ATTACKS or "/srv" in line.text]
     while lines:
-        sandbox.restore()
+        sandbox.drives.restore()
         with (
             sandbox.service() if is_running else nullcontext(),
             attacked(sandbox, attack) as touched,
         ):
-            before = layout()
-            while lines and layout() == before:  # most commands fail or change nothing
+            before = layout(sandbox)
+            while lines and layout(sandbox) == before:  # most commands fail or change nothing
                 line = lines.pop()
                 sandbox.run(line.text, status=None, stdin=line.stdin, until=line.until)
                 markers = touched()
