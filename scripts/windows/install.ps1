@@ -81,7 +81,7 @@ $installSteps = @(
             Add-Undo $lab 'the installation' {
                 param($lab)
                 if (Test-Path $programDirectory) { $null = Invoke-Target $lab @('uninstall') }
-                if (Test-Path $dataDirectory) { Remove-Item $dataDirectory -Recurse -Force }
+                if (Test-Path $dataDirectory) { Remove-Tree $dataDirectory }
             }
             # Explorer marks each file of a downloaded zip like this.
             Set-Content (Join-Path $lab.Package 'README.txt') '[ZoneTransfer]', 'ZoneId=3' -Stream Zone.Identifier

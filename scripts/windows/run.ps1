@@ -90,6 +90,24 @@ function Undo-All($Lab, [string] $Until) {
     }
 }
 
+function Remove-Tree([string] $Path) {
+    # Delete a file or a folder, given by its full path. A junction, a symbolic link or a mounted folder
+    # is removed without being entered, which `Remove-Item -Recurse` does not ensure in Windows PowerShell.
+    $attributes = [IO.File]::GetAttributes($Path)
+    $isLink = $attributes.HasFlag([IO.FileAttributes]::ReparsePoint)
+    if ($attributes.HasFlag([IO.FileAttributes]::ReadOnly) -and -not $isLink) {
+        [IO.File]::SetAttributes($Path, [IO.FileAttributes]::Normal)
+    }
+    if (-not $attributes.HasFlag([IO.FileAttributes]::Directory)) {
+        [IO.File]::Delete($Path)
+        return
+    }
+    if (-not $isLink) {
+        foreach ($entry in [IO.Directory]::GetFileSystemEntries($Path)) { Remove-Tree $entry }
+    }
+    [IO.Directory]::Delete($Path)
+}
+
 function Request-Restart($Lab, [string] $Feature) {
     $null = $Lab.AwaitingRestart.Add($Feature)
     Stop-Step 'Windows must be restarted first'

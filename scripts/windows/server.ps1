@@ -91,7 +91,7 @@ $serverSteps = @(
         Do = {
             param($lab)
             $null = New-Item -ItemType Directory $lab.Work
-            Add-Undo $lab 'the temporary folder' { param($lab) Remove-Item $lab.Work -Recurse -Force }
+            Add-Undo $lab 'the temporary folder' { param($lab) Remove-Tree $lab.Work }
             $system = Get-CimInstance Win32_OperatingSystem
             $lab.IsServer = $system.ProductType -ne 1
             $lab.Machine = "$($system.Caption), build $($system.BuildNumber), PowerShell $($PSVersionTable.PSVersion)"

@@ -320,3 +320,18 @@ def test_every_step_passes_with_the_real_program(tmp_path):
     for bundle in ("bundle-1.zip", "bundle-2.zip"):
         assert zipfile.is_zipfile(tmp_path / "results" / bundle)
     assert proof.left == ""
+
+
+def test_cleanup_removes_links_without_following_them(tmp_path):
+    """The name of the folder is also a wildcard pattern that matches the other one."""
+    folder, other = tmp_path / "proof-[1]", tmp_path / "proof-1"
+    (folder / "nested").mkdir(parents=True)
+    other.mkdir()
+    (other / "kept").touch()
+    (folder / "nested/.read-only").touch(0o444)
+    (folder / "nested/link").symlink_to(other)
+    (folder / "dangling").symlink_to(tmp_path / "missing")
+    script = "$ErrorActionPreference = 'Stop'; . scripts/windows/run.ps1; Remove-Tree $env:FOLDER"
+    run_tool([POWERSHELL, "-NoProfile", "-Command", script], env={"FOLDER": str(folder)})
+    assert not folder.exists()
+    assert (other / "kept").exists()
