@@ -85,4 +85,4 @@ dev: .venv/dev
 	@touch $@ .venv/runtime
 
 clean:
-	rm -rf .venv docs/_build .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis
+	$(PYTHON) -m scripts.deletion .venv docs/_build .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis

@@ -4,7 +4,6 @@ import argparse
 import math
 import signal
 import sys
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -36,6 +35,7 @@ from bench.measurements.backup import BACKUP_FIGURES
 from bench.progress import Progress, log
 from bench.sampling import Figure, RunOptions
 from bench.targets import TargetUnderTest, checked_out, tgtd_server, this_server
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import ROOT
 from tests.support.system.machine import machine, python_warning
 
@@ -186,7 +186,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         log(f"warning: {warning}")
     run = RunOptions(options.rounds, options.seconds, options.client_cpus, options.server_cpus)
     with ExitStack() as stack:
-        temporary = tempfile.TemporaryDirectory(prefix="bench-", dir=options.directory)
+        temporary = temporary_directory(prefix="bench-", dir=options.directory)
         directory = Path(stack.enter_context(temporary)).resolve()
         against = None
         if options.against:

@@ -5,13 +5,13 @@ import os
 import random
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import ROOT, Server, Setup, serving
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import GIB, MIB
@@ -90,7 +90,7 @@ def pinned(pin: str) -> list[str]:
 @contextlib.contextmanager
 def minimal_server(name: str, directory: Path, *, source: Path) -> Iterator[TargetUnderTest]:
     """Run a server with one small disk in memory."""
-    with tempfile.TemporaryDirectory(dir=directory) as temporary:
+    with temporary_directory(dir=directory) as temporary:
         # By default, one address gets fewer sessions than the benchmark needs.
         limits = {"max_sessions": 1024}
         setup = Setup({"disk": {"path": "ram:", "size": MIB}}, target={"limits": limits})

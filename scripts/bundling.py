@@ -6,11 +6,12 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 import tomllib
 from collections.abc import Callable, Iterable
 from importlib.metadata import distributions
 from pathlib import Path
+
+from scripts.deletion import delete_tree, temporary_directory
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -72,8 +73,8 @@ def cached(name: str, inputs: str, build: Callable[[Path], None]) -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not directory.exists():
             for old in cache.glob(f"{name}-*"):
-                shutil.rmtree(old)
-            with tempfile.TemporaryDirectory(dir=cache, prefix=f"{name}-") as temporary:
+                delete_tree(old)
+            with temporary_directory(dir=cache, prefix=f"{name}-") as temporary:
                 building = Path(temporary, name)
                 building.mkdir()
                 build(building)

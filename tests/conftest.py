@@ -3,7 +3,6 @@
 import gc
 import math
 import os
-import shutil
 import signal
 from collections import Counter
 from types import SimpleNamespace
@@ -22,10 +21,11 @@ from pyiscsi_target.storage.file.engine import (
 )
 from pyiscsi_target.storage.file.freeze import probe
 from pyiscsi_target.util.event_loop import PollingEventLoop
+from scripts.deletion import delete_tree
 from tests.support.ceph.cluster import running_ceph
 from tests.support.system.io_engines import ENGINES
 from tests.support.system.process import NO_HISTORY, NOT_INSTALLED
-from tests.support.system.temporary_space import allocated_bytes
+from tests.support.system.temporary_space import allocated_bytes, unmount_all
 
 # With eight processes, the most that `make test` starts, the files of a run stay below 2 GB.
 QUICK_TEST_SPACE_BYTES = 200 << 20
@@ -67,12 +67,19 @@ def _freeze_earlier_objects():
     gc.freeze()
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _unmount_after_shared_fixtures(tmp_path_factory):
+    yield
+    unmount_all(tmp_path_factory.getbasetemp())
+
+
 @pytest.fixture
 def tmp_path(tmp_path, request):
     """pytest's fixture, which also limits the files that a test of `make test` may leave."""
     yield tmp_path
+    unmount_all(tmp_path)
     if request.node.stash.get(_WAS_SKIPPED, False):  # pytest would keep them, as after a failure
-        shutil.rmtree(tmp_path, ignore_errors=True)
+        delete_tree(tmp_path, ignore_errors=True)
     elif request.node.get_closest_marker("slow") is None:
         assert allocated_bytes(tmp_path) <= QUICK_TEST_SPACE_BYTES
 

@@ -9,7 +9,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from bench.clients import MARGIN_S
 from bench.cluster.slices import DEFAULT_WEIGHT, top_level_group
@@ -19,6 +18,7 @@ from bench.sampling import RunOptions
 from bench.targets import disk_command, filled_image, pinned
 from pyiscsi_target.cli.systemd import CPU_WEIGHT
 from pyiscsi_target.util.scheduling import PRIORITY_VARIABLE, RAISED
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import ROOT, TARGET, Server, Setup, serving
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import MIB, sparse_image
@@ -146,7 +146,7 @@ def _filled_images(parent: Path, storage: Storage, names: Sequence[str]) -> Iter
         _fill([directory / name for name in names], storage.image_bytes)
 
     with ExitStack() as stack:
-        directory = Path(stack.enter_context(TemporaryDirectory(dir=parent)))
+        directory = Path(stack.enter_context(temporary_directory(dir=parent)))
         if storage.flush_s:
             directory = stack.enter_context(
                 slow_flush_file_system(
@@ -173,7 +173,7 @@ def _this_server(
 ) -> Iterator[list[Luns]]:
     """Serve the filled images, and for each of them `new_count` new ones in its format."""
     with ExitStack() as stack:
-        directory = Path(stack.enter_context(TemporaryDirectory(dir=parent)))
+        directory = Path(stack.enter_context(temporary_directory(dir=parent)))
         groups = [
             [image, *(directory / f"new{number}{image.suffix}" for number in range(new_count))]
             for image in filled
@@ -184,7 +184,7 @@ def _this_server(
             for lun, path in enumerate(images)
         }
         if route is Route.TWO_DRIVES:
-            other = Path(stack.enter_context(TemporaryDirectory(dir="/dev/shm")), "other.img")
+            other = Path(stack.enter_context(temporary_directory(dir="/dev/shm")), "other.img")
             disks["other"] = {"path": other, "size": MIB}
         prefix = [*pin, *_PREFIXES.get(route, ())]
         with serving(Setup(disks), directory, command=prefix, source=source) as server:
@@ -196,7 +196,7 @@ def _this_server(
 def _tgtd(
     filled: Path, new_count: int, parent: Path, prefix: Sequence[str]
 ) -> Iterator[list[Luns]]:
-    with TemporaryDirectory(dir=parent) as temporary:
+    with temporary_directory(dir=parent) as temporary:
         new = (Path(temporary, f"new{number}.img") for number in range(new_count))
         images = [filled, *(sparse_image(path, LARGE.image_bytes) for path in new)]
         with tgtd(images, command=prefix) as server:

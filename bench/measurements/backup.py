@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from bench.clients import generator_client
 from bench.load_generator import Connection
@@ -27,6 +26,7 @@ from pyiscsi_target.client.cdbs import test_unit_ready, write_16
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest
 from pyiscsi_target.storage.tracking_store import TrackingStore
+from scripts.deletion import delete_tree, temporary_directory
 from tests.support.servers.server import Server, Setup, serving
 from tests.support.storage.images import GIB, KIB, MIB
 from tests.support.system.small_file_system import small_file_system
@@ -142,7 +142,7 @@ class _Lab:
 
 @contextmanager
 def _lab(target: TargetUnderTest, size_bytes: int) -> Iterator[_Lab]:
-    with TemporaryDirectory(dir=target.directory) as directory:
+    with temporary_directory(dir=target.directory) as directory:
         home = Path(directory)
         setup = Setup({"disk": {"path": filled_image(home / "disk.img", size_bytes)}})
         with serving(setup, home, command=target.prefix, source=target.source) as server:
@@ -204,7 +204,7 @@ def backup(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
         first, later = lab.first_and_next(lab.home / "backups", "vhdx")
         yield from _incremental("VHDX", first, later, baseline_s)
         yield from _nightly(lab, lab.home / "backups", first)
-        shutil.rmtree(lab.home / "backups")
+        delete_tree(lab.home / "backups")
         growth = first.peak_bytes / small.peak_bytes
         yield Figure(
             "peak memory of command and server, relative to a tenth of the size",

@@ -3,13 +3,13 @@
 import re
 import resource
 import statistics
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 from bench.clients import Client, Load, perf_random, perf_sequential, qemu_write
 from bench.sampling import Figure, RunOptions, Sample, measure
 from bench.targets import TargetUnderTest
+from scripts.deletion import temporary_directory
 from tests.support.ceph.cluster import CephCluster, running_ceph
 from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import KIB, MIB
@@ -39,7 +39,7 @@ def _rbd_bench(cluster: CephCluster, verb: str, load: Load, count: int, pattern:
 
 def compare_with_rbd_bench(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:
     """Measure throughput and the CPU time per request, relative to `rbd bench`."""
-    with tempfile.TemporaryDirectory(dir=target.directory) as temporary:
+    with temporary_directory(dir=target.directory) as temporary:
         directory = Path(temporary)
         (directory / "ceph").mkdir()
         with running_ceph(directory / "ceph") as cluster:

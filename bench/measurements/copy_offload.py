@@ -8,13 +8,13 @@ import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import pytest
 
 from bench.measurements.image_formats import serving_images
 from bench.sampling import Figure, RunOptions
 from bench.targets import TargetUnderTest, filled_image
+from scripts.deletion import temporary_directory
 from tests.support.storage.images import GIB, sparse_image
 from tests.support.system.process import run_tool
 from tests.support.system.small_file_system import small_file_system
@@ -31,7 +31,7 @@ def copy_offload(target: TargetUnderTest, options: RunOptions) -> Iterator[Figur
         title = f"{kind}: offloaded copy of {size}, speedup over a copy by the initiator"
         try:
             with (
-                TemporaryDirectory(dir=target.directory) as temporary,
+                temporary_directory(dir=target.directory) as temporary,
                 small_file_system(Path(temporary), kind, size_bytes=4 * COPIED_BYTES) as folder,
             ):
                 offloaded_s, initiator_s = _times_s(target, folder)

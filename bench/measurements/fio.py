@@ -9,10 +9,10 @@ import re
 import statistics
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from bench.sampling import Figure, RunOptions
 from bench.targets import TargetUnderTest
+from scripts.deletion import temporary_directory
 from tests.kernel.guest import LINUX, Guest, accelerator, booted
 from tests.kernel.image import image
 from tests.kernel.open_iscsi import disk, log_in, log_out
@@ -54,7 +54,7 @@ def fio_in_a_guest(target: TargetUnderTest, options: RunOptions) -> Iterator[Fig
     """Read from the target and from tgtd through the kernel of one guest."""
     where = WHERE[accelerator(image().kernel)]
     with (
-        TemporaryDirectory(dir=target.directory) as temporary,
+        temporary_directory(dir=target.directory) as temporary,
         tgtd(target.images[:1], command=target.prefix) as server,
         booted(Path(temporary), LINUX) as guest,
     ):

@@ -1,7 +1,6 @@
 """Compare image formats with a raw file. One server has a disk of each."""
 
 import statistics
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -19,6 +18,7 @@ from bench.clients import (
 )
 from bench.sampling import Figure, RunOptions, measure
 from bench.targets import TargetUnderTest, disk_command, filled_image
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import KIB, MIB
 from tests.support.system.process import child, tool
@@ -68,7 +68,7 @@ def serving_images(
 
 def image_formats(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """Measure reads and writes of allocated blocks, relative to the raw disk."""
-    with tempfile.TemporaryDirectory(dir=target.directory) as temporary:
+    with temporary_directory(dir=target.directory) as temporary:
         directory = Path(temporary)
         source = filled_image(directory / "source.img", IMAGE_BYTES)
         # One program writes all, because this determines the size of the page cache's folios.
@@ -122,7 +122,7 @@ def first_writes(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
 
 
 def _first_write_s(target: TargetUnderTest, name: str, options: Sequence[str]) -> float:
-    with tempfile.TemporaryDirectory(dir=target.directory) as temporary:
+    with temporary_directory(dir=target.directory) as temporary:
         image = Path(temporary) / name
         disk_command(target.source, "create", image, "--size", IMAGE_BYTES, *options)
         with serving_images(target, Path(temporary), [image]) as served:
@@ -133,7 +133,7 @@ def _first_write_s(target: TargetUnderTest, name: str, options: Sequence[str]) -
 
 def compare_with_qemu_nbd(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """For comparison, measure the same image and client with qemu-nbd."""
-    with tempfile.TemporaryDirectory(dir=target.directory) as temporary:
+    with temporary_directory(dir=target.directory) as temporary:
         directory = Path(temporary)
         raw = filled_image(directory / "raw.img", IMAGE_BYTES)
         images = [directory / "ours.vhdx", directory / "theirs.vhdx"]

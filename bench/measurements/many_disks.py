@@ -4,7 +4,6 @@ CPU time hardly depends on other load, so one run of each size is enough.
 """
 
 import os
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from pathlib import Path
 from bench.sampling import Figure, RunOptions
 from bench.targets import TargetUnderTest
 from pyiscsi_target.admin.control import ask
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import serve_command, toml_document
 from tests.support.storage.images import MIB
 from tests.support.system.meter import cpu_seconds, resident_bytes
@@ -92,7 +92,7 @@ def _cost(target: TargetUnderTest, directory: Path, disks: int) -> Cost:
 def many_disks(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:
     """Measure `check`, the first start, `reload` and `status` with few and with many disks."""
     few, many = SIZES
-    with tempfile.TemporaryDirectory(dir=target.directory) as temporary:
+    with temporary_directory(dir=target.directory) as temporary:
         costs = []
         for size in SIZES:
             folder = Path(temporary) / str(size)

@@ -4,11 +4,11 @@ import statistics
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from bench.clients import perf_random
 from bench.sampling import Figure, RunOptions, measure
 from bench.targets import TargetUnderTest
+from scripts.deletion import temporary_directory
 from tests.support.storage.images import KIB
 from tests.support.system.process import child, run_tool
 
@@ -19,7 +19,7 @@ DEPTHS = (32, 4, 1)
 def _null_responder(target: TargetUnderTest) -> Iterator[str]:
     """Run the responder, which forwards logins to the target, and yield the URL of its disk."""
     _, port = target.server.address
-    with TemporaryDirectory(dir=target.directory) as temporary:
+    with temporary_directory(dir=target.directory) as temporary:
         program = Path(temporary) / "null_responder"
         source = Path(__file__).with_name("null_responder.c")
         run_tool(["cc", "-O2", "-o", program, source])

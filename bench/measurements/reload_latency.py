@@ -4,7 +4,6 @@ The client and the requests share a process, which adds a few ms to the figures.
 """
 
 import asyncio
-import tempfile
 import time
 from collections.abc import Awaitable, Iterator
 from pathlib import Path
@@ -14,6 +13,7 @@ from bench.sampling import Figure, RunOptions
 from bench.targets import TargetUnderTest
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import Portal, Session
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import Server, portals_of, serve_command, toml_document
 from tests.support.storage.images import MIB
 from tests.support.system.process import child
@@ -76,7 +76,7 @@ async def _measure(server: Server, config: Path, rounds: int) -> tuple[float, fl
 
 def reload_latency(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:
     """Remove and restore half of the targets, and request the status, while an initiator reads."""
-    with tempfile.TemporaryDirectory(dir=target.directory) as temporary:
+    with temporary_directory(dir=target.directory) as temporary:
         config = Path(temporary) / "config.toml"
         _write_config(config, TARGETS)
         environment = {"PYTHONPATH": str(target.source)}

@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from bench.sampling import Figure, RunOptions
 from bench.targets import TargetUnderTest, filled_image
+from scripts.deletion import temporary_directory
 from tests.support.scenarios.slow_drive import (
     DEPTH,
     IMAGE_BYTES,
@@ -22,7 +22,7 @@ GOAL_S = 1.0
 def slow_drive(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:
     """Measure the slowest of three FUA writes of a second node, and its PREEMPT."""
     with (
-        TemporaryDirectory(dir=target.directory) as temporary,
+        temporary_directory(dir=target.directory) as temporary,
         slow_flush_file_system(
             Path(temporary),
             write_s=WRITE_S,

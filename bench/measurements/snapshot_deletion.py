@@ -2,7 +2,6 @@
 
 import os
 import random
-import tempfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +13,7 @@ from bench.targets import TargetUnderTest
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import parse_url
 from pyiscsi_target.client.cdbs import test_unit_ready, write_16
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import GIB, KIB
 
@@ -31,7 +31,7 @@ def snapshot_deletion(target: TargetUnderTest, run: RunOptions) -> Iterator[Figu
 def _measure(target: TargetUnderTest, title: str, length_bytes: int) -> Figure:
     setup = Setup({"data": {"path": "data.vhdx", "size": DISK_BYTES}})
     with (
-        tempfile.TemporaryDirectory(dir=target.directory) as home,
+        temporary_directory(dir=target.directory) as home,
         serving(setup, Path(home), command=target.prefix, source=target.source) as server,
         ThreadPoolExecutor() as pool,
     ):

@@ -1,6 +1,5 @@
 """Measure the longest wait of a read while snapshots of large chains or many disks change."""
 
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +15,7 @@ from pyiscsi_target.client.cdbs import read_16
 from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.formats import ImageFormat
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import GIB
 from tests.support.storage.large_chains import large_chain
@@ -40,7 +40,7 @@ class Duration(NamedTuple):
 def snapshot_pause(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """The files are sparse, and a host reads from the first disk every 2 ms."""
     for title, suffix, size_bytes, snapshots, disks, goal_s in CHAINS:
-        with tempfile.TemporaryDirectory(dir=target.directory) as home:
+        with temporary_directory(dir=target.directory) as home:
             names = [f"data{number}" for number in range(disks)]
             for name in names:
                 large_chain(Path(home, name + suffix), size_bytes, snapshots)
@@ -59,7 +59,7 @@ def _many_disks(target: TargetUnderTest) -> Iterator[Figure]:
     """Measure in the server's CPU time, which depends little on the drive and on other load."""
     results = {}
     for count in (FEW_DISKS, MANY_DISKS):
-        with tempfile.TemporaryDirectory(dir=target.directory) as home:
+        with temporary_directory(dir=target.directory) as home:
             names = [f"data{number}" for number in range(count)]
             for name in names:
                 create_image(

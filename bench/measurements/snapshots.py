@@ -4,7 +4,6 @@ import asyncio
 import os
 import random
 import statistics
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import TARGET, Server, Setup, serving
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import GIB, KIB, MIB
@@ -101,7 +101,7 @@ WORKLOADS = (
 
 def snapshots(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """Measure children of one full image. Snapshots and golden images work in the same way."""
-    with tempfile.TemporaryDirectory(dir=target.directory) as temporary:
+    with temporary_directory(dir=target.directory) as temporary:
         directory = Path(temporary)
         generator, base = directory / "cluster_load", directory / "base.vhdx"
         run_tool(
@@ -163,9 +163,9 @@ def _serving_children(
             stack.callback(child.unlink)
             disks[child.stem] = {"path": child, **settings}
         if disk == "two-drives":
-            other = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
+            other = stack.enter_context(temporary_directory(dir="/dev/shm"))
             disks["other"] = {"path": Path(other, "other.img"), "size": MIB}
-        state = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=base.parent)))
+        state = Path(stack.enter_context(temporary_directory(dir=base.parent)))
         with serving(Setup(disks), state, command=target.prefix, source=target.source) as server:
             yield server, luns
 

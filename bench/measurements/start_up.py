@@ -5,12 +5,12 @@ import resource
 import statistics
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 from bench.sampling import Figure, RunOptions
 from bench.targets import TargetUnderTest
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import TARGET, serve_command, toml_document
 from tests.support.system.process import child
 
@@ -42,7 +42,7 @@ def start_up(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:
         "disks.data": {"path": "data.vhdx", "size": "8MiB"},
         f'targets."{TARGET}"': {"luns": {0: "data"}, "initiators": ["*"]},
     }
-    with tempfile.TemporaryDirectory(dir=target.directory) as directory:
+    with temporary_directory(dir=target.directory) as directory:
         config = Path(directory, "config.toml")
         config.write_text(toml_document(tables), encoding="utf-8")
         environment = {"PYTHONPATH": str(target.source)}

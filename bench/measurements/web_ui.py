@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from urllib.request import urlopen
 
 from bench.load_generator import RUNNING, Connection
@@ -15,6 +14,7 @@ from bench.sampling import Figure, RunOptions
 from bench.targets import TargetUnderTest
 from pyiscsi_target.client import parse_url
 from pyiscsi_target.client.cdbs import read_16, test_unit_ready
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import Server, Setup, serving
 from tests.support.storage.images import KIB, MIB
 from tests.support.system.process import Child, child
@@ -76,7 +76,7 @@ def _stop_s(serve: _Serving, *, browsers: bool) -> float:
 
 def web_ui(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:
     """Measure a dedicated server with one disk in memory."""
-    with TemporaryDirectory(dir=target.directory) as temporary:
+    with temporary_directory(dir=target.directory) as temporary:
         serve = partial(serving, SETUP, Path(temporary), source=target.source)
         alone, loaded = zip(*_reads(serve, options), strict=True)
         stops = [

@@ -9,13 +9,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory, mkdtemp
+from tempfile import mkdtemp
 
 from bench.clients import MARGIN_S
 from bench.cluster.runner import Luns
 from bench.cluster.workloads import SMALL, Disk
 from bench.sampling import Figure, RunOptions
 from bench.targets import TargetUnderTest, filled_image, pinned
+from scripts.deletion import temporary_directory
 from tests.support.servers.server import ROOT, TARGET, Setup, serving
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import MIB
@@ -83,7 +84,7 @@ class Lab:
 
 @contextmanager
 def _lab(target: TargetUnderTest, run: RunOptions) -> Iterator[Lab]:
-    with TemporaryDirectory(dir=target.directory) as temporary, ExitStack() as servers:
+    with temporary_directory(dir=target.directory) as temporary, ExitStack() as servers:
         source = ROOT / "bench/cluster/cluster_load.c"
         run_tool(["cc", "-O2", "-o", Path(temporary, "cluster_load"), source])
         yield Lab(target, run, Path(temporary), servers)

@@ -1,11 +1,11 @@
 """Build pyiscsi-target_VERSION_ARCHITECTURE.deb. Needs dpkg-deb, and micromamba for --fresh."""
 
 import sys
-import tempfile
 from pathlib import Path
 from zipfile import BadZipFile
 
 from scripts.bundling import BuildError, argument_parser, build_wheel
+from scripts.deletion import temporary_directory
 
 from .package import build_deb
 from .wheels import MACHINES, update_pins
@@ -16,7 +16,7 @@ def main() -> None:
     parser.add_argument("--architecture", action="append", choices=MACHINES, help="default: all")
     options = parser.parse_args()
     try:
-        with tempfile.TemporaryDirectory() as temporary:
+        with temporary_directory() as temporary:
             if options.fresh:
                 update_pins(Path(temporary))
             wheel = options.wheel or build_wheel(Path(temporary))

@@ -8,7 +8,6 @@ import gzip
 import hashlib
 import re
 import shutil
-import tempfile
 import zipfile
 from email.utils import formatdate
 from pathlib import Path
@@ -19,6 +18,7 @@ from pyiscsi_target.cli import main
 from pyiscsi_target.cli.systemd import packaged_unit
 from pyiscsi_target.util.debian_service import NAME, PROGRAM, UNIT
 from scripts.bundling import BuildError, copy_wheel_licenses, run, write_checksum
+from scripts.deletion import delete_tree, temporary_directory
 
 from .wheels import GLIBC_MINOR, PYTHONS, site_packages
 
@@ -61,7 +61,7 @@ def build_deb(wheel: Path, architecture: str, directory: Path, *, compression: s
     version = debian_version(python_version)
     path = directory / f"{NAME}_{version}_{architecture}.deb"
     directory.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=directory) as temporary:
+    with temporary_directory(dir=directory) as temporary:
         root, partial = Path(temporary, "root"), Path(temporary, path.name)
         _install_program(root, wheel, architecture)
         _install_system_files(root, version)
@@ -85,7 +85,7 @@ def _install_program(root: Path, wheel: Path, architecture: str) -> None:
         archive.extractall(packages)
     [data] = packages.glob("pyiscsi_target-*.data")
     shutil.copytree(data / "data", root / "usr", dirs_exist_ok=True)
-    shutil.rmtree(data)
+    delete_tree(data)
     _write(environment / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n")
     _link(environment / "bin/python", "../../../bin/python3")
     _link(root / "usr/bin" / NAME, f"../lib/{NAME}/bin/{NAME}")

@@ -13,6 +13,7 @@ from importlib.metadata import distributions
 from pathlib import Path
 
 from scripts.bundling import BuildError, cached, create_environment, dependencies, run, wheel_pins
+from scripts.deletion import delete_tree
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
@@ -56,7 +57,7 @@ def _build(machine: str, directory: Path) -> None:
             if "-none-any" not in (wheel.read_text("WHEEL") or "")
         )
         pins = {name: pins[name] for name in specific}  # only these differ for the next Python
-        shutil.rmtree(target)
+        delete_tree(target)
 
 
 def _install(pins: str, machine: str, python: str, target: Path) -> None:
@@ -69,7 +70,7 @@ def _install(pins: str, machine: str, python: str, target: Path) -> None:
         *(f"--platform=manylinux{tag}_{machine}" for tag in reversed(tags)),
         *("--target", target, "--requirement", file),
     )
-    shutil.rmtree(target / "bin", ignore_errors=True)
+    delete_tree(target / "bin")
 
 
 def _merge(source: str, target: str) -> None:

@@ -1,10 +1,10 @@
 """Combines the runtime and a wheel of pyiscsi-target into the zip."""
 
-import tempfile
 import zipfile
 from pathlib import Path
 
 from scripts.bundling import BuildError, copy_wheel_licenses, write_checksum
+from scripts.deletion import temporary_directory
 
 from .runtime import SITE_PACKAGES, Runtime
 
@@ -19,7 +19,7 @@ def build_zip(runtime: Runtime, wheel: Path, directory: Path, *, level: int = 9)
     name = f"pyiscsi-target-{version}-windows-x64"
     path = directory / f"{name}.zip"
     directory.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=directory) as temporary:
+    with temporary_directory(dir=directory) as temporary:
         application, partial = Path(temporary, "application"), Path(temporary, path.name)
         _install(runtime, wheel, application)
         readme = Path(__file__).with_name("README.txt").read_text(encoding="ascii")

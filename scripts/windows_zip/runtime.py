@@ -13,6 +13,7 @@ from pathlib import Path
 
 from scripts import bundling
 from scripts.bundling import cached, copy_licenses, copy_wheel_licenses, create_environment, run
+from scripts.deletion import delete_tree
 
 PYTHON_VERSION = "3.13"
 PYTHON = "python313"  # the name of its DLL, its standard library and its path file
@@ -65,7 +66,7 @@ class Runtime:
             *FOR_WINDOWS,
             *requirements,
         )
-        shutil.rmtree(target / "bin", ignore_errors=True)  # scripts for Linux
+        delete_tree(target / "bin")  # scripts for Linux
 
     def compile(self, directory: Path, *options: str | Path) -> None:
         """Write bytecode that Python uses without comparing it with the source.
@@ -109,7 +110,7 @@ def _build(built: Runtime) -> None:
     built.install(["--require-hashes", "-r", LAUNCHER_PINS], scratch / "launcher")
     copy_wheel_licenses(scratch / "launcher", built.package / "licenses")
     _write_launcher(scratch / "launcher/distlib/t64.exe", built.package / "pyiscsi-target.exe")
-    shutil.rmtree(scratch)
+    delete_tree(scratch)
 
 
 def _copy_except(source: Path, target: Path, patterns: Iterable[str]) -> None:

@@ -7,11 +7,10 @@ user's cache until this file or the version of Python changes.
 import fcntl
 import hashlib
 import os
-import shutil
-import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from scripts.deletion import delete_tree, temporary_directory
 from tests.support.system.process import run_tool
 
 CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
@@ -30,8 +29,8 @@ def base_image(python_version: str) -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not root.exists():
             for old in cache.glob("container-*"):
-                shutil.rmtree(old)
-            with tempfile.TemporaryDirectory(dir=cache, prefix="building-") as building:
+                delete_tree(old)
+            with temporary_directory(dir=cache, prefix="building-") as building:
                 _build(Path(building), python_version).rename(root)
     return root
 
@@ -53,7 +52,7 @@ def _build(directory: Path, python_version: str) -> Path:
     ]
     with ThreadPoolExecutor() as threads:
         list(threads.map(lambda command: run_tool(command, timeout_s=TIMEOUT_S), (debian, conda)))
-    shutil.rmtree(root / "usr/local")
+    delete_tree(root / "usr/local")
     python.rename(root / "usr/local")
     # The build mounts this machine's certificates there, in case a proxy provides the packages.
     (root / "etc/pip.conf").write_text(f"[global]\ncert = {CERTIFICATES}\n", encoding="utf-8")

@@ -9,6 +9,7 @@ import pytest
 from scripts.bundling import build_wheel
 from scripts.deb.package import build_deb
 from scripts.deb.wheels import MACHINES
+from scripts.deletion import delete_tree
 from tests.deb.machine import booted, debian
 from tests.support.system.process import run_tool, tool
 
@@ -34,4 +35,4 @@ def machine(request, packages, tmp_path):
     run_tool(["cp", "-a", debian(getattr(request, "param", "bookworm")), root], timeout_s=600)
     with booted(root, packages[0].parent) as running:
         yield running
-    shutil.rmtree(root)
+    delete_tree(root)

@@ -5,9 +5,9 @@ and the default port.
 """
 
 import shutil
-import tempfile
 from pathlib import Path
 
+from scripts.deletion import temporary_directory
 from tests.docs.test_examples import BLOCK, FILE_NAME, TEXTS, Reader
 from tests.support.ceph.cluster import running_ceph
 from tests.support.system.process import run_tool
@@ -18,7 +18,7 @@ BLOCKS = BLOCK.findall(_SECTION)
 
 def _main():
     run_tool(["ip", "link", "set", "lo", "up"])
-    with tempfile.TemporaryDirectory() as name:
+    with temporary_directory() as name:
         folder, etc = Path(name) / "reader", Path(name) / "etc"
         for each in (folder, etc, Path(name) / "ceph"):
             each.mkdir()

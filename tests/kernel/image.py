@@ -10,10 +10,10 @@ import os
 import re
 import shutil
 import subprocess
-import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from scripts.deletion import delete_tree, temporary_directory
 from tests.support.system.process import run_tool
 
 PACKAGES = (
@@ -65,8 +65,8 @@ def image():
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():
             for old in cache.glob("guest-*"):
-                shutil.rmtree(old)
-            with tempfile.TemporaryDirectory(dir=cache, prefix="building-") as building:
+                delete_tree(old)
+            with temporary_directory(dir=cache, prefix="building-") as building:
                 _build(Path(building))
                 (Path(building) / "image").rename(folder)
     return Image(folder)

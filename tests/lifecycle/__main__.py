@@ -9,7 +9,6 @@ import asyncio
 import os
 import secrets
 import sys
-import tempfile
 import time
 import traceback
 from collections import Counter
@@ -21,6 +20,7 @@ from pathlib import Path
 from random import Random
 
 from pyiscsi_target.client import ClientError
+from scripts.deletion import temporary_directory
 from tests.lifecycle import ages, events, rebuilds
 from tests.lifecycle.cycles import CYCLES, repeat
 from tests.lifecycle.drives import in_memory, run
@@ -201,7 +201,7 @@ def main() -> None:
         os.environ["GLIBC_TUNABLES"] = REUSE_MEMORY
         os.execvp(UNSHARE[0], [*UNSHARE, sys.executable, "-m", "tests.lifecycle", *sys.argv[1:]])
     run("ip", "link", "set", "lo", "up")
-    with tempfile.TemporaryDirectory(prefix="lifecycle-", dir="/tmp") as directory:
+    with temporary_directory(prefix="lifecycle-", dir="/tmp") as directory:
         os.chmod(directory, 0o755)
         with in_memory(saved := Path(directory, "aged")):
             sys.exit(min(1, asyncio.run(simulate(options, Path(directory, "lab"), saved))))

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PureWindowsPath
 
 from scripts.bundling import cached
+from scripts.deletion import delete_tree
 from scripts.windows_zip.runtime import PYTHON, SITE_PACKAGES, runtime
 from tests.support.servers.server import ROOT
 from tests.support.system.process import run_tool, tool
@@ -158,7 +159,7 @@ def _build(built, directory):
     for library in libraries.iterdir():
         if not (target := directory / SITE_PACKAGES / library.name).exists():
             library.rename(target)
-    shutil.rmtree(libraries)
+    delete_tree(libraries)
     _create_prefix(directory / "prefix", home=directory)
 
 

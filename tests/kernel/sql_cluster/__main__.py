@@ -6,7 +6,6 @@ The cluster from examples/sql-cluster runs in two QEMU guests. Fails if a commit
 import contextlib
 import re
 import sys
-import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +14,7 @@ from pathlib import Path
 
 from rich.console import Console
 
+from scripts.deletion import temporary_directory
 from tests.kernel.cards import connect
 from tests.kernel.debian.image import make_disks
 from tests.kernel.debian.machines import NODES, node, switch
@@ -152,7 +152,7 @@ def run_demo(folder, picture):
 if __name__ == "__main__":
     with (
         contextlib.suppress(KeyboardInterrupt),
-        tempfile.TemporaryDirectory(prefix="sql-cluster-") as temporary,
+        temporary_directory(prefix="sql-cluster-") as temporary,
         Picture(Console(), NODES) as shown,
     ):
         sys.exit(0 if run_demo(Path(temporary), shown) else 1)

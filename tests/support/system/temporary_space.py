@@ -2,11 +2,13 @@
 
 import contextlib
 import os
-import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from scripts.deletion import delete_tree, mount_points_in
 
 _STAT_BLOCK_BYTES = 512
 
@@ -22,6 +24,14 @@ def allocated_bytes(directory: Path) -> int:
     return total_bytes
 
 
+def unmount_all(directory: Path) -> None:
+    """Detach what a test has left mounted, because pytest's cleanup crosses mount points."""
+    for mount_point in mount_points_in(directory):
+        # This fails for a mount that its daemon has just removed.
+        subprocess.run(["umount", "--lazy", mount_point], capture_output=True, check=False)
+    assert not mount_points_in(directory)
+
+
 @contextlib.contextmanager
 def fixture_directory(factory: pytest.TempPathFactory, name: str) -> Iterator[Path]:
     """Provide a directory for a large fixture. pytest would keep it until the end of the run."""
@@ -29,4 +39,4 @@ def fixture_directory(factory: pytest.TempPathFactory, name: str) -> Iterator[Pa
     try:
         yield directory
     finally:
-        shutil.rmtree(directory, ignore_errors=True)
+        delete_tree(directory, ignore_errors=True)
