@@ -52,6 +52,16 @@ def pytest_configure(config):
     settings.load_profile("quick" if is_quick else "thorough")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Pause the garbage collector, which would scan the growing list of tests again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 def pytest_asyncio_loop_factories():
     """Run async tests on the server's own event loop."""
     return {"server": PollingEventLoop}
