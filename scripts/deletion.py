@@ -26,12 +26,12 @@ def mount_points_in(directory: Path) -> list[Path]:
     """
     if sys.platform != "linux":  # nothing is mounted there, and Windows' mounted folders are links
         return []
-    top = os.fsencode(directory.resolve())
+    prefix = os.fsencode(directory.resolve()).rstrip(b"/") + b"/"
     found = []
     for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
         escaped = line.split(b" ")[_MOUNT_POINT_FIELD]
         path = _OCTAL_ESCAPE.sub(lambda match: bytes([int(match[1], 8)]), escaped)
-        if os.path.commonpath([top, path]) == top:
+        if (path + b"/").startswith(prefix):
             found.append(Path(os.fsdecode(path)))
     return sorted(found, reverse=True)
 

@@ -26,7 +26,10 @@ def allocated_bytes(directory: Path) -> int:
 
 def unmount_all(directory: Path) -> None:
     """Detach what a test has left mounted, because pytest's cleanup crosses mount points."""
-    for mount_point in mount_points_in(directory):
+    mount_points = mount_points_in(directory)
+    if not mount_points:
+        return
+    for mount_point in mount_points:
         # This fails for a mount that its daemon has just removed.
         subprocess.run(["umount", "--lazy", mount_point], capture_output=True, check=False)
     assert not mount_points_in(directory)
