@@ -105,20 +105,33 @@ class PeerPolicy:
             self._report_found(initiator_name, len(visible), addresses)
         return [(name, addresses) for name in visible if target_name in (None, name)]
 
+    def why_no_targets(self, initiator_name: str) -> str:
+        """Explain why `send_targets` has returned nothing."""
+        targets, address = self._running.targets, self._peer.address
+        if not self._running.config.targets:
+            return "the server has no targets"
+        if targets.visible_targets(initiator_name, address):
+            return "the requested target is unknown, disabled or not allowed for the initiator"
+        if targets.allowing_targets(initiator_name, address):
+            return "all targets that allow the initiator are disabled"
+        if targets.lists_name(initiator_name):
+            return "the initiator is allowed only from other addresses"
+        return _NOT_ALLOWED
+
     def _report_empty(self, initiator_name: str) -> None:
         """Log an empty discovery. No login follows it, so nothing else would show the denial."""
+        reason = self.why_no_targets(initiator_name)
         log_event(
             _log,
             logging.WARNING,
             "discovery_empty",
             initiator=initiator_name,
             peer=self._peer,
-            reason=_NOT_ALLOWED,
+            reason=reason,
             hint=ALLOW_HINT,
         )
         if not self._peer.is_validator:
-            address = self._peer.address
-            self._running.denied_logins.add(initiator_name, address, NO_TARGET, _NOT_ALLOWED)
+            self._running.denied_logins.add(initiator_name, self._peer.address, NO_TARGET, reason)
 
     def _report_found(self, initiator_name: str, targets: int, addresses: Sequence[str]) -> None:
         """Log a discovery. If no login follows, these addresses may be unreachable for it."""

@@ -112,6 +112,10 @@ class LoginPolicy(Protocol):
         """
         ...
 
+    def why_no_targets(self, initiator_name: str) -> str:
+        """Explain why `send_targets` has returned nothing. The initiator is not told."""
+        ...
+
 
 @dataclass(frozen=True, slots=True)
 class Offer:

@@ -40,6 +40,9 @@ class Observer:
     def pdu_sent(self, pdu: TargetPdu, data: bytes | bytearray | memoryview) -> None:
         """A PDU has been queued that is neither part of a SCSI command nor a Reject."""
 
+    def no_targets_found(self, reason: str) -> None:
+        """The next Text Response answers SendTargets without a target. Only while tracing."""
+
     def pdu_rejected(self, reason: RejectReason, header: bytes, detail: str | None) -> None:
         """A Reject has been queued for the PDU with this header."""
 

@@ -113,6 +113,9 @@ class TextExchange:
         for target, addresses in self._policy.send_targets(self._agreement.initiator_name, name):
             answers.append(("TargetName", target))
             answers += [("TargetAddress", address) for address in addresses]
+        if not answers and self._writer.is_traced:
+            reason = self._policy.why_no_targets(self._agreement.initiator_name)
+            self._writer.observer.no_targets_found(reason)
         return answers
 
     def _send(self, request: TextRequest) -> None:

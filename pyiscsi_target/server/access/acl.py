@@ -40,6 +40,9 @@ class Acl:
         """Return the LUN map (LUN to disk name) that a rule grants."""
         return self._target.luns if rule.luns is None else rule.luns
 
+    def lists_name(self, name: str) -> bool:
+        return any(rule.name is not None for rule in self._rules.of_name(name))
+
     def may_use(self, name: str, disk: str) -> bool:
         return any(disk in self.luns_of(rule).values() for rule in self._rules.of_name(name))
 
@@ -97,6 +100,11 @@ class ConfiguredTargets:
         """Return whether any rule gives the initiator access to the disk, from any address."""
         name = iscsi_names.normalise(initiator_name)
         return any(acl.may_use(name, disk) for acl in self._acls.values())
+
+    def lists_name(self, initiator_name: str) -> bool:
+        """Return whether any rule matches the initiator by name, from any address."""
+        name = iscsi_names.normalise(initiator_name)
+        return any(acl.lists_name(name) for acl in self._acls.values())
 
     def visible_targets(self, initiator_name: str, address: str) -> list[str]:
         """Return the enabled targets that allow the initiator, for discovery."""

@@ -100,6 +100,7 @@ class ConnectionObserver(Observer):
         "_source",
         "_traces",
         "_violation",
+        "_why_no_targets",
         "nexus",
     )
 
@@ -111,6 +112,7 @@ class ConnectionObserver(Observer):
         self._source = Source(str(peer))
         self._requests: dict[int, _Request] = {}  # by task tag, oldest first
         self._violation: str | None = None
+        self._why_no_targets: str | None = None  # until the response has been recorded
         self.nexus: MappedNexus | None = None  # only in a normal session
         self.select_traces()
 
@@ -245,6 +247,9 @@ class ConnectionObserver(Observer):
             self._failures.add_reject(record)
         self._publish(record)
 
+    def no_targets_found(self, reason: str) -> None:
+        self._why_no_targets = reason
+
     def pdu_sent(self, pdu: TargetPdu, data: Buffer) -> None:
         if not self._traces:
             return
@@ -274,6 +279,9 @@ class ConnectionObserver(Observer):
             return self._new_record(Kind.LOGOUT, f"LOGOUT, {reason}", result)
         record = self._new_record(Kind.TEXT, "TEXT", "TEXT RESPONSE")
         record.details["targets"] = bytes(data).count(b"TargetName=")
+        if self._why_no_targets is not None:
+            record.details["reason"] = self._why_no_targets
+            self._why_no_targets = None
         return record
 
     def _describe_task_management(

@@ -115,6 +115,9 @@ class Policy:
         names = self.targets if target_name is None else {target_name} & self.targets.keys()
         return [(name, self.targets[name]) for name in names]
 
+    def why_no_targets(self, initiator_name: str) -> str:
+        return "there is no such target"
+
 
 @dataclass
 class Disk:
