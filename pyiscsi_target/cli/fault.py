@@ -92,11 +92,15 @@ def _ask(config: Path, request: str, **arguments: object) -> Json:
 
 def _full_name(config: Path, initiator: str | None) -> str | None:
     """Expand the short name of an initiator that is connected or named in the config."""
-    if initiator is None or initiator.startswith(PREFIXES):
+    if initiator is None or (initiator.startswith(PREFIXES) and "," not in initiator):
         return initiator
     loaded = load_config(config)
     names = [one["name"] for one in list_initiators(loaded, current_status(loaded))]
-    return full_initiator_name(initiator, names, loaded)
+    name = full_initiator_name(initiator, names, loaded)
+    if name not in names and ("," in name or not name.startswith(PREFIXES)):
+        advice = "--initiator takes one name, not an address or a list"
+        echo(f'warning: initiator "{initiator}" is not known; {advice}', err=True)
+    return name
 
 
 def _inject(config: Path, options: Mapping[str, Any]) -> None:

@@ -1,6 +1,7 @@
 """`pyiscsi-target trace`: print what initiators send to the running server, and its responses."""
 
 import json
+import re
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -10,15 +11,21 @@ import click
 
 from ..admin.control import ControlError, Json, OutdatedServer, ask, asking, require_support
 from ..admin.control.client import is_listening
-from ..admin.control.names import expand_name, initiator_name
+from ..admin.control.names import expand_name, initiator_name, parse_network
+from ..admin.monitoring.traces import matches
+from ..config.iscsi_names import copied_names
 from ..config.load import load_config
+from ..config.model import Config, is_pattern
 from ..log import KeyValueFormatter, iso_time
+from ..server.tracing.records import Source
 from ..util.errors import UsageError
 from . import completion
 from .config_file import config_argument
 from .output import echo
 
 RETRY_INTERVAL_S = 0.2
+_ISID_SUFFIX = re.compile(r",i,0x[0-9a-f]{12}\b", re.IGNORECASE)  # of an initiator port name
+_LIKE_ADDRESS = re.compile(r"\d+\.\d+\.[\d*].*|\[[0-9a-f:]*:.*")
 _NOTICES = {
     "start": "trace started (server version {version})",
     "dropped": "{count} records dropped, because they arrived faster than they could be shown",
@@ -34,7 +41,8 @@ _NOTICES = {
     metavar="NAME",
     multiple=True,
     shell_complete=completion.initiators,
-    help="Show only this initiator. May be repeated.",
+    help="Show only this initiator: a name, a pattern, an address or a network. May be repeated,"
+    " or be a list with commas.",
 )
 @click.option(
     "--disk",
@@ -59,27 +67,45 @@ def trace(
     the server restarts. It contains no disk data or secrets, and if it cannot keep up, it counts
     the lines that it drops instead of delaying initiators.
 
-    Exit status: 0 after Ctrl-C, 1 if the server is not running, 2 if CONFIG has errors or a disk
-    does not exist.
+    Exit status: 0 after Ctrl-C, 1 if the server is not running, 2 if CONFIG has errors, a disk
+    does not exist or an address is invalid.
     """
-    directory = load_config(config).server.state_dir
+    loaded = load_config(config)
+    directory = loaded.server.state_dir
     with suppress(KeyboardInterrupt):
         require_support(directory, "trace")
         status = ask(directory, "status")
-        _require_disks(disks, status)
-        names = [_full_name(text, status) for text in initiators]
+        _check_disks(disks, status, loaded)
+        names = []
+        for text in initiators:
+            names += [_filter_for(entry, status) for entry in _split_list(text, status)]
+        if any(map(_is_address_or_pattern, names)):
+            require_support(directory, "trace by address")
         for record in _follow(directory, {"initiators": names, "disks": disks, "all": shows_all}):
             echo(json.dumps(record) if as_json else format_record(record, status["short_names"]))
 
 
-def _require_disks(disks: tuple[str, ...], status: Json) -> None:
+def _check_disks(disks: tuple[str, ...], status: Json, config: Config) -> None:
     served = [disk["name"] for disk in status["disks"]]
     for disk in disks:
         if disk not in served:
             raise UsageError(f'there is no disk "{disk}"; the server has: {", ".join(served)}')
+        if not any(disk in target.disks for target in config.targets.values()):
+            echo(f'warning: disk "{disk}" is not mapped to any target', err=True)
 
 
-def _full_name(text: str, status: Json) -> str:
+def _split_list(text: str, status: Json) -> list[str]:
+    """Return the entries of an --initiator option."""
+    if text.lower() in map(str.lower, status["aliases"].values()):  # which may contain spaces
+        return [text]
+    return copied_names(_ISID_SUFFIX.sub("", text)) or [text]
+
+
+def _is_address_or_pattern(name: str) -> bool:
+    return is_pattern(name) or parse_network(name) is not None
+
+
+def _filter_for(text: str, status: Json) -> str:
     """Expand the short name of a known initiator. Any other may still log in later."""
     known = {*status["short_names"], *status["aliases"]}
     known -= {target["name"] for target in status["targets"]}
@@ -88,9 +114,22 @@ def _full_name(text: str, status: Json) -> str:
         full_name = expand_name(name, known, status["aliases"])
     except ValueError as error:
         raise UsageError(f'initiator "{text}" {error}') from None
-    if full_name is None:
+    if full_name is not None:
+        return full_name
+    if _LIKE_ADDRESS.fullmatch(name) and parse_network(name) is None:
+        raise UsageError(
+            f'initiator "{text}" is not a valid address; omit the port, and write a network as'
+            " 192.0.2.0/24"
+        )
+    if not any(matches(name, source) for source in _connected(status)):
         echo(f'warning: initiator "{text}" is not known; waiting for it to log in', err=True)
-    return full_name or name
+    return name
+
+
+def _connected(status: Json) -> Iterator[Source]:
+    for session in status["sessions"]:
+        for connection in session["connections"]:
+            yield Source(connection["address"], session["initiator"])
 
 
 def _follow(directory: Path, filters: Json) -> Iterator[Json]:

@@ -19,6 +19,7 @@ async def test_dropped_initiator_can_reconnect(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         assert (await fault(tmp_path, "drop", "--initiator", "iqn.x")).stdout[-3:] == " 0\n"
+        assert "not known" in (await fault(tmp_path, "drop", "--initiator", "127.0.0.1")).stderr
         assert (await fault(tmp_path, "drop", "--initiator", INITIATOR)).stdout[-3:] == " 1\n"
         await peer.wait_closed()
         await live.log_in()

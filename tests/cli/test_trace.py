@@ -75,4 +75,21 @@ def test_trace_needs_a_running_server_and_a_served_disk(tmp_path):
         result = run("trace", config, "--disk", "dtaa")
         assert result.exit_code == 2
         assert "dtaa" in result.output
-        assert run("trace", config, "--initiator", " ").exit_code == 2
+        for initiator in (" ", "192.0.2.300", "192.0.2.1:49152", "node1,192.0.2.*", "[::1]:1"):
+            assert run("trace", config, "--initiator", initiator).exit_code == 2, initiator
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize(
+    "wanted", ["stranger,127.0.0.1", "node2, node1", f"{NODE},i,0x400001370000", "*"]
+)
+async def test_initiator_may_be_an_address_a_list_a_port_or_a_pattern(tmp_path, wanted):
+    setup = Setup(
+        {**SETUP.disks, "spare": SETUP.disks["data"]}, {0: "data"}, target={"initiators": [NODE]}
+    )
+    options = ["--initiator", wanted, "--disk", "data", "--disk", "spare"]
+    with serving(setup, tmp_path) as server, tracing(tmp_path, *options) as trace:
+        trace.wait_for_line("trace started")
+        await probe(server)
+        trace.wait_for_line("LOGOUT")
+    assert trace.matches('warning: disk "spare" is not mapped')

@@ -103,6 +103,14 @@ def expand_name(
     return None
 
 
+def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
+    """Return the network or the single address that `text` specifies, or None."""
+    try:
+        return ipaddress.ip_network(text, strict=False)
+    except ValueError:
+        return None
+
+
 def initiator_name(text: str) -> str:
     """Normalize what a user typed to refer to a known initiator. Raises ValueError if it is empty.
 

@@ -24,6 +24,7 @@ FEATURES = (
     "close_when_unmapped",
     "cdrom",
     "ignore_reservations",
+    "trace by address",
     "deferred keys",
     "offers_force",
     "reopen",
@@ -99,7 +100,7 @@ class MetricsRequest(Request):
 
 class TraceRequest(Request):
     initiators: list[str] = Field(default_factory=list)
-    """Full or short names. Empty for all, like `disks`."""
+    """Full or short names, patterns, addresses or networks. Empty for all, like `disks`."""
     disks: list[str] = Field(default_factory=list)
     all: bool = False
     """Include successful reads and writes."""

@@ -10,14 +10,17 @@ import time
 from collections import deque
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 
 from ... import __version__
+from ...config.iscsi_names import normalise
 from ...log import iso_time
+from ...server.access.acl import parse_address
 from ...server.tracing.monitor import Monitor
 from ...server.tracing.records import CommandRecord, Kind, Record, Source, is_routine
 from ..control import ControlError, Json
 from ..control.messages import encode
-from ..control.names import expand_name
+from ..control.names import expand_name, parse_network
 from ..control.requests import TraceRequest
 from ..control.streams import Subscription
 from .decoding import describe_record
@@ -52,10 +55,7 @@ class QueuedTrace:
     def selects(self, source: Source) -> bool:
         if not self._initiators:
             return True
-        if source.initiator is None:
-            return False
-        aliases = {source.initiator: source.alias or ""}
-        return any(expand_name(name, [source.initiator], aliases) for name in self._initiators)
+        return any(matches(wanted, source) for wanted in self._initiators)
 
     def add(self, record: Record) -> None:
         length_max = QUEUE_LENGTH
@@ -90,6 +90,20 @@ class QueuedTrace:
             pause_s = (time.perf_counter() - began_s) * PAUSE_FACTOR
             yield b"".join(batch)
             await asyncio.sleep(0 if self._has_ended else min(pause_s, PAUSE_MAX_S))
+
+
+def matches(wanted: str, source: Source) -> bool:
+    """Return whether a full or short name, a pattern, an address or a network selects `source`."""
+    if (network := parse_network(wanted)) is not None:
+        host = source.address.rpartition(":")[0].strip("[]")
+        address = parse_address(host)
+        return address is not None and address in network
+    if source.initiator is None:
+        return False
+    if expand_name(wanted, [source.initiator], {source.initiator: source.alias or ""}):
+        return True
+    name = normalise(source.initiator)
+    return any(fnmatchcase(form, wanted) for form in (name, name.partition(":")[2]))
 
 
 def _encode(entry: Record | _Gap) -> bytes:

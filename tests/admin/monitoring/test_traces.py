@@ -109,6 +109,43 @@ async def test_sessions_and_task_management_are_shown(live):
     assert records[6]["details"]["referenced_tag"] == records[5]["tag"] == tag
 
 
+@pytest.mark.parametrize(
+    ("target", "reason"),
+    [
+        ({"initiators": [NODE_2]}, "not allowed on any target"),
+        ({"initiators": [{"name": NODE_1, "address": "192.0.2.1"}]}, "from other addresses"),
+        ({"initiators": [NODE_1], "enabled": False}, "disabled"),
+    ],
+)
+async def test_empty_discovery_has_the_same_reason_as_in_the_log(tmp_path, target, reason):
+    config = config_of(tmp_path, targets={TARGET: target})
+    async with serving(config, tmp_path) as live, tracing(live) as trace:
+        finder = await live.log_in(None, initiator=NODE_1)
+        await finder.discover()
+        details = (await trace.read_until(kind="text"))["details"]
+        [denied] = live.app.running.denied_logins
+    assert details == {"targets": 0, "reason": denied.reason}
+    assert reason in denied.reason
+
+
+@pytest.mark.parametrize(
+    ("wanted", "address", "is_selected"),
+    [
+        ("192.0.2.11", "192.0.2.11:49152", True),
+        ("192.0.2.1", "192.0.2.11:49152", False),
+        ("192.0.2.0/24", "[::ffff:192.0.2.11]:49152", True),
+        ("2001:db8::/32", "[2001:db8::1]:49152", True),
+        ("fe80::1", "[fe80::1%eth0]:49152", True),
+        ("2001:db8::/32", "192.0.2.11:49152", False),
+        ("iqn.2026-11.*", "192.0.2.11:49152", True),
+        ("node?", "192.0.2.11:49152", True),
+        ("sql*", "192.0.2.11:49152", False),
+    ],
+)
+def test_initiator_is_selected_by_address_or_pattern(wanted, address, is_selected):
+    assert traces.matches(wanted, Source(address, NODE_1)) == is_selected
+
+
 async def test_each_trace_has_its_own_filters(live):
     async with (
         tracing(live, all=True) as everything,
