@@ -15,6 +15,7 @@ function Set-Disk { param($Number, $IsOffline, $IsReadOnly) if ($IsOffline) { Wr
 function Initialize-Disk { param($Number, $PartitionStyle) Write-Host "initialize $Number" }
 function New-Partition {}
 function Format-Volume {}
+function shutdown.exe { Write-Host "shutdown $args" }
 function Test-Cluster {
     [CmdletBinding()] param($Node, $Include, $ReportName, [switch] $Force)
     Write-Warning "$global:Warning`nTest Result:`nHadUnselectedTests, ClusterConditionallyApproved"

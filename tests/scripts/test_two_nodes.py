@@ -19,6 +19,24 @@ from tests.support.system.process import child, missing_tool, run_tool, tool
 pytestmark = pytest.mark.slow
 
 TIMEOUT_S = 100
+# A node that logs in, and then ends its session with this method.
+SESSION = """
+import asyncio, re, sys
+from pathlib import Path
+from pyiscsi_target.client import Initiator, Portal, Session
+
+async def main(node, ending):
+    port = re.search(r"127.0.0.1:([0-9]+)", Path("ready.json").read_text())[1]
+    initiator = Initiator(f"iqn.1991-05.com.microsoft:{node}.lab.example")
+    target = "iqn.2026-11.lab.example:cluster"
+    session = await Session.connect(Portal("127.0.0.1", int(port)), target, initiator)
+    if ending == "close":
+        await session.close()
+    else:
+        session.drop()
+
+asyncio.run(main(*sys.argv[1:]))
+"""
 ROW = '<tr><td><a href="#1">{}</a></td><td><img></td><td><description>{}</description></td></tr>'
 
 
@@ -113,9 +131,31 @@ def test_interrupted_script_saves_the_evidence_and_stops_its_processes(tmp_path)
     ],
 )
 def test_last_line_and_exit_status_give_the_result(tmp_path, step, status, last_line):
-    with running(tmp_path, sshpass=f'[[ $* != *"node.ps1 {step} "* ]] || exit {status}') as script:
+    ssh = f'case $* in *"node.ps1 {step} "*) exit {status};; *"node.ps1 shutdown "*) exit 1;; esac'
+    with running(tmp_path, sshpass=ssh) as script:
         assert script.wait(timeout_s=TIMEOUT_S) == min(status, 1)
     assert script.lines[-1].startswith(last_line)
+    assert bool(script.matches("unknown whether node 2 logs out")) == (status != 1)
+    assert_evidence_is_saved(tmp_path)
+
+
+@needs_root
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("node1", "node2", "result"),
+    [("drop", "close", "Node 2 logged out"), ("close", "drop", "Node 2 did NOT log out")],
+)
+def test_shutdown_reports_whether_the_node_has_logged_out(tmp_path, node1, node2, result):
+    (tmp_path / "session.py").write_text(SESSION)
+    ssh = f"""[[ $* == *"node.ps1 shutdown 2 "* ]] || exit 0
+        python {tmp_path}/session.py node2 {node2}
+        python {tmp_path}/session.py node1 {node1}
+        echo quit | socat -t {TIMEOUT_S} - UNIX-CONNECT:node2.monitor,retry={TIMEOUT_S}"""
+    with running(tmp_path, sshpass=ssh) as script:
+        assert script.wait(timeout_s=TIMEOUT_S) == 0
+    assert script.lines[-1].startswith("Test-Cluster has passed")
+    assert script.matches(result)
+    assert (tmp_path / "my lab/results/shutdown.txt").read_text().startswith(result)
     assert_evidence_is_saved(tmp_path)
 
 
@@ -150,3 +190,8 @@ def test_nodes_wait_for_both_disks_and_only_the_first_formats_them():
     assert changes == ["initialize 1", "offline 1", "initialize 2", "offline 2"]
     assert run_step("connect", "2", "2").stdout.splitlines() == ["offline 1", "offline 2"]
     assert run_step("connect", "1", "1").returncode == 1
+
+
+@pytest.mark.exhaustive
+def test_node_is_shut_down_instead_of_restarted():
+    assert run_step("shutdown", "2").stdout.startswith("shutdown /s ")

@@ -1,6 +1,6 @@
 # The steps that `run` executes on each guest. They have run only with mock cmdlets.
 param(
-    [ValidateSet('prepare', 'restarted', 'connect', 'validate')] [string] $Step,
+    [ValidateSet('prepare', 'restarted', 'connect', 'validate', 'shutdown')] [string] $Step,
     [int] $Number,
     [string] $Portal,
     [string] $Target
@@ -72,4 +72,9 @@ if ($Step -eq 'validate') {
         if ($text -match "$name Failed") { exit $validationFailed }
         if ($text -notmatch "$name Success") { throw "The report does not show that '$name' has succeeded" }
     }
+}
+
+if ($Step -eq 'shutdown') {
+    shutdown.exe /s /t 5  # delayed, so that the SSH command can return
+    exit $LASTEXITCODE
 }
