@@ -19,7 +19,7 @@ from .. import __version__
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError, UsageError
 from .container import unlock_new_volume
-from .group import Group, add_related, ignore_case_of_choices, overridden_options
+from .group import HINT, Group, add_related, ignore_case_of_choices, overridden_options
 from .output import inform, prepare_output
 
 # The command NAME is the function NAME in the module NAME. `--help` lists the commands in this
@@ -32,10 +32,6 @@ _COMMANDS = {
         "settings": "List settings, and change those of the server.",
         "reload": "Apply config changes to the running server.",
         "stop": "Stop the running server.",
-        "systemd": "Print a systemd unit for the server.",
-        "install": "Install or upgrade the Windows package.",
-        "uninstall": "Remove the Windows package.",
-        "service": "Install or remove a Windows service.",
         "move": "Fail over to the standby gateway.",
     },
     "Disk and Access Commands": {
@@ -69,6 +65,15 @@ _COMMANDS = {
         "bench": "Benchmark a disk, or compare two.",
         "fault": "Inject latency and errors into disks.",
         "demo": "Simulate a cluster failover on this computer.",
+    },
+    "Installation Commands": {
+        "systemd": "Print a systemd unit for the server.",
+        "install": "Install or upgrade the Windows package.",
+        "uninstall": "Remove the Windows package.",
+        "service": "Install or remove a Windows service.",
+    },
+    "Other Commands": {
+        "help": "Show the help of a command.",
     },
 }
 
@@ -125,6 +130,8 @@ class _Main(Group):
         except ExpectedError as error:
             for line in error.lines:
                 inform(ERROR, line)
+            if HINT in ctx.meta:
+                inform(ERROR, ctx.meta[HINT])
             sys.exit(error.exit_status)
         except (OSError, UnicodeError) as error:
             if (why := why_unusable(error)) is None:
@@ -157,6 +164,13 @@ def load(name: str) -> click.Command:
 @click.version_option(__version__, prog_name="pyiscsi-target")
 def main() -> None:
     """An iSCSI target in pure Python that provides shared disks for clusters.
+
+    \b
+    Examples:
+      pyiscsi-target demo failover --web           Watch a failover, without nodes
+      pyiscsi-target serve data.vhdx --size 20GiB  Serve a new disk
+      pyiscsi-target validate                      Check that a cluster can use it
+      pyiscsi-target status                        Show nodes, disks and alerts
 
     Specify the config as a command's first argument or with --config. Otherwise, commands use
     $PYISCSI_TARGET_CONFIG, ./config.toml, the only config in the current directory, or the config

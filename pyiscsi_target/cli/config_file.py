@@ -38,6 +38,7 @@ from ..util.errors import ExpectedError
 from ..util.files import open_file
 from ..util.os_errors import reason
 from ..util.privileges.channel import has_root_parent
+from .group import HINT
 from .output import notice
 
 if TYPE_CHECKING:
@@ -248,6 +249,9 @@ class ConfigPath(ReadablePath):
             if context and _may_mean_target(context.command, str(path)):
                 message = f"{path} does not exist; to select a target, use --target"
                 self.fail(message, param, context)
+            if context and not context.resilient_parsing and _may_mean_disk(context, str(value)):
+                # The command then fails to load it, with its own exit status and JSON.
+                context.meta[HINT] = _explain_argument(context, str(value))
         if path.is_file() and path.stat().st_size and not is_config(path):
             names = " or ".join(str(config) for config, _ in configs_with([path]))
             hint = f"; its config is {names}" if names else ""
@@ -259,10 +263,31 @@ def _may_mean_target(command: click.Command, word: str) -> bool:
     """Return whether the only argument of a command with --target is probably a target's name."""
     return (
         any("--target" in one.opts for one in command.params)
-        and sum(isinstance(one, click.Argument) for one in command.params) == 1
+        and _is_only_argument(command)
         and not names_config(word)
         and find_config() is not None
     )
+
+
+def _is_only_argument(command: click.Command) -> bool:
+    return sum(isinstance(one, click.Argument) for one in command.params) == 1
+
+
+def _may_mean_disk(context: click.Context, word: str) -> bool:
+    """Return whether the only argument of a command is probably a disk or a node, not a file."""
+    is_bare_name = Path(word).name == word and not _has_config_suffix(word)
+    return is_bare_name and _is_only_argument(context.command) and not os.path.lexists(word)
+
+
+def _explain_argument(context: click.Context, word: str) -> str:
+    """Explain that the command's argument is a config, and how to select a disk instead."""
+    command = context.command_path.partition(" ")[2]
+    message = f"The argument of `{command}` is a config file"
+    if word not in _default_disks():
+        return f"{message}, which you can usually omit."
+    if any("--disk" in one.opts for one in context.command.params):
+        return f"{message}. To select the disk, use --disk."
+    return f"{message}, not a disk. To show the disk, run: pyiscsi-target disk list --disk {word}"
 
 
 class _ConfigArgument(click.Argument):

@@ -14,8 +14,9 @@ from tests.support.servers.live import config_of
 
 # A new command must have --config and --json, unless it is added here.
 WITHOUT_CONFIG = {"bench", "demo failover", "powershell", "restore", "uninstall"}
-WITHOUT_CONFIG |= {"service run", "service uninstall"}
+WITHOUT_CONFIG |= {"help", "service run", "service uninstall"}
 WITHOUT_JSON = {"check", "demo failover", "health", "serve", "service run", "systemd", "web"}
+WITHOUT_JSON |= {"help"}
 
 
 def walk(command=main, words=()):

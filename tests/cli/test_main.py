@@ -7,6 +7,7 @@ from importlib.metadata import entry_points
 
 import click
 import pytest
+from click.testing import CliRunner
 
 from pyiscsi_target import cli
 from pyiscsi_target.cli import main
@@ -30,6 +31,42 @@ def test_every_command_that_is_listed_exists():
 def test_help_lists_serve_first():
     output = run_tool([sys.executable, "-m", "pyiscsi_target", "--help"]).stdout
     assert output.partition("Commands:")[2].split()[0] == "serve"
+
+
+def test_help_opens_with_examples_and_lists_the_installers_late():
+    output = CliRunner().invoke(main, ["--help"]).output
+    assert output.partition("Options:")[0].count("    pyiscsi-target ") == 4
+    positions = {name: output.index(f"\n  {name} ") for name in main.commands}
+    assert positions["disk"] < positions["target"] < positions["systemd"] < positions["install"]
+
+
+@pytest.mark.parametrize("words", [[], ["status"], ["disk", "add"]])
+def test_help_is_also_a_command(words):
+    result = CliRunner().invoke(main, ["help", *words])
+    assert result.exit_code == 0
+    assert result.output == CliRunner().invoke(main, [*words, "--help"]).output
+
+
+@pytest.mark.parametrize("words", [["nothing"], ["status", "data"], ["disk", "nothing"]])
+def test_help_of_an_unknown_command_is_a_usage_error(words):
+    assert CliRunner().invoke(main, ["help", *words]).exit_code == 2
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [
+        (["status", "data"], "disk list --disk data"),
+        (["trace", "data"], "use --disk"),
+        (["status", "node1"], "omit"),
+    ],
+)
+def test_name_in_place_of_the_config_is_explained(monkeypatch, tmp_path, words, advice):
+    monkeypatch.chdir(tmp_path)
+    assert CliRunner().invoke(main, ["init", "--disk", "data.img=1MiB"]).exit_code == 0
+    result = CliRunner().invoke(main, words)
+    assert result.exit_code == 2
+    assert "is a config file" in result.stderr
+    assert advice in result.stderr
 
 
 def test_help_imports_no_command():

@@ -77,6 +77,7 @@ _ARGUMENTS = {
     "disk snapshot": ["tuesday data raw", f"tuesday {DISKS}/spare.vhdx"],
     "disk snapshots": ["data"],
     "disk unmap": ["data"],
+    "help": ["disk add"],
     "fault add": ["--latency 1ms"],
     "fault freeze": [Line(f"--for 1s --initiator {NODE}", fails=True)],
     "fault corrupt": [Line("", fails=True)],
