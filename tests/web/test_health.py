@@ -8,7 +8,14 @@ import pytest
 from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
-from tests.support.frontends.browser import accessibility_violations, complete, open_page, press
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    complete,
+    open_page,
+    press,
+    show_details,
+    success_of,
+)
 from tests.support.frontends.commands import succeeds
 from tests.support.servers.recipients import receiving
 from tests.support.servers.server import Setup, serving
@@ -23,6 +30,14 @@ import sys
 from pyiscsi_target.admin.monitoring import notifier, redundancy
 from pyiscsi_target.cli import main
 notifier.COLLECT_S = notifier.INTERVAL_S = redundancy.GRACE_S = 0
+main(sys.argv[sys.argv.index("serve"):])
+"""
+CRASH_WITH_LEVEL = """
+import sys
+from dataclasses import replace
+from pyiscsi_target.admin.monitoring.problem import KINDS
+from pyiscsi_target.cli import main
+KINDS["unclean_stop"] = replace(KINDS["unclean_stop"], level="{}")
 main(sys.argv[sys.argv.index("serve"):])
 """
 
@@ -80,7 +95,29 @@ async def test_crash_stays_on_the_overview_until_it_is_dismissed(tmp_path, brows
         async with open_page(browser, url) as page:
             await expect(page.locator(".alerts")).to_contain_text("stopped unexpectedly")
             assert await accessibility_violations(page) == []
-            await press(page, "Dismiss")
-            await complete(page)
+            await page.get_by_role("button", name="Dismiss").dblclick()
+            await expect(success_of(page)).to_contain_text("Dismissed")
             await expect(page.locator(".health")).to_have_text("Healthy")
+            await expect(page.get_by_role("dialog")).to_have_count(0)
+            await expect(page.locator("h1")).to_be_focused()
+            await show_details(page)
+            await expect(page.get_by_role("dialog")).to_contain_text("--dismiss crash")
         await node.session.close()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("level", ["warning", "critical"])
+async def test_only_a_critical_alert_is_confirmed_after_the_sign_in(tmp_path, browser, level):
+    command = [sys.executable, "-c", CRASH_WITH_LEVEL.format(level)]
+    with serving(SETUP, tmp_path) as server:
+        server.process.kill()
+    with serving(SETUP, tmp_path, command=command) as server:
+        url = f"http://{server.web()}/"
+        async with open_page(browser, url) as page:
+            await press(page, "Dismiss")
+            token = url_with_token(url, tmp_path / "state", ADMIN_TOKEN_FILE)
+            await page.get_by_role("dialog").get_by_label("Token").fill(token)
+            await press(page, "Continue")
+            if level == "critical":
+                await complete(page)
+            await expect(page.locator(".health")).to_have_text("Healthy")

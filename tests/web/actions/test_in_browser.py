@@ -130,7 +130,7 @@ async def test_alerts_have_buttons_that_resolve_them(tmp_path, browser):
             with pytest.raises(LoginRefused):
                 await Session.connect(Portal(*server.address), TARGET, Initiator(f"{FIRST}0"))
             await press(page.locator(".problems li", has_text=f"{FIRST}0").first, "Dismiss")
-            await complete(page)
+            await close_result(page)  # a warning needs no confirmation
             await expect(page.locator(".problems li")).to_have_count(1)
             await press(page, "Allow")
             await expect(page.locator(".changes")).to_contain_text(f"{SECOND} will be allowed")

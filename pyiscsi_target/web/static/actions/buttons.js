@@ -7,10 +7,12 @@
 import { h } from "../dom.js";
 import { sentence } from "../format.js";
 import { allForms, formOf, remedyForms } from "./catalog.js";
-import { openDialog } from "./dialog.js";
+import { applyImmediately, openDialog } from "./dialog.js";
 import { PLACEMENTS } from "./placements.js";
 
 export { canChange, formOf, loadForms, withoutCommands } from "./catalog.js";
+
+const DISMISSALS = ["dismiss", "dismiss-alert"];
 
 // `subject`: what is shown, with its `kind` (see placements.js). `main`: the action to emphasize.
 // `except`: actions that the view places itself. `first`: the one that a row shows outside its menu.
@@ -30,9 +32,14 @@ export function actionButton(action, about, { isMain = false, label, title, subj
   return form ? button({ ...form, label: label ?? form.label, fixedTitle: title, whyUnavailable }, about, subject, isMain) : null;
 }
 
-// `actions`: the remedies of an alert or an error.
-export function remedyButtons(actions) {
-  return remedyForms(actions).map(({ form, about }) => button(form, about, {}, false));
+// `actions`: the remedies of an alert or an error. With `isWarning`, dismissing it needs no confirmation.
+export function remedyButtons(actions, { isWarning = false } = {}) {
+  return remedyForms(actions).map(({ form, about }) => {
+    if (!isWarning || !DISMISSALS.includes(form.action)) return button(form, about, {}, false);
+    // The second click of a double click could hit the next alert, which has moved up.
+    const onclick = (event) => event.detail < 2 && applyImmediately(form, about);
+    return h("button", { key: form.action, type: "button", onclick }, form.label);
+  });
 }
 
 // Show the preview of a request whose `values` the user has already entered.

@@ -60,6 +60,28 @@ export function updateDialog(newModel) {
 
 // `about`: the request fields that identify the `subject`.
 export function openDialog(form, subject, about) {
+  begin(form, subject, about);
+  show("wait");
+  open();
+  if (form.whyUnavailable) show("unavailable");
+  else loadChoices();
+}
+
+// Apply an action that needs no confirmation. The dialog opens only for a sign-in or an error.
+export async function applyImmediately(form, about) {
+  opener = document.activeElement;
+  const preview = await send("POST", PATH, { action: form.action, ...about }).catch(() => null);
+  const result = preview?.id && await send("POST", `${PATH}/${preview.id}`, {}).catch(() => null);
+  invalidate();
+  if (dialog.open) return; // for another action
+  if (!result) return openDialog({ ...form, isImmediate: true }, about, about);
+  begin(form, about, about);
+  Object.assign(current, { preview, result });
+  if (!result.confirmation.length) open();
+  finish();
+}
+
+function begin(form, subject, about) {
   current = {
     form,
     subject,
@@ -81,10 +103,6 @@ export function openDialog(form, subject, about) {
     isBusy: false,
     isApplying: false, // closing the dialog does not stop a change that was sent
   };
-  show("wait");
-  open();
-  if (form.whyUnavailable) show("unavailable");
-  else loadChoices();
 }
 
 // A title that refers to a field of the form is replaced with the button's label until that is known.
@@ -206,7 +224,8 @@ function requestPreview(error) {
   const request = current.isForced ? { ...current.request, force: true } : current.request;
   call("POST", PATH, request, (preview) => {
     Object.assign(current, { preview, error, operation: null, title: titleOf(current.form, request) });
-    show("preview");
+    if (current.form.isImmediate && !error && preview.id) apply();
+    else show("preview");
   }, (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
 }
 

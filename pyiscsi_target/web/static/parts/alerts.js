@@ -54,7 +54,7 @@ function item(status, problem) {
     h("div",
       h("p", badge(tone, label), " ", h("b", wrappable(kind === "initiator_refused" ? text : shorten(text)))),
       h("p", wrappable(shorten(problem.remedy))),
-      h("div.remedy", remedyButtons(actions), needsShell && lines(command)),
+      h("div.remedy", remedyButtons(actions, { isWarning: !isCritical(problem) }), needsShell && lines(command)),
       problem.needs_password && target
         && h("details", h("summary", "Connection commands"), connectCommands(status, target))));
 }
