@@ -14,6 +14,7 @@ from tests.support.frontends.browser import (
     press,
 )
 from tests.support.frontends.commands import succeeds
+from tests.support.frontends.first_run import submit
 from tests.support.servers.server import Setup, serving
 from tests.web.test_page import NODE, TYPE, Node, served
 
@@ -109,6 +110,35 @@ async def test_picture_shows_one_target_at_a_time_if_there_are_many_disks(tmp_pa
                 await expect(picture.locator(".host a")).to_have_text([host])
             assert await accessibility_violations(page) == []
         await node.session.close()
+
+
+@pytest.mark.exhaustive
+async def test_checklist_is_shared_between_tabs_and_can_be_reopened(tmp_path, browser):
+    with serving(Setup({}, server={"web": "127.0.0.1:0"}), tmp_path) as server:
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            await submit(page, "Create disk", {"Name": "quorum", "Size": "64 MiB"})
+            await press(page, "Validate")
+            await expect(page.locator(".verdict.good")).to_be_visible()
+            await press(page, "Enable CHAP")
+            await expect(page.locator(".secret")).to_be_visible()
+
+            tab = await page.context.new_page()  # it has never seen the server unconfigured
+            await tab.goto(f"http://{server.web()}/")
+            await expect(tab.locator(".setup .done h3", has_text="Validate")).to_be_visible()
+            secret = (tmp_path / "config.chap-secret").read_text().strip()
+            assert secret not in await tab.evaluate("JSON.stringify(localStorage)")
+            await press(tab, "Finish setup")
+            await expect(page.locator(".setup")).to_have_count(0)
+
+            await go_to(page, "Settings")
+            await press(page, "Setup checklist")
+            for each in (page, tab):
+                await expect(each.locator(".setup")).to_be_visible()
+            assert secret not in await page.content()
+            await press(page, "Finish setup")
+            await press(page, "Setup checklist")
+            await expect(page.locator(".setup")).to_be_visible()
 
 
 @pytest.mark.exhaustive

@@ -13,8 +13,12 @@ import { storedImages } from "./detached.js";
 import { forgetRuns, lastRun, setupForm } from "./setup_form.js";
 import { drawValidation } from "./validation.js";
 
-// "open" from when the server is first seen unconfigured, until the user closes the checklist.
-const STATE = "pyiscsi-target setup";
+// What the tabs of a browser share. The keys include the config, because one address can serve several labs in turn.
+// The state is "open" from when the server is first seen unconfigured, until the user closes the checklist.
+const stateKey = ({ server }) => `pyiscsi-target setup ${server.config}`;
+const validatedKey = ({ server }) => `pyiscsi-target validated ${server.config}`; // the target that has passed
+
+addEventListener("storage", redraw); // another tab has changed one of them
 
 // Each takes the model and the first target. In its result, `form` has the arguments of `setupForm`.
 const STEPS = [targetStep, disksStep, nodesStep, chapStep, connectStep, validateStep, backupStep, notificationStep];
@@ -22,13 +26,18 @@ const STEPS = [targetStep, disksStep, nodesStep, chapStep, connectStep, validate
 export function drawSetup(model) {
   const [target] = model.targets.values();
   const isUnconfigured = !target || (model.targets.size === 1 && (!target.luns.length || target.initiators?.length === 0));
-  if (!target || (isUnconfigured && !sessionStorage.getItem(STATE))) sessionStorage.setItem(STATE, "open");
-  if (!canChange() || sessionStorage.getItem(STATE) !== "open") return null;
+  const key = stateKey(model.status);
+  if (!target || (isUnconfigured && !localStorage.getItem(key))) localStorage.setItem(key, "open");
+  if (!target) localStorage.removeItem(validatedKey(model.status));
+  if (!canChange() || localStorage.getItem(key) !== "open") {
+    forgetRuns(); // including the CHAP secret
+    return null;
+  }
   if (!target && ["create-disk", "allow", "password", "validate"].some((action) => lastRun(action).done)) forgetRuns(); // they belong to a removed target
   const steps = STEPS.map((step) => step(model, target));
   const next = steps.find(({ isDone }) => !isDone);
   const canFinish = [connectStep, validateStep].some((step) => steps[STEPS.indexOf(step)].isDone);
-  const close = () => { sessionStorage.setItem(STATE, "closed"); forgetRuns(); redraw(); };
+  const close = () => { localStorage.setItem(key, "closed"); redraw(); };
   const drawForm = ([action, options], isMain) => setupForm(action, { ...options, isMain });
   return panel("Set up shared storage",
     target && h("button", { onclick: close, class: steps.slice(STEPS.indexOf(validateStep)).every(({ isDone }) => isDone) && "main" }, canFinish ? "Finish setup" : "Hide"),
@@ -37,6 +46,17 @@ export function drawSetup(model) {
       h("div", h("h3", step.title), h("p.soft", step.text)),
       step.form && drawForm(step.form, step === next),
       step.more))));
+}
+
+// Return the button that reopens the checklist. `style`: its CSS classes.
+export function setupButton(status, style) {
+  const onclick = () => {
+    localStorage.setItem(stateKey(status), "open");
+    location.hash = href("overview");
+    document.querySelector("h1").focus(); // the button is about to disappear
+    redraw();
+  };
+  return canChange() && h("button", { key: "setup", class: style, onclick }, "Setup checklist");
 }
 
 function targetStep(_, target) {
@@ -98,13 +118,14 @@ function connectStep({ status, initiators }, target) {
   };
 }
 
-function validateStep(_, target) {
+function validateStep({ status }, target) {
   const report = lastRun("validate").done?.result;
+  const onDone = ({ result }) => localStorage.setItem(validatedKey(status), result.conclusion === "ready" ? target.name : "");
   return {
     title: "Validate",
-    isDone: report?.conclusion === "ready",
+    isDone: localStorage.getItem(validatedKey(status)) === target?.name,
     text: "Simulated nodes test what a failover cluster requires, in about 20 seconds. They write nothing, and reserve only an empty disk that no node has registered on, so validate before you format the disk.",
-    form: isUsable(target) && target.luns.length > 0 && ["validate", { about: { target: target.name }, subject: target }],
+    form: isUsable(target) && target.luns.length > 0 && ["validate", { about: { target: target.name }, subject: target, onDone }],
     more: report?.checks && drawValidation(report),
   };
 }

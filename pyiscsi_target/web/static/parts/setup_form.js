@@ -27,8 +27,8 @@ export function forgetRuns() {
 }
 
 // `about`: the known fields of the request. `subject` and `choices`: see fields.js. `omit`: fields that
-// keep their defaults.
-export function setupForm(action, { about = {}, subject = {}, choices = {}, omit = [], label, isMain }) {
+// keep their defaults. `onDone` receives the response.
+export function setupForm(action, { about = {}, subject = {}, choices = {}, omit = [], label, isMain, onDone }) {
   const form = formOf(action);
   if (!form) return null;
   const fields = fieldsOf(form, about, { ...subject, ...about }, choices).filter(({ name }) => !omit.includes(name));
@@ -41,7 +41,7 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
     const values = { ...about, ...valuesOf(element, fields) };
     runs.set(action, { isBusy: true });
     redraw();
-    queue = queue.then(() => run(form, values));
+    queue = queue.then(() => run(form, values, onDone));
     if (!await queue) return;
     // Prepare for the next entry. Selections stay, because they probably apply to it too.
     const texts = element.querySelectorAll("input, textarea");
@@ -60,7 +60,7 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
 }
 
 // Return whether the form's content has been dealt with.
-async function run(form, values) {
+async function run(form, values, onDone) {
   const { action } = form;
   let result = {};
   try {
@@ -70,6 +70,7 @@ async function run(form, values) {
       continueInDialog(form, values);
     } else {
       const done = await send("POST", `${PATH}/${id}`, {});
+      onDone?.(done);
       result = { done, error: done.result.checks ? null : done.errors.join("; ") };
     }
   } catch (error) {

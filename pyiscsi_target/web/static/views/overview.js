@@ -14,13 +14,14 @@ import { graphs } from "../parts/graph.js";
 import { DISK, INITIATOR } from "../parts/lists.js";
 import { drawOwnership } from "../parts/ownership.js";
 import { drawRecovery } from "../parts/recovery.js";
-import { drawSetup } from "../parts/setup.js";
+import { drawSetup, setupButton } from "../parts/setup.js";
 import { href } from "../router.js";
 import { table } from "../table.js";
 import { badge, facts, panel, viewTitle } from "../widgets.js";
 import { eventList } from "./events.js";
 
 const FEW = 6; // rows in each summary
+const RECENT_MS = 600000; // the failovers follow the picture for this long after their last step
 
 export function overviewView(context) {
   const { status, disks, initiators, samples, now, request } = context;
@@ -29,14 +30,17 @@ export function overviewView(context) {
   }
   const setup = drawSetup(context);
   const picture = drawOwnership(context);
-  const isPictureFirst = picture && !setup; // then an alert must not push it down during a failover
+  const failovers = drawFailovers(status, now);
+  const hasRecentFailover = status.failovers.some(({ steps }) => now - Date.parse(steps.at(-1).time) < RECENT_MS);
+  const isPictureFirst = picture && (!setup || hasRecentFailover); // then an alert must not push it down during a failover
   return [
-    viewTitle("Overview", { actions: isPictureFirst && alertHeadline(status) }),
+    viewTitle("Overview", { actions: [isPictureFirst && alertHeadline(status), !setup && setupButton(status, "wide")] }),
     !isPictureFirst && drawAlerts(status),
     drawRecovery(context),
-    setup,
+    !isPictureFirst && setup,
     picture,
-    isPictureFirst && drawAlerts(status),
+    hasRecentFailover && failovers,
+    isPictureFirst && [drawAlerts(status), setup],
     !setup && tiles(context),
     !picture && disks.size > 0 && h("div.columns", { key: "lists" },
       summary("disks", "Disks", [DISK.nameWithState, DISK.state, DISK.capacity, DISK.owner], disks,
@@ -45,7 +49,7 @@ export function overviewView(context) {
         (one) => (one.denied.length ? 2 : Math.min(1, one.sessions.length)))),
     drawDrives(status),
     disks.size > 0 && panel("Activity", null, graphs("all disks", totalSamples(samples))),
-    drawFailovers(status, now),
+    !hasRecentFailover && failovers,
     drawFaults(status, request),
     h("div.columns", { key: "server" },
       panel("Recent events", h("a", { href: href("events") }, "All events"), eventList(status.events.slice(-FEW))),

@@ -8,6 +8,7 @@ import { dateTime, list, quoted, sentence } from "../format.js";
 import { configVersion } from "../model.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { actionsColumn } from "../parts/lists.js";
+import { setupButton } from "../parts/setup.js";
 import { resource } from "../resources.js";
 import { table } from "../table.js";
 import { badge, facts, panel, viewTitle, withCode } from "../widgets.js";
@@ -25,7 +26,7 @@ export function settingsView(context) {
   const { status } = context;
   const kinds = SECTIONS.flatMap(({ alerts }) => alerts);
   return [
-    viewTitle("Settings"),
+    viewTitle("Settings", { actions: setupButton(status) }),
     drawAlerts(status, status.summary.filter(({ kind }) => kinds.includes(kind))),
     SECTIONS.map(({ draw }) => draw(context)),
   ];
