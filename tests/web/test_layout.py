@@ -3,10 +3,15 @@
 import pytest
 from playwright.async_api import expect
 
-from tests.support.frontends.browser import accessibility_violations, go_to, open_page
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    go_to,
+    layout_problems,
+    open_page,
+)
 from tests.support.frontends.commands import succeeds
 from tests.support.servers.server import Setup, serving
-from tests.web.test_page import NODE, TYPE, Node
+from tests.web.test_page import LAPTOP, NODE, TYPE, Node
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -67,3 +72,44 @@ async def test_views_are_accessible_fit_the_screen_and_keep_words_whole(tmp_path
         for node in nodes:
             await node.session.close()
     assert not findings, "\n".join(findings)
+
+
+@pytest.mark.exhaustive
+async def test_five_disks_and_a_long_failover_fit_on_the_first_screen(tmp_path, browser):
+    lines_of_long_time = """(element) => {
+        element.firstChild.data = "+86400.00 s";
+        const range = new Range();
+        range.selectNodeContents(element);
+        return range.getClientRects().length;
+    }"""
+    disks = {f"disk{lun}": {"path": "ram:", "size": "1 MiB"} for lun in range(5)}
+    with serving(Setup(disks, server={"web": "127.0.0.1:0"}), tmp_path) as server:
+        first, second = Node(server, "node1", 1), Node(server, "node2", 2)
+        await first.join()
+        await second.join()
+        await first.reservations.reserve(first.key, TYPE)
+        await first.write()
+        first.session.drop()
+        await second.reservations.preempt(second.key, first.key, TYPE)
+        await second.write()
+        async with open_page(browser, f"http://{server.web()}/", viewport=LAPTOP) as page:
+            for part in (".cluster", ".timeline"):
+                await expect(page.locator(part)).to_be_in_viewport(ratio=1)
+            assert await layout_problems(page) == []
+            assert await page.locator(".steps .after").last.evaluate(lines_of_long_time) == 1
+        await second.session.close()
+
+
+async def test_layout_check_finds_each_kind_of_problem(browser):
+    cases = {
+        '<p style="height: 0; margin: 0">one</p><p style="margin: 0">two</p>': "overlaps",
+        '<p style="width: 1em; overflow: hidden">clipped</p>': "is clipped",
+        '<p style="width: 1em; background: gray">outside</p>': "leaves its box",
+        '<p style="margin-left: 100vw">far</p>': "leaves the screen",
+        '<p style="width: 1em">+106.96 s</p>': "wraps before a unit",
+    }
+    async with open_page(browser, "about:blank") as page:
+        for html, expected in cases.items():
+            await page.set_content(html)
+            [problem] = await layout_problems(page)
+            assert expected in problem

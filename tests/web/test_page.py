@@ -16,11 +16,17 @@ from pyiscsi_target.client import (
     ReservationType,
     Session,
 )
-from tests.support.frontends.browser import accessibility_violations, go_to, open_page
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    go_to,
+    layout_problems,
+    open_page,
+)
 from tests.support.servers.server import TARGET, Setup, serving
 
 TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 NODE = "iqn.2026-11.lab.example:{}"
+LAPTOP = {"width": 1280, "height": 800}
 
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -77,18 +83,20 @@ async def failed_over(server):
     await second.session.close()
 
 
-@pytest.mark.exhaustive
 async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
     with served(tmp_path) as (server, url):
-        async with open_page(browser, url) as page, failed_over(server) as second:
+        async with open_page(browser, url, viewport=LAPTOP) as page, failed_over(server) as second:
             await expect(page.locator(".state")).to_have_text("Failover in progress")
             await second.write()
             await expect(page.locator(".state")).to_have_text("Healthy")
             await expect(page.locator(".shelf")).to_contain_text("Reserved by node2")
+            for part in (".cluster", ".timeline"):
+                await expect(page.locator(part)).to_be_in_viewport(ratio=1)
+            assert await layout_problems(page) == []
             server_panel = page.get_by_role("region", name="Server")
             await expect(server_panel.locator("details")).to_contain_text("node2")
             timeline = await page.locator(".timeline").inner_text()
-            assert re.search(r"^[\d.]+ s\s+without writes$", timeline, re.MULTILINE)
+            assert re.search(r"^[\d.]+\ss\s+without writes$", timeline, re.MULTILINE)
             steps = page.locator(".steps li")
             assert [text.split("\n")[-1] for text in await steps.all_inner_texts()] == [
                 "Last write by node1",

@@ -2,6 +2,11 @@
 
 const BINARY = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
 
+// Join a number and its unit with a no-break space.
+function withUnit(value, unit) {
+  return `${value}\u00a0${unit}`;
+}
+
 // Two significant digits, or all digits of a larger number: 0.42, 4.2, 42, 4,200
 export function number(value) {
   if (value >= 10) return Math.round(value).toLocaleString("en");
@@ -12,13 +17,13 @@ export function bytes(value) {
   if (value === null || value === undefined) return "unknown";
   const power = Math.min(BINARY.length - 1, Math.max(0, Math.floor(Math.log2(Math.max(value, 1)) / 10)));
   const scaled = value / 1024 ** power;
-  return `${scaled < 100 ? Number(scaled.toFixed(power ? 1 : 0)) : number(scaled)} ${BINARY[power]}`;
+  return withUnit(scaled < 100 ? Number(scaled.toFixed(power ? 1 : 0)) : number(scaled), BINARY[power]);
 }
 
 export function latency(seconds) {
   if (seconds === null || seconds === undefined) return "–";
-  if (seconds >= 1) return `${number(seconds)} s`;
-  return seconds < 0.0001 ? "<0.1 ms" : `${number(seconds * 1000)} ms`;
+  if (seconds >= 1) return withUnit(number(seconds), "s");
+  return withUnit(seconds < 0.0001 ? "<0.1" : number(seconds * 1000), "ms");
 }
 
 // Whether the average latency is so high that even a hard disk must be overloaded.
@@ -28,18 +33,19 @@ export function isSlow({ latency_s: seconds }) {
 
 // A duration: "0.04 s", "3.2 s", "48 s", "5 min 20 s"
 export function wait(seconds) {
-  if (seconds < 0.1) return `${seconds.toFixed(2)} s`;
-  if (seconds < 60) return `${seconds.toFixed(1)} s`;
+  if (seconds < 0.1) return withUnit(seconds.toFixed(2), "s");
+  if (seconds < 60) return withUnit(seconds.toFixed(1), "s");
   const [hours, minutes] = [Math.floor(seconds / 3600), Math.floor(seconds / 60) % 60];
-  return hours ? `${hours} h ${minutes} min` : `${minutes} min ${Math.floor(seconds % 60)} s`;
+  if (hours) return `${withUnit(hours, "h")} ${withUnit(minutes, "min")}`;
+  return `${withUnit(minutes, "min")} ${withUnit(Math.floor(seconds % 60), "s")}`;
 }
 
 export function age(iso, now) {
   const seconds = Math.max(0, (now - Date.parse(iso)) / 1000);
   for (const [unit, length] of [["d", 86400], ["h", 3600], ["min", 60]]) {
-    if (seconds >= length) return `${Math.floor(seconds / length)} ${unit}`;
+    if (seconds >= length) return withUnit(Math.floor(seconds / length), unit);
   }
-  return `${Math.floor(seconds)} s`;
+  return withUnit(Math.floor(seconds), "s");
 }
 
 const pad = (value) => String(value).padStart(2, "0");

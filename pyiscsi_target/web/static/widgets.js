@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { bytes } from "./format.js";
 import { nameOf } from "./names.js";
 import { href } from "./router.js";
-import { wrappable } from "./wrapping.js";
+import { withWholeQuantities, wrappable } from "./wrapping.js";
 
 // Outlines on a 24 x 24 grid.
 const ICONS = {
@@ -80,7 +80,7 @@ export function links(view, names, limit = 3) {
 
 // Show the parts of a message that are in backticks as code.
 export function withCode(text) {
-  return text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
+  return text.split("`").map((part, index) => (index % 2 ? h("code", part) : withWholeQuantities(part)));
 }
 
 export function none(text = "–") {

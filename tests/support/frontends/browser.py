@@ -12,6 +12,7 @@ from tests.support.system.process import missing_tool, tool
 Fields = Mapping[str, str | bool]
 
 AXE = Path(__file__).resolve().parents[3] / ".venv/npm/node_modules/axe-core/axe.min.js"
+LAYOUT_CHECK = Path(__file__).with_name("layout.js")
 
 expect.set_options(timeout=60_000)  # the web process starts slowly on a busy machine
 
@@ -117,9 +118,16 @@ async def complete(page: Page, fields: Fields | None = None) -> None:
 
 
 async def accessibility_violations(page: Page) -> list[str]:
-    """Return the accessibility violations that axe finds."""
+    """Return the accessibility violations that axe finds, and the `layout_problems`."""
     if not AXE.exists():
         missing_tool("axe-core")
     await page.evaluate(AXE.read_text(encoding="utf-8"))
     found = await page.evaluate("axe.run()")
-    return [f"{one['help']}: {one['nodes'][0]['html']}" for one in found["violations"]]
+    violations = [f"{one['help']}: {one['nodes'][0]['html']}" for one in found["violations"]]
+    return violations + await layout_problems(page)
+
+
+async def layout_problems(page: Page) -> list[str]:
+    """Return the texts that overlap, are clipped, leave their box, or wrap before a unit."""
+    problems: list[str] = await page.evaluate(LAYOUT_CHECK.read_text(encoding="utf-8"))
+    return problems

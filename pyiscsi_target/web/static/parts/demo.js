@@ -2,6 +2,7 @@
 
 import { h } from "../dom.js";
 import { viewTitle } from "../widgets.js";
+import { withWholeQuantities } from "../wrapping.js";
 
 let wanted = new URLSearchParams(location.search).get("seed"); // the run that the URL specifies
 
@@ -34,15 +35,15 @@ export function drawDemo({ demo }, change) {
     h("div.telling",
       h("div",
         sentence(story.at(-1)),
-        demo.outcome && h("div.outcome", demo.outcome.map((line) => h("p", line)))),
+        demo.outcome && h("div.outcome", demo.outcome.map((line) => h("p", withWholeQuantities(line))))),
       h("ol.story", { tabindex: 0, "aria-label": "Demo events, newest first" },
-        story.map((step, number) => h("li", { class: step.type, key: number },
-          h("span.after", `${step.at_s.toFixed(1)} s`), h("b", step.node), h("span", step.text))).reverse())));
+        story.map((step, number) => h("li", { class: `event-${step.type}`, key: number },
+          h("span.after", `${step.at_s.toFixed(1)} s`), h("b", step.node), h("span", withWholeQuantities(step.text)))).reverse())));
 }
 
 function sentence(step) {
   if (!step) return h("p.told", "Starting…");
-  return h("p", { class: `told ${step.type}`, role: "status" }, h("b", `Node ${step.node} `), step.text);
+  return h("p", { class: `told event-${step.type}`, role: "status" }, h("b", `Node ${step.node} `), withWholeQuantities(step.text));
 }
 
 // Whether a node has lost power, as opposed to not having started yet.

@@ -60,7 +60,7 @@ function form(status, change) {
     kind = event.target.value;
     redraw();
   };
-  return h("form.inline", { onsubmit },
+  return h("form.fault-form", { onsubmit },
     field("Fault type", h("select", { onchange },
       options(Object.entries(KINDS).map(([id, [text]]) => [id, text])))),
     kind === "latency" && field("Latency", h("input", { name: "latency", value: "200ms", size: 6 })),

@@ -3,6 +3,7 @@
 import { h } from "../dom.js";
 import { count, sentence } from "../format.js";
 import { badge } from "../widgets.js";
+import { wrappable } from "../wrapping.js";
 
 const VERDICTS = { pass: ["good", "Passed"], fail: ["bad", "Failed"], warn: ["warn", "Warning"], skip: ["", "Skipped"] };
 const CONCLUSIONS = { ready: "good", not_ready: "bad", unproven: "warn" };
@@ -18,5 +19,5 @@ export function drawValidation({ conclusion, headline, checks, target: { lun } }
 }
 
 function drawCheck({ verdict, title, seen, fix }) {
-  return h("li", h("div", badge(...VERDICTS[verdict])), h("div", h("p", title), h("p.soft", seen), fix && h("p", sentence(fix))));
+  return h("li", h("div", badge(...VERDICTS[verdict])), h("div", h("p", title), h("p.soft", wrappable(seen)), fix && h("p", sentence(fix))));
 }

@@ -12,7 +12,7 @@ const LEVELS = { warning: ["warn", "Warning"], error: ["bad", "Error"], critical
 const COLUMNS = [
   { title: "Time", style: "time", cell: ({ time }) => h("time", { datetime: time }, h("span.wide", `${day(time)} `), clock(time)) },
   { title: "Level", style: "wide slim", cell: ({ level }) => badge(...(LEVELS[level] ?? ["", "Info"])) },
-  { title: "Message", cell: (event) => [h("span", { class: event.level }, describe(event)), event.origin && h("div.soft", originOf(event))] },
+  { title: "Message", cell: (event) => [h("span", { class: `level-${event.level}` }, describe(event)), event.origin && h("div.soft", originOf(event))] },
   { title: "Event", style: "wider", cell: ({ event }) => h("code.soft", event) },
 ];
 
@@ -43,5 +43,5 @@ export function eventList(events) {
   if (!events.length) return h("p.soft", "No events.");
   return h("ol.events", events.map((event) => h("li", { key: event.number },
     h("time", { datetime: event.time }, clock(event.time)),
-    h("span", { class: event.level }, wrappable(describe(event))))).reverse());
+    h("span", { class: `level-${event.level}` }, wrappable(describe(event))))).reverse());
 }
