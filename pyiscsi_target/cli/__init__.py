@@ -19,8 +19,8 @@ from .. import __version__
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError, UsageError
 from .container import unlock_new_volume
-from .group import HINT, Group, add_related, ignore_case_of_choices, overridden_options
-from .output import inform, prepare_output
+from .group import Group, add_related, ignore_case_of_choices, overridden_options
+from .output import HINT, inform, prepare_output
 
 # The command NAME is the function NAME in the module NAME. `--help` lists the commands in this
 # order, starting with those that a new user needs.

@@ -38,8 +38,7 @@ from ..util.errors import ExpectedError
 from ..util.files import open_file
 from ..util.os_errors import reason
 from ..util.privileges.channel import has_root_parent
-from .group import HINT
-from .output import notice
+from .output import HINT, notice
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem

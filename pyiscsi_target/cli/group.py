@@ -5,8 +5,6 @@ from typing import Any
 
 import click
 
-HINT = f"{__name__}.hint"  # the key in `Context.meta` of a line to print after an error
-
 _SUGGESTIONS = {
     "add": "disk add",
     "admit": "allow",

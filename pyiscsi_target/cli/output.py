@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
 
+HINT = f"{__name__}.hint"  # the key in `Context.meta` of a line to print after an error
 _ANY_WIDTH = 10_000
 _IN_ASCII = {"░": ".", "▒": ":", "▓": "*", "█": "#"}  # others are escaped
 _warnings: ContextVar[list[str] | None] = ContextVar("warnings", default=None)
