@@ -91,6 +91,7 @@ async def test_crash_stays_on_the_overview_until_it_is_dismissed(tmp_path, brows
         node = Node(server, "node1", 1)
         for _ in range(8):  # more events than the Overview shows
             await node.session.reconnect()
+            await node.session.logout()
         url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
         async with open_page(browser, url) as page:
             await expect(page.locator(".alerts")).to_contain_text("stopped unexpectedly")

@@ -1,11 +1,14 @@
 """The Overview page of the web UI: its totals, pictures and checklist."""
 
+import asyncio
+
 import pytest
 from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import Portal
 from pyiscsi_target.config.iscsi_names import PLACEHOLDERS
+from pyiscsi_target.scsi.monitoring.failovers import BUSY_S
 from tests.support.frontends.browser import (
     accessibility_violations,
     complete,
@@ -62,7 +65,8 @@ async def test_pictures_follow_a_failover_and_give_way_to_tables(tmp_path, brows
             await expect(picture.locator(".paths li.lost")).to_have_text("Lost path from 127.0.0.1")
             first.session.drop()
             await expect(text).to_have_text("a owns data, but is disconnected.")
-            await expect(disk).to_contain_text("No writes for")
+            await expect(disk).to_contain_text("Failing over for")
+            await expect(page.locator(".state")).to_have_text("Failover in progress")
             await expect(page.locator(".problems")).to_contain_text("holds the reservation")
             assert await picture.locator(".cluster").bounding_box() == position
             await second.reservations.preempt(second.key, first.key, TYPE)
@@ -85,6 +89,37 @@ async def test_pictures_follow_a_failover_and_give_way_to_tables(tmp_path, brows
             await expect(picture).to_have_count(0)
         for node in (second, *more):
             await node.session.close()
+
+
+@pytest.mark.slow
+async def test_picture_shows_an_idle_failover_a_silent_node_and_a_cluster_that_is_off(
+    tmp_path, browser
+):
+    with served(tmp_path) as (server, url):
+        first, second = Node(server, "a", 1), Node(server, "b", 2)
+        for node in (first, second):
+            await node.join()
+        await first.reservations.reserve(first.key, TYPE)
+        await first.write()
+        async with open_page(browser, url) as page:
+            picture = page.get_by_role("region", name="Ownership")
+            await expect(picture.get_by_role("status")).to_contain_text("a owns")
+            await asyncio.sleep(BUSY_S)
+            await first.reservations.read_keys()
+            first.session._connected._transport.pause_reading()  # it has lost power
+            await second.reservations.preempt(second.key, first.key, TYPE)
+            await second.write()
+            await expect(picture.locator(".host.lost")).to_contain_text("No response")
+            await expect(page.locator(".gap-text")).to_contain_text("to fail over")
+            await expect(page.locator(".steps li")).to_contain_text(
+                ["Last sign of life", "preempted"]
+            )
+            first.session.drop()
+            second.session.drop()
+            await expect(picture.get_by_role("status")).to_have_text("No node is connected.")
+            await expect(picture.locator(".lost, .holder")).to_have_count(0)
+            await expect(page.locator(".state")).to_have_text("Healthy")
+            assert await accessibility_violations(page) == []
 
 
 @pytest.mark.exhaustive

@@ -86,8 +86,9 @@ async def failed_over(server):
 async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
     with served(tmp_path) as (server, url):
         async with open_page(browser, url, viewport=LAPTOP) as page, failed_over(server) as second:
-            await expect(page.locator(".state")).to_have_text("Failover in progress")
+            await expect(page.locator(".shelf")).to_contain_text("Failed over in")
             await second.write()
+            await expect(page.locator(".steps")).to_contain_text("First write")
             await expect(page.locator(".state")).to_have_text("Healthy")
             await expect(page.locator(".shelf")).to_contain_text("Reserved by node2")
             for part in (".cluster", ".timeline"):
@@ -166,6 +167,8 @@ async def test_alert_shows_its_remedy_until_it_is_resolved(tmp_path, browser):
             await go_to(page, "Disks", "constructor")
             await expect(page.locator(".owner b")).to_have_text(name)
             await expect(state).to_have_text("Healthy")
+            other = Node(server, "other", 3)
+            await other.join()
             await node.session.close()
             await expect(state).to_have_text("1 critical alert")
             await expect(alert).to_contain_text(
@@ -179,6 +182,7 @@ async def test_alert_shows_its_remedy_until_it_is_resolved(tmp_path, browser):
             await node.session.reconnect()
             await expect(state).to_have_text("Healthy")
             await node.session.close()
+            await other.session.close()
 
 
 @pytest.mark.exhaustive

@@ -20,7 +20,7 @@ from ...server.transport.liveness import PATH_TIMEOUT_S
 from .flapping import IPXE_ISID
 
 RETURNS_MIN = 2  # from a to b, back to a, and back to b
-REPLACEMENTS_MIN = 4  # of a session that was in use
+REPLACEMENTS_MIN = 4  # of a session that was in use, in different seconds
 WINDOW_S = 120.0  # for those changes; initiators reconnect within seconds
 CHANGES_KEPT = 12  # per port: enough to detect several clones
 ABSENT_KEPT = 256  # ports without a session, which may be about to reconnect
@@ -58,7 +58,9 @@ class DuplicateNames:
         if session.login_result.isid.startswith(IPXE_ISID):
             return  # it abandons its session at every boot
         recent = self._replaced.pop(session.key, None) or deque(maxlen=REPLACEMENTS_MIN)
-        recent.append((self._now_s, session.address))
+        # Clones keep replacing each other, whereas a program that reconnects is done in a moment.
+        if not recent or recent[-1][0] < self._now_s:
+            recent.append((self._now_s, session.address))
         self._replaced[session.key] = recent
         if len(self._replaced) > ABSENT_KEPT:
             del self._replaced[next(iter(self._replaced))]

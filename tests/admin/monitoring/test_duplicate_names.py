@@ -1,6 +1,7 @@
 """Hosts that share an initiator name are detected, unlike hosts that move or use multipath."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -106,6 +107,7 @@ async def test_clones_behind_one_address_are_detected(tmp_path, monkeypatch):
         for _ in range(REPLACEMENTS_MIN + 1):
             assert await shared_name_alerts(live) == []
             await live.log_in()
+            live.app.status.measure(0)
         (text,) = await shared_name_alerts(live)
         assert "127.0.0.1" in text
 
@@ -115,9 +117,19 @@ async def test_one_host_that_keeps_reconnecting_is_not_a_clone(tmp_path, ends):
     async with serving(config_of(tmp_path), tmp_path) as live:
         for _ in range(REPLACEMENTS_MIN + 1):
             peer = await live.log_in()
+            live.app.status.measure(0)
             if ends == "logout":
                 await peer.log_out()
             else:
                 (session,) = live.app.connections.sessions.by_key.values()
                 session.connection.received_at_s -= PATH_TIMEOUT_S
         assert await shared_name_alerts(live) == []
+
+
+def test_burst_of_reconnections_is_not_a_clone():
+    session = FakeSession("a")
+    session.silent_s, session.login_result = 0.0, SimpleNamespace(isid=ISID)
+    names = DuplicateNames()
+    for _ in range(2 * REPLACEMENTS_MIN):
+        names.replaced(session)
+    assert names.current() == {}

@@ -108,8 +108,7 @@ function drawSecret({ user, secret, file }) {
 }
 
 function connectStep({ status, initiators }, target) {
-  // The validator's simulated nodes use the names of the real ones.
-  const connected = lastRun("validate").isBusy ? [] : [...initiators.values()].filter((one) => one.sessions.length).map((one) => one.name);
+  const connected = [...initiators.values()].filter((one) => one.sessions.length).map((one) => one.name);
   return {
     title: "Connect the nodes",
     isDone: connected.length > 0 && !status.missing.length,

@@ -5,6 +5,7 @@ import { NO_SNAPSHOTS } from "../actions/placements.js";
 import { h, redraw } from "../dom.js";
 import { bytes, capitalized, list, number, sentence } from "../format.js";
 import { choose, samplesOf, spans } from "../history.js";
+import { isValidatorPort } from "../model.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { drawStorage } from "../parts/detached.js";
 import { graphs } from "../parts/graph.js";

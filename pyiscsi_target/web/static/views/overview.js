@@ -3,7 +3,7 @@
 import { h } from "../dom.js";
 import { age, bytes, count, number } from "../format.js";
 import { totalSamples } from "../history.js";
-import { iopsOf, sum, throughputOf } from "../model.js";
+import { iopsOf, isResponding, sum, throughputOf } from "../model.js";
 import { shorten } from "../names.js";
 import { alertHeadline, drawAlerts } from "../parts/alerts.js";
 import { drawDemo, drawDemoTitle } from "../parts/demo.js";
@@ -59,7 +59,7 @@ export function overviewView(context) {
 
 function tiles({ status, targets, disks, initiators, now }) {
   const all = [...disks.values()];
-  const connected = [...initiators.values()].filter((one) => one.sessions.length).length;
+  const connected = [...initiators.values()].filter((one) => one.sessions.length);
   const disabled = [...targets.values()].filter((one) => !one.enabled).length;
   const tile = (view, label, value, note) =>
     h("a.card.tile", { href: href(view) }, h("span.soft", label), h("b", value), h("span.soft", note));
@@ -67,7 +67,7 @@ function tiles({ status, targets, disks, initiators, now }) {
     tile("targets", "Targets", number(targets.size), disabled ? `${disabled} disabled` : count(sum([...targets.values()], (one) => one.luns.length), "LUN")),
     tile("disks", "Disks", number(all.length),
       `${bytes(sum(all, (one) => one.allocated_bytes))} of ${bytes(sum(all, (one) => one.size_bytes))}`),
-    tile("initiators", "Initiators connected", `${connected} of ${connected + status.missing.length}`,
+    tile("initiators", "Initiators connected", `${connected.filter(isResponding).length} of ${connected.length + status.missing.length}`,
       count(status.sessions.length, "session")),
     tile("disks", "IOPS", number(sum(all, iopsOf)), `${bytes(sum(all, throughputOf))}/s`),
     status.server.config && "last_backup" in status
