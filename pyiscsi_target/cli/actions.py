@@ -26,10 +26,12 @@ from ..admin.actions.all import ACTIONS
 from ..admin.actions.context import ActionContext, Outcome
 from ..admin.actions.disk_inventory import list_disks
 from ..admin.actions.disks.image_files import ImageFiles
+from ..admin.actions.disks.snapshot_selection import disks_to_snapshot, disks_with_snapshot
+from ..admin.actions.disks.snapshots import RevertToSnapshot, TakeSnapshot
 from ..admin.actions.inventory import current_status, list_targets
 from ..admin.control import ControlError, Json
 from ..admin.control.validation import describe_error
-from ..config.load import load_config
+from ..config.load import ConfigError, load_config
 from ..config.values import MAX_SECRET_FILE_BYTES
 from ..util.errors import ExpectedError
 from ..util.user_text import TextFileError, decode_text, nonblank_lines
@@ -38,6 +40,7 @@ from .config_file import (
     config_argument,
     config_for_disks,
     disk_config_argument,
+    find_config,
     image_config_argument,
 )
 from .options import INITIATOR_NAME, Parsed, parent_folders_option
@@ -63,6 +66,8 @@ _COMPLETERS: Mapping[str, completion.Completer | None] = {
     "target remove name": completion.targets,
 }
 
+_MISSING_DISKS = "Missing argument 'DISK...'."
+
 dry_run_option = click.option(
     "--dry-run", is_flag=True, help="Show the changes and affected sessions, but change nothing."
 )
@@ -75,6 +80,15 @@ def command_of(action: type[Action]) -> click.Command:
     def run(
         config: Path | None, dry_run: bool, parent_folders: tuple[Path, ...] = (), **given: Any
     ) -> None:
+        if action is TakeSnapshot and not given["disks"]:
+            if (config := config or config_for_disks(())) is None:
+                raise click.UsageError(_MISSING_DISKS)
+            add_result(config=config)
+            given["disks"] = disks_to_snapshot(
+                given["snapshot"], ActionContext(config, inform=inform)
+            )
+        elif action is RevertToSnapshot and not given["disks"]:
+            raise click.UsageError(_ask_for_disks(given, config or find_config(), dry_run=dry_run))
         wanted = make(action, given)
         disks = given.get("disks") or [given.get("disk", "")]
         if (config := config or config_for_disks(disks)) is not None:
@@ -88,6 +102,12 @@ def command_of(action: type[Action]) -> click.Command:
     options: list[Decorator] = []
     for name, field in fields_of(action):
         parameters = _parameters(name, field, _completer(action, name))
+        if name == "disks" and action in (TakeSnapshot, RevertToSnapshot):  # `run` requires them
+            metavar = "[DISK]..." if action is TakeSnapshot else "DISK..."
+            complete = _completer(action, name)
+            parameters = iter(
+                [click.argument(name, nargs=-1, metavar=metavar, shell_complete=complete)]
+            )
         (arguments if option_of(name, field) is None else options).extend(parameters)
     if action.takes_files:
         arguments.insert(0, image_config_argument)
@@ -100,6 +120,22 @@ def command_of(action: type[Action]) -> click.Command:
         run = decorate(run)
     name = action.command.split()[-1]
     return click.command(name, help=action.__doc__, short_help=action.summary)(run)
+
+
+def _ask_for_disks(given: Mapping[str, Any], config: Path | None, *, dry_run: bool) -> str:
+    """Return the usage error of a restore without disks, with the command for all that fit."""
+    if config is None:
+        return _MISSING_DISKS
+    try:
+        disks = disks_with_snapshot(given["snapshot"], load_config(config), config)
+    except ConfigError:
+        return _MISSING_DISKS
+    if not disks:
+        return f'{_MISSING_DISKS} No disk has a snapshot "{given["snapshot"]}".'
+    command = make(RevertToSnapshot, {**given, "disks": disks}).command_line(config)
+    if dry_run:
+        command += " --dry-run"
+    return f"{_MISSING_DISKS} To restore every disk that has this snapshot, run: {command}"
 
 
 def add_commands(group: click.Group) -> None:

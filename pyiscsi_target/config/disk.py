@@ -296,6 +296,11 @@ class DiskConfig(Section):
         return self.discard_on_exit or schemes.is_volatile(self.path)
 
     @property
+    def is_in_target_snapshots(self) -> bool:
+        """Whether snapshots of a whole target cover it, because hosts store lasting data on it."""
+        return not (self.read_only or self.is_volatile)
+
+    @property
     def is_backed_up(self) -> bool:
         """Whether a backup has its content, as opposed to only its settings."""
         return not (self.cdrom or schemes.is_volatile(self.path))

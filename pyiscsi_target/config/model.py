@@ -20,7 +20,6 @@ from pydantic import (
 )
 
 from ..iscsi.constants import ISCSI_PORT
-from ..storage.schemes import is_volatile
 from . import iscsi_names
 from .authentication import Authentication as Authentication
 from .authentication import ChapConfig as ChapConfig
@@ -594,11 +593,7 @@ class Config(Section):
         if job.target is None or job.target not in self.targets:
             return tuple(dict.fromkeys(job.disks))
         disks = {name: self.disks[name] for _, name in self.targets[job.target].all_luns}
-        return tuple(
-            name
-            for name, disk in disks.items()
-            if not (disk.read_only or disk.discard_on_exit or is_volatile(disk.path))
-        )
+        return tuple(name for name, disk in disks.items() if disk.is_in_target_snapshots)
 
     @property
     def source(self) -> Source:

@@ -17,7 +17,15 @@ from pathlib import Path
 from typing import Any
 
 from ..log import log_event
-from ..scsi.reservations import NOTHING, Reservation, ReservationsNotSaved, ReservationType, State
+from ..scsi.reservations import (
+    GENERATION_MASK,
+    NOTHING,
+    REGISTRATIONS_MAXIMUM,
+    Reservation,
+    ReservationsNotSaved,
+    ReservationType,
+    State,
+)
 from ..state.store import DamagedState, Document, StateError, StateReader, StateStore
 from ..storage.file.workers import Workers
 
@@ -26,6 +34,7 @@ _log = logging.getLogger(__name__)
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _KEY_DIGITS = 16
 _PREFIX = "reservations-"
+_PORT_NAME_MAX_BYTES = 512  # ample: an iSCSI name has at most 223
 
 
 def read_boot_id(path: Path = _BOOT_ID) -> str:
@@ -107,6 +116,38 @@ class StoredReservations(KnownReservations):
 
     def _document(self, disk: str, state: State) -> Document:
         return {"disk": disk, "boot_id": self._boot_id, **_encode(state)}
+
+
+def encode_record(state: State) -> Document | None:
+    """Return the record that a snapshot keeps, or None if the reservations are lost.
+
+    It has no boot ID, so it restores even reservations without APTPL after a reboot.
+    """
+    return None if state.lost else _encode(state)
+
+
+def decode_record(record: Any) -> State | None:
+    """Return the state in a snapshot's record, or None unless a server could have written it.
+
+    Unlike a state document, the record has no checksum, and travels with the image.
+    """
+    try:
+        state = _decode(record)
+        is_exact = _encode(state).items() <= record.items()  # `_decode` converts types
+        return state if is_exact and _is_within_limits(state) else None
+    except (KeyError, TypeError, ValueError, OverflowError, RecursionError):
+        return None
+
+
+def _is_within_limits(state: State) -> bool:
+    """Return whether PERSISTENT RESERVE IN can report the state. Raises UnicodeEncodeError."""
+    for (initiator_port, target_port), key in state.registrations.items():
+        if not 0 < len(initiator_port.encode()) <= _PORT_NAME_MAX_BYTES:
+            return False
+        if not (0 < target_port <= 0xFFFF and 0 < key < 1 << 64):
+            return False
+    can_grow = 0 <= state.generation < GENERATION_MASK
+    return can_grow and len(state.registrations) <= REGISTRATIONS_MAXIMUM
 
 
 def _encode(state: State) -> Document:

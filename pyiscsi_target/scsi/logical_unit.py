@@ -32,6 +32,7 @@ from .reservations import (
     change,
     clear_lost,
     purge,
+    restore,
 )
 from .scheduling.fault_injection import Faults
 from .scheduling.range_locks import RangeLocks
@@ -415,6 +416,23 @@ class LogicalUnit:
             attached = [nexus.key for nexus in self.attentions.nexuses]
             await self._commit(clear_lost(self._reservations, attached))
         return was_lost
+
+    async def restore_reservations(self, recorded: State) -> None:
+        """Return to a snapshot's reservations. Raises ReservationsNotSaved.
+
+        The caller has quiesced the disk, so no write is running, and the others are checked again.
+        """
+        async with self.reservations_changing:
+            before = self._reservations
+            await self._commit(restore(before, recorded))
+            if recorded.registrations:
+                self.reserved_by = None  # a RESERVE would let its holder write although fenced
+            self._log_change(before, "restore", "operator")
+            # The writes so far have been undone, so no failover can start from them.
+            watch = FailoverWatch()
+            watch.past = self.failover_watch.past
+            self.failover_watch = watch
+            self.writing_hosts.last = None
 
     async def _commit(self, result: Change) -> None:
         if self._reservation_store is not None and result.state != self._reservations:

@@ -36,7 +36,7 @@ NexusKey = tuple[str, int]  # initiator port name, relative target port: `Nexus.
 # Further registrations are rejected, because the state is saved as a whole and must stay small.
 REGISTRATIONS_MAXIMUM = 1024
 
-_GENERATION_MASK = 0xFFFF_FFFF
+GENERATION_MASK = 0xFFFF_FFFF
 
 
 class Access(Enum):
@@ -494,6 +494,24 @@ def clear_lost(state: State, attached: Iterable[NexusKey]) -> Change:
     return Change(NOTHING, dict.fromkeys(attached, Asc.REGISTRATIONS_PREEMPTED))
 
 
+def restore(state: State, recorded: State) -> Change:
+    """Return to the `recorded` state of a snapshot, at the administrator's request.
+
+    The generation exceeds both, because initiators may remember either one. To them, this looks
+    like a PREEMPT of the registrations that change, and a release of a reservation that does.
+    """
+    generation = max(state.generation, recorded.generation)
+    after = _next_generation(replace(recorded, generation=generation))
+    is_released = state.reservation not in (None, after.reservation)
+    attentions = {}
+    for nexus, key in state.registrations.items():
+        if after.registrations.get(nexus) != key:
+            attentions[nexus] = Asc.REGISTRATIONS_PREEMPTED
+        elif is_released:
+            attentions[nexus] = Asc.RESERVATIONS_RELEASED
+    return Change(after, attentions)
+
+
 def _preempt_and_keep_tasks(
     state: State, requester: NexusKey, request: Request, ports: set[int]
 ) -> Change:
@@ -523,7 +541,7 @@ def _reservation(wanted: ReservationType, requester: NexusKey) -> Reservation:
 
 
 def _next_generation(state: State) -> State:
-    return replace(state, generation=state.generation + 1 & _GENERATION_MASK)
+    return replace(state, generation=state.generation + 1 & GENERATION_MASK)
 
 
 def _attentions_for(

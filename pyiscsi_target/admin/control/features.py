@@ -54,7 +54,8 @@ class Features:
         """Raise OutdatedServer unless the server has these requests or features."""
         for feature in features:
             if feature not in self.features and feature not in self.requests:
-                raise _outdated(feature if feature in _INTRODUCED_WITH else "this command")
+                is_named = feature in _INTRODUCED_WITH or feature.startswith("--")
+                raise _outdated(feature if is_named else "this command")
 
     def without_unknown_hints(self, arguments: Json) -> Json:
         """Return the arguments without the dispensable ones that the server would reject."""
@@ -68,6 +69,8 @@ class Features:
             self.require("snapshot descriptions")
         if arguments.get("ignore_reservations"):
             self.require("ignore_reservations")
+        if arguments.get("with_reservations"):
+            self.require("--with-reservations")
         if arguments.get("defer"):
             self.require("deferred keys")
         is_plain_reload = request == "reload" and "candidate" not in arguments

@@ -30,6 +30,7 @@ FEATURES = (
     "reopen",
     "snapshot job targets",
     "io_route",
+    "--with-reservations",
 )
 """What `hello` reports besides the requests. A new disk setting is listed under its key."""
 CRASH = "crash"
@@ -193,6 +194,8 @@ class SnapshotRequest(Request):
     description: Annotated[str, Field(max_length=MAX_DESCRIPTION_LENGTH)] = ""
     job: str = ""
     """The scheduled job that takes the snapshot, or that deletes it only if it has taken it."""
+    with_reservations: bool = False
+    """A restore also returns to the snapshot's reservations."""
 
     def scope(self) -> Scope:
         return Scope.of(self.disks)

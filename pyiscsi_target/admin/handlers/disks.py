@@ -35,12 +35,14 @@ from ..control.requests import (
 from ..control.schema import ReservationReport
 from ..control.streams import StreamingResponse
 from .backup import BackupRequests
-from .snapshots import initiators_of, quiesced, snapshot_requests, unknown_disk
+from .snapshots import Sessions, initiators_of, quiesced, snapshot_requests, unknown_disk
 
 _log = logging.getLogger(__name__)
 
 
-def operator_requests(disks: ServedDisks, denied_logins: DeniedLogins) -> dict[str, Handler]:
+def operator_requests(
+    disks: ServedDisks, denied_logins: DeniedLogins, sessions: Sessions
+) -> dict[str, Handler]:
     """Return the handlers for all disk and login requests, by request name."""
 
     async def refused_logins(request: Request) -> Json:
@@ -49,12 +51,14 @@ def operator_requests(disks: ServedDisks, denied_logins: DeniedLogins) -> dict[s
 
     return {
         "refused_logins": refused_logins,
-        **disk_requests(disks),
+        **disk_requests(disks, sessions=sessions),
     }
 
 
-def disk_requests(disks: ServedDisks, others: Images | None = None) -> dict[str, Handler]:
-    """Return the handlers for disk requests. See `snapshot_requests` for `others`."""
+def disk_requests(
+    disks: ServedDisks, others: Images | None = None, sessions: Sessions | None = None
+) -> dict[str, Handler]:
+    """Return the handlers for disk requests. See `snapshot_requests` for the arguments."""
 
     async def with_open_disks(handler: Handler, request: Request) -> Json:
         async with disks.offline.opened(request.scope()):
@@ -65,7 +69,7 @@ def disk_requests(disks: ServedDisks, others: Images | None = None) -> dict[str,
 
     handlers = {
         **DiskRequests(disks).handlers,
-        **snapshot_requests(disks, others),
+        **snapshot_requests(disks, others, sessions),
         **BackupRequests(disks).handlers,
     }
     return {name: partial(with_open_disks, handler) for name, handler in handlers.items()}

@@ -2,17 +2,22 @@
 
 A change is checked for every disk before it is applied to any. If taking a snapshot still fails,
 the snapshots already taken are deleted.
+
+A restore reverts a disk's reservations only after its data is durable. In the other order, a kill
+in between would let a node that was fenced since the snapshot write to the current data.
 """
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
 from ...disks.in_parallel import for_each
+from ...disks.reservations import encode_record
 from ...log import log_event
+from ...scsi.logical_unit import LogicalUnit
 from ...storage.base import StorageError
 from ...storage.deletion_mark import deletion_mark
 from ...storage.file.locks import Locks
@@ -31,11 +36,12 @@ from ...storage.images.snapshots import (
 )
 from ...storage.snapshot_names import snapshot_path
 from ...storage.space import Reserves
-from ...util.errors import ErrorKind, ExpectedError
+from ...util.errors import ErrorKind, ExpectedError, UsageError
 from ...util.tasks import uninterrupted
-from ..control import ControlError, Json
-from ..control.messages import on_progress
-from ..control.requests import ChangeSnapshotRequest, SnapshotRequest
+from ..control import OR_FORCE, ControlError, Json
+from ..control.messages import on_progress, without_override
+from ..control.requests import ChangeSnapshotRequest, SnapshotRequest, describe_disks
+from .snapshot_reservations import ReservationRestore, recorded_reservations
 
 T = TypeVar("T")
 
@@ -65,6 +71,12 @@ class SnapshotDisks(Protocol):
 
     def size_bytes(self, disk: str) -> int | None:
         """Return the disk's current size, or None if it is unavailable."""
+
+    def unit(self, disk: str) -> LogicalUnit | None:
+        """Return what has the disk's reservations. An image file without a config has none."""
+
+    async def target_ports(self, disk: str) -> Collection[int]:
+        """Return the ports that restored registrations can refer to. Raises ExpectedError."""
 
     def users(self, disk: str) -> list[str]:
         """Return the initiators that have a session with the disk."""
@@ -110,26 +122,71 @@ async def change_snapshots(
         await disks.read(disk, partial(change.check, image, name, index, **options))
     if change is DELETE:
         await _delete(disks, images, request, reserves)
+    reservations = await _read_reservations(disks, images, request) if change is RESTORE else {}
+    unrecorded = _why_unrecorded(reservations, request)
 
     def harmful() -> list[str]:
         needs_force = change is RESTORE and not request.force
         return [*filter(None, map(disks.why_in_use, images))] if needs_force else []
 
+    def report() -> Json:
+        reports = {disk: restore.report() for disk, restore in reservations.items()}
+        return {"reservations": reports} if reports else {}
+
     response: Json = {"snapshot": name, "disks": [*images]}
     if request.dry_run:
-        return response | await _preview(disks, change, images, name) | {"harmful": harmful()}
+        response |= await _preview(disks, change, images, name)
+        return response | report() | {"harmful": [*unrecorded, *harmful()]}
     if change is DELETE:
         return response
+    if unrecorded:  # one option overrides both reasons, so neither may hide the other
+        reasons = [*map(without_override, harmful()[:1]), *unrecorded]
+        raise ControlError("; also, ".join(reasons)).of_kind(ErrorKind.INVALID)
     if reasons := harmful():
         raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
     async with disks.paused(images, change, name) as children:
         if reasons := harmful():  # an initiator has logged in meanwhile
             raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
-        await _apply(disks, change, images, children, request)
+        await _apply(disks, change, images, children, reservations, request)
+    response |= report()
     for disk, image in images.items() if change is RESTORE else ():
         with suppress(ExpectedError):  # the restore has succeeded
             await disks.read(disk, partial(record_restore, image, name))
     return response
+
+
+async def _read_reservations(
+    disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest
+) -> dict[str, ReservationRestore]:
+    """Read the snapshot's reservations for each disk of a restore. Raises ExpectedError."""
+    restores = {}
+    for disk, image in images.items():
+        if (unit := disks.unit(disk)) is not None:
+            recorded = await disks.read(
+                disk, partial(recorded_reservations, image, request.snapshot)
+            )
+            restores[disk] = restore = ReservationRestore(unit, recorded)
+            if request.with_reservations and restore.state.registrations:
+                restore.target_ports = await disks.target_ports(disk)
+        elif request.with_reservations:
+            raise UsageError(
+                "reservations are stored by the server, not in the image; to restore them, specify"
+                " the config with --config"
+            )
+    return restores
+
+
+def _why_unrecorded(
+    reservations: Mapping[str, ReservationRestore], request: SnapshotRequest
+) -> list[str]:
+    """Return the reason why a restore needs `force` to clear unknown reservations, if it does."""
+    unrecorded = [disk for disk, restore in reservations.items() if restore.recorded is None]
+    if not unrecorded or not request.with_reservations or request.force:
+        return []
+    return [
+        f'snapshot "{request.snapshot}" has no readable record of the reservations of'
+        f" {describe_disks(unrecorded)}, so they would be cleared; restore only the data{OR_FORCE}"
+    ]
 
 
 async def change_labels(disks: SnapshotDisks, request: ChangeSnapshotRequest) -> Json:
@@ -159,7 +216,8 @@ async def change_labels(disks: SnapshotDisks, request: ChangeSnapshotRequest) ->
         raise ControlError(f'snapshot "{name}" was not taken by a job, so it cannot expire')
     for disk, (snapshot, label) in () if request.dry_run else found.items():
         await disks.read(disk, partial(write, snapshot, label))
-    return {"labels": {disk: label._asdict() for disk, (_, label) in found.items()}}
+    labels = {disk: label._replace(reservations=None) for disk, (_, label) in found.items()}
+    return {"labels": {disk: label._asdict() for disk, label in labels.items()}}
 
 
 async def _delete(
@@ -220,24 +278,30 @@ async def _apply(
     change: SnapshotChange,
     images: Mapping[str, Path],
     children: Children,
+    reservations: Mapping[str, ReservationRestore],
     request: SnapshotRequest,
 ) -> None:
     """Change the files of the paused disks. Raises ControlError."""
-    name, label = request.snapshot, Label(request.description, request.job)
+    name = request.snapshot
+    labels = {disk: _new_label(disks.unit(disk), request) for disk in images if change is TAKE}
     done: list[str] = []
     errors: dict[str, StorageError] = {}
 
     async def apply(disk: str) -> None:
         if errors:
             return
-        # The file alone may not determine the size: see `storage.vhd.sizes`.
-        options = {"size_bytes": disks.size_bytes(disk), "label": label} if change is TAKE else {}
+        options = {}
+        if change is TAKE:  # the file alone may not determine the size: see `storage.vhd.sizes`
+            options = {"size_bytes": disks.size_bytes(disk), "label": labels[disk]}
         step = partial(change.apply, images[disk], name, child=children.get(disk), **options)
         try:
             await disks.exchange(disk, step, keeps_content=change is not RESTORE)
             done.append(disk)
         except StorageError as error:
             errors[disk] = error
+            return
+        if request.with_reservations and disk in reservations:
+            await uninterrupted(reservations[disk].apply())
 
     # These mostly wait for flushes. A restore cannot be undone, so it stops at the first error.
     together = [*children] if change is TAKE else []
@@ -254,6 +318,12 @@ async def _apply(
         disk, error = next(iter(errors.items()))
         others = f"; disks already changed: {', '.join(done)}" if done else ""
         raise ControlError(f'disk "{disk}": {error}{others}') from error
+
+
+def _new_label(unit: LogicalUnit | None, request: SnapshotRequest) -> Label:
+    """Return the label for a snapshot of a paused disk."""
+    record = None if unit is None else encode_record(unit.reservations)
+    return Label(request.description, request.job, reservations=record)
 
 
 async def _undo(disks: SnapshotDisks, disk: str, undo: Callable[[Locks], object]) -> bool:

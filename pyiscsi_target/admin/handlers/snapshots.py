@@ -7,12 +7,14 @@ VHDX, and lasts as long as the copy for raw files. `snapshot_request` has the st
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import partial
+from functools import cached_property, partial
+from math import ceil
 from pathlib import Path
 from typing import TypeVar
 
+from ...config.model import Config
 from ...disks.in_parallel import for_each
 from ...disks.reserves import measure_reserves
 from ...disks.restore_marker import RestoreMarker
@@ -20,7 +22,11 @@ from ...disks.served import ServedDisks
 from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
 from ...scsi.scheduling.task_set import IO_IN_PROGRESS, QUIESCE_TIMEOUT_S, quiesce_together
+from ...scsi.task import Nexus
 from ...scsi.transport_ids import device_name
+from ...server.identity.port_numbers import number_ports, portal_tags
+from ...server.sessions import SessionRegistry
+from ...state.store import DryRunStore
 from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.file.locks import Locks
 from ...storage.images.merge import Progress
@@ -40,7 +46,10 @@ from .live_deletion import LiveDeletion
 from .snapshot_request import CHANGES, Children, change_labels, change_snapshots
 
 T = TypeVar("T")
+Sessions = Callable[[], SessionRegistry]
 
+SILENT_S = 6.0  # Linux pings an idle target every 5 s, and Windows polls a cluster disk every 3 s
+_TIMER_DELAY_S = 2  # both the ping and its timeout wait for a check that runs once a second
 
 _EVENTS = {
     "snapshot": "snapshot_taken",
@@ -51,15 +60,19 @@ _EVENTS = {
 _log = logging.getLogger(__name__)
 
 
-def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Handler]:
+def snapshot_requests(
+    disks: ServedDisks, others: Images | None, sessions: Sessions | None
+) -> dict[str, Handler]:
     """Return the handlers of the snapshot requests.
 
-    If no server is running, `others` are the configured images that are not among `disks`.
+    If no server is running, there are no `sessions`, and `others` are the configured images that
+    are not among `disks`.
     """
 
     async def handle(event: str, change: SnapshotChange, request: SnapshotRequest) -> Json:
         async with disks.changing_together(() if request.dry_run else request.disks):
-            response = await change_snapshots(_ServedImages(disks, others), change, request)
+            images = _ServedImages(disks, others, sessions)
+            response = await change_snapshots(images, change, request)
         if not request.dry_run:
             names = ", ".join(response["disks"])
             log_event(_log, logging.INFO, event, snapshot=request.snapshot, disks=names)
@@ -67,7 +80,7 @@ def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Ha
         return response
 
     async def relabel(request: ChangeSnapshotRequest) -> Json:
-        return await change_labels(_ServedImages(disks, others), request)
+        return await change_labels(_ServedImages(disks, others, sessions), request)
 
     handlers = {name: partial(handle, _EVENTS[name], change) for name, change in CHANGES.items()}
     return {**handlers, "change-snapshot": relabel}
@@ -76,10 +89,13 @@ def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Ha
 class _ServedImages:
     """The served disks as `SnapshotDisks`, for one request."""
 
-    def __init__(self, disks: ServedDisks, others: Images | None) -> None:
+    def __init__(
+        self, disks: ServedDisks, others: Images | None, sessions: Sessions | None
+    ) -> None:
         self.is_served = others is None
         self._disks = disks
         self._others = others or {}
+        self._sessions = sessions
         self._replaced: list[str] = []  # even if they failed to reopen
 
     async def reserves(self) -> Reserves:
@@ -106,6 +122,20 @@ class _ServedImages:
         store = self._disks.units[disk].store
         return store.size_bytes if store.is_ready else None
 
+    def unit(self, disk: str) -> LogicalUnit:
+        return self._disks.units[disk]
+
+    async def target_ports(self, disk: str) -> Collection[int]:
+        if self.is_served:
+            return self.unit(disk).target_ports
+        config = self._disks.by_name[disk].full_config
+        if not await self.read(disk, config.server.state_dir.is_dir):
+            raise ControlError(
+                f"the reservations cannot be restored, because {config.server.state_dir} does not"
+                " exist; start the server, then try again"
+            )
+        return await self.read(disk, partial(_ports_at_next_start, config, disk))
+
     def users(self, disk: str) -> list[str]:
         return initiators_of(self._disks.units[disk])
 
@@ -113,10 +143,36 @@ class _ServedImages:
         if initiators := self.users(disk):
             owners = [host for host in initiators if host in reserved_by(self._disks.units[disk])]
             who = f"{owners[0]}, which has reserved it" if owners else " and ".join(initiators)
-            return f'disk "{disk}" is in use by {who}; disconnect it first{OR_FORCE}'
+            advice = self._silence_advice(disk) or "disconnect it first"
+            return f'disk "{disk}" is in use by {who}; {advice}{OR_FORCE}'
         if self._disks.by_name[disk].tracker.is_being_copied:
             return f'disk "{disk}" is being backed up, and the backup would fail; wait{OR_FORCE}'
         return None
+
+    def _silence_advice(self, disk: str) -> str | None:
+        """Return when the disk's sessions will close, if all are silent like a saved node's."""
+        if self._sessions is None:
+            return None
+        server = self._sessions().running.config.server
+        silent_s = min(
+            self._silent_s.get(nexus, 0.0) for nexus in self.unit(disk).attentions.nexuses
+        )
+        if silent_s < SILENT_S:
+            return None
+        left_s = max(0, ceil(server.ping_interval_s + server.ping_timeout_s - silent_s))
+        return (
+            f"all of its sessions have been silent for {silent_s:.0f} s, and unless they respond,"
+            f" the server will close them within {left_s + _TIMER_DELAY_S} s; try again then"
+        )
+
+    @cached_property
+    def _silent_s(self) -> Mapping[Nexus | None, float]:
+        """How long each nexus has sent nothing."""
+        assert self._sessions is not None
+        return {
+            session.nexus: min(connection.silent_s for connection in session.connections.values())
+            for session in self._sessions().by_tsih.values()
+        }
 
     async def read(self, disk: str, call: Callable[[], T]) -> T:
         try:
@@ -202,6 +258,13 @@ class _ServedImages:
     def _live(self, disk: str, deletion: Deletion, progress: Progress) -> LiveDeletion:
         pause = partial(quiesced, self._disks, [disk])
         return LiveDeletion(deletion, self._disks.by_name[disk], pause, progress)
+
+
+def _ports_at_next_start(config: Config, disk: str) -> list[int]:
+    """Return the target ports that a server would give a disk. Blocking. Raises StateError."""
+    state = DryRunStore(config.server.state_dir)
+    ports = number_ports([*config.targets], portal_tags(config, state), state)
+    return [port for (target, _), port in ports.items() if disk in config.targets[target].disks]
 
 
 @asynccontextmanager

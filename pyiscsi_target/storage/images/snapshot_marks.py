@@ -23,7 +23,7 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from ...util.files import discard, open_file, read_file, remove, replace
+from ...util.files import discard, open_file, remove, replace
 from ...util.permissions import give_to_owner
 from ..deletion_mark import deletion_mark
 from ..file.durability import sync_directory
@@ -33,6 +33,7 @@ from ..formats import ImageFormat, format_of
 from .orphans import parents_of
 
 _ATTRIBUTE = "user.pyiscsi-target.snapshot"
+_LABEL_MAX_BYTES = 4 << 20  # more than the largest record of reservations needs
 _CREATION_S = 1.0  # creating a file also changes its inode shortly after the last write
 
 
@@ -79,6 +80,7 @@ class Label(NamedTuple):
     job: str = ""  # the scheduled job that took it, and so may delete it
     exempt_from: str = ""  # replaces `job`, so that not even an earlier release's job deletes it
     switches_s: tuple[float, ...] = ()  # see `snapshot_tree`
+    reservations: object = None  # as read from the file: see `disks.reservations.decode_record`
 
     @property
     def taken_by(self) -> str | None:
@@ -92,10 +94,12 @@ def label_file(snapshot: Path) -> Path:
 
 def read_label(snapshot: Path) -> Label:
     """Return the snapshot's label, which is empty if its file is missing or damaged."""
-    with suppress(OSError, ValueError, AttributeError, TypeError):
-        found = json.loads(read_file(label_file(snapshot)))
+    with suppress(OSError, ValueError, AttributeError, TypeError, OverflowError, RecursionError):
+        with open(label_file(snapshot), "rb", opener=open_file) as file:
+            found = json.loads(file.read(_LABEL_MAX_BYTES))
         description, job, exempt_from = (str(found.get(key, "")) for key in Label._fields[:3])
-        return Label(description, job, exempt_from, (*map(float, found.get("switches_s", ())),))
+        switches_s = tuple(map(float, found.get("switches_s", ())))
+        return Label(description, job, exempt_from, switches_s, found.get("reservations"))
     return Label()
 
 

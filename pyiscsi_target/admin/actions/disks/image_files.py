@@ -1,7 +1,7 @@
 """Runs actions on image files that are given without a config."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -112,6 +112,12 @@ class _Files:
 
     def size_bytes(self, disk: str) -> int | None:
         return self._sizes_bytes.get(disk)
+
+    def unit(self, disk: str) -> None:
+        return None
+
+    async def target_ports(self, disk: str) -> Collection[int]:
+        return ()
 
     def users(self, disk: str) -> list[str]:
         return []

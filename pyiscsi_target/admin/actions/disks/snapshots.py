@@ -1,5 +1,6 @@
 """Actions that create, restore and delete snapshots, with or without a running server."""
 
+import logging
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -21,11 +22,12 @@ from ....util.errors import UsageError
 from ....util.times import time_in_message
 from ...control import Json, OutdatedServer
 from ...control.messages import on_progress
-from ...control.requests import MAX_DESCRIPTION_LENGTH
+from ...control.requests import MAX_DESCRIPTION_LENGTH, describe_disks
 from ..action import Action, Button, Description, Flags, Force, FormField, Positional, Text
 from ..configs import reject_drive, require_disk
 from ..context import ActionContext, Outcome, change
 from .resize import check_sizes_in_config, sizes_in_config
+from .snapshot_selection import warn_of_ambiguous_name, warn_of_omitted_disks
 
 _ONE_OR_MORE = BeforeValidator(
     lambda value: [value] if isinstance(value, str) else value,
@@ -61,11 +63,12 @@ class _SnapshotAction(Action):
                 with suppress(OutdatedServer):
                     self._ask(context, config, [*images], dry_run=True)
             with sizes_in_config(context.file, config, sizes_bytes):
-                self._ask(context, config, [*images])
-            lines = (self.result.format(snapshot=self.snapshot, disk=disk) for disk in images)
-            return Outcome(tuple(lines), result=facts)
+                response = self._ask(context, config, [*images])
+            self.warn(context, config, response)
+            return self.outcome(response).with_result(**facts)
         response = self._ask(context, config, [*images], dry_run=True)
         check_sizes_in_config(context.file, config, sizes_bytes)
+        self.warn(context, config, response)
         if self.advice:
             context.explain(self.advice)
         found = {disk: self._find(image) for disk, image in images.items()}
@@ -84,6 +87,16 @@ class _SnapshotAction(Action):
     def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
         """Return the sizes to write to the config. Blocking. Raises StorageError."""
         return {}
+
+    def warn(self, context: ActionContext, config: Config, response: Json) -> None:
+        """Report the warnings, given the response to the request or to its dry run."""
+
+    def outcome(self, response: Json) -> Outcome:
+        """Return the result, given the response to the request."""
+        disks = response["disks"]
+        return Outcome(
+            tuple(self.result.format(snapshot=self.snapshot, disk=disk) for disk in disks)
+        )
 
     @abstractmethod
     def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
@@ -106,6 +119,9 @@ class _SnapshotAction(Action):
 
 class TakeSnapshot(_SnapshotAction):
     """Create a snapshot called SNAPSHOT of each DISK, all at the same point in time.
+
+    Without DISK, it covers all writable image files in the config. The snapshot also records each
+    disk's persistent reservations.
 
     VHD and VHDX snapshots are instant: DISK becomes a differencing image of its snapshot. Raw
     images are copied, which takes no space on file systems that support reflinks.
@@ -134,6 +150,9 @@ class TakeSnapshot(_SnapshotAction):
             options["description"] = self.description
         return super()._ask(context, config, disks, **options)
 
+    def warn(self, context: ActionContext, config: Config, response: Json) -> None:
+        warn_of_ambiguous_name(self.snapshot, response["disks"], config, context)
+
     def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
         is_raw = config.disks[disk].image_format is ImageFormat.RAW
         pause = "will be paused while the file is copied, unless its file system supports reflinks"
@@ -160,6 +179,67 @@ class RevertToSnapshot(_SnapshotAction):
 
     action: Literal["restore"] = "restore"
     force: Force = False
+    with_reservations: Annotated[
+        bool,
+        Field(
+            description="Also return to the persistent reservations that the snapshot recorded."
+            " If it has no record, --force clears them."
+        ),
+        FormField("Restore the reservations too", choices="preview switch"),
+    ] = False
+
+    def _ask(
+        self, context: ActionContext, config: Config, disks: list[str], **options: object
+    ) -> Json:
+        if self.with_reservations:  # older servers reject the argument
+            options["with_reservations"] = True
+        return super()._ask(context, config, disks, **options)
+
+    def warn(self, context: ActionContext, config: Config, response: Json) -> None:
+        warn_of_omitted_disks(self.snapshot, response["disks"], config, context)
+        reports = response.get("reservations", {})  # older servers and image files have none
+        if not self.with_reservations:
+            self._warn_of_kept_reservations(context, reports)
+            return
+        for disk, report in reports.items():
+            if ports := ", ".join(map(str, report["missing_ports"])):
+                context.inform(
+                    logging.WARNING,
+                    f'The snapshot has registrations on target ports that disk "{disk}" no longer'
+                    f" has ({ports}). Initiators that used them must register again.",
+                )
+
+    def _warn_of_kept_reservations(self, context: ActionContext, reports: Json) -> None:
+        recorded = [disk for disk, report in reports.items() if report["is_recorded"]]
+        if not (differing := [disk for disk in recorded if reports[disk]["differs"]]):
+            return
+        # Only these disks, because --force would clear the reservations of the others.
+        complete = self.model_copy(update={"disks": tuple(recorded), "with_reservations": True})
+        advice = context.wording(
+            cli=f"To restore them too, run: {complete.command_line(context.file)}",
+            web='To restore them, turn on "Restore the reservations too".',
+        )
+        kept = "will be kept" if context.dry_run else "were kept"
+        context.inform(
+            logging.WARNING,
+            f"The current reservations of {describe_disks(differing)} {kept}, although they differ"
+            f" from the snapshot's. {advice}",
+        )
+
+    def outcome(self, response: Json) -> Outcome:
+        lines, errors = [*super().outcome(response).lines], []
+        reports = response["reservations"] if self.with_reservations else {}
+        for disk, report in reports.items():
+            if report["error"]:
+                errors.append(
+                    f'disk "{disk}" keeps its current reservations, because the restored ones could'
+                    f" not be saved: {report['error']}; correct that, then repeat the restore"
+                )
+            elif report["is_recorded"]:
+                lines.append(f'Restored the reservations of disk "{disk}" ({_holder(report)}).')
+            else:
+                lines.append(f'Cleared the reservations of disk "{disk}", which were not recorded.')
+        return Outcome(tuple(lines), tuple(errors))
 
     def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
         return {
@@ -178,8 +258,26 @@ class RevertToSnapshot(_SnapshotAction):
             old, new = sizes["before_bytes"], sizes["size_bytes"]
             verb = "shrink" if new < old else "expand"
             details.append(f"the disk will {verb} from {format_size(old)} to {format_size(new)}")
+        if self.with_reservations:
+            details += _reservation_details(response["reservations"][disk])
         sessions = [f"{user} must discard its cached data" for user in response["users"][disk]]
         return change("changed", Subject("disk", disk), details, sessions)
+
+
+def _reservation_details(report: Json) -> list[str]:
+    """Return the preview of what happens to one disk's reservations."""
+    details = ["its reservations will be cleared, because the snapshot has no record of them"]
+    if report["is_recorded"]:
+        details = [f"its reservations will be restored ({_holder(report)})"]
+    if report["gains"]:
+        details.append(f"write access will be given to {', '.join(report['gains'])}")
+    if report["loses"]:
+        details.append(f"write access will be taken from {', '.join(report['loses'])}")
+    return details
+
+
+def _holder(report: Json) -> str:
+    return f"reserved by {report['holder']}" if report["holder"] else "not reserved"
 
 
 class DeleteSnapshot(_SnapshotAction):

@@ -100,6 +100,7 @@ function begin(form, subject, about) {
     error: null,
     advice: {}, // the `actions`, the `command` and the `fields` of the last error
     isForced: false,
+    isSwitchedOn: null, // the preview's switch, or null until the server has been asked for its default
     isBusy: false,
     isApplying: false, // closing the dialog does not stop a change that was sent
   };
@@ -195,7 +196,7 @@ function loadChoices() {
   const { form, about, subject } = current;
   const path = neededChoices(form, about);
   const start = (choices) => {
-    current.error = null;
+    Object.assign(current, { error: null, isSwitchedOn: null });
     current.fields = fieldsOf(form, about, subject, choices);
     // Fields that are `onRequest` appear only if the preview fails, or the user asks for them.
     if (current.fields.some(({ onRequest }) => !onRequest)) show("form");
@@ -220,13 +221,28 @@ function loadPreview(error = null) {
   }, backToForm);
 }
 
+// The field that is shown with the preview, which then shows its effect.
+function switchOf(form) {
+  return form.fields.find(({ choices }) => choices === "preview switch");
+}
+
+// The switch is on by default if the server accepts that without `force`.
 function requestPreview(error) {
-  const request = current.isForced ? { ...current.request, force: true } : current.request;
+  const request = current.isForced ? { ...current.request, force: true } : { ...current.request };
+  const field = switchOf(current.form);
+  const isTrial = field && current.isSwitchedOn === null;
+  if (isTrial || current.isSwitchedOn) request[field.name] = true;
+  const switchOff = () => {
+    current.isSwitchedOn = false;
+    requestPreview(error);
+  };
   call("POST", PATH, request, (preview) => {
+    if (isTrial && preview.harmful.length) return switchOff();
+    if (isTrial) current.isSwitchedOn = true;
     Object.assign(current, { preview, error, operation: null, title: titleOf(current.form, request) });
     if (current.form.isImmediate && !error && preview.id) apply();
     else show("preview");
-  }, (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
+  }, isTrial ? switchOff : (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
 }
 
 // Try the form's values without saving them, and stay in the form.
@@ -304,7 +320,7 @@ function submit(element, fields, testFlag) {
   if (isBusy) return;
   const values = valuesOf(element, fields);
   const given = form.edits ? editsOf(withValues(fields, values, initial)) : values;
-  Object.assign(current, { values, request: { action: form.action, ...about, ...given }, isForced: false, tested: null, error: null, advice: {} });
+  Object.assign(current, { values, request: { action: form.action, ...about, ...given }, isForced: false, isSwitchedOn: null, tested: null, error: null, advice: {} });
   if (testFlag) test(testFlag);
   else if (form.edits && !Object.keys(given).length) backToForm("You have not changed anything.");
   else loadPreview();
@@ -355,16 +371,21 @@ const STEPS = {
         cancel()));
   },
 
-  preview({ title, form, fields, preview, error, isBusy, isForced }) {
+  preview({ title, form, fields, preview, error, isBusy, isForced, isSwitchedOn }) {
     const { id, changes, warnings, harmful } = preview;
     // The second click of a double click on "Continue" must not apply the change.
     const onclick = (event) => event.detail < 2 && apply();
     // A warning may be about the next login.
     const reassurance = warnings.length || harmful.length ? "Open sessions will stay connected." : "No sessions will be affected.";
     const force = (event) => { current.isForced = event.target.checked; loadPreview(); };
+    const toggle = (event) => { current.isSwitchedOn = event.target.checked; loadPreview(); };
+    // A disabled control would lose the focus.
+    const ignoreIfBusy = (event) => current.isBusy && event.preventDefault();
     return [
       heading(`${title}?`),
       drawError(error),
+      switchOf(form) && h("label.switched", { key: "switch" },
+        h("input", { type: "checkbox", role: "switch", checked: isSwitchedOn, onclick: ignoreIfBusy, onchange: toggle }), switchOf(form).label),
       firstFew("ul.changes", changes.map(drawChange)),
       form.may_affect_sessions && changes.every(({ sessions }) => !sessions.length) && h("p.soft", reassurance),
       firstFew("div.notes", warnings.map((text) => h("p", withCode(sentence(text))))),

@@ -76,6 +76,8 @@ const CHOICES = {
     none: "This disk has no snapshots.",
   }),
 
+  "preview switch": () => false, // dialog.js shows it with the preview
+
   ...BACKUP_CHOICES,
 
   "new snapshot": () => ({

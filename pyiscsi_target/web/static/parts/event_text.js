@@ -104,6 +104,7 @@ const SENTENCES = {
   replaced: () => "The server is stopping, because another server has taken over",
   reservation_changed: ({ disk, action, by, removed, holder }) => {
     const who = by === "operator" ? "An administrator" : nameOf(by);
+    if (action === "restore") return `${who} restored the reservations of disk "${disk}"`;
     if (removed) return `${who} removed the registration of ${names(removed)} from disk "${disk}"`;
     if (/^register/i.test(action)) return `${who} updated its registration key on disk "${disk}"`;
     return holder === by ? `${who} reserved disk "${disk}"` : `${who} released disk "${disk}"`;

@@ -1,0 +1,120 @@
+"""Which disks a snapshot command covers, and the warnings about those that it leaves out.
+
+All functions block.
+"""
+
+import logging
+import os
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from ....config.model import Config, DiskConfig
+from ....config.pipe import base_dir_of
+from ....storage.base import StorageError
+from ....storage.images import orphans
+from ....storage.images.snapshots import existing_snapshot, why_unschedulable
+from ....storage.schemes import image_path
+from ....storage.snapshot_names import snapshot_path
+from ....util.errors import ErrorKind, ExpectedError, UsageError
+from ...control.requests import describe_disks
+from ..configs import find_disk, listed
+from ..context import ActionContext
+
+
+def disks_to_snapshot(name: str, context: ActionContext) -> list[str]:
+    """Select the disks for a snapshot of all disks, and report the others. Raises ExpectedError."""
+    config = context.load()
+    _require_snapshot_name(name, config)
+    files = _image_files(config, context.file)
+    images: dict[str, Path] = {}
+    for disk, settings in config.disks.items():
+        if why := _why_left_out(settings, files.get(disk)):
+            context.inform(logging.WARNING, f'Disk "{disk}" is left out, because {why}.')
+        else:
+            images[disk] = files[disk]
+    if not images:
+        raise UsageError(f"{context.file} has no disk to take a snapshot of")
+    formats = {image: config.disks[disk].image_format for disk, image in files.items()}
+    index = orphans.ChildIndex(formats)
+    for disk, image in images.items():
+        why = why_unschedulable(image)
+        if children := index.children_of(image):
+            why = f"it is the parent of {orphans.listed(children)}, which would become unusable"
+        if why:
+            message = f'no snapshot was created, because of disk "{disk}": {why}'
+            advice = f'To choose the disks yourself, specify them after "{name}"'
+            raise ExpectedError(f"{message}. {advice}").of_kind(ErrorKind.INVALID)
+    return [*images]
+
+
+def _require_snapshot_name(name: str, config: Config) -> None:
+    """Raise UsageError if a command's only argument is probably not meant as a snapshot's name."""
+    if name == "list":
+        raise UsageError("to list snapshots, use `disk snapshots DISK...`")
+    if kind := _other_meaning(name, config):
+        raise UsageError(f'"{name}" is a {kind}; specify a name for the snapshot first')
+
+
+def _other_meaning(name: str, config: Config) -> str | None:
+    """Return "disk" or "file" if a snapshot's name is also the name of one."""
+    if name in config.disks:
+        return "disk"
+    return "file" if os.path.isfile(name) else None
+
+
+def _why_left_out(disk: DiskConfig, image: Path | None) -> str | None:
+    """Return why a snapshot job for the disk's target would not cover it."""
+    if disk.cdrom:
+        return "it is a DVD drive"
+    if not disk.is_in_target_snapshots:
+        return "it is read-only" if disk.read_only else "its data is lost when the server stops"
+    if image is None or (os.path.exists(image) and not os.path.isfile(image)):
+        return "it is not stored in an image file"
+    return None
+
+
+def warn_of_ambiguous_name(
+    name: str, disks: Collection[str], config: Config, context: ActionContext
+) -> None:
+    """Warn if the first argument of `disk snapshot` was probably meant as a disk or the config."""
+    kind = _other_meaning(name, config)
+    if kind and not context.from_web_ui and find_disk(config, name) not in disks:
+        context.inform(
+            logging.WARNING,
+            f'"{name}" is a {kind}, but the first argument is the name of the snapshot, so it'
+            f" covers only {describe_disks([*disks])}.",
+        )
+
+
+def disks_with_snapshot(name: str, config: Config, file: Path) -> list[str]:
+    """Return the disks that have a snapshot with this name, as far as they can be read."""
+    disks = []
+    for disk, image in _image_files(config, file).items():
+        with suppress(StorageError):
+            if os.path.lexists(snapshot_path(image, name)):  # which saves listing the directory
+                existing_snapshot(image, name)
+                disks.append(disk)
+    return disks
+
+
+def warn_of_omitted_disks(
+    name: str, disks: Collection[str], config: Config, context: ActionContext
+) -> None:
+    """Warn if a restore leaves out disks that have the same snapshot."""
+    rest = {disk: settings for disk, settings in config.disks.items() if disk not in disks}
+    others = disks_with_snapshot(name, config.model_copy(update={"disks": rest}), context.file)
+    if others:
+        context.inform(
+            logging.WARNING,
+            f'This restore leaves out other disks that have snapshot "{name}": {listed(others)}.',
+        )
+
+
+def _image_files(config: Config, file: Path) -> Mapping[str, Path]:
+    """Return the file or device of each disk that has one, with links resolved."""
+    files = {}
+    for name, disk in config.disks.items():
+        if (image := image_path(disk.path, base_dir_of(file))) is not None:
+            files[name] = Path(os.path.realpath(image))
+    return files
