@@ -73,7 +73,7 @@ _ARGUMENTS = {
     "disk rename": ["data renamed"],
     "disk repair": [f"{DISKS}/spare.vhdx"],
     "disk resize": ["raw 8MiB", f"{DISKS}/spare.img 8MiB"],
-    "disk restore": ["monday data --force"],
+    "disk restore": ["monday data --force", "monday data --force --with-reservations"],
     "disk snapshot": ["tuesday data raw", f"tuesday {DISKS}/spare.vhdx"],
     "disk snapshots": ["data"],
     "disk unmap": ["data"],

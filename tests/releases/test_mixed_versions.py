@@ -10,6 +10,7 @@ import pytest
 from tests.releases import served
 from tests.releases.test_going_back import source_of
 from tests.support.servers.server import ROOT, TARGET, portals_of
+from tests.support.storage.backups import run
 from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
@@ -175,6 +176,27 @@ def test_new_commands_ask_to_restart_the_first_release(tmp_path, folder):
             assert command.wait(timeout_s=120) == 1
             assert command.matches(r"version 0\.1\.0.*systemctl"), command.output
         assert server.stop() == 0
+
+
+def test_older_server_refuses_to_restore_reservations(previous, folder):
+    command = [sys.executable, "-m", "pyiscsi_target", "serve", "config.toml"]
+    config = "--config", folder / "config.toml"
+    with child(command, cwd=folder, env={"PYTHONPATH": str(previous)}) as server:
+        server.wait_for_line(r"event=ready\b", timeout_s=120)
+        run("disk", "snapshot", "old", "raw", *config)
+        restore = "disk", "restore", "old", "raw", "--with-reservations", *config
+        assert "does not support --with-reservations" in run(*restore, "--force", status=1)
+        assert not server.matches("snapshot_restored")
+        assert server.stop() == 0
+    assert "no readable record" in run(*restore, status=1)
+
+    # The older release reads a new label, and drops the record when it rewrites that.
+    run("disk", "snapshot", "new", "raw", "--description", "kept", *config)
+    run("disk", "restore", "new", "raw", "--with-reservations", *config)
+    run_commands(previous, folder, ["disk change-snapshot new raw --keep --config config.toml"])
+    assert "kept" in run("disk", "snapshots", "raw", *config)
+    restore = "disk", "restore", "new", "raw", "--with-reservations", *config
+    assert "no readable record" in run(*restore, status=1)
 
 
 def test_downgrade_keeps_disks_snapshots_and_backups(previous, folder):

@@ -421,7 +421,7 @@ async def test_description_stays_with_its_snapshot_and_is_deleted_with_it(tmp_pa
         listed = await succeeds("disk", "snapshots", "data", "--json", *config)
         assert [one["description"] for one in json.loads(listed.stdout)["data"]] == [text, ""]
         await succeeds("disk", "delete-snapshot", "two", "data", *config)
-    assert not [*tmp_path.glob(".data*")]
+    assert [file.name for file in tmp_path.glob(".data*")] == [f".data@one{suffix}.json"]
 
 
 async def test_detached_image_is_deleted_with_its_snapshots_unless_they_have_children(tmp_path):

@@ -4,7 +4,9 @@ import pytest
 from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.client import Reservations, ReservationType
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.storage.images.snapshot_marks import label_file
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.support.frontends.browser import (
     complete,
@@ -107,3 +109,40 @@ async def test_tree_shows_the_position_and_a_dialog_uses_its_time_zone(tmp_path,
             created = await row_of(page, "patch").get_by_role("cell").first.inner_text()
             await press(row_of(page, "patch"), "Restore")
             await expect(page.get_by_role("dialog")).to_contain_text(f"created {created}")
+
+
+@pytest.mark.timeout(300)
+async def test_reservations_are_restored_by_default_only_if_that_needs_no_force(tmp_path, browser):
+    lab = Lab(tmp_path, server={"web": "127.0.0.1:0"})
+    with lab.serving() as server:
+        url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
+        async with lab.session() as session:
+            await session.ready(0)
+            reservations = Reservations(session, 0)
+            await reservations.register_and_ignore(1)
+            await reservations.reserve(1, ReservationType.WRITE_EXCLUSIVE)
+            await succeeds("disk", "snapshot", "start", "a", "b", "--config", lab.config)
+            await reservations.clear(1)
+        async with open_page(browser, url) as page:
+            dialog = page.get_by_role("dialog")
+            switch = dialog.get_by_role("switch", name="Restore the reservations too")
+            await go_to(page, "Disks")
+            async with lab.session():
+                await press(page, "Restore 2 disks")
+                await expect(dialog).to_contain_text("although they differ")
+                await expect(switch).not_to_be_checked()
+                await switch.click()
+                await expect(dialog).to_contain_text("Write access will be taken from every other")
+                await press(dialog, "Cancel")
+
+            await press(page, "Restore 2 disks")
+            await expect(switch).to_be_checked()
+            await complete(page)
+            assert server.process.wait_for_line("event=reservation_changed disk=a action=restore")
+
+            label_file(lab.directory / "b@start.img").unlink()
+            await press(page, "Restore 2 disks")
+            await expect(switch).not_to_be_checked()
+            await switch.click()
+            await expect(dialog).to_contain_text("has no readable record")
+            await expect(dialog.get_by_role("button", name="Restore")).to_be_disabled()

@@ -380,7 +380,7 @@ const STEPS = {
     const force = (event) => { current.isForced = event.target.checked; loadPreview(); };
     const toggle = (event) => { current.isSwitchedOn = event.target.checked; loadPreview(); };
     // A disabled control would lose the focus.
-    const ignoreIfBusy = (event) => current.isBusy && event.preventDefault();
+    const ignoreIfBusy = (event) => { if (current.isBusy) event.preventDefault(); };
     return [
       heading(`${title}?`),
       drawError(error),

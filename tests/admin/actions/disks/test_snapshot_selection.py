@@ -1,0 +1,87 @@
+"""Snapshots of all disks, and the warnings about commands that leave some out."""
+
+import shlex
+
+import pytest
+from pydantic import ValidationError
+
+from pyiscsi_target.admin.actions.disks.snapshots import TakeSnapshot
+from pyiscsi_target.storage.images import snapshots
+from tests.support.frontends.commands import change, fails, result_of, succeeds
+from tests.support.servers.live import MIB, config_of
+
+
+@pytest.fixture
+def config(tmp_path, monkeypatch):
+    """A config in the current directory, with two raw disks on a file system with reflinks."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(snapshots, "_has_reflinks", lambda image: True)
+    for name in ("quorum", "data", "tools", "scratch"):
+        (tmp_path / f"{name}.img").write_bytes(bytes(MIB))
+    disks = {
+        "quorum": {"path": "quorum.img"},
+        "data": {"path": "data.img"},
+        "tools": {"path": "tools.img", "read_only": True},
+        "scratch": {"path": "scratch.img", "discard_on_exit": True},
+        "memory": {"path": "ram:", "size": MIB},
+        "dvd": {"path": "empty:", "cdrom": True},
+    }
+    config_of(tmp_path, disks=disks)
+    return tmp_path / "config.toml"
+
+
+def snapshot_files(config):
+    return sorted(file.name for file in config.parent.glob("[a-z]*@*"))
+
+
+async def test_snapshot_without_disks_covers_those_of_a_job_and_names_the_others(config):
+    result = await change(config, "disk", "snapshot", "start")
+    assert result["disks"] == ["quorum", "data"]
+    left_out = [warning.split('"')[1] for warning in result["warnings"]]
+    assert left_out == ["tools", "scratch", "memory", "dvd"]
+    await succeeds("disk", "snapshot", "config.toml", "second")
+    await succeeds("disk", "snapshot", "third")
+    assert len(snapshot_files(config)) == 6
+
+
+async def test_name_of_a_disk_or_file_is_rejected_alone_and_warned_of_before_disks(config):
+    for name in ("data", "data.img", "config.toml", "list"):
+        await fails("disk", "snapshot", name, status=2)
+    assert not snapshot_files(config)
+    (warning,) = (await change(config, "disk", "snapshot", "quorum", "data"))["warnings"]
+    assert warning.startswith('"quorum" is a disk')
+    assert snapshot_files(config) == ["data@quorum.img"]
+
+
+async def test_snapshot_of_all_disks_refuses_a_full_copy(config, monkeypatch):
+    monkeypatch.setattr(snapshots, "_has_reflinks", lambda image: False)
+    assert "full copy" in await fails("disk", "snapshot", "start", status=1)
+    assert not snapshot_files(config)
+
+
+@pytest.mark.slow
+async def test_snapshot_of_all_disks_refuses_a_parent(tmp_path):
+    base = tmp_path / "base.vhdx"
+    await succeeds("disk", "create", base, "--size", "4MiB")
+    await succeeds("disk", "create", tmp_path / "child.vhdx", "--parent", base)
+    config_of(tmp_path, disks={"base": {"path": "base.vhdx"}})
+    result = await result_of(tmp_path / "config.toml", "disk", "snapshot", "start")
+    assert "is the parent of" in result["errors"][0]
+    assert not snapshot_files(base)
+
+
+async def test_restore_needs_its_disks_and_warns_of_those_left_out(config):
+    await succeeds("disk", "snapshot", "start")
+    (warning,) = (await change(config, "disk", "restore", "start", "data"))["warnings"]
+    assert warning.endswith('have snapshot "start": quorum.')
+    error = await fails("disk", "restore", config, "start", "--with-reservations", status=2)
+    words = shlex.split(error.partition("run: pyiscsi-target")[2])
+    assert words[2:5] == ["start", "quorum", "data"]
+    assert "--with-reservations" in words
+    assert not (await succeeds(*words)).stderr
+
+
+def test_api_needs_at_least_one_disk():
+    for disks in ({}, {"disk": []}):
+        with pytest.raises(ValidationError):
+            TakeSnapshot.model_validate({"snapshot": "start", **disks})
