@@ -8,10 +8,12 @@ import contextlib
 import functools
 import itertools
 import json
+import shlex
 import signal
 import socket
 import subprocess
 import threading
+import time
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +30,7 @@ TEST_TIMEOUT_S = 900  # for pytest; the first boot has to build the image
 CARDS = 2
 
 _BOOT_FILES = Path(__file__).parent / "boot"
+_SAVED = "saved-state"
 
 
 @dataclass
@@ -94,6 +97,27 @@ class Guest:
     def reconnect_cable(self, card):
         self._qmp("set_link", name=f"card{card}", up=True)
 
+    def stop(self):
+        """Stop the guest's CPU. Its connections stay open, but silent."""
+        self._qmp("stop")
+
+    def save(self):
+        """Stop the guest, and save its memory and devices for `resumed`."""
+        self.stop()
+        self._qmp("migrate", uri=f"exec:cat > {shlex.quote(str(self._folder / _SAVED))}")
+        self._wait_for_migration()
+
+    def load(self):
+        """Continue from the saved state, in a QEMU that is waiting for it."""
+        self._qmp("migrate-incoming", uri=f"exec:cat {shlex.quote(str(self._folder / _SAVED))}")
+        self._wait_for_migration()
+        self._qmp("cont")
+
+    def _wait_for_migration(self):
+        while (status := self._qmp("query-migrate").get("status")) != "completed":
+            assert status != "failed", self.console.output
+            time.sleep(0.1)
+
     def _qmp(self, command, **arguments):
         with socket.socket(socket.AF_UNIX) as control:
             control.settimeout(30)
@@ -105,6 +129,7 @@ class Guest:
                     lines.flush()
                     while "return" not in (answer := json.loads(lines.readline())):
                         assert "error" not in answer, answer
+        return answer["return"]
 
     def read_answers(self, answers):
         """Deliver each script's result, until the guest exits."""
@@ -136,6 +161,31 @@ def booted(folder, initiator):
             reader.start()
             yield guest
         reader.join()
+
+
+@contextlib.contextmanager
+def resumed(folder, initiator):
+    """Like `booted`, but continue from the state that a guest in this folder has saved."""
+    machine = [*_machine(folder), *_boot(image(), folder / "initrd", initiator)]
+    with socket.socket(socket.AF_UNIX) as commands, commands.makefile(encoding="ascii") as answers:
+        with child([*machine, "-incoming", "defer"], merge=True) as console:
+            # Connect first, because the guest would exit if it found this channel closed.
+            for name in ("commands", "qmp"):
+                while not _is_listening(folder / name):
+                    assert console.running, console.output
+                    time.sleep(0.1)
+            commands.connect(str(folder / "commands"))
+            guest = Guest(console, folder, commands)
+            guest.load()
+            reader = threading.Thread(target=guest.read_answers, args=(answers,))
+            reader.start()
+            yield guest
+        reader.join()
+
+
+def _is_listening(path):
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(str(path)) == 0
 
 
 def _machine(folder):

@@ -15,6 +15,8 @@ from pyiscsi_target.client import (
     Status,
     cdbs,
 )
+from pyiscsi_target.disks.reservations import KnownReservations, read_boot_id
+from pyiscsi_target.state.store import StateReader
 from tests.lifecycle.content import Content, decode, encode, ranges
 from tests.lifecycle.lab import Lab, View
 from tests.lifecycle.processes import TIMEOUT_S, Json, Violation, require
@@ -102,6 +104,13 @@ class Unit:
         kind = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
         await self._retried(reservations.reserve, 1, kind)
 
+    async def preempt(self) -> None:
+        """Take the disk from the host that has called `reserve`."""
+        reservations = Reservations(self._session, self._lun)
+        await self._retried(reservations.register_and_ignore, 2, all_target_ports=True)
+        kind = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
+        await self._retried(reservations.preempt, 2, 1, kind)
+
     async def require_fenced(self) -> None:
         try:
             await self.write(0, (1 << 62,), fua=True)
@@ -133,6 +142,11 @@ class Hosts:
     def targets(self) -> set[str]:
         """The targets to which a host is logged in."""
         return {target for (target, _), session in self._sessions.items() if not session.closed}
+
+    def stored_reservations(self, disk: str) -> object:
+        """Return who may use the disk according to the state directory, or None if that is lost."""
+        state = KnownReservations(StateReader(self._lab.state_dir), read_boot_id()).load(disk)
+        return None if state.lost else (state.registrations, state.reservation)
 
     async def unit(self, view: View, disk: str, host: str = OWNER) -> Unit | None:
         """Return None unless the disk is ready and mapped to a target that allows any host."""

@@ -19,6 +19,8 @@ class Snapshot:
     """Its entry in `disk list` after the previous step."""
     has_branches: bool = False
     """Whether several images depend on it, so that it cannot be deleted."""
+    reservations: object = None
+    """The `stored_reservations` of its disk when it was taken, if they are known."""
 
 
 @dataclass(eq=False)

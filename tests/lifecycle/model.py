@@ -69,7 +69,7 @@ class Model:
         self._apply_purposes(runs, old, new)
         try:
             await self.backups.update(before, runs, after, new | old, self.timeline)
-            await self._check_snapshots(before, runs, after, new)
+            await self._check_snapshots(before, runs, after, new, hosts)
             for name, image in new.items():
                 self._check_identity(name, after.disks[name], image, before)
                 await self._check_disk(name, image, await hosts.unit(after, name), runs, after)
@@ -242,7 +242,7 @@ class Model:
             self._wwns.add(wwn)
 
     async def _check_snapshots(
-        self, before: View, runs: Sequence[Run], after: View, images: dict[str, Image]
+        self, before: View, runs: Sequence[Run], after: View, images: dict[str, Image], hosts: Hosts
     ) -> None:
         taken: dict[str, dict[Image, Content]] = {}
         for name, image in images.items():
@@ -250,6 +250,8 @@ class Model:
                 await check_snapshots(name, image, before, runs, after)
             ).items():
                 taken.setdefault(snapshot, {})[image] = content
+                if len(runs) == 1:
+                    image.snapshots[snapshot].reservations = hosts.stored_reservations(name)
         for snapshot, contents in taken.items() if len(runs) == 1 else ():
             require_one_instant(contents, self.timeline, snapshot)
 
@@ -293,6 +295,14 @@ class Model:
         for run in (one for one in runs if one.action in _END_RESERVATIONS and one.may_have_acted):
             image.is_reserved &= run.action in ("detach", "unmap") and name not in run.command.disks
         image.may_have_keys |= any(run.action == "validate" for run in runs)
+        for run in (one for one in runs if one.fields.get("with_reservations")):
+            if run.may_have_acted and name in run.command.disks:
+                # The snapshot's registrations may be for a target that the disk has left.
+                image.is_reserved, image.may_have_keys = False, True
+                if run.succeeded and len(runs) == 1:
+                    recorded = image.snapshots[run.fields["snapshot"]].reservations
+                    is_restored = recorded in (None, hosts.stored_reservations(name))
+                    require(is_restored, "a restore returns to the snapshot's reservations", name)
         if (served := view.served.get(name)) is None:
             return
         keys = served["reservations"]["registrations"]

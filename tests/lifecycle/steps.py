@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from random import Random
 from typing import Any
 
-from tests.lifecycle import disturbances, events, losses, power
+from tests.lifecycle import disturbances, events, losses, power, resets
 from tests.lifecycle.commands import Command
 from tests.lifecycle.effects import EFFECTS
 from tests.lifecycle.lab import View
@@ -165,6 +165,9 @@ class Chooser:
                 yield _STORIES.get(action) or Step(power.run_and_cut_power, command, False)
                 if self._life.successes[action] > earlier:
                     break
+        if not is_quick:
+            for victim in resets.VICTIMS:
+                yield Step(resets.interrupt_reset, self._values("").disk, victim, range(1, 60))
         yield Step(power.use_tools)
         for setting in RISKY_SETTINGS[: 2 if is_quick else None]:
             yield Step(events.try_setting, *setting, self._values("").disk)
@@ -258,12 +261,14 @@ class Chooser:
         extent = (random.random(), random.choice((1, 8, 300, 700, 1200)))
         drive = random.choice(("data", "data", "extra", "vault"))
         parts = random.sample(losses.PARTS, random.choice((1, 2, 2, 3, 4)))
+        reset = (random.choice(resets.VICTIMS), [random.randint(1, 16)])
         return self._one_of(
             [
                 (20, Step(events.write, disk, *extent)),
                 (5, Step(events.trim, disk, *extent)),
                 (2, Step(power.write_and_cut_power, disk, *extent)),
                 (3, Step(events.reserve, disk)),
+                (2, Step(resets.interrupt_reset, disk, *reset)),
                 (2, Step(events.log_out)),
                 (3, Step(events.fill, drive, random.choice((0, 0, 1, 3, 8, 20, 70)))),
                 (6, Step(events.make_room)),

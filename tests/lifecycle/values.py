@@ -43,6 +43,7 @@ _SHARES = {
     "target": 0.97, "confirm": 0.95, "force": 0.75, "allow": 0.9, "keep": 0.7, "time": 1,
     "format": 0.6, "no_target": 0.05, "deny_all": 0.05, "full": 0.1, "connected": 0.5,
     "snapshots": 0.8, "set": 0.9, "url": 1, "disks": 1, "retention": 0.7,
+    "with_reservations": 0.5,
 }  # fmt: skip
 _SETTINGS = {
     "change-disk": (
