@@ -183,7 +183,7 @@ async def test_failed_snapshot_is_undone_on_the_disks_that_had_it(tmp_path, suff
             await request(live, "snapshot", "two", disks)
         assert (await peer.command(read_16(0, 1), read_bytes=512)).data == b"x" * 512
     names = {path.stem for path in tmp_path.glob(f"*{suffix}*")}
-    assert names == {"data", "data@one", "log"}
+    assert names == {"data", "data@one", f".data@one{suffix}", "log"}
 
 
 @SUFFIXES
