@@ -134,9 +134,7 @@ class Application:
     def _handlers(self) -> dict[str, Handler]:
         """Return the control requests' handlers. The lambdas refer to what `start` creates."""
         handlers: dict[str, Handler] = {
-            **operator_requests(
-                self._disks, self.running.denied_logins, lambda: self.connections.sessions
-            ),
+            **operator_requests(self._disks, self.running.denied_logins),
             **self.faults.handlers(),
             "allow_validator": partial(allow_validator, self.running),
             "backup_ended": lambda request: self._backups.answer(

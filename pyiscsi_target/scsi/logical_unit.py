@@ -42,7 +42,7 @@ from .scheduling.task_set import IO_IN_PROGRESS, TaskSet
 from .sense import Asc, ReservationConflict, ScsiError, SenseKey, medium_not_present
 from .settings import DiskSettings
 from .storage_failures import not_ready, sense_of
-from .task import Nexus, Result, Task, TaskAborted
+from .task import Nexus, Result, Task, TaskAborted, shortest_silence_s
 from .transport_ids import device_name
 from .unit_attention import UnitAttentions
 
@@ -296,7 +296,7 @@ class LogicalUnit:
         host = nexus.initiator_name
         if not nexus.is_validator and host not in self.hosts:
             self.writing_hosts.left(host)
-            self.failover_watch.disconnected(host, time(), _silent_s([nexus]))
+            self.failover_watch.disconnected(host, time(), shortest_silence_s([nexus]))
         self.prevented_by.discard(nexus)
         if self.reserved_by is nexus:
             self.reserved_by = None
@@ -427,11 +427,8 @@ class LogicalUnit:
             await self._commit(restore(before, recorded))
             if recorded.registrations:
                 self.reserved_by = None  # a RESERVE would let its holder write although fenced
-            self._log_change(before, "restore", "operator")
-            # The writes so far have been undone, so no failover can start from them.
-            watch = FailoverWatch()
-            watch.past = self.failover_watch.past
-            self.failover_watch = watch
+            self._log_change(before, "restore")
+            self.failover_watch.reset()  # the operator has moved the disk, not the cluster
             self.writing_hosts.last = None
 
     async def _commit(self, result: Change) -> None:
@@ -477,7 +474,7 @@ class LogicalUnit:
         """Update what is reported about the hosts after a reservation change."""
         watch = self.failover_watch
         nexuses = [nexus for nexus in self.attentions.nexuses if not nexus.is_validator]
-        silent_s = _silent_s([nexus for nexus in nexuses if nexus.initiator_name == watch.user])
+        silent_s = shortest_silence_s(one for one in nexuses if one.initiator_name == watch.user)
         watch.reservations_changed(before, self._reservations, by, time(), silent_s)
         self.writing_hosts.last = None  # the next write tells who uses the disk now
         if self._reservations.reservation is not None:
@@ -516,12 +513,6 @@ class MappedNexus(Nexus):
     __slots__ = ()
 
     luns: dict[int, LogicalUnit]
-
-
-def _silent_s(nexuses: list[Nexus]) -> float:
-    """Return how long a host has sent nothing on any of its nexuses."""
-    transports = [nexus.transport for nexus in nexuses if nexus.transport is not None]
-    return min((transport.silent_s for transport in transports), default=0.0)
 
 
 def units_of(nexus: Nexus) -> list[LogicalUnit]:

@@ -1,7 +1,7 @@
 """I_T nexuses, their tasks, and the results of tasks (SAM-6 clause 5)."""
 
 import sys
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from sys import intern
@@ -164,6 +164,12 @@ class Nexus:
         if self.is_validator:
             return False
         return self.transport is None or self.transport.is_responding
+
+
+def shortest_silence_s(nexuses: Iterable[Nexus]) -> float:
+    """Return how long nothing has arrived on any of these nexuses."""
+    transports = [nexus.transport for nexus in nexuses if nexus.transport is not None]
+    return min((transport.silent_s for transport in transports), default=0.0)
 
 
 def fresh_buffer(length_bytes: int) -> memoryview:

@@ -35,14 +35,12 @@ from ..control.requests import (
 from ..control.schema import ReservationReport
 from ..control.streams import StreamingResponse
 from .backup import BackupRequests
-from .snapshots import Sessions, initiators_of, quiesced, snapshot_requests, unknown_disk
+from .snapshots import initiators_of, quiesced, snapshot_requests, unknown_disk
 
 _log = logging.getLogger(__name__)
 
 
-def operator_requests(
-    disks: ServedDisks, denied_logins: DeniedLogins, sessions: Sessions
-) -> dict[str, Handler]:
+def operator_requests(disks: ServedDisks, denied_logins: DeniedLogins) -> dict[str, Handler]:
     """Return the handlers for all disk and login requests, by request name."""
 
     async def refused_logins(request: Request) -> Json:
@@ -51,14 +49,12 @@ def operator_requests(
 
     return {
         "refused_logins": refused_logins,
-        **disk_requests(disks, sessions=sessions),
+        **disk_requests(disks),
     }
 
 
-def disk_requests(
-    disks: ServedDisks, others: Images | None = None, sessions: Sessions | None = None
-) -> dict[str, Handler]:
-    """Return the handlers for disk requests. See `snapshot_requests` for the arguments."""
+def disk_requests(disks: ServedDisks, others: Images | None = None) -> dict[str, Handler]:
+    """Return the handlers for disk requests. See `snapshot_requests` for `others`."""
 
     async def with_open_disks(handler: Handler, request: Request) -> Json:
         async with disks.offline.opened(request.scope()):
@@ -69,7 +65,7 @@ def disk_requests(
 
     handlers = {
         **DiskRequests(disks).handlers,
-        **snapshot_requests(disks, others, sessions),
+        **snapshot_requests(disks, others),
         **BackupRequests(disks).handlers,
     }
     return {name: partial(with_open_disks, handler) for name, handler in handlers.items()}

@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import cached_property, partial
+from functools import partial
 from math import ceil
 from pathlib import Path
 from typing import TypeVar
@@ -22,10 +22,9 @@ from ...disks.served import ServedDisks
 from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
 from ...scsi.scheduling.task_set import IO_IN_PROGRESS, QUIESCE_TIMEOUT_S, quiesce_together
-from ...scsi.task import Nexus
+from ...scsi.task import shortest_silence_s
 from ...scsi.transport_ids import device_name
 from ...server.identity.port_numbers import number_ports, portal_tags
-from ...server.sessions import SessionRegistry
 from ...state.store import DryRunStore
 from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.file.locks import Locks
@@ -46,7 +45,6 @@ from .live_deletion import LiveDeletion
 from .snapshot_request import CHANGES, Children, change_labels, change_snapshots
 
 T = TypeVar("T")
-Sessions = Callable[[], SessionRegistry]
 
 SILENT_S = 6.0  # Linux pings an idle target every 5 s, and Windows polls a cluster disk every 3 s
 _TIMER_DELAY_S = 2  # both the ping and its timeout wait for a check that runs once a second
@@ -60,19 +58,15 @@ _EVENTS = {
 _log = logging.getLogger(__name__)
 
 
-def snapshot_requests(
-    disks: ServedDisks, others: Images | None, sessions: Sessions | None
-) -> dict[str, Handler]:
+def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Handler]:
     """Return the handlers of the snapshot requests.
 
-    If no server is running, there are no `sessions`, and `others` are the configured images that
-    are not among `disks`.
+    If no server is running, `others` are the configured images that are not among `disks`.
     """
 
     async def handle(event: str, change: SnapshotChange, request: SnapshotRequest) -> Json:
         async with disks.changing_together(() if request.dry_run else request.disks):
-            images = _ServedImages(disks, others, sessions)
-            response = await change_snapshots(images, change, request)
+            response = await change_snapshots(_ServedImages(disks, others), change, request)
         if not request.dry_run:
             names = ", ".join(response["disks"])
             log_event(_log, logging.INFO, event, snapshot=request.snapshot, disks=names)
@@ -80,7 +74,7 @@ def snapshot_requests(
         return response
 
     async def relabel(request: ChangeSnapshotRequest) -> Json:
-        return await change_labels(_ServedImages(disks, others, sessions), request)
+        return await change_labels(_ServedImages(disks, others), request)
 
     handlers = {name: partial(handle, _EVENTS[name], change) for name, change in CHANGES.items()}
     return {**handlers, "change-snapshot": relabel}
@@ -89,13 +83,10 @@ def snapshot_requests(
 class _ServedImages:
     """The served disks as `SnapshotDisks`, for one request."""
 
-    def __init__(
-        self, disks: ServedDisks, others: Images | None, sessions: Sessions | None
-    ) -> None:
+    def __init__(self, disks: ServedDisks, others: Images | None) -> None:
         self.is_served = others is None
         self._disks = disks
         self._others = others or {}
-        self._sessions = sessions
         self._replaced: list[str] = []  # even if they failed to reopen
 
     async def reserves(self) -> Reserves:
@@ -151,12 +142,8 @@ class _ServedImages:
 
     def _silence_advice(self, disk: str) -> str | None:
         """Return when the disk's sessions will close, if all are silent like a saved node's."""
-        if self._sessions is None:
-            return None
-        server = self._sessions().running.config.server
-        silent_s = min(
-            self._silent_s.get(nexus, 0.0) for nexus in self.unit(disk).attentions.nexuses
-        )
+        server = self._disks.by_name[disk].full_config.server
+        silent_s = shortest_silence_s(self.unit(disk).attentions.nexuses)
         if silent_s < SILENT_S:
             return None
         left_s = max(0, ceil(server.ping_interval_s + server.ping_timeout_s - silent_s))
@@ -164,15 +151,6 @@ class _ServedImages:
             f"all of its sessions have been silent for {silent_s:.0f} s, and unless they respond,"
             f" the server will close them within {left_s + _TIMER_DELAY_S} s; try again then"
         )
-
-    @cached_property
-    def _silent_s(self) -> Mapping[Nexus | None, float]:
-        """How long each nexus has sent nothing."""
-        assert self._sessions is not None
-        return {
-            session.nexus: min(connection.silent_s for connection in session.connections.values())
-            for session in self._sessions().by_tsih.values()
-        }
 
     async def read(self, disk: str, call: Callable[[], T]) -> T:
         try:

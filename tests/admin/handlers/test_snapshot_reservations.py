@@ -118,7 +118,10 @@ async def read(peer):
 async def test_restore_returns_to_the_owner_and_fences_its_successor(tmp_path, suffix):
     cluster = Cluster(tmp_path, suffix)
     async with cluster.after_failover():
-        generation, failovers = cluster.unit.reservations.generation, cluster.unit.failovers()
+        generation, failovers = (
+            cluster.unit.reservations.generation,
+            cluster.live.app.status.report()["failovers"],
+        )
         refused = await result_of(cluster.config, *RESET)
         assert refused["error_kind"] == "in_use"
         preview = await change(cluster.config, *RESET, "--force", "--dry-run")
@@ -134,7 +137,7 @@ async def test_restore_returns_to_the_owner_and_fences_its_successor(tmp_path, s
         assert sorted(attentions) == [(0x28, 0), (0x2A, 5)]
         assert await write(cluster.rival, 3) == CONFLICT
         await cluster.require_state(1, OWNER)
-        assert cluster.unit.failovers() == failovers
+        assert cluster.live.app.status.report()["failovers"] == failovers
         assert cluster.live.events("reservation_changed")[-1]["action"] == "restore"
     async with cluster.serving():
         await cluster.require_state(1, OWNER)
@@ -350,15 +353,15 @@ async def test_writes_around_a_restore_never_reach_the_restored_disk(tmp_path, m
 async def test_restore_is_not_a_failover_and_ends_the_one_in_progress(tmp_path):
     cluster = Cluster(tmp_path)
     async with cluster.after_failover():
-        past = cluster.unit.failovers()
+        past = cluster.live.app.status.report()["failovers"]
         await cluster.owner.ready()
         await reserve_out(cluster.owner, REGISTER, 0, 0xA)
         await reserve_out(cluster.owner, PREEMPT, 0xA, 0xB)
-        assert len(cluster.unit.failovers()) == len(past) + 1
+        assert len(cluster.live.app.status.report()["failovers"]) == len(past) + 1
         await change(cluster.config, *RESET, "--force")
-        assert cluster.unit.failovers() == past
+        assert cluster.live.app.status.report()["failovers"] == past
         assert await write(cluster.owner, 3) == GOOD
-        assert cluster.unit.failovers() == past
+        assert cluster.live.app.status.report()["failovers"] == past
         await cluster.rival.ready()
         await reserve_out(cluster.rival, REGISTER, 0, 0xB)
         await reserve_out(cluster.rival, PREEMPT, 0xB, 0xA)
@@ -467,10 +470,10 @@ async def test_refusal_reports_when_silent_sessions_will_close(tmp_path, monkeyp
     async with cluster.after_failover():
         monkeypatch.setattr(handlers, "SILENT_S", 1000)
         first, second = cluster.live.app.connections.open
-        first._received_at_s -= 1000
+        first.received_at_s -= 1000
         (error,) = (await result_of(cluster.config, *RESET))["errors"]
         assert "disconnect it first" in error
-        second._received_at_s -= 1000
+        second.received_at_s -= 1000
         (error,) = (await result_of(cluster.config, *RESET))["errors"]
         words = error.partition("sessions have been silent for ")[2].split()
         silent_s, left_s = (int(word) for word in words if word.isdigit())

@@ -141,10 +141,12 @@ async def test_alerts_have_buttons_that_resolve_them(tmp_path, browser):
             reservations = Reservations(second, 0)
             await reservations.register(1)
             await reservations.reserve(1, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
+            first = await Session.connect(Portal(*server.address), TARGET, Initiator(FIRST))
             await second.close()
             await press(page.get_by_role("region", name="Alerts"), "Remove registrations")
             await complete(page)
             await expect(page.locator(".state")).to_contain_text("Healthy")
+            await first.close()
 
 
 @pytest.mark.exhaustive
