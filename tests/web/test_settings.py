@@ -1,6 +1,7 @@
 """The Settings view and the events of the web process in Chromium, on a real server."""
 
 import asyncio
+import contextlib
 
 import pytest
 from playwright.async_api import expect
@@ -67,9 +68,11 @@ async def test_failed_backup_reaches_a_notification_and_events_show_who_added_it
 
 async def fail_over(address):
     kind = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
-    for key in (1, 2):
-        initiator = Initiator(f"iqn.2026-11.lab.example:node{key}")
-        async with Session.connect(Portal(*address), TARGET, initiator) as node:
+    async with contextlib.AsyncExitStack() as connected:
+        for key in (1, 2):
+            initiator = Initiator(f"iqn.2026-11.lab.example:node{key}")
+            connecting = Session.connect(Portal(*address), TARGET, initiator)
+            node = await connected.enter_async_context(connecting)
             await node.ready(0)
             await Reservations(node, 0).register(key)
             if key == 1:

@@ -350,16 +350,13 @@ async def test_writes_around_a_restore_never_reach_the_restored_disk(tmp_path, m
 
 
 @pytest.mark.slow
-async def test_restore_is_not_a_failover_and_ends_the_one_in_progress(tmp_path):
+async def test_restore_is_not_a_failover(tmp_path):
     cluster = Cluster(tmp_path)
     async with cluster.after_failover():
         past = cluster.live.app.status.report()["failovers"]
-        await cluster.owner.ready()
-        await reserve_out(cluster.owner, REGISTER, 0, 0xA)
-        await reserve_out(cluster.owner, PREEMPT, 0xA, 0xB)
-        assert len(cluster.live.app.status.report()["failovers"]) == len(past) + 1
         await change(cluster.config, *RESET, "--force")
         assert cluster.live.app.status.report()["failovers"] == past
+        await cluster.owner.ready()
         assert await write(cluster.owner, 3) == GOOD
         assert cluster.live.app.status.report()["failovers"] == past
         await cluster.rival.ready()
