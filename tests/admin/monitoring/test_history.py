@@ -65,6 +65,23 @@ async def test_events_failovers_and_graphs_survive_a_restart(tmp_path):
             assert any(writes for _, _, writes, *_ in samples)
 
 
+async def test_failover_of_an_earlier_release_keeps_its_record_and_has_no_duration(tmp_path):
+    config = config_of(tmp_path)
+    config.server.state_dir.mkdir()
+    path = config.server.state_dir / recorder.EVENTS_FILE
+    old, new = NAMES
+    steps = [[100.0, "last_write", old], [107.0, "preempted", new], [109.0, "first_write", new]]
+    released = ["failover", ["disk", old, new, steps]]
+    files.write_records(path, [released])
+    async with serving(config, tmp_path) as live:
+        await fail_over(live)
+        earlier, _ = live.app.status.report()["failovers"]
+        assert (earlier["gap_s"], earlier["duration_s"], earlier["was_busy"]) == (9, None, True)
+    first, second = [record for record in files.read_records(path) if record[0] == "failover"]
+    assert first == released
+    assert len(second[1]) == len(released[1])  # or a downgrade would discard the whole history
+
+
 async def test_a_crash_loop_is_reported_once_and_displaces_nothing(tmp_path):
     mail, full = tmp_path / "mail", Problem("disk_full", "No space.", "Free some.")
     config = config_of(tmp_path, server={"on_problem": ["sh", "-c", f"cat >> {mail}"]})

@@ -107,6 +107,7 @@ async def test_only_its_part_is_off_until_the_remedy_is_applied(file, name, cont
         status = json.loads((await command("status", file, "--json")).stdout)
         (alert,) = [one for one in status["problems"] if one["kind"] == "secret_unavailable"]
         assert str(secret) in alert["text"]
+        assert alert["level"] == ("critical" if denied else "warning")
         remedy = shlex.split(alert["actions"][1]["command"])[1:]
         await succeeds(*remedy, stdin=URL if name == "url" else NEW_SECRET)
         assert not alerts(live)
@@ -145,7 +146,7 @@ async def test_reload_keeps_a_secret_only_for_the_same_user_and_file(file):
         for name in ("own", "discovery", "url"):
             file.with_name(name).unlink()
         await live.app.alerts.secrets.check()
-        assert len(alerts(live)) == 3
+        assert [alert.level for alert in alerts(live)] == ["warning"] * 3
         for _ in range(2):
             assert (await succeeds("reload", file)).stderr.count("remains valid") == 3
             assert not await denied_logins(live)
