@@ -150,10 +150,10 @@ async def record() -> None:
         page = await browser.new_page(viewport={"width": WIDTH_PX, "height": 1000})
         await page.goto(URL)
         await page.locator(".drive").first.wait_for()
-        await save(page, "overview.png", page.locator(".alerts"))
+        await save(page, "overview.png", page.locator(".timeline").first)
         first = await join(1)
         await page.locator(".alerts").wait_for(state="detached")
-        await save(page, "page.png", page.get_by_role("region", name="Failovers"))
+        await save(page, "page.png", page.get_by_role("region", name="Activity"))
         await browser.close()
         load.cancel()
 
