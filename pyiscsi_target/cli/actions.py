@@ -1,5 +1,6 @@
 """Generates commands from the actions in `admin.actions`, and runs them."""
 
+import logging
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -30,6 +31,7 @@ from ..admin.actions.disks.snapshot_selection import disks_to_snapshot, disks_wi
 from ..admin.actions.disks.snapshots import RevertToSnapshot, TakeSnapshot
 from ..admin.actions.inventory import current_status, list_targets
 from ..admin.control import ControlError, Json
+from ..admin.control.config_detection import configs_with
 from ..admin.control.validation import describe_error
 from ..config.load import ConfigError, load_config
 from ..config.values import MAX_SECRET_FILE_BYTES
@@ -96,6 +98,8 @@ def command_of(action: type[Action]) -> click.Command:
             context = ActionContext(config, None, parent_folders, dry_run, inform, progress_bar)
         else:
             context = ImageFiles(Path(), None, parent_folders, dry_run, inform, names=disks)
+            if action is TakeSnapshot:
+                _warn_of_unrecorded_reservations(disks)
         run_action(wanted, context)
 
     arguments: list[Decorator] = []
@@ -120,6 +124,16 @@ def command_of(action: type[Action]) -> click.Command:
         run = decorate(run)
     name = action.command.split()[-1]
     return click.command(name, help=action.__doc__, short_help=action.summary)(run)
+
+
+def _warn_of_unrecorded_reservations(images: Sequence[str]) -> None:
+    """Warn if a snapshot of image files bypasses a config that serves them."""
+    for config, _ in configs_with([Path(image) for image in images]):
+        inform(
+            logging.WARNING,
+            "The snapshot will not record the reservations, because it is taken of image files. To"
+            f" record them, specify the disks by name, or add --config {config}",
+        )
 
 
 def _ask_for_disks(given: Mapping[str, Any], config: Path | None, *, dry_run: bool) -> str:

@@ -279,11 +279,10 @@ def _short_names(report: Json) -> dict[str, str]:
 
 def _failover(failover: Json, names: Mapping[str, str]) -> str:
     disk, old, new = failover["disk"], names[failover["from"]], failover["to"]
+    time = local_time(failover.get("began") or failover["steps"][0]["time"])
     if new is None:
-        time = local_time(failover.get("began") or failover["steps"][0]["time"])
         return f"{disk}: {old} lost the disk or disconnected at {time}; no new owner yet"
-    takeover = [step for step in failover["steps"] if step["step"] != "first_write"][-1]
-    text = f"{disk}: failover at {local_time(takeover['time'])} from {old} to {names[new]}"
+    text = f"{disk}: failover at {time} from {old} to {names[new]}"
     if failover.get("duration_s") is not None:
         text += f" in {failover['duration_s']:.1f} s"
     if not failover.get("was_busy", True):

@@ -288,7 +288,7 @@ class LogicalUnit:
         self.attentions.attach(nexus)
         self.attentions.establish(nexus, attention)
         if not nexus.is_validator:
-            self.failover_watch.connected(nexus.initiator_name, self._reservations, time())
+            self.failover_watch.connected(nexus.initiator_name, self._reservations)
 
     def detach(self, nexus: Nexus) -> None:
         """Remove a lost nexus (SAM-6 clause 6.3.4). The caller has aborted its tasks."""
@@ -429,6 +429,8 @@ class LogicalUnit:
                 self.reserved_by = None  # a RESERVE would let its holder write although fenced
             self._log_change(before, "restore")
             self.failover_watch.reset()  # the operator has moved the disk, not the cluster
+            for host in self.hosts:
+                self.failover_watch.connected(host, self._reservations)
             self.writing_hosts.last = None
 
     async def _commit(self, result: Change) -> None:

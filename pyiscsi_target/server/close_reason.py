@@ -9,6 +9,7 @@ class CloseReason(StrEnum):
 
     DONE = "done"  # after a logout, a denied login or a protocol error
     CLOSED_BY_INITIATOR = "closed by the initiator"
+    RESET = "connection lost: Connection reset by peer"
     REINSTATED = "reinstated"
     TIMED_OUT = "connection lost: Connection timed out"
     UNREACHABLE = "connection lost: No route to host"
@@ -36,7 +37,11 @@ PATH_FAILURES = frozenset(
         CloseReason.DATA_MISSING,
     }
 )
-_BY_ERRNO = {errno.ETIMEDOUT: CloseReason.TIMED_OUT, errno.EHOSTUNREACH: CloseReason.UNREACHABLE}
+_BY_ERRNO = {
+    errno.ECONNRESET: CloseReason.RESET,
+    errno.ETIMEDOUT: CloseReason.TIMED_OUT,
+    errno.EHOSTUNREACH: CloseReason.UNREACHABLE,
+}
 
 
 def reason_for(error: OSError) -> CloseReason | str:

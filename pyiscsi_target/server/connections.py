@@ -264,6 +264,7 @@ class Connections:
 
     def session_closed(self, tsih: int, reason: CloseReason | str, *, nexus_lost: bool) -> None:
         session = self.sessions.by_tsih[tsih]
+        session.has_hung_up = reason in (CloseReason.CLOSED_BY_INITIATOR, CloseReason.RESET)
         self.sessions.close(session, nexus_lost=nexus_lost)
         if session.nexus is None:
             return

@@ -37,6 +37,7 @@ class Session:
     device: TargetDevice | None = None
     nexus: MappedNexus | None = None
     started_s: float = field(default_factory=time.time)
+    has_hung_up: bool = False  # the initiator has closed or reset it, which is a sign of life
     _former_bytes: Counter[str] = field(default_factory=Counter)  # of connections that have left
 
     @property
@@ -51,6 +52,8 @@ class Session:
     @property
     def silent_s(self) -> float:
         """How long the initiator has sent nothing on any connection."""
+        if self.has_hung_up:
+            return 0.0
         received_at_s = max(one.received_at_s for one in self.connections.values())
         return asyncio.get_running_loop().time() - received_at_s
 

@@ -117,7 +117,7 @@ class DismissAlert(Action):
             if alert.subject == subject:
                 return alert
         raise ControlError(
-            f"{self.alert!r} is not an alert that can be dismissed; the current ones are:"
+            f"{self.alert!r} matches none of the alerts that can be dismissed now:"
             f" {listed([str(alert) for alert in alerts])}"
         )
 

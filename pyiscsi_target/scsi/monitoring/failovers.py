@@ -30,7 +30,7 @@ STEPS_MAX = 20  # per failover; hosts may keep contending for a disk without wri
 BUSY_S = 2.0  # a disk was busy if it was written this shortly before the failover
 RESUMES_S = 60.0  # after the takeover; a later first write shows that the disk has become idle
 RELEASED_S = 300.0  # a disk that stays released for longer has been taken offline, not moved
-HELD_S = 30.0  # a holder that has not written counts as using the disk after this time
+HELD_S = 30.0  # a new holder that has not written counts as using the disk after this time
 
 _log = logging.getLogger(__name__)
 
@@ -161,10 +161,11 @@ class FailoverWatch:
         if host == self.user and not self._steps and time_s >= self._counts_from_s:
             self._add(Step(time_s, StepType.DISCONNECTED, host), silent_s)
 
-    def connected(self, host: str, state: State, time_s: float) -> None:
+    def connected(self, host: str, state: State) -> None:
         """Record a host's new session. If it still owns the disk, there was no failover."""
         if self.user is None and host == _holder(state):
-            self._assign(host, time_s)
+            self.user = host
+            self._counts_from_s = 0.0
         if host == self.user and not _has_lost(self._steps):
             self._steps = []
 

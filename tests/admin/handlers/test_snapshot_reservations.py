@@ -439,7 +439,8 @@ async def test_kill_between_data_and_reservations_keeps_the_fence(tmp_path, kill
     with child(command, cwd=tmp_path) as process:
         if killed == "server":
             process.wait_for_line(r"event=ready\b")
-            assert not (await result_of(cluster.config, *RESET))["ok"]
+            (error,) = (await result_of(cluster.config, *RESET))["errors"]
+            assert "repeat the restore" in error
         assert process.wait() == -9
     async with cluster.serving():
         await cluster.require_state(1, RIVAL)

@@ -1,4 +1,4 @@
-"""The status reports an unfinished failover only while another node can take the disk over."""
+"""When the status reports a failover, and when that begins."""
 
 import asyncio
 
@@ -6,7 +6,11 @@ import pytest
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
+from pyiscsi_target.client.cdbs import write_16
 from tests.support.frontends.web_api import serving_web_api
+from tests.support.protocol.peer import INITIATOR
+from tests.support.protocol.reserving import PREEMPT, REGISTER, RESERVE, reserve_out
+from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 
 
@@ -35,3 +39,21 @@ async def test_taking_a_cluster_offline_is_not_a_failover(tmp_path, end):
         await other.close()
         await page.live.until(lambda: not sessions)
         assert await failovers() == []
+
+
+async def test_failover_starts_when_an_idle_owner_resets_its_connection(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        owner, other = [await live.log_in(initiator=f"{INITIATOR}{key}") for key in (1, 2)]
+        await reserve_out(owner, REGISTER, 0, 1)
+        await reserve_out(other, REGISTER, 0, 2)
+        await reserve_out(owner, RESERVE, 1)
+        await owner.command(write_16(0, 1), data=bytes(512))
+        sessions = live.app.connections.sessions.by_key
+        next(iter(sessions.values())).connection.received_at_s -= 20
+        live.app._units["disk"].failover_watch.last_write_s -= 20
+        owner.close()
+        await live.until(lambda: len(sessions) == 1)
+        await reserve_out(other, PREEMPT, 2, 1)
+        (failover,) = live.app.status.report()["failovers"]
+        _, disconnected, _ = failover["steps"]
+        assert (failover["began"], failover["was_busy"]) == (disconnected["time"], False)

@@ -119,7 +119,7 @@ async def test_a_crash_is_a_warning_until_it_is_dismissed(tmp_path):
         assert json.loads((await succeeds(*dismiss, "--json")).stdout)["alert"] == "crash"
     async with serving(config, tmp_path) as live:
         assert live.app.status.report()["health"] == "healthy"
-        assert "are: none" in await fails(*dismiss, status=1)
+        assert "now: none" in await fails(*dismiss, status=1)
 
 
 def test_later_crashes_are_reported_together_after_an_hour(tmp_path, monkeypatch):

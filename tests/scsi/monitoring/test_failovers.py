@@ -49,7 +49,7 @@ class Disk:
             self.watch.last_write_s = self.now_s
 
     def connect(self, host):
-        self.watch.connected(host, self.state, self.now_s)
+        self.watch.connected(host, self.state)
         self.connected.add(host)
 
     def disconnect(self, host):
@@ -198,7 +198,6 @@ def test_disk_stops_counting_as_busy_if_the_new_owner_does_not_write():
 def test_owner_that_has_not_written_since_the_server_started_can_fail_over():
     disk = Disk("a", hosts="ab")
     disk.connect("a")
-    disk.now_s += HELD_S
     disk.reserve_out("b", ServiceAction.PREEMPT, "a")
     disk.write("b")
     assert disk.past == ["a>b None: preempted b"]
@@ -206,7 +205,6 @@ def test_owner_that_has_not_written_since_the_server_started_can_fail_over():
 
 def test_passing_a_reservation_around_without_writing_is_not_a_failover():
     disk = Disk("a", hosts="ab")
-    disk.connect("a")
     for old, new in ("ab", "ba") * int(HELD_S):
         disk.reserve_out(old, ServiceAction.RELEASE)
         disk.reserve_out(new, ServiceAction.RESERVE)

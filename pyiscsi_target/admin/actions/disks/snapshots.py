@@ -20,7 +20,7 @@ from ....storage.images.snapshots import Snapshot, existing_snapshot, list_snaps
 from ....storage.schemes import image_path, is_in_ceph
 from ....util.errors import UsageError
 from ....util.times import time_in_message
-from ...control import Json, OutdatedServer
+from ...control import ControlError, Json, OutdatedServer
 from ...control.messages import on_progress
 from ...control.requests import MAX_DESCRIPTION_LENGTH, describe_disks
 from ..action import Action, Button, Description, Flags, Force, FormField, Positional, Text
@@ -193,7 +193,15 @@ class RevertToSnapshot(_SnapshotAction):
     ) -> Json:
         if self.with_reservations:  # older servers reject the argument
             options["with_reservations"] = True
-        return super()._ask(context, config, disks, **options)
+        try:
+            return super()._ask(context, config, disks, **options)
+        except ControlError as error:
+            if options.get("dry_run") or not isinstance(error.__cause__, ConnectionError):
+                raise
+            raise ControlError(
+                f"{error}, so only some disks may have been restored; repeat the restore before you"
+                " start the nodes"
+            ) from error
 
     def warn(self, context: ActionContext, config: Config, response: Json) -> None:
         warn_of_omitted_disks(self.snapshot, response["disks"], config, context)
@@ -238,7 +246,7 @@ class RevertToSnapshot(_SnapshotAction):
             elif report["is_recorded"]:
                 lines.append(f'Restored the reservations of disk "{disk}" ({_holder(report)}).')
             else:
-                lines.append(f'Cleared the reservations of disk "{disk}", which were not recorded.')
+                lines.append(f'Cleared the reservations of disk "{disk}" (no readable record).')
         return Outcome(tuple(lines), tuple(errors))
 
     def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
@@ -266,7 +274,7 @@ class RevertToSnapshot(_SnapshotAction):
 
 def _reservation_details(report: Json) -> list[str]:
     """Return the preview of what happens to one disk's reservations."""
-    details = ["its reservations will be cleared, because the snapshot has no record of them"]
+    details = ["its reservations will be cleared, because the snapshot has no readable record"]
     if report["is_recorded"]:
         details = [f"its reservations will be restored ({_holder(report)})"]
     if report["gains"]:

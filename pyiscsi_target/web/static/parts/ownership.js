@@ -160,17 +160,18 @@ function drawDisk(disk, nodes, { status, now }) {
   return h("li", { key: name, class: `box ${isOrphaned || disk.problem || !disk.ready ? "lost" : isHeld ? "holder" : ""}` },
     icon("disks"),
     // The note takes the place of the size, so that the rows keep their height during a failover.
-    h("div.row", h("b", link("disks", name)), diskState(disk), failoverNote(failover, now) ?? h("div.soft.size", capacity(disk))),
+    h("div.row", h("b", link("disks", name)), diskState(disk), failoverNote(failover, owners, now) ?? h("div.soft.size", capacity(disk))),
     h("p.held.soft", owners.length ? ["Reserved by ", h("b", wrappable(list(owners.map(nameOf))))] : unowned(disk)));
 }
 
 const unowned = (disk) => (disk.isValidatorHolder ? "Reserved by the validator" : "Not reserved");
 
-function failoverNote(failover, now) {
+function failoverNote(failover, owners, now) {
   if (!failover) return null;
   if (isInProgress(failover, now)) return h("p.problem.note", `Failing over for ${wait(durationOf(failover, now))}`);
   const duration = finalDurationOf(failover);
-  if (duration === null) return null;
+  const isUndone = owners.includes(failover.from) && !owners.includes(failover.to); // as by a restore
+  if (duration === null || isUndone) return null;
   const isRecent = now - startOf(failover) - 1000 * duration < RECENT_MS;
   return isRecent ? h("p.soft.note", `Failed over in ${wait(duration)}`) : null;
 }

@@ -85,3 +85,8 @@ def test_api_needs_at_least_one_disk():
     for disks in ({}, {"disk": []}):
         with pytest.raises(ValidationError):
             TakeSnapshot.model_validate({"snapshot": "start", **disks})
+
+
+async def test_snapshot_of_a_configs_image_file_warns_that_it_records_no_reservations(config):
+    result = await succeeds("disk", "snapshot", "start", "data.img")
+    assert "--config config.toml" in result.stderr
