@@ -83,7 +83,7 @@ def _names_in(folder, source):
     with child(program, cwd=folder, env={"PYTHONPATH": str(source)}) as server:
         server.wait_for_line(r'"event": "ready"')
         portal = server.wait_for_line(r'"event": "listening".*"portal": "([^"]+)"')[1]
-        asyncio.run(_use_disks(portal))
+        asyncio.run(_use_disks(portal, folder))
         for name, arguments in COMMANDS:
             arguments = arguments.replace("URL", f"iscsi://{portal}/{TARGET}/0")
             options = [] if name in HAVE_NO_JSON else ["--json"]
@@ -109,11 +109,12 @@ def _run(command, folder):
     return printed.getvalue()
 
 
-async def _use_disks(portal):
+async def _use_disks(portal, folder):
     """One node writes, reserves and loses power. The other takes over the disk."""
     from pyiscsi_target.client import (
         CommandFailed,
         Initiator,
+        LoginRefused,
         Portal,
         Reservations,
         ReservationType,
@@ -132,10 +133,13 @@ async def _use_disks(portal):
         await a.read(0, 0, 1)
         with suppress(CommandFailed):
             await b.write(0, 0, bytes(512))
+        _run(["status", "config.toml"], folder)  # a path can be lost only after it has been seen
         a.drop()
         await Reservations(b, 0).register(0xB)
         await Reservations(b, 0).preempt(0xB, 0xA, kind)
         await b.write(0, 0, bytes(512), fua=True)
+    with suppress(LoginRefused):  # so that the status has an alert, although the cluster is off
+        await Session.connect(Portal(host, int(port)), f"{TARGET}-unknown", Initiator(NODES[0]))
 
 
 def _in_lines(text, name):

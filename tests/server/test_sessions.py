@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+from types import SimpleNamespace
 
 import pytest
 
@@ -122,6 +123,9 @@ async def test_connection_reinstatement_aborts_commands_that_wait_for_a_transfer
 
 
 class FakeConnection:
+    peer = SimpleNamespace(is_validator=False)
+    received_at_s = 0.0
+
     def __init__(self, registry, tsih):
         self.registry = registry
         login_result = LoginResult(
@@ -136,7 +140,7 @@ class FakeConnection:
 
 
 @pytest.mark.slow
-def test_registry_stays_consistent_in_any_order_of_logins():
+async def test_registry_stays_consistent_in_any_order_of_logins():
     """There is at most one session, with an open connection, and only its nexus is attached."""
     for seed in range(300):
         source = random.Random(seed)
