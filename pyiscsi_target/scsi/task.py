@@ -154,9 +154,8 @@ class Nexus:
         self.waited_s = 0.0  # as in `Statistics`
         self.copies: dict[bytes, CopyResult] = {}  # by list identifier
         self.transport: Transport | None = None
-        self.is_validator = (
-            False  # it only borrows its name, so reports must not count it as a host
-        )
+        # The validator only borrows its name, so reports must not count it as a host.
+        self.is_validator = False
 
     @property
     def is_live_host(self) -> bool:

@@ -28,7 +28,7 @@ IMPORTS_TIME = ("logical_unit", "fast_path", "commands.read_write")
 
 
 class Clock:
-    """The monotonic clock and the wall clock of this process, which stand still."""
+    """The monotonic clock and the wall clock of this process, which only the test advances."""
 
     def __init__(self, patch):
         self.elapsed_s = 0
@@ -221,7 +221,9 @@ async def test_every_report_of_a_day_is_true(lab, tmp_path):
 
     # The first node had not taken it offline.
     await node1.write()
-    await lab.expect("critical", ["two_writers"], ["Critical: node1 and node2 have taken turns"])
+    await lab.expect(
+        "critical", ["two_writers"], ["Critical: node1 and node2 have written alternately"]
+    )
     await succeeds("status", tmp_path / "config.toml", "--dismiss", "two_writers:data")
     await lab.expect()
 

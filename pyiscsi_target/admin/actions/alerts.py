@@ -44,7 +44,7 @@ _DISMISSALS = {
         "dismiss_alert",
         "disk",
         'the alert about two writers on disk "{}"',
-        "It will be raised again if the hosts keep taking turns. Check the file system.",
+        "It will be raised again if the hosts keep writing alternately. Check the file system.",
     ),
 }
 _DISMISSING_ACTIONS = {"dismiss-alert", "dismiss", "clear-lost-writes"}

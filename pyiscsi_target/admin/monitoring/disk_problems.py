@@ -231,7 +231,7 @@ class DiskProblems:
             return
         yield Problem(
             "two_writers",
-            f'{" and ".join(hosts)} have taken turns writing to disk "{disk.name}" without a'
+            f'{" and ".join(hosts)} have written alternately to disk "{disk.name}" without a'
             " reservation, and are still connected. This corrupts most file systems.",
             "Disconnect all but one, unless the disk holds a cluster file system. In that case, set"
             " multi_writer for it:",
