@@ -126,7 +126,7 @@ class Application:
         self._reload_pending = False  # a reload requested by a signal is pending
         self._schedule = Scheduler(lambda: self.running.config, file, self._ownership.is_active)
         self._operations = LongOperations(file, config.server.state_dir) if file else None
-        self._destinations = DestinationWatch(lambda: self.running.config)
+        self._destinations = DestinationWatch(lambda: self.running.config, self.alerts.lost_disks)
         self.handlers = self._handlers()
         dispatcher = Dispatcher(self.handlers, self._disks.locks, self._ownership.require_active)
         self._control = ControlServer(config.server.state_dir, dispatcher)
@@ -222,7 +222,7 @@ class Application:
         self._start_monitoring()
         await self._schedule.start(state.local, self._backups)
         await self._start_control()
-        self._background.start(self._destinations.run(state.local, self._backups))
+        self._background.start(self._destinations.run(self._backups))
         self._background.start(self.connections.watch())
         self._background.start(self._portals.watch())
         self._background.start(warn_of_copy(state.local, self.running.config))
@@ -249,7 +249,7 @@ class Application:
         certificate = CertificateProblems(self.running.config.server)
         self._background.start(certificate.run())
         self._background.start(self.alerts.secrets.run())
-        self._background.start(self.alerts.lost_images.run())
+        self._background.start(self.alerts.lost_disks.run())
         self.alerts.add(
             lambda _: certificate.find(),
             lambda _: network_problems.of_ceph(self._ownership.why_waiting()),
@@ -326,8 +326,7 @@ class Application:
 
     def disks_not_ready(self) -> dict[str, str]:
         """Return the disks that are not ready, with the reasons."""
-        reasons = {name: disk.why_not_ready for name, disk in self._disks.by_name.items()}
-        return {name: reason for name, reason in reasons.items() if reason is not None}
+        return self._disks.not_ready()
 
     def overview(self) -> Overview:
         """Return a summary of the served targets, for display."""
@@ -343,8 +342,11 @@ class Application:
         return [report_of(unit) for unit in self._units.values()]
 
     async def _dismiss_alert(self, request: DismissAlertRequest) -> Json:
-        """Dismiss the two writers of a `disk`, the lost paths of an `initiator`, or the crashes."""
-        if request.disk is not None:
+        """Dismiss the alert that the request's argument selects, or else the crashes."""
+        if request.recreated_disk is not None:
+            await self.alerts.lost_disks.dismiss(request.recreated_disk)
+            self.alerts.notifier.dismissed.add(("disk_recreated", request.recreated_disk))
+        elif request.disk is not None:
             if request.disk in self._units:
                 self._units[request.disk].writing_hosts.dismiss()
             self.alerts.notifier.dismissed.add(("two_writers", request.disk))

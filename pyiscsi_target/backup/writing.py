@@ -10,9 +10,12 @@ from socket import gethostname
 
 from ..config.load import load_config
 from ..config.model import Config
+from ..config.pipe import base_dir_of
 from ..config.secret_uses import unusable_secrets
 from ..config.values import format_size, why_unreadable
+from ..disks.identity_record import load_records
 from ..state.state_file import encode
+from ..state.store import StateReader
 from ..storage.base import StorageError, StorageFault
 from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap, runs
 from ..storage.file_names import why_unfit_for_backups
@@ -159,21 +162,32 @@ class Job:
         """Raise StorageError if the destination has the backups of another server.
 
         Otherwise `restore` would mix up the two. A rebuilt server, or another container with the
-        same host name, is accepted: retention tells its disks from the earlier ones.
+        same host name, is accepted: retention tells its disks from the earlier ones. So is a
+        copied server, if the destination was copied along.
         """
         last = next((backup for backup in self.earlier if backup.manifest is not None), None)
         if last is None or (then := last.manifest) is None:
             return
         if (then.host, then.config) == (gethostname(), str(self.config_file.absolute())):
             return
-        if not {*last.seeds.values()} & {*served.seeds.values()}:
-            remedy = Remedy("Restore identity", "restore-identity", config=str(self.config_file))
-            raise StorageError(
-                StorageFault.INVALID,
-                f"{self.destination}: has backups of another server (config {then.config} on"
-                f" {then.host}); use another directory, or if this is that server and it has lost"
-                f" its state, set backup_folder and run: {remedy}",
-            ).with_remedy(remedy)
+        seeds = {*last.seeds.values()}
+        if not seeds.isdisjoint(served.seeds.values()):
+            return
+        message = (
+            f"{self.destination}: has backups of another server (config {then.config} on"
+            f" {then.host}); use another directory"
+        )
+        records = load_records(StateReader(self.config.server.state_dir))
+        if any(not seeds.isdisjoint(record.former_seeds) for record in records.values()):
+            if self.destination.resolve().is_relative_to(base_dir_of(self.config_file).resolve()):
+                return
+            raise StorageError(StorageFault.INVALID, f"{message} for this copy of that server")
+        remedy = Remedy("Restore identity", "restore-identity", config=str(self.config_file))
+        raise StorageError(
+            StorageFault.INVALID,
+            f"{message}, or if this is that server and it has lost its state, set backup_folder and"
+            f" run: {remedy}",
+        ).with_remedy(remedy)
 
 
 def _verified_s(image: Image) -> float:

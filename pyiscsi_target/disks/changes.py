@@ -85,6 +85,15 @@ class DiskChanges:
         self.names = frozenset({*self._new, *(disk.name for disk in affected)})
         self._added: list[ServedDisk] = []
         self._in_use: list[ServedDisk] = []  # locked, perhaps by a removed disk that was renamed
+        # These have nothing to lose, so their new path is accepted before the image is restored.
+        self._moved_while_missing = {
+            one
+            for one in changed
+            if one.why_not_ready is not None
+            and one.config.is_backed_up
+            and one.config.path != config.disks[one.name].path
+        }
+        self._still_missing: list[ServedDisk] = []
         self._closed: dict[ServedDisk, DiskConfig] = {}  # with the config to roll back to
         self._identities: dict[str, Identity] = {}
         self._locks = Locks()  # for the disks in `_closed`
@@ -165,7 +174,12 @@ class DiskChanges:
             disk.configure(config.disks[disk.name], config)
         for disk in (*self._reopened, *self._in_use):
             self._current = disk.name
-            await disk.open(self._locks, layers.get(disk))
+            try:
+                await disk.open(self._locks, layers.get(disk))
+            except StorageError as error:
+                if error.fault is not StorageFault.MISSING or disk not in self._moved_while_missing:
+                    raise
+                self._still_missing.append(disk)
 
     async def _quiesce(self, disk: ServedDisk, held: AsyncExitStack) -> None:
         """Pause the disk's commands until `held` is closed, and flush it."""
@@ -255,16 +269,19 @@ class DiskChanges:
             self._disks.removed.remove(disk)
 
     async def reopen_failed(self) -> list[str]:
-        """Reopen the disks whose file has failed. Return an error message for each failure."""
+        """Reopen the disks whose file has failed or is missing. Return their error messages."""
         errors = []
 
         async def reopen(disk: ServedDisk) -> None:
             try:
-                await reopen_failed(self._disks, disk)
+                if disk in self._still_missing:
+                    await disk.open_or_retry()
+                else:
+                    await reopen_failed(self._disks, disk)
             except StorageError as error:
                 errors.append(f'disk "{disk.name}" cannot be opened yet: {error}')
 
-        await for_each(self._failed_only, reopen)
+        await for_each([*self._failed_only, *self._still_missing], reopen)
         return errors
 
     async def grow(self) -> list[str]:

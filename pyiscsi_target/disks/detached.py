@@ -2,6 +2,9 @@
 
 Both facts are in a disk's `IdentityRecord` (`created` and `detached`), and together they decide if
 an image may be deleted. In case of doubt they are dropped, which only prevents the deletion.
+
+The records of a copied state directory still describe the original's files. The copy owns only the
+images that were copied along with it.
 """
 
 import os
@@ -19,8 +22,8 @@ from ..storage.file.file_mark import file_mark
 from ..storage.formats import ImageFormat, format_of
 from ..util.files import remove
 from ..util.permissions import open_for_owner
-from .identity_record import Detachment, ImageRecord, load_records
-from .images import KnownDisks, has_same_path
+from .identity_record import Detachment, IdentityRecord, ImageRecord, Records, load_records
+from .images import KnownDisks, has_same_path, mark_image
 
 # The keys by which initiators recognize a disk and read its data. `disk attach` restores them.
 _KEPT_KEYS = {
@@ -64,10 +67,44 @@ def _modified_ns(image: Path) -> int | None:
 
 
 def is_same_file(stored: ImageRecord | None, now: ImageRecord) -> bool:
-    """Return whether both describe the same file at the same path, and not a copy of it."""
+    """Return whether both describe the same file at the same path, or one that was copied along."""
     if stored is None or not stored.file:
         return False
+    if _was_copied_along(stored, now):
+        return True
     return stored.file == now.file and has_same_path(stored, now)
+
+
+def _was_copied_along(stored: ImageRecord, now: ImageRecord) -> bool:
+    """Return whether the state directory is a copy, and has a copy of the image beside it."""
+    if stored.state in (None, now.state) or now.file in (None, stored.file):
+        return False
+    return stored.relative is not None and stored.relative == now.relative
+
+
+def _own_copy(image: ImageRecord, state_dir: Path) -> ImageRecord | None:
+    """Describe the copy of a recorded image that `_was_copied_along`, if there is one."""
+    if image.relative is None:
+        return None
+    now = mark_image(os.path.normpath(state_dir.absolute() / image.relative), state_dir)
+    return now if _was_copied_along(image, now) else None
+
+
+def adopt_copied_images(records: Records, state_dir: Path) -> None:
+    """Make the records of a copied state directory independent of the original. Blocking."""
+    state_mark = file_mark(state_dir)
+    for name, record in records.items():
+        image = record.last_image
+        if image.file is None or image.state in (None, state_mark):
+            continue
+        copy = _own_copy(image, state_dir)
+        if copy is None or copy.path is None:
+            records[name] = record.without("created") | IdentityRecord(image=image.without("file"))
+            continue
+        records[name] |= IdentityRecord(image=copy)
+        if record.detached is not None:  # most ways of copying change the time
+            modified = Detachment(modified_ns=_modified_ns(Path(copy.path)))
+            records[name] |= IdentityRecord(detached=record.detached | modified)
 
 
 def recorded_images(state_dir: Path) -> Iterator[DetachedImage]:
@@ -75,15 +112,19 @@ def recorded_images(state_dir: Path) -> Iterator[DetachedImage]:
 
     Blocking. Raises StateError.
     """
+    state_mark = file_mark(state_dir)
     for name, record in load_records(StateReader(state_dir)).items():
-        if (path := _locate(record.last_image, state_dir)) is None:
+        image = record.last_image
+        if image.file and image.state not in (None, state_mark):
+            image = _own_copy(image, state_dir) or image
+        if (path := _locate(image, state_dir)) is None:
             continue
         detached = record.detached or Detachment()
         yield DetachedImage(
             name,
             path,
             detached.time_s,
-            is_created=record.created is True,
+            is_created=record.created is True and image.state in (None, state_mark),
             is_modified=detached.modified_ns != _modified_ns(path),
             was_read_only=detached.read_only,
             settings=detached.settings,
@@ -137,8 +178,7 @@ def known_raw_image(image: Path, state_dir: Path) -> KnownRawImage | None:
 def announce_new_image(image: Path, state_dir: Path) -> None:
     """Leave a note for the server that it may count this image as its own. Blocking."""
     with suppress(OSError):
-        os.close(open_for_owner(_note_for(image, state_dir), os.O_WRONLY | os.O_CREAT))
-        sync_directory(state_dir)
+        _leave_note(_note_for(image, state_dir))
 
 
 def is_announced(image: Path, state_dir: Path) -> bool:
@@ -150,11 +190,29 @@ def is_announced(image: Path, state_dir: Path) -> bool:
 
 def take_announcement(image: Path, state_dir: Path) -> bool:
     """Remove the note of `announce_new_image`, and return whether there was one. Blocking."""
-    try:
+    with suppress(OSError):
         remove(_note_for(image, state_dir))
-    except OSError:
-        return False
-    return True
+        return True
+    return False
+
+
+def announce_new_disk(name: str, state_dir: Path) -> None:
+    """Leave a note that the empty image which the server will create is wanted. Blocking."""
+    with suppress(OSError):
+        _leave_note(state_dir / f"new-disk-{name}")
+
+
+def take_new_disk_note(name: str, state_dir: Path) -> bool:
+    """Remove the note of `announce_new_disk`, and return whether there was one. Blocking."""
+    with suppress(OSError):
+        remove(state_dir / f"new-disk-{name}")
+        return True
+    return False
+
+
+def _leave_note(note: Path) -> None:
+    os.close(open_for_owner(note, os.O_WRONLY | os.O_CREAT))
+    sync_directory(note.parent)
 
 
 def _note_for(image: Path, state_dir: Path) -> Path:

@@ -35,7 +35,7 @@ from ..storage.unavailable import AbsentStore
 from ..util.permissions import make_directories_for
 from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult
-from .detached import detachment_of, is_same_file, take_announcement
+from .detached import detachment_of, is_same_file, take_announcement, take_new_disk_note
 from .file_checks import (
     file_for_snapshots,
     require_configured_size,
@@ -296,7 +296,7 @@ class File(Backend):
     def _origin(
         self, served: DiskRecord | None, *, is_new: bool, is_exchanged: bool
     ) -> IdentityRecord:
-        """Return the changes to `created` and `detached` for the file that was just opened."""
+        """Return the changes to the record of where the file that was just opened comes from."""
         if served is not None and is_exchanged:  # a snapshot must not depend on the state files
             return IdentityRecord()
         entry, changes = self._entry() or IdentityRecord(), IdentityRecord()
@@ -307,6 +307,9 @@ class File(Backend):
             is_created = bool(entry.created) and is_same_file(served.image, self._image())
         if is_created != bool(entry.created):
             changes = IdentityRecord(created=is_created)
+        is_wanted = served is None and take_new_disk_note(self.name, self.records.store.directory)
+        if is_new and entry.unconfirmed and not is_wanted:
+            changes |= IdentityRecord(began_empty=True)
         return changes | IdentityRecord(detached=None) if entry.detached else changes
 
     def record_detachment(self) -> None:

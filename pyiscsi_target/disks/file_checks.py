@@ -94,7 +94,7 @@ def require_right_file(
         if served is not None:
             message = (
                 f"{image}: no such file; this disk has been served before, so it is not recreated:"
-                " mount its file system or restore the file; for a new, empty disk, run:"
+                " mount its file system, or restore it from a backup; for a new, empty disk, run:"
                 f" {_create_command(image, disk, served)}"
             )
             raise StorageError(StorageFault.MISSING, message)

@@ -8,6 +8,7 @@ the config override the stored values.
 """
 
 import secrets
+import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from pathlib import Path
@@ -127,17 +128,23 @@ def regenerate_identities(
     disks: Mapping[str, DiskConfig],
     store: StateStore,
     random_bits: Callable[[int], int] = secrets.randbits,
+    *,
+    keeps_backups: bool = False,
 ) -> dict[str, tuple[Identity, Identity]]:
     """Generate new identities. Return (old, new) for each disk that already had one.
 
-    `vendor` and `product` are kept, because initiators select settings by them. Raises StateError.
+    `vendor` and `product` are kept, because initiators select settings by them. With
+    `keeps_backups`, the existing backups still count as the disk's own. Raises StateError.
     """
     changed = {}
     with changing_records(store) as stored:
         for name in [name for name in disks if name in stored]:
             new, before = _new_record(random_bits), identity_of(name, stored[name], disks[name])
+            if keeps_backups:
+                former = {**stored[name].former_seeds, stored[name].seed: time.time()}
+                stored[name] |= IdentityRecord(former_seeds=former)
             stored[name] |= IdentityRecord(seed=new.seed, serial=new.serial)
-            stored[name] = stored[name].without("unconfirmed")
+            stored[name] = stored[name].without("unconfirmed", "began_empty")
             changed[name] = before, identity_of(name, stored[name], disks[name])
     return changed
 
@@ -157,7 +164,7 @@ def confirm_identities(
                     if stored[other].seed == record.seed:
                         raise StateError(f'disk "{other}" has the former identity of disk "{name}"')
                 stored[name] |= record.without("write_cache_off")
-            stored[name] = stored[name].without("unconfirmed")
+            stored[name] = stored[name].without("unconfirmed", "began_empty")
         identities = {name: identity_of(name, stored[name], disk) for name, disk in disks.items()}
         _require_unique_wwns(disks, identities)
     return identities

@@ -9,6 +9,7 @@ A record also serves as a set of changes: `record | IdentityRecord(size_bytes=51
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from math import inf
 from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, ValidationError
@@ -84,6 +85,7 @@ class IdentityRecord(_Stored):
     product: str = ""
     serial: str = ""
     unconfirmed: bool = False  # it was generated only because no identity was stored
+    former_seeds: dict[str, float] = {}  # with the time at which `disk new-identity` replaced each
     # The initiators that keep the write cache off, separated by commas. It is a string so that it
     # can travel with the `identity_keys`, even to a server of an earlier release.
     write_cache_off: str = ""
@@ -93,6 +95,9 @@ class IdentityRecord(_Stored):
     image: ImageRecord | None = None  # None if an older version served it
     read_only: bool = False  # a VHD or VHDX was not writable
     created: bool | None = None  # true if this server created the image, and served no other since
+    # The server created the image unasked, so it may have replaced a lost disk. This lasts until
+    # that is dismissed, or the identity is confirmed or changed.
+    began_empty: bool = False
     detached: Detachment | None = None  # None once it is served again
     restore: RestoreRecord | None = None
 
@@ -108,6 +113,10 @@ class IdentityRecord(_Stored):
     def was_served(self) -> bool:
         """Whether the disk has ever been served. Until then, `format` is null."""
         return self.format is not None or self.is_from_first_version
+
+    def had_seed(self, seed: str | None, time_s: float) -> bool:
+        """Return whether a backup with this identity and time is of this disk."""
+        return seed == self.seed or time_s <= self.former_seeds.get(seed or "", -inf)
 
     @property
     def last_image(self) -> ImageRecord:

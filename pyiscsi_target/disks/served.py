@@ -169,6 +169,11 @@ class ServedDisks:
         self._cache_off_by = {name: one.cache_off_by for name, one in records.items()}
         return identities
 
+    def not_ready(self) -> dict[str, str]:
+        """Return the disks that are not ready, with the reasons."""
+        reasons = {name: disk.why_not_ready for name, disk in self.by_name.items()}
+        return {name: reason for name, reason in reasons.items() if reason is not None}
+
     async def restore_identities(self, former: Mapping[str, Mapping[str, str]]) -> None:
         """Store and serve the `former` identities of disks. See `confirm_identities`."""
         disks = {name: disk.config for name, disk in self.by_name.items()}

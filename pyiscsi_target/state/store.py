@@ -24,6 +24,7 @@ from ..storage.directories import may_create, require_writable
 from ..storage.file.durability import sync_directory
 from ..storage.file.os_lock import try_lock
 from ..util.files import discard, read_file, remove
+from ..util.mount_table import why_unmounted
 from ..util.os_errors import reason
 from ..util.permissions import make_private_directory, open_lock_file
 from ..util.similar_names import SimilarNames
@@ -38,6 +39,7 @@ __all__ = [
     "StateReader",
     "StateStore",
     "is_in_use",
+    "is_unlocked",
     "require_state_dir",
 ]
 
@@ -54,8 +56,11 @@ def require_state_dir(directory: Path, base_dir: Path, *, is_first_start: bool =
 
     Its file system may be unmounted, or its name may be misspelled in the config. With a new
     directory, all disks would get new identities and lose their reservations. With
-    `is_first_start` there is nothing to lose, so it may be created anywhere.
+    `is_first_start` there may be nothing to lose, so it may be created anywhere, except where
+    /etc/fstab shows that a mount would hide it.
     """
+    if not os.path.isdir(directory) and (why := why_unmounted(directory)):
+        raise StateError(f"state_dir {directory}: {why}")
     for similar in SimilarNames().of(directory):
         raise StateError(
             f"state_dir {str(directory)!r}: no such directory, but there is {str(similar)!r};"
@@ -74,10 +79,22 @@ def is_in_use(directory: Path) -> bool:
     The test takes a shared lock, so that concurrent callers do not mistake each other for a server.
     """
     try:
-        with open(directory / _LOCK, "r+b") as file:
-            return not try_lock(file.fileno(), shared=True)
+        return not _can_lock(directory)
     except OSError:
         return False
+
+
+def is_unlocked(directory: Path) -> bool:
+    """Return whether the directory is certainly not `is_in_use`."""
+    try:
+        return _can_lock(directory)
+    except OSError:
+        return False
+
+
+def _can_lock(directory: Path) -> bool:
+    with open(directory / _LOCK, "r+b") as file:
+        return try_lock(file.fileno(), shared=True)
 
 
 @dataclass(frozen=True, slots=True)

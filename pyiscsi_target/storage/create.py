@@ -28,6 +28,7 @@ from .vhd.format import DEFAULT_BLOCK_BYTES
 from .vhdx.create import DEFAULT_BLOCK_BYTES as VHDX_BLOCK_BYTES
 from .vhdx.create import NewDisk, ParentLink, child_block_bytes, create_vhdx
 from .vhdx.disk import VhdxDisk
+from .vhdx.journal.file import discard_journal
 
 SECTOR_BYTES = 512
 
@@ -94,6 +95,11 @@ def new_image(
             give_to_owner(temporary, owner)
         _fill(temporary, path, image, parent)
         yield temporary
+        # The journal of an earlier image with this name would be reported as lost writes.
+        if image.format is ImageFormat.VHDX and not os.path.lexists(path):
+            discard_journal(path)
+    if image.format is ImageFormat.VHDX and overwrite:
+        discard_journal(path)
 
 
 def create_image(

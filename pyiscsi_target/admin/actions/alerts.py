@@ -46,6 +46,12 @@ _DISMISSALS = {
         'the alert about two writers on disk "{}"',
         "It will be raised again if the hosts keep writing alternately. Check the file system.",
     ),
+    "disk_recreated": _Dismissal(
+        "dismiss_alert",
+        "recreated_disk",
+        'the warning that disk "{}" was created empty',
+        "The backups of the earlier disk will be kept, but restores will no longer mention them.",
+    ),
 }
 _DISMISSING_ACTIONS = {"dismiss-alert", "dismiss", "clear-lost-writes"}
 
@@ -66,6 +72,7 @@ class DismissAlert(Action):
 
     ALERT is `crash`, an initiator with lost paths or denied logins, or the kind and subject of an
     alert, such as writes_lost:node1 or two_writers:data. A critical alert requires its kind.
+    `disk_recreated` alone selects that warning for all disks.
     """
 
     command = "status"
@@ -80,21 +87,22 @@ class DismissAlert(Action):
 
     def run(self, context: ActionContext) -> Outcome:
         config = context.load()
-        alert = self._select(config, context.file)
-        dismissal = _DISMISSALS[alert.kind]
-        what = dismissal.what.format(alert.subject)
-        facts = {"alert": str(alert)}
+        alerts = self._select(config, context.file)
+        dismissal = _DISMISSALS[alerts[0].kind]
+        names = [dismissal.what.format(alert.subject) for alert in alerts]
+        facts = {"alert": str(alerts[0]) if len(alerts) == 1 else alerts[0].kind}
         if context.dry_run:
             context.explain(dismissal.preview)
-            return Outcome(changes=(change("cleared", what),), result=facts)
-        arguments: Json = {}
-        if dismissal.argument is not None:
-            arguments[dismissal.argument] = alert.subject
-        ask(config.server.state_dir, dismissal.request, **arguments)
-        return Outcome((f"Dismissed {what}.",), result=facts)
+            return Outcome(changes=tuple(change("cleared", name) for name in names), result=facts)
+        for alert in alerts:
+            arguments: Json = {}
+            if dismissal.argument is not None:
+                arguments[dismissal.argument] = alert.subject
+            ask(config.server.state_dir, dismissal.request, **arguments)
+        return Outcome(tuple(f"Dismissed {name}." for name in names), result=facts)
 
-    def _select(self, config: Config, file: Path) -> _Alert:
-        """Return the alert that the operator has named. Raises ControlError and UsageError."""
+    def _select(self, config: Config, file: Path) -> list[_Alert]:
+        """Return the alerts that the operator has named. Raises ControlError and UsageError."""
         alerts = _dismissible(ask(config.server.state_dir, "status"))
         kind, _, subject = self.alert.partition(":")
         kinds: tuple[str, ...] = (kind,)
@@ -110,12 +118,14 @@ class DismissAlert(Action):
         candidates = [alert for alert in alerts if alert.kind in kinds]
         subjects = [alert.subject for alert in candidates]
         if not subject and len(candidates) == 1:
-            return candidates[0]
-        if subject and kind != "two_writers":
+            return candidates
+        if not subject and candidates and kind == "disk_recreated":  # a whole lab was rebuilt
+            return candidates
+        if subject and kind not in ("two_writers", "disk_recreated"):
             subject = full_initiator_name(subject, subjects, config)
         for alert in candidates:
             if alert.subject == subject:
-                return alert
+                return [alert]
         raise ControlError(
             f"{self.alert!r} matches none of the alerts that can be dismissed now:"
             f" {listed([str(alert) for alert in alerts])}"

@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 
 from ...config.values import Endpoint
+from ...state.store import is_unlocked
 from ...util.files import open_private, remove
 from ...util.permissions import make_private_directory
 from .private_folder import SOCKET_NAME, choose_folder, private_folder_of
@@ -121,7 +122,11 @@ def connect(directory: Path, timeout_s: float) -> Iterator[socket.socket]:
     listening, and TimeoutError if it is not accepting connections.
     """
     folder = private_folder_of(directory) if _has_unix_sockets() else directory
-    if _has_unix_sockets() and not (folder / SOCKET_NAME).is_file():
+    is_socket = _has_unix_sockets() and not (folder / SOCKET_NAME).is_file()
+    # In a copy of a state directory, a link or a port still leads to the original's server.
+    if (folder != directory or not is_socket) and is_unlocked(directory):
+        raise ConnectionRefusedError("no server has locked the state directory")
+    if is_socket:
         with socket.socket(socket.AF_UNIX) as connection, short_path(folder) as path:
             connection.settimeout(timeout_s)
             try:

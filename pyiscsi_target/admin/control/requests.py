@@ -137,7 +137,8 @@ class InitiatorChangeRequest(InitiatorRequest):
 
 class DismissAlertRequest(Request):
     initiator: str | None = None  # that has lost redundancy
-    disk: str | None = None  # that has two writers; without either, the crash is dismissed
+    disk: str | None = None  # that has two writers
+    recreated_disk: str | None = None  # without any argument, the crash is dismissed
 
 
 class ConnectionsRequest(Request):

@@ -1,4 +1,4 @@
-"""Reads the backup destinations for a lost state directory, denied access, or a drive's return."""
+"""Reads the backup destinations for denied access, or the return of a drive."""
 
 import asyncio
 import os
@@ -10,19 +10,18 @@ from functools import partial
 from pathlib import Path
 
 from ...backup.destination import Backup, backups_in, directories_in
-from ...backup.lost_identities import LostIdentity, lost_identities, unconfirmed_disks
 from ...config.model import Config
-from ...state.store import StateError, StateStore
+from ...state.store import StateError
 from ...storage.base import StorageError
 from ...util import shell
 from ...util.os_errors import VOLUME
-from ...util.remedy import Remedy
 from ...util.tasks import periodically
 from ...util.threads import run_in_thread
 from ..control import Json
 from ..control.dispatcher import Handler
 from ..control.requests import Request
-from .last_backups import LastBackups, destinations_of
+from .last_backups import LastBackups
+from .lost_disks import LostDisks
 from .problem import Problem
 
 RETURN_CHECK_S = 60.0  # only while a destination is on an unexpected drive
@@ -34,11 +33,10 @@ _SYSTEM_DIRECTORIES = ("lost+found", "System Volume Information")
 class DestinationWatch:
     """Checks after the start and after changes, so that idle backup drives can stay asleep."""
 
-    def __init__(self, config: Callable[[], Config]) -> None:
+    def __init__(self, config: Callable[[], Config], lost_disks: LostDisks) -> None:
         self._config = config
-        self._lost: dict[str, LostIdentity] = {}
+        self._lost_disks = lost_disks
         self._denied: dict[Path, str] = {}  # the errors, by destination
-        self._checked: object = None  # what `_lost` was computed from
         self._wake = asyncio.Event()
 
     def after(self, handler: Handler) -> Handler:
@@ -47,39 +45,38 @@ class DestinationWatch:
         async def handle(request: Request) -> Json:
             response = await handler(request)
             self._wake.set()
+            self._lost_disks.search_again()
             return response
 
         return handle
 
-    async def run(self, store: StateStore, backups: LastBackups) -> None:
+    async def run(self, backups: LastBackups) -> None:
         """Check until cancelled."""
 
         def pause_s() -> float | None:
             is_changed = any(one.is_changed for one in backups.results.values())
             return ACCESS_CHECK_S if self._denied else RETURN_CHECK_S if is_changed else None
 
-        check = partial(run_in_thread, partial(self._check, store, backups))
+        async def check() -> None:
+            denied = await run_in_thread(partial(self._check, backups))
+            if denied != self._denied:
+                self._denied = denied
+                self._lost_disks.search_again(everything=True)
+
         await periodically(check, pause_s, immediately=True, wake=self._wake)
 
-    def _check(self, store: StateStore, backups: LastBackups) -> None:
+    def _check(self, backups: LastBackups) -> dict[Path, str]:
+        """Record the drives that have returned, and return the denied destinations. Blocking."""
         for folder, known in backups.results.items():
             with suppress(StorageError, StateError):
                 for newest in backups_in(Path(folder))[:1] if known.is_changed else ():
                     if newest.manifest and known.expects(found := newest.manifest.destination):
                         backups.update({"folder": folder, "id": found}, time.time())
-        config = self._config()
-        folders = {path: one.id for path, one in destinations_of(config, backups.results).items()}
-        denied = {path: why for path in _folders_to_read(config) if (why := _why_denied(path))}
-        if denied != self._denied:
-            self._denied, self._checked = denied, None
-        with suppress(StateError):  # a damaged state has its own alerts
-            disks = unconfirmed_disks(config, store)
-            if self._lost or (disks, folders) != self._checked:
-                self._lost = lost_identities(config, store, folders, disks)
-                self._checked = disks, folders
+        folders = _folders_to_read(self._config())
+        return {folder: why for folder in folders if (why := _why_denied(folder))}
 
     def problems(self, config_file: str) -> Iterator[Problem]:
-        """Yield an alert for each unreadable destination, and each disk whose identity was lost."""
+        """Yield an alert for each unreadable destination."""
         for folder, why in self._denied.items():
             yield Problem(
                 "backup_denied",
@@ -87,26 +84,6 @@ class DestinationWatch:
                 "Give the server's user access to that directory and everything in it.",
                 _chown(folder),
                 cause=str(folder),
-            )
-        for name, lost in self._lost.items():
-            yield Problem(
-                "identity_lost",
-                f'Disk "{name}" has a different serial number and WWN than in the backup'
-                f" {lost.backup}, so initiators no longer recognize it. The state directory was"
-                " probably lost.",
-                "Restore the former identity, which does not change the data. If this server is a"
-                " copy, or the initiators already use the new identity, keep the current"
-                " one instead.",
-                Remedy("Restore identity", "restore-identity", {}, config_file),
-                others=[
-                    Remedy(
-                        "Keep current identity",
-                        "restore-identity",
-                        {"keep_current": True},
-                        config_file,
-                    )
-                ],
-                disk=name,
             )
 
 

@@ -63,6 +63,7 @@ KINDS: dict[str, Kind] = {
     "disk_nearly_full":  Kind(WARNING, settles_s=TRANSIENT_S, spreads=True, worsens_to="disk_full"),
     "state_not_saved":   Kind(CRITICAL, begins=True),  # see `logged_problems`
     "control_unavailable": Kind(WARNING, begins=True),  # no_control_socket
+    "disk_recreated":    Kind(WARNING, is_advisory=True),
     "redundancy_lost":   Kind(WARNING, is_advisory=True),
     "unclean_stop":      Kind(WARNING, begins=True, ends=True, is_advisory=True),  # request_done
     "backup_failed":     Kind(WARNING),
@@ -106,6 +107,7 @@ class Problem:
     others: Sequence[Remedy] = ()  # alternatives, and actions that need the operator's input
     extent: int = 1  # how much has failed; the alert is reported again if this grows
     is_harmless: bool = False  # nothing is harmed now, so it is a warning whatever its kind
+    settles_s: float = 0.0  # delays its report, because better advice is about to be found
     ended_because: str | None = None  # why it has ended, if it was not resolved
 
     @property

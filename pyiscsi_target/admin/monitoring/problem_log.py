@@ -46,7 +46,7 @@ class ProblemLog:
             seen.last_s = now_s
             kind = KINDS[problem.kind]
             is_news = not seen.is_logged or problem.extent > seen.problem.extent
-            if is_news and now_s - seen.began_s >= kind.settles_s:
+            if is_news and now_s - seen.began_s >= max(kind.settles_s, problem.settles_s):
                 seen.is_logged = True
                 seen.problem = problem
                 begun.append(problem)

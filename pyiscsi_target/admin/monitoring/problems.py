@@ -7,7 +7,7 @@ from ...disks.disk import ServedDisk
 from ...disks.served import ServedDisks
 from ...server.running_config import RunningConfig
 from .disk_problems import DiskProblems
-from .lost_images import LostImages
+from .lost_disks import LostDisks
 from .notifier import Notifier
 from .problem import KINDS, Problem
 from .secret_problems import SecretProblems
@@ -32,8 +32,9 @@ class Problems:
         self._of_disks = DiskProblems(running, self.config_file)
         self.notifier = Notifier(lambda: running.config)
         self.secrets = SecretProblems(lambda: running.config)
-        self.lost_images = LostImages(lambda: running.config)
+        self.lost_disks = LostDisks(lambda: running.config, disks)
         self._sources: list[Source] = [self.notifier.problems, self.secrets.find]
+        self.add(self.lost_disks.problems)
 
     def add(self, *sources: Source) -> None:
         """Add sources of alerts. Each kind that they yield needs a row in `KINDS`."""
@@ -42,7 +43,7 @@ class Problems:
     def find(self) -> list[Problem]:
         """Return the current alerts, in the order of `KINDS`."""
         found = [one for disk in self._disks.by_name.values() for one in self._of_disks.of(disk)]
-        found = self.lost_images.with_backups(found, self.config_file)
+        found = self.lost_disks.with_backups(found, self.config_file)
         found += [one for source in self._sources for one in source(self.config_file)]
         return sorted(found, key=lambda problem: _ORDER[problem.kind])
 

@@ -182,6 +182,7 @@ class ServerStatus:
     # The report
 
     async def answer(self, request: Request) -> Json:
+        await self.problems.lost_disks.wait_briefly()
         return {**self.report()}
 
     async def answer_live(self, request: LiveRequest) -> Json:

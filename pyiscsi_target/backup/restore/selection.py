@@ -1,15 +1,14 @@
 """Finds the backups and the images that a restore can use, and what they lack."""
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from ...config.model import Config
 from ...disks.identity_record import Records
 from ...util.errors import ExpectedError, UsageError
-from ..destination import Backup, Image, backups_in, is_backup
+from ..destination import Backup, Image, backups_in
 from ..verification import Inform, changed_files
 
 
@@ -58,17 +57,6 @@ def yields_identity(disk: str, records: Records, copy: Image) -> bool:
     if record is not None and (record.was_served or not record.unconfirmed):
         return False
     return copy.seed is not None and all(other.seed != copy.seed for other in records.values())
-
-
-def newest_copies(destinations: Iterable[Path], besides: Path) -> dict[str, Image]:
-    """Return the newest good copy of each identity in those destinations that can be read."""
-    images: list[Image] = []
-    for folder in destinations:
-        with suppress(ExpectedError, OSError, ValueError):  # a path from a backup is untrusted
-            if not (is_backup(folder) or folder.samefile(besides)):
-                images += [it for one in backups_in(folder) for it in one.images.values()]
-    images.sort(key=lambda image: image.manifest.time_s)
-    return {image.seed: image for image in images if image.seed and image.is_good}
 
 
 def candidates_in(source: Path, disks: Sequence[str], inform: Inform) -> list[Candidate]:

@@ -1,17 +1,26 @@
 """`pyiscsi-target disk new-identity`: give copied disks new serial numbers and WWNs."""
 
+import os
+import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
 
 from ...admin.actions.configs import find_disk, no_such_disk
+from ...admin.monitoring.last_backups import LastBackups, destinations_of
 from ...config.load import load_config
-from ...config.model import DiskConfig
+from ...config.model import Config, DiskConfig
+from ...config.pipe import base_dir_of
+from ...disks.detached import adopt_copied_images, recorded_images
 from ...disks.identities import regenerate_identities
+from ...disks.identity_record import changing_records
 from ...disks.reservations import KnownReservations, read_boot_id
-from ...disks.state_router import state_to_change
+from ...disks.state_router import StateRouter, state_to_change
 from ...scsi.identifiers import Identity
+from ...server.identity.clone_detection import has_moved
 from ...state.store import StateError, is_in_use
+from ...storage.schemes import image_path
 from ...util import shell
 from .. import completion
 from ..config_file import disk_config_argument
@@ -28,7 +37,7 @@ _NOTICE = (
 @click.command(short_help="Give copied disks new serial numbers and WWNs.")
 @disk_config_argument
 @click.argument("disks", nargs=-1, metavar="[DISK]...", shell_complete=completion.disks)
-@click.option("--all", "all_disks", is_flag=True, help="Select all disks in the config.")
+@click.option("--all", "all_disks", is_flag=True, help="Select all disks.")
 @json_result
 def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
     """Generate a new serial number and WWN for each DISK.
@@ -38,7 +47,8 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
     on the original, since initiators will see the disks as new. Disconnect the initiators and stop
     the server first.
 
-    The data and the reservations are not changed.
+    The data and the reservations are not changed. --all also covers the detached disks, and makes a
+    copied directory forget the images and backup destinations of the original.
     """
     loaded = load_config(config)
     if all_disks == bool(disks):
@@ -59,7 +69,9 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
     if directory.is_dir():
         with state_to_change(loaded, directory) as state:
             state.locate_disks(loaded)
-            changed = regenerate_identities(chosen, state)
+            changed = regenerate_identities(chosen, state, keeps_backups=True)
+            if all_disks:
+                _separate_from_original(loaded, base_dir_of(config), state)
             known = KnownReservations(state, read_boot_id())
             reserved = [name for name in changed if known.load(name).registrations]
     add_result(
@@ -80,6 +92,30 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
     if changed:
         for line in _NOTICE:
             echo(line)
+
+
+def _separate_from_original(config: Config, base_dir: Path, state: StateRouter) -> None:
+    """Remove whatever else connects a copy with its original. Raises StateError."""
+    detached = {image.name for image in recorded_images(state.directory)} - config.disks.keys()
+    regenerate_identities(dict.fromkeys(detached, DiskConfig.model_construct(path="")), state)
+    with changing_records(state) as records:
+        adopt_copied_images(records, state.directory)
+    if not has_moved(state.local):
+        return
+    backups = LastBackups(state.local, watches=False)
+    for folder in [*backups.results]:
+        backups.update({"folder": folder, "forget": True}, time.time(), watches=False)
+    for path in _written_paths(config, base_dir):
+        if not Path(os.path.realpath(path)).is_relative_to(os.path.realpath(base_dir)):
+            echo(f"warning: the original may also use {path}; change it in the config", err=True)
+
+
+def _written_paths(config: Config, base_dir: Path) -> Iterator[Path]:
+    for disk in config.disks.values():
+        image = image_path(disk.path, base_dir)
+        if image is not None and not (disk.read_only or disk.discard_on_exit or disk.cdrom):
+            yield image
+    yield from destinations_of(config, {})
 
 
 def _describe(identity: Identity) -> dict[str, str | None]:

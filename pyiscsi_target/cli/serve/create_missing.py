@@ -10,7 +10,9 @@ from pathlib import Path
 
 from ...config.model import Config
 from ...disks.identities import forget_sizes
+from ...disks.identity_record import load_records
 from ...log import log_event
+from ...state.store import StateReader
 from ...storage.base import ImageKind
 from ...storage.create import NewImage, create_image
 from ...storage.images.children import create_child
@@ -26,8 +28,10 @@ def create_missing_images(config: Config, base_dir: Path) -> None:
     """Create the images that are missing and have a size or a parent. Raises StorageError.
 
     An image is skipped if a file with a similar name exists, because the path is then probably
-    misspelled. The server reports why that disk is unavailable.
+    misspelled. The server reports why that disk is unavailable. It also creates the images of new
+    disks itself, and records that they began empty.
     """
+    records = load_records(StateReader(config.server.state_dir))
     created = []
     files = [image_path(disk.path, base_dir) for disk in config.disks.values()]
     own = {os.path.realpath(file) for file in files if file is not None}
@@ -36,6 +40,8 @@ def create_missing_images(config: Config, base_dir: Path) -> None:
         path = image_path(disk.path, base_dir)
         is_new = disk.size_bytes is not None or disk.differencing_of is not None
         if path is None or path.exists() or not is_new or path.is_relative_to("/dev"):
+            continue
+        if name not in records or not records[name].was_served:
             continue
         if any(os.path.realpath(one) not in own for one in similar.of(path)):
             continue

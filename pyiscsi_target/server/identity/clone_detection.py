@@ -111,6 +111,12 @@ def why_copied(
     return None
 
 
+def has_moved(state: StateReader) -> bool:
+    """Return whether the directory was last served under another path. Raises StateError."""
+    place = state.load(DOCUMENT)
+    return place is not None and place["state_dir"] != os.path.realpath(state.directory)
+
+
 async def warn_of_copy(store: StateStore, config: Config) -> None:
     """Log a warning if the state directory appears to be a copy. The old directory may hang."""
 

@@ -17,6 +17,7 @@ import errno
 import json
 import os
 import stat
+import time
 from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
@@ -34,6 +35,7 @@ from .orphans import parents_of
 
 _ATTRIBUTE = "user.pyiscsi-target.snapshot"
 _LABEL_MAX_BYTES = 4 << 20  # more than the largest record of reservations needs
+_LATEST_S = 1e11  # a later time cannot be formatted
 _CREATION_S = 1.0  # creating a file also changes its inode shortly after the last write
 
 
@@ -81,6 +83,7 @@ class Label(NamedTuple):
     exempt_from: str = ""  # replaces `job`, so that not even an earlier release's job deletes it
     switches_s: tuple[float, ...] = ()  # see `snapshot_tree`
     reservations: object = None  # as read from the file: see `disks.reservations.decode_record`
+    taken_s: float = 0  # a copy of the file loses its time; earlier releases recorded only that
 
     @property
     def taken_by(self) -> str | None:
@@ -99,15 +102,18 @@ def read_label(snapshot: Path) -> Label:
             found = json.loads(file.read(_LABEL_MAX_BYTES))
         description, job, exempt_from = (str(found.get(key, "")) for key in Label._fields[:3])
         switches_s = tuple(map(float, found.get("switches_s", ())))
-        return Label(description, job, exempt_from, switches_s, found.get("reservations"))
+        taken_s = float(found.get("taken_s", 0))
+        if not 0 <= taken_s < _LATEST_S:
+            taken_s = 0
+        reservations = found.get("reservations")
+        return Label(description, job, exempt_from, switches_s, reservations, taken_s)
     return Label()
 
 
 def write_label(snapshot: Path, label: Label, image: Path) -> None:
     """Label a snapshot that is about to be taken, replacing any leftover. Raises OSError."""
     remove(label_file(snapshot), missing_ok=True)
-    if any(label):
-        _write(label_file(snapshot), label, image)
+    _write(label_file(snapshot), label._replace(taken_s=time.time()), image)
 
 
 def replace_label(snapshot: Path, label: Label) -> None:

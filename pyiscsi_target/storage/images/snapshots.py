@@ -490,7 +490,9 @@ def _describe(image: Path, name: str) -> Snapshot:
     status = path.stat()
     file_bytes = space_used(path, status)
     is_intact = not deletion_mark(path).exists()
-    return Snapshot(name, path, status.st_mtime, file_bytes, is_intact, image, read_label(path))
+    label = read_label(path)
+    taken_s = label.taken_s or status.st_mtime
+    return Snapshot(name, path, taken_s, file_bytes, is_intact, image, label)
 
 
 @contextlib.contextmanager

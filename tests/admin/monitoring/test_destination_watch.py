@@ -66,7 +66,7 @@ def identities(live):
 
 
 async def checked_alerts(live):
-    await live.until(lambda: live.app._destinations._checked is not None)
+    await live.app.alerts.lost_disks._is_current.wait()
     return alerts(live, LOST)
 
 

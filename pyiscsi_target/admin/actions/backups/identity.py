@@ -1,18 +1,20 @@
 """The `backups restore-identity` action, for disks that have outlived their state directory."""
 
+import logging
 from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ....backup.lost_identities import lost_identities, unconfirmed_disks
+from ....backup.catalog import Catalog, lost_identities, unconfirmed_disks
+from ....disks.identity_record import load_records
 from ....server.reload.change import Subject
 from ....state.store import StateReader
 from ....util.errors import UsageError
 from ...control.requests import describe_disks
-from ...jobs.backup_report import known_destinations
 from ..action import Action, Button, Text
 from ..configs import require_disk
 from ..context import ActionContext, Outcome, change
+from .other_copies import backups_everywhere
 
 
 class RestoreIdentity(Action):
@@ -40,11 +42,10 @@ class RestoreIdentity(Action):
     def run(self, context: ActionContext) -> Outcome:
         config = context.load()
         names = [require_disk(config, context.file, name) for name in self.disk]
-        state = StateReader(config.server.state_dir)
-        disks = names or unconfirmed_disks(config, state)
-        lost = lost_identities(
-            config, state, known_destinations(config), disks, by_name=bool(names)
-        )
+        records = load_records(StateReader(config.server.state_dir))
+        catalog = Catalog(backups_everywhere(context, config), records)
+        disks = names or unconfirmed_disks(config, records)
+        lost = lost_identities(config, catalog, disks, by_name=bool(names))
         if (missing := [name for name in names if name not in lost]) or not lost:
             which = describe_disks(missing) if missing else "any disk"
             raise UsageError(
@@ -59,6 +60,10 @@ class RestoreIdentity(Action):
             force=self.force,
             dry_run=context.dry_run,
         )
+        for name in lost:
+            if records[name].began_empty and not self.keep_current:
+                text = f'Disk "{name}" was created empty. Restore its data before a host uses it.'
+                context.inform(logging.WARNING, text)
         action, which = ("kept", "current") if self.keep_current else ("changed", "former")
         lines, changes = [], []
         for name, one in lost.items():

@@ -39,6 +39,7 @@ from ....storage.images.orphans import parents_of
 from ....storage.open import require_creatable
 from ....storage.schemes import is_in_ceph
 from ....storage.space import SpacePlan
+from ....storage.vhdx.journal.file import discard_journal
 from ....util.errors import ExpectedError
 from ....util.files import LONG_RETRY_S, discard, rename
 from ...control import Json
@@ -218,6 +219,8 @@ class Additions:
             # Before the rename, so that a repeated recovery never takes it for a survivor
             announce_new_image(staged, config.server.state_dir)
             undo.callback(take_announcement, staged, config.server.state_dir)
+            if path.suffix == ImageFormat.VHDX.value:
+                discard_journal(path)  # of a lost image
             rename(staged, path, LONG_RETRY_S)
             undo.callback(discard, path)
             undo.callback(take_announcement, path, config.server.state_dir)

@@ -11,23 +11,24 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from ....backup.destination import Backup, Image, is_backup, with_subdirectories
+from ....backup.catalog import Catalog
+from ....backup.destination import Backup, Image, is_backup
 from ....backup.restore.decision import DiskFacts, Evidence, Survivor, Use, Verdict, decide
 from ....backup.restore.facts import Survey
 from ....backup.restore.recovery import Inspector
 from ....backup.restore.saved_config import SavedConfig, newest_config
-from ....backup.restore.selection import Candidate, candidates_in, newest_copies, own_copies
+from ....backup.restore.selection import Candidate, candidates_in, own_copies
 from ....backup.restore.survivors import FormerImage, SurvivingState
 from ....config.load import disk_files
 from ....config.model import Config
 from ....storage.images.orphans import parents_of
 from ....storage.schemes import is_in_ceph
 from ....util.errors import ErrorKind, ExpectedError, UsageError
-from ...jobs.backup_report import known_destinations
 from ..configs import listed
 from ..context import ActionContext
 from ..disks.new_disk import directories_for_new_images
 from . import recovery_messages as messages
+from .other_copies import backups_everywhere, newest_elsewhere
 from .recovery import Choice, Plan, choose_copy, image_directories, old_directory
 from .recovery_access import denied_files, require_access, require_readable
 from .web_backups import is_permitted
@@ -146,21 +147,24 @@ class ServerFacts:
         require_access(denied, [self._folder, *self._roots])
 
     @cached_property
-    def elsewhere(self) -> dict[str, Image]:
-        """The newest good copy of each disk in the other destinations that can be found."""
-        if is_backup(self._folder):
-            return {}
+    def catalog(self) -> Catalog:
+        """The copies of the old server's disks, including those in its jobs' destinations."""
         assert self.newest.manifest is not None
-        folders = {*known_destinations(self.config), *with_subdirectories(self._folder)}
-        folders.update(with_subdirectories(self.config.server.backup_folder))
+        of_jobs = []
         for job in self.newest.manifest.jobs.values():
             destination = job.get("destination")
             if isinstance(destination, str) and os.path.isabs(destination):
-                folders.add(Path(destination))
+                of_jobs.append(Path(destination))
         if self._context.from_web_ui:
-            folders = {folder for folder in folders if is_permitted(self.config, folder)}
-        by_seed = newest_copies(folders, besides=self._folder)
-        return {disk: by_seed[seed] for disk, seed in self.newest.seeds.items() if seed in by_seed}
+            of_jobs = [folder for folder in of_jobs if is_permitted(self.config, folder)]
+        backups = backups_everywhere(self._context, self.config, self._folder, of_jobs)
+        return Catalog(backups, self.newest.records)
+
+    def elsewhere(self, disk: str) -> Image | None:
+        """Return the newest good copy of a disk in another destination, if that is a choice."""
+        if is_backup(self._folder):
+            return None
+        return newest_elsewhere(self.catalog, disk, self._folder)
 
 
 class Planner:
@@ -216,7 +220,7 @@ class Planner:
             choice = choose_copy(own, inspector, self._context, damaged=self._choices.damaged)
             facts = self._disk_facts(plan, disk, choice.copy)
             verdict = decide(facts, answers[disk])
-            elsewhere = self._facts.elsewhere.get(disk)
+            elsewhere = self._facts.elsewhere(disk)
             if verdict.question is not None:
                 questions[disk] = messages.ask_for_source(
                     self._words, disk, verdict, choice.copy, elsewhere
@@ -237,7 +241,7 @@ class Planner:
         return questions
 
     def _disk_facts(self, plan: Plan, disk: str, copy: Image | None) -> DiskFacts:
-        elsewhere = self._facts.elsewhere.get(disk)
+        elsewhere = self._facts.elsewhere(disk)
         directory = self._choices.directories.get(disk)
         return DiskFacts(
             self._facts.survivors.get(disk, ()),
@@ -257,6 +261,7 @@ class Planner:
         former = self._facts.former.get(disk) or FormerImage.of(plan.backup, disk, None)
         if is_in_ceph(former.path):
             plan.notes.append(messages.was_in_ceph(disk, former.path))
+        plan.notes.extend(self._facts.catalog.earlier_disks(choice.copy, self._facts.state.records))
         plan.copies[disk] = choice.copy
         plan.directories[disk] = self._directory(plan, disk, former)
 

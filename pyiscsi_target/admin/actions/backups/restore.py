@@ -11,9 +11,11 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field
 
+from ....backup.catalog import Catalog, first_good
 from ....backup.destination import (
     Backup,
     Image,
+    is_backup,
     local_directory,
 )
 from ....backup.output_file import FileSystem
@@ -38,10 +40,11 @@ from ....storage.formats import ImageFormat
 from ....storage.open import require_creatable
 from ....storage.schemes import image_path
 from ....storage.space import SpacePlan
-from ....storage.vhdx.journal.file import discard_journal
 from ....util.errors import ExpectedError, UsageError
 from ....util.permissions import make_directories_for
+from ....util.remedy import Remedy
 from ...control import ControlError, Incoming, Json, NotRunning, answer_in, ask
+from ...control.applied_config import running_config
 from ...handlers.offline import ask_for_data
 from ...handlers.restore import PIECE
 from ...jobs.backup_client import server_reserves
@@ -53,6 +56,7 @@ from ..disks.new_disk import fresh_name
 from ..disks.resize import sizes_in_config
 from ..locks import Lock, disk_lock
 from .backups import Folder, existing_backups
+from .other_copies import other_copies, where_else
 from .recovery import create_state_dir, source_lock
 from .recovery_sources import newer_data
 from .restore_new_disk import restore_copy, restore_deleted
@@ -71,7 +75,8 @@ class RestoreDisk(Action):
     been renamed. The server may be running: DISK is not ready while it is restored, and its hosts
     then receive a unit attention. The disk keeps its serial number, WWN, reservations, image format
     and snapshots. If its image file is missing, it is recreated without a parent. If the state
-    directory was lost too, the disk also gets back the serial number and WWN of the backup.
+    directory was lost too, the disk also gets back the serial number and WWN of the backup. A
+    warning reports a newer copy in another destination.
 
     If DISK has been deleted, it is added again with its format, settings, serial number and WWN,
     but without reservations. It is mapped to its old target if that still exists.
@@ -127,7 +132,10 @@ class RestoreDisk(Action):
         config, folder = context.load(), Path(self.folder)
         if is_permitted(config, folder):
             images = self._copies(config, existing_backups(local_directory(self.folder)))
-            folder = next((one for one in images if one.is_good), images[0]).backup.path
+            image = first_good(images) or images[0]
+            if self._is_of_earlier_disk(config, image) and not (self.as_copy or self.name):
+                self._check_identity(config, image, current_seeds(config)[self.disk])
+            folder = image.backup.path
         require_permitted_backup(config, folder, self.command)
         return self.model_copy(update={"folder": str(folder)})
 
@@ -156,10 +164,13 @@ class RestoreDisk(Action):
         return [disk_lock(config, self._changed_disk(config)), source_lock(self.folder)]
 
     def run(self, context: ActionContext) -> Outcome:
-        config, backups = context.load(), existing_backups(local_directory(self.folder))
-        for backup in backups if context.dry_run else ():
-            backup.verification.stores = "nothing"
-        images = self._copies(config, backups)
+        config, folder = context.load(), local_directory(self.folder)
+        try:
+            images = self._copies(config, existing_backups(folder))
+        except UsageError as error:
+            raise UsageError(f"{error}{where_else(context, config, folder, self.disk)}") from error
+        for image in images if context.dry_run else ():
+            image.backup.verification.stores = "nothing"
         if self.as_copy:
             return restore_copy(context, images, self._changed_disk(config), damaged=self.damaged)
         if self.name is None and self.disk in config.disks:
@@ -187,7 +198,11 @@ class RestoreDisk(Action):
         file = image_path(config.disks[self.disk].path, base_dir_of(context.file))
         if file is None or os.path.lexists(file) or file.is_relative_to("/dev"):
             file = None
-        if file is not None and self._takes_identity(config, images[0]):
+        if file is None and self._is_served_from_elsewhere(context, config):
+            remedy = Remedy("Reload the config", "reload", config=str(context.file))
+            message = f'the server does not use the new path of disk "{self.disk}" yet'
+            raise ControlError(f"{message}; run: {remedy}").with_remedy(remedy)
+        if file is not None and self._never_had_identity(config, images[0]):
             require_state_dir(config.server.state_dir, base_dir_of(context.file))
             seed = images[0].seed
         if context.dry_run and context.from_web_ui:
@@ -203,6 +218,13 @@ class RestoreDisk(Action):
             disk=self.disk, backup=str(image.backup.path), size_bytes=image.entry.size_bytes
         )
 
+    def _is_served_from_elsewhere(self, context: ActionContext, config: Config) -> bool:
+        """Return whether the disk's path has been edited since the server last read the config."""
+        served = running_config(context.file, config.server.state_dir, config).disks.get(self.disk)
+        if served is None:
+            return False
+        return os.path.realpath(served.path) != os.path.realpath(config.disks[self.disk].path)
+
     def _verified_copy(
         self,
         context: ActionContext,
@@ -212,20 +234,21 @@ class RestoreDisk(Action):
         file: Path | None,
     ) -> tuple[Content, Json]:
         """Return the copy to restore, and the server's response to the last check."""
-        self._check_identity(images[0], seed)  # fail before reading for hours
+        self._check_identity(config, images[0], seed)  # fail before reading for hours
         response = self._check(context, config, images[0], file)
         if response["harmful"] and not context.dry_run:
             raise ControlError(response["harmful"])
         content = self._choose(context, images)
         image = content.image
-        if foreign := self._check_identity(image, seed):
+        if foreign := self._check_identity(config, image, seed):
             context.inform(logging.WARNING, f"{foreign}; it is used because of --force")
-            if file is None or not self._takes_identity(config, image):
+            if not self._takes_identity(config, image, file):
                 context.inform(logging.WARNING, f"The disk keeps its current WWN. {_LOST_STATE}.")
         elif image.disk != self.disk:
             context.inform(
                 logging.INFO, f'In {image.backup.path}, the disk is named "{image.disk}".'
             )
+        self._explain_choice(context, config, image)
         if file is None:
             self._require_space(context, config, content, response)
         else:
@@ -235,17 +258,61 @@ class RestoreDisk(Action):
             raise ControlError(response["harmful"])
         return content, response
 
-    def _check_identity(self, image: Image, seed: str | None) -> str | None:
+    def _check_identity(self, config: Config, image: Image, seed: str | None) -> str | None:
         """Describe a copy with another identity. Raises ExpectedError unless it is forced."""
-        if (text := _other_identity(image, seed)) and not self.force:
+        text = self._other_identity(config, image, seed)
+        if text is None or self.force:
+            return text
+        if self._is_of_earlier_disk(config, image):
             raise ExpectedError(
-                f"{text}. {_LOST_STATE}. Otherwise, use --force to restore only the data, or --name"
-                " to add it as a separate disk"
+                f'disk "{self.disk}" was created empty, and has no copy here, but an earlier disk'
+                f" with its name and path has. To restore that, specify {image.backup.path}"
             )
-        return text
+        raise ExpectedError(
+            f"{text}. {_LOST_STATE}. Otherwise, use --force to restore only the data, or --name"
+            " to add it as a separate disk"
+        )
 
-    def _takes_identity(self, config: Config, image: Image) -> bool:
+    def _other_identity(self, config: Config, image: Image, seed: str | None) -> str | None:
+        """Describe a copy whose identity is not `seed`, unless the user has evidently chosen it."""
+        if seed is None or image.seed in (None, seed):
+            return None
+        record = load_records(StateReader(config.server.state_dir)).get(self.disk)
+        if record is not None and record.had_seed(image.seed, image.manifest.time_s):
+            return None
+        if is_backup(local_directory(self.folder)) and self._is_of_earlier_disk(config, image):
+            return None
+        return (
+            f'{image.backup.path}: its disk "{image.disk}" has another WWN, so it may be another'
+            f" disk or from another server (config {image.manifest.config} on"
+            f" {image.manifest.host})"
+        )
+
+    def _is_of_earlier_disk(self, config: Config, image: Image) -> bool:
+        """Return whether the disk was created empty in place of the one that a copy is of."""
+        records = load_records(StateReader(config.server.state_dir))
+        if self.disk not in config.disks.keys() & records or not records[self.disk].began_empty:
+            return False
+        copies = Catalog([image.backup], records).copies(self.disk, config.disks[self.disk].path)
+        return any(copy.disk == image.disk for copy in copies.earlier)
+
+    def _never_had_identity(self, config: Config, image: Image) -> bool:
         return yields_identity(self.disk, load_records(StateReader(config.server.state_dir)), image)
+
+    def _takes_identity(self, config: Config, image: Image, new_file: Path | None) -> bool:
+        if new_file is not None and self._never_had_identity(config, image):
+            return True
+        return self._is_of_earlier_disk(config, image)
+
+    def _explain_choice(self, context: ActionContext, config: Config, image: Image) -> None:
+        for text in other_copies(context, config, image):
+            context.inform(logging.WARNING, text)
+        if self._is_of_earlier_disk(config, image):
+            context.explain(
+                f'Disk "{self.disk}" was created empty in place of the disk in this backup, so it'
+                f" will get {self._former_identity(config, image)}. Do not continue on a copy of"
+                " a server."
+            )
 
     def _former_identity(self, config: Config, image: Image) -> str:
         identity = identity_of(self.disk, image.backup.records[image.disk], config.disks[self.disk])
@@ -255,7 +322,7 @@ class RestoreDisk(Action):
         self, context: ActionContext, config: Config, image: Image, *, is_open: bool
     ) -> None:
         """Point out what else changes if a missing image is recreated, and what may be newer."""
-        if self._takes_identity(config, image):
+        if self._never_had_identity(config, image):
             context.explain(
                 f'Disk "{self.disk}" has never been served from this state directory, so it will'
                 f" get {self._former_identity(config, image)}. Do not continue on a copy of a"
@@ -380,9 +447,10 @@ class RestoreDisk(Action):
         )
         for problem in problems_of(image):
             context.explain(f"In this backup, {problem}")
+        self._explain_choice(context, config, image)
         if file is not None:
             self._explain_new_file(context, config, image, is_open=response["is_open"])
-        if foreign := _other_identity(image, seed):
+        if foreign := self._other_identity(config, image, seed):
             if not self.force:
                 reason = (
                     f"{foreign}. {_LOST_STATE}. To keep both disks, go back and enter a new name"
@@ -403,6 +471,8 @@ class RestoreDisk(Action):
         largest = max(size_bytes, response["size_bytes"], config.disks[self.disk].size_bytes or 0)
         if file is None:
             self._overwrite(context, config, content, largest)
+            # Only now, so that hosts never see an empty disk with the old WWN
+            self._restore_identity(context, config, content.image, file)
         else:
             self._recreate(context, config, content, file, largest, is_open=response["is_open"])
         if largest > size_bytes:
@@ -470,27 +540,37 @@ class RestoreDisk(Action):
         ):
             _require_unchanged(chosen, content)
             # Before the file appears, because the server may then open it at any moment
-            self._restore_identity(context, config, chosen.image)
+            self._restore_identity(context, config, chosen.image, file)
             if is_child:
                 self._remove_parent(context, chosen.image)
             resized.enter_context(sizes_in_config(context.file, config, {self.disk: size_bytes}))
-            discard_journal(file)
         announce_new_image(file, config.server.state_dir)
         delete_marker(config.server.state_dir, self.disk)
-        if is_open or is_child:  # the server still has the deleted file open, or expects a child
-            replace(context, reopened_disks=(self.disk,)).reload(config, force=is_open)
+        # The server may still have the deleted file open, or expect a child or another path.
+        if is_open or is_child or self._is_served_from_elsewhere(context, config):
+            self._reopen(context, config, file, force=is_open)
         else:  # this opens the disk without waiting for the server's next attempt
             with suppress(ControlError):
                 ask(config.server.state_dir, "resize", disk=self.disk, size_bytes=size_bytes)
 
-    def _restore_identity(self, context: ActionContext, config: Config, image: Image) -> None:
-        if not self._takes_identity(config, image):
+    def _reopen(self, context: ActionContext, config: Config, file: Path, *, force: bool) -> None:
+        try:
+            errors = replace(context, reopened_disks=(self.disk,)).reload(config, force=force)
+        except ControlError as error:
+            raise ControlError(f"{file} was restored, but is not being served: {error}") from error
+        for text in errors or ():  # about other disks
+            context.inform(logging.WARNING, text)
+
+    def _restore_identity(
+        self, context: ActionContext, config: Config, image: Image, file: Path | None
+    ) -> None:
+        if not self._takes_identity(config, image, file):
             return
         identity = SavedConfig.of(image.backup).identities.get(image.disk)
         if identity is None:
             raise ExpectedError(f'{image.backup.path}: the WWN of disk "{image.disk}" is not valid')
         create_state_dir(config, context.file)
-        # Connected initiators are no obstacle, because the disk has never been ready for them.
+        # Any connected initiators have been accepted, or have never found the disk ready.
         context.ask(config, "restore_identity", identities={self.disk: identity}, force=True)
         text = f'Disk "{self.disk}" has {self._former_identity(config, image)}.'
         context.inform(logging.INFO, text)
@@ -527,16 +607,6 @@ def _name_now(image: Image, seeds: Mapping[str, str | None]) -> str | None:
 
 def _restore_space(config: Config, file: Path) -> SpacePlan:
     return SpacePlan(file, "the restored image", server_reserves(config, file))
-
-
-def _other_identity(image: Image, seed: str | None) -> str | None:
-    """Describe a copy whose identity is not `seed`."""
-    if seed is None or image.seed in (None, seed):
-        return None
-    return (
-        f'{image.backup.path}: its disk "{image.disk}" has another WWN, so it may be another disk'
-        f" or from another server (config {image.manifest.config} on {image.manifest.host})"
-    )
 
 
 def _require_unchanged(chosen: Content, again: Content) -> None:

@@ -19,6 +19,7 @@ from ..context import ActionContext, Outcome
 from ..disks.luns import free_lun
 from ..disks.mappings import add_mapping, describe_mapping, explain_rescan
 from ..disks.new_disk import directories_for_new_images, require_unused_name, warn_of_former_disk
+from .other_copies import other_copies
 from .recovery import Additions, Plan, Recovery, choose_copy, old_directory
 from .recovery_sources import newer_data
 
@@ -48,7 +49,8 @@ def _restore(
     damaged: bool,
 ) -> Outcome:
     copies = [one for one in images if one.seed == images[0].seed]
-    permitted = directories_for_new_images(context.load(), context.file)
+    config = context.load()
+    permitted = directories_for_new_images(config, context.file)
 
     def plan(inspector: Inspector) -> Plan:
         choice = choose_copy(copies, inspector, context, damaged=damaged)
@@ -62,7 +64,7 @@ def _restore(
             SavedConfig.of(copy.backup),
             copies={copy.disk: copy},
             directories={copy.disk: directory},
-            notes=choice.notes,
+            notes=[*choice.notes, *other_copies(context, config, copy)],
             problems=choice.problems,
         )
 

@@ -3,7 +3,7 @@
 import logging
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
@@ -50,6 +50,7 @@ from .mappings import (
     map_disk,
 )
 from .new_disk import (
+    expecting_empty_disk,
     fresh_name,
     new_disk,
     require_creatable,
@@ -229,7 +230,9 @@ class Attach(Action):
                 take_name(context, config, disk)
             noun = "DVD drive" if self.cdrom else "disk"
             result = f'Attached {noun} "{disk}" {describe_mapping(target, lun)}.'
-            outcome = context.apply(edit, result, named={} if disk in config.disks else named)
+            is_empty = self.size is not None and not (split(self.disk)[0] or image.exists())
+            with expecting_empty_disk(context, config, disk) if is_empty else nullcontext():
+                outcome = context.apply(edit, result, named={} if disk in config.disks else named)
         explain_rescan(outcome, context)
         assert outcome.config is not None
         if disk not in config.disks:

@@ -32,6 +32,7 @@ from .mappings import (
     map_disk,
 )
 from .new_disk import (
+    expecting_empty_disk,
     new_image_path,
     require_creatable,
     take_name,
@@ -107,7 +108,8 @@ class CreateDisk(Action):
             else:
                 result += f" The server will create {image} when it starts."
             take_name(context, config, name)
-            outcome = context.apply(edit, result, named=named)
+            with expecting_empty_disk(context, config, name):
+                outcome = context.apply(edit, result, named=named)
         explain_rescan(outcome, context)
         return outcome.with_result(
             disk=name, path=str(image.absolute()), size_bytes=int(size), target=target, lun=lun

@@ -3,7 +3,8 @@
 import logging
 import os
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from ....config.create import NewDisk, numbers
@@ -11,7 +12,12 @@ from ....config.edit import ConfigEdit, disk_name
 from ....config.load import config_error
 from ....config.model import Config
 from ....config.values import format_size
-from ....disks.detached import known_raw_image, recorded_images
+from ....disks.detached import (
+    announce_new_disk,
+    known_raw_image,
+    recorded_images,
+    take_new_disk_note,
+)
 from ....disks.file_checks import parent_warning
 from ....disks.images import KnownDisks
 from ....disks.renaming import successor_name
@@ -37,6 +43,7 @@ from ....util.similar_names import SimilarNames
 from ...control.command_line import command_line
 from ...control.config_detection import configs_with
 from ...hosting.grants import Needs
+from ...jobs.backup_client import create_state_dir
 from ..configs import relative_path
 from ..context import ActionContext, Inform
 
@@ -252,6 +259,21 @@ def take_name(context: ActionContext, config: Config, name: str) -> None:
     if name in KnownDisks(state.directory) or state.load(document_name(name)) is not None:
         warn_of_former_disk(context, config, name)
         context.ask(config, "release_name", disk=name, dry_run=context.dry_run)
+
+
+@contextmanager
+def expecting_empty_disk(context: ActionContext, config: Config, name: str) -> Iterator[None]:
+    """Tell the server that the disk which the block adds replaces no lost one. Blocking."""
+    if context.dry_run:
+        yield
+        return
+    create_state_dir(config, context.file)
+    announce_new_disk(name, config.server.state_dir)
+    try:
+        yield
+    except BaseException:
+        take_new_disk_note(name, config.server.state_dir)
+        raise
 
 
 def warn_of_former_disk(context: ActionContext, config: Config, name: str) -> None:

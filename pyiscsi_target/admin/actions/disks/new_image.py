@@ -19,6 +19,7 @@ from ....storage.open import open_image
 from ....util.errors import ErrorKind, ExpectedError, UsageError
 from ....util.files import remove, remove_if_empty
 from ....util.permissions import give_to_owner, make_private_directory
+from ...jobs.backup_client import create_state_dir
 from ..configs import find_disk
 from ..context import ActionContext
 
@@ -62,6 +63,7 @@ class PlannedImage:
                     give_to_owner(directory, state_dir)
                 self._create(config)
                 undo.callback(self._remove, context)
+            create_state_dir(config, context.file)  # or the image would pass for a survivor
             announce_new_image(self.path, state_dir)
             try:
                 yield

@@ -1,0 +1,197 @@
+"""Answers which copies of a disk exist, in all known destinations. Everything here blocks.
+
+A copy is a disk's *own* if it has the disk's identity. Without its state directory, a server
+generates new identities, so its backups then have identities that it has never heard of. Such a
+copy is of an *earlier* disk if it was made from the same file, or has the same name and path.
+
+Nothing selects an earlier disk's copy or identity automatically, because a cloned server has the
+same paths, and its disks must not get the WWNs of the originals.
+"""
+
+import heapq
+import os
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from threading import Event, Thread
+
+from ..config.model import Config
+from ..disks.identities import identity_of
+from ..disks.identity_record import IdentityRecord, Records
+from ..scsi.identifiers import Identity
+from ..state.store import StateError
+from ..util.errors import ExpectedError
+from ..util.times import time_in_message
+from .destination import Backup, Image, backups_in, is_backup, with_subdirectories
+
+RESPONSE_S = 20.0  # enough for a drive to spin up
+_EARLIER_DISKS_SHOWN = 3  # a script may have rebuilt the lab many times
+
+
+@dataclass(frozen=True, slots=True)
+class Copies:
+    """The copies of one disk. Each list is ordered newest first."""
+
+    own: list[Image] = field(default_factory=list)
+    earlier: list[Image] = field(default_factory=list)
+    namesakes: list[Image] = field(default_factory=list)
+    """The `earlier` copies, and those of another identity that have only the disk's name."""
+
+
+class Catalog:
+    """The copies in `backups`, which are ordered newest first, of the disks in `records`."""
+
+    def __init__(self, backups: Sequence[Backup], records: Records) -> None:
+        self.records = records
+        self._images: dict[str, list[Image]] = defaultdict(list)
+        self._same_file: set[Image] = set()
+        self._by_seed = {record.seed: disk for disk, record in records.items()}
+        by_mark = {record.last_image.file: disk for disk, record in records.items()}
+        by_mark.pop(None, None)
+        for backup in backups:
+            for image in backup.images.values():
+                disk = self._by_seed.get(image.seed or "?")
+                if disk is None and (disk := _disk_of_file(image, by_mark)):
+                    self._same_file.add(image)
+                self._images[disk or image.disk].append(image)
+
+    def copies(self, disk: str, path: str) -> Copies:
+        """Return all copies of the disk that has this name, and its image at this absolute path."""
+        record = self.records.get(disk, IdentityRecord())
+        copies = Copies()
+        for image in self._images.get(disk, ()):
+            if image.seed is None or record.had_seed(image.seed, image.manifest.time_s):
+                copies.own.append(image)
+            if image.seed in (None, record.seed):
+                continue
+            copies.namesakes.append(image)
+            has_same_path = os.path.normcase(image.entry.was) == os.path.normcase(path)
+            if has_same_path or image in self._same_file:
+                copies.earlier.append(image)
+        return copies
+
+    def earlier_disks(self, copy: Image, current: Records) -> Iterator[str]:
+        """Yield warnings if the disk of a copy that is being restored may have replaced a lost one.
+
+        This catalog must have the records of a backup. The `current` ones know of a dismissal.
+        """
+        disk = self._by_seed.get(copy.seed or "?")
+        if disk is None or not self.records[disk].began_empty:
+            return
+        if any(record.seed == copy.seed and not record.began_empty for record in current.values()):
+            return
+        newest: dict[str | None, Image] = {}
+        for earlier in self.copies(disk, copy.entry.was).earlier:
+            if earlier.is_good and earlier.manifest.time_s < copy.manifest.time_s:
+                newest.setdefault(earlier.seed, earlier)
+        for earlier in [*newest.values()][:_EARLIER_DISKS_SHOWN]:
+            yield (
+                f'Disk "{disk}" was created empty before this backup. An earlier disk with its name'
+                f" and path has the backup {earlier.backup.path}, from"
+                f" {time_in_message(earlier.manifest.time_s)}. To use that, restore from its"
+                " directory."
+            )
+
+
+def _disk_of_file(image: Image, by_mark: Mapping[str | None, str]) -> str | None:
+    """Return the disk that is now served from the file that a copy of another identity is of."""
+    if image.seed is None:
+        return None
+    served_mark = image.backup.records[image.disk].last_image.file
+    for mark in (*image.entry.origin.file_marks, served_mark):
+        if mark in by_mark:
+            return by_mark[mark]
+    return None
+
+
+def first_good(copies: Iterable[Image]) -> Image | None:
+    """Return the first copy in which no damage has been found."""
+    return next((copy for copy in copies if copy.is_good), None)
+
+
+# Reading the destinations
+
+
+def all_backups(destinations: Collection[Path], roots: Iterable[Path | None]) -> list[Backup]:
+    """Return the backups in those destinations that can be read, newest first.
+
+    The subdirectories of those that are `roots`, such as `backup_folder`, are searched too.
+    """
+    folders = [*destinations]
+    for root in roots:
+        if root in destinations:
+            folders += with_subdirectories(root)
+    by_real_path: dict[str, list[Backup]] = {}
+    for folder in folders:
+        with suppress(ExpectedError, OSError, ValueError):  # a path from a backup is untrusted
+            real_path = os.path.realpath(folder)
+            if real_path not in by_real_path and not is_backup(folder):
+                by_real_path[real_path] = [one for one in backups_in(folder) if one.manifest]
+    # Within a destination, the names give the order, even if the clock was wrong.
+    return [*heapq.merge(*by_real_path.values(), key=_time_of, reverse=True)]
+
+
+def _time_of(backup: Backup) -> float:
+    assert backup.manifest is not None
+    return backup.manifest.time_s
+
+
+def unresponsive(folders: Collection[Path]) -> list[Path]:
+    """Return the directories that cannot be listed in time, such as the shares of a failed NAS."""
+
+    def probe(folder: Path, done: Event) -> None:
+        with suppress(OSError, ValueError):
+            os.listdir(folder)
+        done.set()
+
+    probes = {folder: Event() for folder in folders}
+    for folder, done in probes.items():
+        Thread(target=probe, args=(folder, done), daemon=True).start()
+    end_s = time.monotonic() + RESPONSE_S
+    return [folder for folder, done in probes.items() if not done.wait(end_s - time.monotonic())]
+
+
+# Lost identities
+
+
+@dataclass(frozen=True, slots=True)
+class LostIdentity:
+    """The identity that a disk has in a backup, and the one that it has now."""
+
+    backup: Path
+    entry: dict[str, str]  # the former identity in its stored form
+    former: Identity
+    current: Identity
+
+
+def unconfirmed_disks(config: Config, records: Records) -> set[str]:
+    """Return the disks whose image existed before their identity."""
+    return config.disks.keys() & {
+        name
+        for name, entry in records.items()
+        if entry.unconfirmed and entry.format and entry.created is None
+    }
+
+
+def lost_identities(
+    config: Config, catalog: Catalog, disks: Iterable[str], *, by_name: bool = False
+) -> dict[str, LostIdentity]:
+    """Return the identities that these disks have lost. With `by_name`, any namesake counts."""
+    lost = {}
+    for name in sorted(catalog.records.keys() & disks):
+        disk = config.disks[name]
+        copies = catalog.copies(name, disk.path)
+        for copy in copies.namesakes if by_name else copies.earlier:
+            record = copy.backup.records[copy.disk]
+            with suppress(StateError):
+                former = identity_of(name, record, disk)
+                current = identity_of(name, catalog.records[name], disk)
+                if former != current:
+                    lost[name] = LostIdentity(
+                        copy.backup.path, record.identity_keys, former, current
+                    )
+                break
+    return lost

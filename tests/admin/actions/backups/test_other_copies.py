@@ -1,0 +1,233 @@
+"""Alerts and restores know the copies in all destinations, including those of an earlier disk."""
+
+import asyncio
+import json
+import shlex
+import shutil
+from contextlib import asynccontextmanager
+from threading import Event
+
+import pytest
+
+from pyiscsi_target.admin.monitoring import lost_disks
+from pyiscsi_target.admin.monitoring.problem_log import ProblemLog
+from pyiscsi_target.backup import catalog
+from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks.identity_record import seeds_of
+from pyiscsi_target.state.store import StateReader
+from tests.support.servers.live import MIB, serving
+from tests.support.storage.backups import Lab, run
+
+DATA = b"data" * (MIB // 4)
+EARLIER = "An earlier disk with its name"
+
+
+class SizedLab(Lab):
+    """A lab whose images the server creates if they are missing."""
+
+    def __init__(self, directory):
+        disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("a", "b")}
+        super().__init__(directory, disks, server={"backup_folder": str(directory / "backups")})
+        self.image = self.directory / "a.img"
+
+    @asynccontextmanager
+    async def running(self):
+        async with serving(load_config(self.config), self.directory) as live:
+            live.allowed_error = ("disk_not_ready", "reload_unfinished")
+            await live.app.alerts.lost_disks._is_current.wait()
+            yield live
+
+    async def run(self, *words, status=0):
+        return await asyncio.to_thread(run, *words, "--config", self.config, status=status)
+
+    async def fill(self):
+        """Give disk "a" data, and return its first backup."""
+        async with self.running():
+            pass
+        self.image.write_bytes(DATA)
+        await self.run("backup", self.destination)
+        return self.backups()[0]
+
+    def lose_everything(self):
+        shutil.rmtree(self.state_dir)
+        for image in self.directory.glob("*.img"):
+            image.unlink()
+
+    async def alerts(self):
+        return json.loads(await self.run("status", "--json"))["alerts"]
+
+    @property
+    def seed(self):
+        return seeds_of(StateReader(self.state_dir))["a"]
+
+
+@pytest.fixture
+def lab(tmp_path, monkeypatch):
+    monkeypatch.setattr(lost_disks, "WAIT_S", 60)
+    return SizedLab(tmp_path)
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("how", ["in place", "--as-copy", "deleted"])
+async def test_restore_uses_the_named_destination_and_warns_of_a_newer_copy(lab, how):
+    await lab.fill()
+    nightly = lab.destination / "nightly"
+    lab.image.write_bytes(b"new." * (MIB // 4))
+    await lab.run("backup", nightly)
+    if how == "deleted":
+        await lab.run("disk", "detach", "a")
+        lab.image.unlink()
+    options = [how] if how == "--as-copy" else []
+    assert "newer copy" not in await lab.run("backups", "restore", nightly, "a", "--dry-run")
+    output = await lab.run("backups", "restore", lab.destination, "a", *options)
+    assert f'Disk "a" has a newer copy in {nightly}' in output
+    restored = load_config(lab.config).disks["a-copy" if options else "a"]
+    assert (lab.directory / restored.path).read_bytes() == DATA
+
+
+async def test_error_of_a_destination_without_the_disk_names_the_one_that_has_it(lab):
+    lab.destination.mkdir()
+    async with lab.running():
+        pass
+    await lab.run("backup", lab.destination / "nightly")
+    output = await lab.run("backups", "restore", lab.destination, "a", status=2)
+    assert f"is in {lab.destination / 'nightly'}" in output
+
+
+async def test_destination_that_hangs_does_not_prevent_a_restore(lab, monkeypatch, tmp_path):
+    await lab.fill()
+    await lab.run("backup", tmp_path / "nas")
+    returns, listdir = Event(), catalog.os.listdir
+
+    def hanging(path):
+        if path == tmp_path / "nas":
+            returns.wait()
+        return listdir(path)
+
+    monkeypatch.setattr(catalog, "RESPONSE_S", 0.05)
+    monkeypatch.setattr(catalog.os, "listdir", hanging)
+    try:
+        assert "nas is not responding" in await lab.run("backups", "restore", lab.destination, "a")
+    finally:
+        returns.set()
+
+
+async def test_lost_image_is_first_reported_with_its_backup(lab, monkeypatch):
+    backup = await lab.fill()
+    lab.image.unlink()
+    may_search, find = Event(), lost_disks._find
+    monkeypatch.setattr(lost_disks, "_find", lambda *args: may_search.wait() and find(*args))
+    async with serving(load_config(lab.config), lab.directory) as live:
+        live.allowed_error = "disk_not_ready"
+        log = ProblemLog()
+        assert log.update(live.app.alerts.find(), 0) == ([], [])
+        status = asyncio.create_task(live.app.status.answer(None))
+        await asyncio.sleep(0)
+        may_search.set()
+        (alert,) = (await status)["alerts"]
+        (reported,), _ = log.update(live.app.alerts.find(), 1)
+    assert str(backup) in alert["text"] == reported.text
+    assert "disk create" not in str(alert)
+
+
+async def test_recreated_disk_has_a_warning_until_its_remedy_restores_data_and_wwn(lab):
+    backup = await lab.fill()
+    seed = lab.seed
+    lab.lose_everything()
+    async with lab.running():
+        assert f"specify {backup}" in await lab.run(
+            "backups", "restore", lab.destination, "a", status=1
+        )
+        await lab.run("backup", lab.destination)
+    async with lab.running():
+        alert, other = await lab.alerts()
+        assert (alert["kind"], alert["level"]) == ("disk_recreated", "warning")
+        assert str(backup) in alert["text"]
+        await lab.run("backups", "restore-identity", status=2)
+        output = await lab.run("backups", "restore", lab.destination, "a")
+        assert f"{EARLIER} and path has the backup {backup}" in output
+        assert lab.seed != seed
+        await asyncio.to_thread(run, *shlex.split(alert["command"])[1:])
+        assert await lab.alerts() == [other]
+    assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
+
+
+@pytest.mark.slow
+async def test_failed_restore_does_not_give_the_empty_disk_the_old_wwn(lab):
+    backup = await lab.fill()
+    seed = lab.seed
+    lab.lose_everything()
+    (backup / "config.disks/a.img").unlink()
+    async with lab.running():
+        await lab.run("backups", "restore", backup, "a", status=1)
+    assert lab.seed != seed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_dismissed", [False, True])
+async def test_every_restore_names_the_earlier_disk_until_it_is_dismissed(lab, is_dismissed):
+    await lab.fill()
+    lab.lose_everything()
+    async with lab.running() as live:
+        if is_dismissed:
+            await lab.run("status", "--dismiss", "disk_recreated")
+            assert not live.app.alerts.find()
+        await lab.run("backup", lab.destination)
+    async with lab.running():
+        assert bool(await lab.alerts()) != is_dismissed
+    empty = lab.directory.parent / "new/config.toml"
+    empty.parent.mkdir()
+    for words in (
+        ("init", empty, "--empty"),
+        ("backups", "restore", lab.config, lab.destination, "a"),
+        ("backups", "restore-server", empty, lab.destination, "--use=a=backup", "--use=b=backup"),
+        ("restore", lab.destination, lab.directory.parent / "archive", "--as-copy"),
+    ):
+        output = await asyncio.to_thread(run, *words)
+        assert (EARLIER in output) != is_dismissed or words[0] == "init"
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize(
+    "command",
+    [
+        "disk add a 1MiB --format raw --directory {lab}",
+        "disk attach {lab}/a.img --size 1MiB",
+        "disk attach {lab}/a.img --size 1MiB --create",
+    ],
+)
+async def test_disk_that_is_added_explicitly_raises_no_alert(lab, command):
+    await lab.fill()
+    await lab.run("disk", "detach", "a")
+    lab.lose_everything()
+    await lab.run(*(word.format(lab=lab.directory) for word in command.split()))
+    async with lab.running():
+        assert [alert["disk"] for alert in await lab.alerts()] == ["b"]
+    assert not [*lab.state_dir.glob("new-*")]
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("reloads_first", [False, True])
+async def test_disks_come_online_one_by_one_after_their_paths_are_edited(lab, reloads_first):
+    await lab.fill()
+    for image in lab.directory.glob("*.img"):
+        image.unlink()
+    async with lab.running() as live:
+        lab.config.write_text(lab.config.read_text().replace('path = "', 'path = "new/'))
+        if reloads_first:
+            assert "cannot be opened yet" in await lab.run("reload", status=1)
+        await lab.run("backups", "restore", lab.destination, "a")
+        (alert,) = await lab.alerts()
+        assert str(lab.directory / "new/b.img") in alert["text"]
+        await asyncio.to_thread(run, *shlex.split(alert["command"])[1:])
+        assert not live.app.disks_not_ready()
+    assert (lab.directory / "new/a.img").read_bytes() == DATA
+
+
+@pytest.mark.slow
+async def test_restore_does_not_overwrite_an_image_that_the_config_no_longer_names(lab):
+    await lab.fill()
+    async with lab.running():
+        shutil.copy(lab.image, lab.directory / "moved.img")
+        lab.config.write_text(lab.config.read_text().replace("a.img", "moved.img"))
+        assert "reload" in await lab.run("backups", "restore", lab.destination, "a", status=1)
