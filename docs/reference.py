@@ -23,8 +23,7 @@ from pyiscsi_target.admin.actions.action import fields_of
 from pyiscsi_target.admin.actions.all import ACTIONS
 from pyiscsi_target.admin.control.schema import StatusReport
 from pyiscsi_target.admin.monitoring.metrics import METRICS
-from pyiscsi_target.config.backup_jobs import parse_interval
-from pyiscsi_target.config.fields import Effect, Throughput
+from pyiscsi_target.config.fields import DiskSize, Effect, Size, SpaceWarning, Throughput
 from pyiscsi_target.config.model import (
     BackupJobConfig,
     ChapConfig,
@@ -74,6 +73,7 @@ TYPES: dict[Any, str] = {
     InitiatorRule: "rule",
     Throughput: "size per second",
 }
+SIZE_PARSERS = {get_args(size)[1].func for size in (Size, DiskSize, SpaceWarning)}
 
 
 def keys(section: type[BaseModel]) -> None:
@@ -105,12 +105,16 @@ def _type(hint: Any) -> str:
         element = _type(parts[0])
         return f"list of {element}{'es' if element.endswith('s') else 's'}"
     if kind is Annotated:
-        has_unit = parts[0] is int and not isinstance(parts[1], Effect)
-        has_unit &= getattr(parts[1], "func", None) is not parse_interval
-        return "size" if has_unit else _type(parts[0])
+        if parts[0] is int and not SIZE_PARSERS.isdisjoint(map(_parser, parts[1:])):
+            return "size"
+        return _type(parts[0])
     if parts and kind is not dict:  # ... | None
         return _type(next(part for part in parts if part is not NoneType))
     return "table"
+
+
+def _parser(mark: Any) -> Any:
+    return getattr(mark, "func", None)
 
 
 def _default(value: Any, kind: str) -> str:

@@ -4,17 +4,17 @@ from typing import Annotated
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator
 
-from .fields import SecretFile, context_of
+from .fields import Restored, SecretFile, context_of
 from .section import Section
 
 
 class ChapConfig(Section):
     """`chap` and `mutual_chap`: one side's user name and secret (RFC 7143 section 12.1.3)."""
 
-    user: str = Field(
+    user: Restored[str] = Field(
         min_length=1, max_length=255, examples=["cluster"], description="The CHAP user name."
     )
-    secret: SecretFile = Field(
+    secret: Restored[SecretFile] = Field(
         alias="secret_file",
         examples=["secrets/cluster"],
         description="A file with the secret as its only line, at least 12 bytes. Windows accepts 12"
@@ -36,12 +36,12 @@ ChapList = Annotated[
 class Authentication(Section):
     """How initiators and the target authenticate."""
 
-    chap: ChapList = Field(
+    chap: Restored[ChapList] = Field(
         default=(),
         description="The user name and secret that initiators must present. If this is a list, any"
         " entry is accepted. Default: no CHAP.",
     )
-    mutual_chap: ChapConfig | None = Field(
+    mutual_chap: Restored[ChapConfig | None] = Field(
         default=None,
         description="The user name and secret with which the target authenticates itself to"
         " initiators that request mutual CHAP. Requires `chap`, with a different secret.",

@@ -23,18 +23,28 @@ from ..storage.formats import ImageFormat, format_of
 from .display import Display, Group, Unit
 from .fields import (
     ConfigPath,
+    Copied,
     DiskPath,
     DiskSize,
     Eui64,
+    Inherited,
+    Local,
     MaxIops,
     MaxThroughput,
     NaaName,
     PrintableAscii,
+    Rebuilt,
     Reopens,
+    Restored,
+    Saved,
     Size,
     SpaceWarning,
+    T,
+    Trait,
 )
 from .section import Section
+
+_Identifier = Annotated[Restored[Reopens[T]], Trait.UNIQUE, Trait.REATTACHED]
 
 # The values that `cdrom` implies
 FIXED_FOR_DRIVES = {
@@ -59,30 +69,33 @@ def _require_file(info: ValidationInfo) -> None:
 class DiskConfig(Section):
     """[disks.NAME]: one logical unit and where its data is stored."""
 
-    path: Reopens[DiskPath] = Field(
+    path: Saved[Reopens[DiskPath]] = Field(
         examples=["disks/data.img"],
         description="A file, a block device, `rbd:POOL/IMAGE` for a [Ceph image]"
         "(high-availability.md), or `ram:` for a RAM disk that is lost when the server stops. A"
         " file is a raw image unless its name ends in `.vhd` or `.vhdx`.",
     )
     description: Annotated[
-        str | None, Display("Description", Group.GENERAL, "A note for administrators.")
+        Restored[str | None], Display("Description", Group.GENERAL, "A note for administrators.")
     ] = Field(default=None, description="A note for administrators. Initiators do not see it.")
-    cdrom: Reopens[bool] = Field(
+    cdrom: Annotated[Copied[Reopens[bool]], Trait.ANNOUNCED] = Field(
         default=False,
         validate_default=True,
         description="Serve the ISO file at `path` as a read-only [DVD drive](disks.md#dvd-drives)."
         " The path `empty:` is a drive without a disc.",
     )
-    format: Reopens[Literal["raw", "vhd", "vhdx"] | None] = Field(
+    format: Annotated[
+        Rebuilt[Reopens[Literal["raw", "vhd", "vhdx"] | None]], Trait.KEEPS_CONTENT
+    ] = Field(
         default=None, description="The image format. Default: determined by the file extension."
     )
-    block_size: Reopens[Literal[512, 4096]] = Field(
+    block_size: Annotated[Copied[Reopens[Literal[512, 4096]]], Trait.REATTACHED] = Field(
         default=512,
         description="Logical block size in bytes. Do not change it on a disk that has data.",
     )
     physical_block_size: Annotated[
-        int | None,
+        Inherited[int | None],
+        Trait.REATTACHED,
         Display(
             "Physical sector size",
             Group.COMPATIBILITY,
@@ -97,41 +110,44 @@ class DiskConfig(Section):
         description="The physical sector size in bytes, to which initiators align. Default: the"
         " size that the storage reports, up to 4096, because SQL Server and ESXi reject more.",
     )
-    size_bytes: DiskSize | None = Field(
+    size_bytes: Rebuilt[DiskSize | None] = Field(
         default=None,
         alias="size",
         validate_default=True,
         description="The disk size. Required to create a file, and for `ram:`. Increasing it"
         " expands the disk at the next reload or start. To shrink a disk, use `disk resize`.",
     )
-    kind: Literal["fixed", "dynamic"] = Field(
+    kind: Rebuilt[Literal["fixed", "dynamic"]] = Field(
         default="dynamic",
         validate_default=False,
         description="How a missing file is created: `dynamic` grows as it is written, and `fixed`"
         " allocates all space up front.",
     )
-    data_pool: str | None = Field(
+    data_pool: Local[str | None] = Field(
         default=None,
         min_length=1,
         examples=["erasure-coded"],
         description="A separate pool, which may be erasure-coded, for the data of a Ceph image that"
         " the server creates.",
     )
-    differencing_of: Reopens[ConfigPath | None] = Field(
+    differencing_of: Annotated[
+        Local[Reopens[ConfigPath | None]], Trait.KEEPS_CONTENT, Trait.REATTACHED
+    ] = Field(
         default=None,
         examples=["golden.vhdx"],
         description="A parent `.vhd` or `.vhdx` image. The disk starts with the parent's content"
         " and stores only its own changes, in a file that is created if it is missing. Many disks"
         " may share one parent, which must not be modified.",
     )
-    ignore_children: bool = Field(
+    ignore_children: Local[bool] = Field(
         default=False,
         description="Serve a `.vhd` or `.vhdx` image writable although it is the parent of another"
         " image in its directory, such as a Hyper-V checkpoint. The first write makes that child"
         " unusable. The key can be removed once the disk has been served.",
     )
     close_when_unmapped: Annotated[
-        bool,
+        Copied[bool],
+        Trait.ANNOUNCED,
         Display("Close when unmapped", Group.COMPATIBILITY, "Let other programs mount the image."),
     ] = Field(
         default=False,
@@ -139,21 +155,24 @@ class DiskConfig(Section):
         " programs can mount it. The PowerShell cmdlets set this.",
     )
     read_only: Annotated[
-        Reopens[bool], Display("Read-only", Group.ACCESS, "Reject all writes.")
+        Restored[Reopens[bool]],
+        Trait.KEEPS_CONTENT,
+        Display("Read-only", Group.ACCESS, "Reject all writes."),
     ] = Field(default=False, description="Reject all writes.")
-    discard_on_exit: Reopens[bool] = Field(
+    discard_on_exit: Restored[Reopens[bool]] = Field(
         default=False,
         description="Discard all writes when the server stops. The file never changes, so several"
         " disks may share it.",
     )
     removable: Annotated[
-        bool, Display("Removable medium", Group.COMPATIBILITY, "Initiators may eject the disk.")
+        Inherited[bool],
+        Display("Removable medium", Group.COMPATIBILITY, "Initiators may eject the disk."),
     ] = Field(
         default=False,
         description="Report a removable medium, which initiators may eject and load.",
     )
     multi_writer: Annotated[
-        bool,
+        Inherited[bool],
         Display("Multiple writers", Group.ACCESS, "Expect shared writes without a reservation."),
     ] = Field(
         default=False,
@@ -162,7 +181,7 @@ class DiskConfig(Section):
         " writers lock with COMPARE AND WRITE, as on VMFS.",
     )
     write_cache: Annotated[
-        bool,
+        Inherited[bool],
         Display(
             "Write cache", Group.PERFORMANCE, "Faster, but a power cut loses unflushed writes."
         ),
@@ -175,7 +194,9 @@ class DiskConfig(Section):
         " running while the server is down. With `moves`, the default is `false`.",
     )
     io_route: Annotated[
-        Reopens[Literal["auto", "inline", "threads"]],
+        Inherited[Reopens[Literal["auto", "inline", "threads"]]],
+        Trait.KEEPS_CONTENT,
+        Trait.ANNOUNCED,
         Display("I/O route", Group.COMPATIBILITY, "How the file is accessed."),
     ] = Field(
         default="auto",
@@ -186,26 +207,29 @@ class DiskConfig(Section):
         " calls in threads, which is slower, but works around problems with AIO or direct I/O.",
     )
     thin: Annotated[
-        bool, Display("Thin provisioning", Group.SPACE, "Trimming frees space on the server.")
+        Inherited[bool],
+        Display("Thin provisioning", Group.SPACE, "Trimming frees space on the server."),
     ] = Field(
         default=True, description="Thin provisioning: UNMAP (trim) frees the space of blocks."
     )
     copy_offload: Annotated[
-        bool, Display("Copy offload", Group.OFFLOAD, "Copy data on the server (VAAI).")
+        Inherited[bool], Display("Copy offload", Group.OFFLOAD, "Copy data on the server (VAAI).")
     ] = Field(
         default=True,
         description="Allow initiators to offload copies within this disk and between the disks of a"
         " session (EXTENDED COPY, VAAI).",
     )
     odx: Annotated[
-        bool, Display("Windows ODX", Group.OFFLOAD, "Let Windows copy data on the server.")
+        Inherited[bool],
+        Display("Windows ODX", Group.OFFLOAD, "Let Windows copy data on the server."),
     ] = Field(
         default=False,
         description="Allow Windows to offload copies within this disk and to other such disks of a"
         " target (Offloaded Data Transfer). Windows notices a change only when it next connects.",
     )
     space_limit: Annotated[
-        Size | None,
+        Copied[Size | None],
+        Trait.NOT_FOR_RAW,
         Display(
             "Space limit",
             Group.SPACE,
@@ -220,7 +244,7 @@ class DiskConfig(Section):
         " file system were full.",
     )
     space_warning: Annotated[
-        SpaceWarning | None,
+        Inherited[SpaceWarning | None],
         Display(
             "Low space warning",
             Group.SPACE,
@@ -235,27 +259,27 @@ class DiskConfig(Section):
         " under its `space_limit`, falls below this value. `0` disables the warning. Default: 10%"
         " of the disk size, at least 1 GiB, and only if the disk could outgrow the free space.",
     )
-    max_iops: MaxIops = None
-    max_throughput: MaxThroughput = None
-    vendor: Reopens[PrintableAscii | None] = Field(
+    max_iops: Inherited[MaxIops] = None
+    max_throughput: Inherited[MaxThroughput] = None
+    vendor: Annotated[Inherited[Reopens[PrintableAscii | None]], Trait.REATTACHED] = Field(
         default=None,
         min_length=1,
         max_length=VENDOR_LENGTH,
         description="The vendor in INQUIRY data, up to 8 characters. Default: `PYISCSI`.",
     )
-    product: Reopens[PrintableAscii | None] = Field(
+    product: Annotated[Inherited[Reopens[PrintableAscii | None]], Trait.REATTACHED] = Field(
         default=None,
         min_length=1,
         max_length=PRODUCT_LENGTH,
         description="The product in INQUIRY data, up to 16 characters. Default: `Virtual Disk`.",
     )
-    revision: PrintableAscii | None = Field(
+    revision: Annotated[Inherited[PrintableAscii | None], Trait.REATTACHED] = Field(
         default=None,
         min_length=1,
         max_length=REVISION_LENGTH,
         description="The product revision in INQUIRY data, up to 4 characters. Default: `0001`.",
     )
-    serial: Reopens[PrintableAscii | None] = Field(
+    serial: _Identifier[PrintableAscii | None] = Field(
         default=None,
         min_length=1,
         max_length=SERIAL_MAXIMUM_LENGTH,
@@ -263,20 +287,20 @@ class DiskConfig(Section):
         " `state_dir`.",
     )
 
-    naa: Reopens[NaaName | None] = Field(
+    naa: _Identifier[NaaName | None] = Field(
         default=None,
         examples=["naa.6001405f2a3b4c5d6e7f8091a2b3c4d5"],
         description="The WWN (NAA designator) that the disk had on another target, so that its"
         " `/dev/disk/by-id/wwn-0x...` path stays the same. Default: generated once and stored in"
         " `state_dir`.",
     )
-    eui64: Reopens[Eui64 | None] = Field(
+    eui64: _Identifier[Eui64 | None] = Field(
         default=None,
         examples=["eui.3766663562363837"],
         description="The EUI-64 that the disk had on another target, such as SCST. Unless `naa` is"
         " also set, the disk reports no WWN, because initiators would prefer it to the EUI-64.",
     )
-    t10_id: Reopens[PrintableAscii | None] = Field(
+    t10_id: _Identifier[PrintableAscii | None] = Field(
         default=None,
         min_length=VENDOR_LENGTH + 1,
         max_length=VENDOR_LENGTH + PRODUCT_LENGTH + SERIAL_MAXIMUM_LENGTH,

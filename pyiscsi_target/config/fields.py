@@ -2,6 +2,9 @@
 
 A validator that needs more than the value, such as the disk names or other tables' secrets, gets it
 from the `LoadContext`. Validators raise ValueError with a message in the format of `values`.
+
+A key's type also declares its `Effect`, `Reach` and `Trait`s. Other code derives its lists of keys
+from these marks.
 """
 
 import ipaddress
@@ -11,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from difflib import get_close_matches
-from enum import Enum
+from enum import Enum, IntEnum, auto
 from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 
@@ -260,14 +263,63 @@ class Effect(Enum):
     RESTARTS = "the server must be restarted"
 
 
+class Reach(IntEnum):
+    """How far a key travels with the data. Every key has exactly one.
+
+    From `SAVED` on, each level includes the ones before it. Anyone who can write to the backup
+    drive can edit a backup, so a key that runs a program or selects a path, a device or a cluster
+    is at most `SAVED`.
+    """
+
+    REBUILT = auto()
+    """A backup records it in another form, such as the size of an image."""
+    LOCAL = auto()
+    """It applies only to this machine or file, so every restore reports it as left out."""
+    SAVED = auto()
+    """The config in a backup has it, but only `restore` trusts that. A recovery reports it."""
+    RESTORED = auto()
+    """A recovery takes it from a backup."""
+    COPIED = auto()
+    """A disk that is restored as a copy gets it too."""
+    INHERITED = auto()
+    """A clone gets it too."""
+
+
+class Trait(Enum):
+    """The other properties that a key can have."""
+
+    ANNOUNCED = auto()
+    """`hello` lists it, because a server that has run since before an upgrade may not know it."""
+    KEEPS_CONTENT = auto()
+    """It reopens the disk, but initiators see the same disk afterwards."""
+    NOT_FOR_RAW = auto()
+    """Raw images reject it, so a backup has it outside its config."""
+    REATTACHED = auto()
+    """Initiators recognize or read the disk by it, so `disk attach` brings it back."""
+    UNIQUE = auto()
+    """Others would mistake a copy that has it for the original."""
+
+
 T = TypeVar("T")
 Reopens = Annotated[T, Effect.REOPENS]
 Restarts = Annotated[T, Effect.RESTARTS]
+Rebuilt = Annotated[T, Reach.REBUILT]
+Local = Annotated[T, Reach.LOCAL]
+Saved = Annotated[T, Reach.SAVED]
+Restored = Annotated[T, Reach.RESTORED]
+Copied = Annotated[T, Reach.COPIED]
+Inherited = Annotated[T, Reach.INHERITED]
 
 
-def keys_with(effect: Effect, model: type[BaseModel]) -> Iterator[str]:
-    """Yield the keys of a table that are marked with this effect."""
-    return (key for key, field in model.model_fields.items() if effect in field.metadata)
+def keys_with(mark: Effect | Reach | Trait, model: type[BaseModel]) -> list[str]:
+    """Return the keys of a table that have this mark, as the file spells them."""
+    fields = model.model_fields.items()
+    return [field.alias or name for name, field in fields if mark in field.metadata]
+
+
+def keys_reaching(least: Reach, model: type[BaseModel]) -> list[str]:
+    """Return the keys of a table that travel at least this far."""
+    return [key for reach in Reach if reach >= least for key in keys_with(reach, model)]
 
 
 Size = Annotated[int, BeforeValidator(parse_size)]

@@ -1,7 +1,8 @@
 """The config keys: their types, ranges, defaults and descriptions.
 
 Each model validates one TOML table, using the types in `fields`. Error messages have the form "what
-is wrong; what to do", and `config.load` adds the file, line, key and value.
+is wrong; what to do", and `config.load` adds the file, line, key and value. Each key of the server,
+a disk or a target declares its `fields.Reach`.
 """
 
 import ipaddress
@@ -34,15 +35,20 @@ from .fields import (
     CephUser,
     ConfigPath,
     Digest,
+    Local,
     LunMap,
     MaxIops,
     MaxThroughput,
     Portal,
     Program,
+    Rebuilt,
     Restarts,
+    Restored,
+    Saved,
     SectionName,
     Size,
     TargetName,
+    Trait,
     WebAddress,
 )
 from .notifications import NotificationConfig as NotificationConfig
@@ -57,7 +63,7 @@ class ServerConfig(Section):
     """[server]: settings for all targets."""
 
     portals: Annotated[
-        tuple[Portal, ...],
+        Saved[tuple[Portal, ...]],
         Display("Listen addresses", Group.NETWORK, "For iSCSI connections."),
     ] = Field(
         default=(Endpoint("0.0.0.0", ISCSI_PORT), Endpoint("::", ISCSI_PORT)),
@@ -67,7 +73,7 @@ class ServerConfig(Section):
         " a free port.",
     )
     advertise: Annotated[
-        tuple[Portal, ...],
+        Saved[tuple[Portal, ...]],
         Display(
             "Advertised addresses",
             Group.NETWORK,
@@ -81,37 +87,37 @@ class ServerConfig(Section):
         " [multipath](connecting.md) over two networks, or if the server is behind NAT, as in a"
         " Docker network.",
     )
-    disabled_addresses: tuple[Annotated[str, AfterValidator(parse_host)], ...] = Field(
+    disabled_addresses: Saved[tuple[Annotated[str, AfterValidator(parse_host)], ...]] = Field(
         default=(),
         examples=[["192.0.2.1"]],
         description="Addresses of the server on which iSCSI connections are rejected, and which"
         " discovery omits, even if `portals` includes them. `portal disable` adds one.",
     )
-    state_dir: Restarts[ConfigPath] = Field(
+    state_dir: Saved[Restarts[ConfigPath]] = Field(
         default="state",
         validate_default=True,
         description="Directory for persistent state: serial numbers and WWNs, persistent"
         " reservations, and port numbers. It is created automatically only if it is inside the"
         " config file's directory.",
     )
-    moves: bool = Field(
+    moves: Saved[bool] = Field(
         default=False,
         description="Set this if the directory fails over between two servers, as with"
         " [DRBD](high-availability.md). `write_cache` then defaults to `false`, so that a failover"
         " loses no acknowledged write. Reservations also survive the failover.",
     )
-    ceph_conf: Restarts[ConfigPath | None] = Field(
+    ceph_conf: Local[Restarts[ConfigPath | None]] = Field(
         default=None,
         examples=["/etc/ceph/ceph.conf"],
         description="The Ceph configuration file for [`rbd:` disks](high-availability.md). Default:"
         " the file that the `rbd` command uses.",
     )
-    ceph_user: Restarts[CephUser] = Field(
+    ceph_user: Local[Restarts[CephUser]] = Field(
         default="admin",
         examples=["iscsi"],
         description="The Ceph user name, without the `client.` prefix.",
     )
-    ceph_object: Restarts[str] = Field(
+    ceph_object: Local[Restarts[str]] = Field(
         default="pyiscsi-target",
         min_length=1,
         max_length=255,
@@ -120,7 +126,7 @@ class ServerConfig(Section):
         " different images in the same pool need different names.",
     )
     disk_folders: Annotated[
-        tuple[ConfigPath, ...],
+        Saved[tuple[ConfigPath, ...]],
         Display("Disk directories", Group.DIRECTORIES, "The first is for new disks."),
     ] = Field(
         default=(),
@@ -129,7 +135,7 @@ class ServerConfig(Section):
         " addition to those of the configured images. The first one is the default for new disks.",
     )
     parent_folders: Annotated[
-        tuple[ConfigPath, ...],
+        Local[tuple[ConfigPath, ...]],
         Display(
             "Parent image directories",
             Group.DIRECTORIES,
@@ -141,7 +147,7 @@ class ServerConfig(Section):
         " images. An image's own directory is always allowed.",
     )
     web: Annotated[
-        Restarts[WebAddress],
+        Saved[Restarts[WebAddress]],
         Display("Web UI address", Group.MANAGEMENT, "Where the web UI listens.", unset="Off"),
     ] = Field(
         default=Endpoint("127.0.0.1", WEB_PORT),
@@ -149,14 +155,15 @@ class ServerConfig(Section):
         " Prometheus metrics. `false` disables it.",
     )
     web_https: Annotated[
-        Restarts[bool], Display("HTTPS", Group.MANAGEMENT, "Encrypt connections to the web UI.")
+        Saved[Restarts[bool]],
+        Display("HTTPS", Group.MANAGEMENT, "Encrypt connections to the web UI."),
     ] = Field(
         default=False,
         description="Serve the web UI over [HTTPS](web.md#remote-access). Without"
         " `web_certificate`, the server generates and renews a self-signed certificate.",
     )
     web_certificate: Annotated[
-        Restarts[ConfigPath | None],
+        Local[Restarts[ConfigPath | None]],
         Display("Certificate", Group.MANAGEMENT, "A PEM file for HTTPS.", unset="Self-signed"),
     ] = Field(
         default=None,
@@ -165,7 +172,7 @@ class ServerConfig(Section):
         " certificates. It is read again when it changes. Requires `web_https`.",
     )
     web_private_key: Annotated[
-        Restarts[ConfigPath | None],
+        Local[Restarts[ConfigPath | None]],
         Display(
             "Private key",
             Group.MANAGEMENT,
@@ -179,7 +186,8 @@ class ServerConfig(Section):
         " also contains the key.",
     )
     metrics: Annotated[
-        Restarts[WebAddress],
+        Saved[Restarts[WebAddress]],
+        Trait.UNIQUE,
         Display("Public metrics address", Group.MANAGEMENT, "Serves metrics without a token."),
     ] = Field(
         default=None,
@@ -188,7 +196,7 @@ class ServerConfig(Section):
         " same as `web`.",
     )
     backup_folder: Annotated[
-        ConfigPath | None,
+        Local[ConfigPath | None],
         Display("Backup directory", Group.DIRECTORIES, "Where the web UI stores backups."),
     ] = Field(
         default=None,
@@ -197,7 +205,8 @@ class ServerConfig(Section):
         " schedules.",
     )
     on_problem: Annotated[
-        Program,
+        Saved[Program],
+        Trait.UNIQUE,
         Display("Alert program", Group.MANAGEMENT, "Runs when an alert is raised or clears."),
     ] = Field(
         default=(),
@@ -206,12 +215,12 @@ class ServerConfig(Section):
         " is raised or clears. It runs as the server's user, without a shell. A relative path such"
         " as `./notify` starts at the config file's directory; a bare name is looked up in `PATH`.",
     )
-    discovery: Authentication = Field(
+    discovery: Restored[Authentication] = Field(
         default=Authentication(),
         description="CHAP for discovery sessions: a table with `chap` and `mutual_chap`.",
     )
     memory_limit: Annotated[
-        Restarts[Size | None],
+        Saved[Restarts[Size | None]],
         Display(
             "Memory limit",
             Group.RESOURCES,
@@ -227,7 +236,7 @@ class ServerConfig(Section):
         " machine's or container's memory, up to 1 GiB.",
     )
     max_connections: Annotated[
-        int | None,
+        Restored[int | None],
         Display(
             "Connection limit", Group.RESOURCES, "For all initiators together.", unset="Up to 4096"
         ),
@@ -239,12 +248,13 @@ class ServerConfig(Section):
         " allows, up to 4096.",
     )
     max_connections_per_address: Annotated[
-        int, Display("Connections per address", Group.RESOURCES, "The limit for one IP address.")
+        Restored[int],
+        Display("Connections per address", Group.RESOURCES, "The limit for one IP address."),
     ] = Field(
         default=512, ge=1, le=65535, description="Maximum number of TCP connections per address."
     )
     poll_us: Annotated[
-        Restarts[int],
+        Saved[Restarts[int]],
         Display("Busy polling", Group.RESOURCES, "Trades CPU time for latency.", Unit.MICROSECONDS),
     ] = Field(
         default=100,
@@ -256,10 +266,11 @@ class ServerConfig(Section):
         " disables polling, which is always off with fewer than two CPUs.",
     )
     login_timeout_s: Annotated[
-        float, Display("Login timeout", Group.TIMEOUTS, "How long a login may take.", Unit.SECONDS)
+        Restored[float],
+        Display("Login timeout", Group.TIMEOUTS, "How long a login may take.", Unit.SECONDS),
     ] = Field(default=15.0, ge=0.1, le=600, description="Seconds that a login may take.")
     ping_interval_s: Annotated[
-        float,
+        Restored[float],
         Display(
             "Ping interval",
             Group.TIMEOUTS,
@@ -274,7 +285,7 @@ class ServerConfig(Section):
         " gateway pair, the default is 3.",
     )
     ping_timeout_s: Annotated[
-        float,
+        Restored[float],
         Display(
             "Ping timeout",
             Group.TIMEOUTS,
@@ -288,7 +299,7 @@ class ServerConfig(Section):
         description="Seconds to wait for a ping response before closing the session.",
     )
     drain_timeout_s: Annotated[
-        float,
+        Restored[float],
         Display(
             "Shutdown timeout", Group.TIMEOUTS, "Time for initiators to log out.", Unit.SECONDS
         ),
@@ -359,30 +370,30 @@ class InitiatorRule(Authentication):
     In the file, a string is shorthand for a rule with only a name or an address.
     """
 
-    name: str | None = Field(
+    name: Restored[str | None] = Field(
         default=None,
         min_length=1,
         description="An initiator name, or a pattern with `*`, `?` and `[...]`.",
     )
-    address: AddressRule | None = Field(
+    address: Restored[AddressRule | None] = Field(
         default=None, description="Address or network that the initiator connects from."
     )
-    luns: LunMap | None = Field(
+    luns: Restored[LunMap | None] = Field(
         default=None,
         description="The LUN map for these initiators. Default: the target's `luns`.",
     )
-    chap: ChapList = Field(
+    chap: Restored[ChapList] = Field(
         default=(),
         description="The CHAP user name and secret for these initiators. Default: the target's"
         " `chap`.",
     )
-    mutual_chap: ChapConfig | None = Field(
+    mutual_chap: Restored[ChapConfig | None] = Field(
         default=None,
         description="The user name and secret with which the target authenticates itself to these"
         " initiators. Requires `chap` in the same entry.",
     )
-    max_iops: MaxIops = None
-    max_throughput: MaxThroughput = None
+    max_iops: Restored[MaxIops] = None
+    max_throughput: Restored[MaxThroughput] = None
 
     @model_validator(mode="before")
     @classmethod
@@ -469,21 +480,23 @@ def _check_pattern(pattern: str) -> str:
 class TargetConfig(Authentication):
     """[targets."NAME"]: its disks, and which initiators may use them."""
 
-    enabled: bool = Field(
+    enabled: Restored[bool] = Field(
         default=True,
         description="`false` takes the target offline: its sessions are closed, logins are denied"
         " and discovery omits it. Its settings, disks and reservations are kept.",
     )
-    luns: LunMap = Field(
+    luns: Restored[LunMap] = Field(
         default={},
         description="Maps LUNs (0 to 16383) to disk names. Windows requires LUN 0, and does not see"
         " LUNs above 255.",
     )
-    initiators: tuple[InitiatorRule, ...] = Field(
+    initiators: Restored[tuple[InitiatorRule, ...]] = Field(
         default=(),
         description="The allowed initiators; all others are denied. The first match applies.",
     )
-    alias: Annotated[str | None, Display("Alias", Group.GENERAL, "A descriptive name.")] = Field(
+    alias: Annotated[
+        Restored[str | None], Display("Alias", Group.GENERAL, "A descriptive name.")
+    ] = Field(
         default=None,
         min_length=1,
         max_length=255,
@@ -491,19 +504,21 @@ class TargetConfig(Authentication):
         " of the IQN.",
     )
     description: Annotated[
-        str | None, Display("Description", Group.GENERAL, "A note for administrators.")
+        Restored[str | None], Display("Description", Group.GENERAL, "A note for administrators.")
     ] = Field(default=None, description="A note for administrators. Initiators do not see it.")
     header_digest: Annotated[
-        Digest, Display("Header digest", Group.TRANSFERS, "Protect headers with a checksum.")
+        Restored[Digest],
+        Display("Header digest", Group.TRANSFERS, "Protect headers with a checksum."),
     ] = Field(
         default="offered",
         description="CRC32C of headers: `off`, `offered` (the initiator decides) or `required`.",
     )
     data_digest: Annotated[
-        Digest, Display("Data digest", Group.TRANSFERS, "Protect data with a checksum.")
+        Restored[Digest], Display("Data digest", Group.TRANSFERS, "Protect data with a checksum.")
     ] = Field(default="offered", description="CRC32C of data: `off`, `offered` or `required`.")
     connections_per_session: Annotated[
-        int, Display("Connections per session", Group.SESSIONS, "More than one enables MC/S.")
+        Restored[int],
+        Display("Connections per session", Group.SESSIONS, "More than one enables MC/S."),
     ] = Field(
         default=1,
         ge=1,
@@ -511,7 +526,7 @@ class TargetConfig(Authentication):
         description="Maximum number of TCP connections in a session (MC/S). More connections add"
         " bandwidth, but no redundancy, because the session ends if one is lost.",
     )
-    limits: TargetLimits = Field(
+    limits: Restored[TargetLimits] = Field(
         default=TargetLimits(), description="Negotiated session parameters and session limits."
     )
 
@@ -574,13 +589,16 @@ DEFAULT_PORTALS = tuple(map(str, ServerConfig.model_fields["portals"].default))
 class Config(Section):
     """A complete config file."""
 
-    server: ServerConfig = Field(default={}, validate_default=True)
-    disks: dict[SectionName, DiskConfig] = Field(default={})
-    targets: dict[TargetName, TargetConfig] = Field(default={})
-    gateways: dict[SectionName, GatewayConfig] = Field(default={})
-    backup_jobs: dict[SectionName, BackupJobConfig] = Field(default={})
-    notifications: dict[SectionName, NotificationConfig] = Field(default={})
-    snapshot_jobs: dict[SectionName, SnapshotJobConfig] = Field(default={})
+    server: Restored[ServerConfig] = Field(default={}, validate_default=True)
+    disks: Restored[dict[SectionName, DiskConfig]] = Field(default={})
+    targets: Restored[dict[TargetName, TargetConfig]] = Field(default={})
+    gateways: Local[dict[SectionName, GatewayConfig]] = Field(default={})
+    # In a backup's config, the jobs would prune the old server's backups and snapshots.
+    backup_jobs: Rebuilt[dict[SectionName, BackupJobConfig]] = Field(default={})
+    notifications: Annotated[Saved[dict[SectionName, NotificationConfig]], Trait.UNIQUE] = Field(
+        default={}
+    )
+    snapshot_jobs: Rebuilt[dict[SectionName, SnapshotJobConfig]] = Field(default={})
     _source: Source = PrivateAttr(default_factory=Source)
 
     @property

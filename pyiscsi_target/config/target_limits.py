@@ -7,7 +7,7 @@ from pydantic import Field, ValidationInfo, field_validator
 from ..iscsi.keys import LONGEST
 from ..iscsi.keys import Limits as EngineLimits
 from .display import Display, Group, Unit
-from .fields import Size
+from .fields import Restored, Size
 from .section import Section
 from .values import format_size
 
@@ -18,7 +18,7 @@ class TargetLimits(Section):
     """[targets."NAME".limits]: the parameters offered at login (RFC 7143 section 13)."""
 
     max_recv_data_segment_length: Annotated[
-        Size,
+        Restored[Size],
         Display(
             "Maximum data segment", Group.TRANSFERS, "The most data in one received PDU.", Unit.SIZE
         ),
@@ -27,13 +27,14 @@ class TargetLimits(Section):
         description="Largest data segment of a PDU that the target accepts.",
     )
     max_burst_length: Annotated[
-        Size, Display("Maximum burst", Group.TRANSFERS, "The most data in one sequence.", Unit.SIZE)
+        Restored[Size],
+        Display("Maximum burst", Group.TRANSFERS, "The most data in one sequence.", Unit.SIZE),
     ] = Field(
         default=_OFFERED.max_burst_length,
         description="Maximum data in one Data-In sequence, or requested by one R2T.",
     )
     first_burst_length: Annotated[
-        Size,
+        Restored[Size],
         Display(
             "First burst", Group.TRANSFERS, "The most unsolicited data per command.", Unit.SIZE
         ),
@@ -42,7 +43,7 @@ class TargetLimits(Section):
         description="Maximum unsolicited data that an initiator may send with a command.",
     )
     max_outstanding_r2t: Annotated[
-        int,
+        Restored[int],
         Display("Outstanding R2Ts", Group.TRANSFERS, "Concurrent requests for a command's data."),
     ] = Field(
         default=_OFFERED.max_outstanding_r2t,
@@ -51,19 +52,21 @@ class TargetLimits(Section):
         description="Maximum number of outstanding R2Ts (requests for data) per command.",
     )
     initial_r2t: Annotated[
-        bool, Display("Initial R2T", Group.TRANSFERS, "Initiators wait until data is requested.")
+        Restored[bool],
+        Display("Initial R2T", Group.TRANSFERS, "Initiators wait until data is requested."),
     ] = Field(
         default=_OFFERED.initial_r2t,
         description="Require initiators to wait for an R2T before they send Data-Out PDUs.",
     )
     immediate_data: Annotated[
-        bool, Display("Immediate data", Group.TRANSFERS, "A write command may carry its data.")
+        Restored[bool],
+        Display("Immediate data", Group.TRANSFERS, "A write command may carry its data."),
     ] = Field(
         default=_OFFERED.immediate_data,
         description="Allow initiators to send write data in the command PDU.",
     )
     max_sessions: Annotated[
-        int, Display("Session limit", Group.SESSIONS, "For all initiators together.")
+        Restored[int], Display("Session limit", Group.SESSIONS, "For all initiators together.")
     ] = Field(
         default=256,
         ge=1,
@@ -72,7 +75,7 @@ class TargetLimits(Section):
         " initiator can use at most half of them.",
     )
     queue_depth: Annotated[
-        int, Display("Queue depth", Group.SESSIONS, "Outstanding commands per session.")
+        Restored[int], Display("Queue depth", Group.SESSIONS, "Outstanding commands per session.")
     ] = Field(
         default=128,
         ge=1,

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
-from ..config.fields import Effect, keys_with
+from ..config.fields import Effect, Trait, keys_with
 from ..config.model import Config, DiskConfig
 from ..scsi.identifiers import Identity
 from ..scsi.logical_unit import LogicalUnit
@@ -27,8 +27,6 @@ from .offline_disks import is_released, release
 from .served import ServedDisks
 
 PREPARE_TIMEOUT_S = 30.0
-# The file is opened again for these keys, but its content stays the same.
-_SAME_CONTENT_KEYS = ("read_only", "differencing_of", "format", "io_route")
 
 
 class DiskChanges:
@@ -306,7 +304,7 @@ def replaces(before: DiskConfig, after: DiskConfig, *, is_new_file: bool) -> boo
 
     A DVD drive stays the same when its disc changes.
     """
-    harmless = {key: getattr(after, key) for key in _SAME_CONTENT_KEYS}
+    harmless = {key: getattr(after, key) for key in keys_with(Trait.KEEPS_CONTENT, DiskConfig)}
     if before.cdrom:
         harmless["path"] = after.path
     elif is_new_file or before.image_format is not after.image_format:

@@ -12,6 +12,8 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from ...config.disk import DiskConfig
+from ...config.fields import Trait, keys_with
 from ...disks.operation_locks import CONFIG, EVERYTHING, NOTHING, Scope
 
 FEATURES = (
@@ -21,18 +23,16 @@ FEATURES = (
     "progress",
     "snapshot descriptions",
     "disabled addresses",
-    "close_when_unmapped",
-    "cdrom",
     "ignore_reservations",
     "trace by address",
     "deferred keys",
     "offers_force",
     "reopen",
     "snapshot job targets",
-    "io_route",
     "--with-reservations",
+    *keys_with(Trait.ANNOUNCED, DiskConfig),
 )
-"""What `hello` reports besides the requests. A new disk setting is listed under its key."""
+"""What `hello` reports besides the requests."""
 CRASH = "crash"
 """The name by which the operator dismisses the warning about a crash."""
 

@@ -9,6 +9,7 @@ import click
 
 from ...admin.actions.configs import find_disk, no_such_disk
 from ...admin.monitoring.last_backups import LastBackups, destinations_of
+from ...config.fields import Trait, keys_with
 from ...config.load import load_config
 from ...config.model import Config, DiskConfig
 from ...config.pipe import base_dir_of
@@ -123,7 +124,7 @@ def _describe(identity: Identity) -> dict[str, str | None]:
 
 
 def _warn_of_configured_ids(name: str, disk: DiskConfig) -> None:
-    for key in ("naa", "serial", "eui64", "t10_id"):
+    for key in keys_with(Trait.UNIQUE, DiskConfig):
         if getattr(disk, key) is not None:
             echo(
                 f'Disk "{name}" keeps the {key} set in the config. Change it for a copy.', err=True

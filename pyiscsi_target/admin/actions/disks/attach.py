@@ -12,8 +12,9 @@ from pydantic import Field
 
 from ....config.create import NewDisk
 from ....config.edit import ConfigEdit, add_disk, disk_name
+from ....config.fields import Trait, keys_with
 from ....config.load import config_error
-from ....config.model import Config
+from ....config.model import Config, DiskConfig
 from ....config.values import format_size, parse_disk_size, parse_size
 from ....disks.detached import recorded_images
 from ....disks.file_checks import require_right_file
@@ -62,7 +63,6 @@ from .new_disk import (
 from .new_image import PlannedImage
 from .web_images import usable_image
 
-_UNIQUE_KEYS = ("serial", "naa", "eui64", "t10_id")
 _NOT_FOR_DRIVES = "size format create kind parent block_size sector_size physical_sector_size"
 _DRIVE_NAME = "dvd"
 
@@ -319,8 +319,9 @@ class Attach(Action):
             "ignore_children": self.ignore_children or None,
             "block_size": self.sector_size,
             "physical_block_size": self.physical_sector_size,
-            **{key: getattr(self, key) for key in (*_UNIQUE_KEYS, "vendor", "product")},
         }
+        for key in (*keys_with(Trait.UNIQUE, DiskConfig), "vendor", "product"):
+            keys[key] = getattr(self, key)
         return {key: value for key, value in keys.items() if value is not None}
 
     def _inspect(self, context: ActionContext, config: Config, parent: str | None) -> NewDisk:
@@ -416,7 +417,7 @@ def _previous_settings(
             settings = dict(one.settings)
             if settings.get("block_size") == SECTOR_BYTES:  # `new_disk` knows if that still holds
                 del settings["block_size"]
-    for key in _UNIQUE_KEYS:  # a copy of the image may have taken over its identity
+    for key in keys_with(Trait.UNIQUE, DiskConfig):  # a copy of the image may have taken it over
         if any(getattr(disk, key) == settings.get(key, "") for disk in config.disks.values()):
             del settings[key]
     parent = settings.pop("differencing_of", None)

@@ -11,8 +11,9 @@ from pydantic import Field
 
 from ....backup.verification import Progress
 from ....config.edit import ConfigEdit, add_disk
+from ....config.fields import Reach, keys_reaching
 from ....config.load import config_error
-from ....config.model import Config
+from ....config.model import Config, DiskConfig
 from ....disks.detached import announce_new_image, take_announcement
 from ....disks.reserves import least_reserves
 from ....storage.base import ImageKind
@@ -40,12 +41,6 @@ from .mappings import Lun, NoTarget, OptionalTarget, add_mapping, chosen_target
 from .new_disk import new_image_path, take_name
 from .snapshots import images_with_snapshots
 
-# The other keys identify the source, describe its file, or keep that file unchanged.
-_INHERITED_KEYS = (
-    *("physical_block_size", "write_cache", "thin", "copy_offload", "odx", "removable"),
-    *("multi_writer", "space_warning", "max_iops", "max_throughput", "io_route"),
-    *("vendor", "product", "revision"),
-)
 _OVERHEAD_BYTES = 36 << 20  # the tables of a VHDX and, without holes, the rest of a block
 
 
@@ -167,7 +162,8 @@ class CloneDisk(Action):
         path = relative_path(image, context.file)
         add_disk(edit.document, name, path, disk.block_size, format_name)
         settings = edit.document.unwrap()["disks"][source]
-        inherited = {key: value for key, value in settings.items() if key in _INHERITED_KEYS}
+        keys = keys_reaching(Reach.INHERITED, DiskConfig)
+        inherited = {key: value for key, value in settings.items() if key in keys}
         edit.document["disks"][name].update(inherited)
         if target is None:
             return None, None
