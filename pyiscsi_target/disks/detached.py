@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ..config.fields import Trait, keys_with
 from ..config.model import DiskConfig
 from ..state.store import StateError, StateReader
 from ..storage.file.durability import sync_directory
@@ -24,12 +25,6 @@ from ..util.files import remove
 from ..util.permissions import open_for_owner
 from .identity_record import Detachment, IdentityRecord, ImageRecord, Records, load_records
 from .images import KnownDisks, has_same_path, mark_image
-
-# The keys by which initiators recognize a disk and read its data. `disk attach` restores them.
-_KEPT_KEYS = {
-    *("serial", "naa", "eui64", "t10_id", "vendor", "product", "revision"),
-    *("block_size", "physical_block_size", "differencing_of"),
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +48,8 @@ def detachment_of(image: Path, disk: DiskConfig) -> Detachment | None:
     if (modified_ns := _modified_ns(image)) is None:
         return None
     record = Detachment(time_s=time.time(), modified_ns=modified_ns, read_only=disk.read_only)
-    settings = disk.model_dump(mode="json", include=_KEPT_KEYS, exclude_defaults=True)
+    kept = set(keys_with(Trait.REATTACHED, DiskConfig))
+    settings = disk.model_dump(mode="json", include=kept, exclude_defaults=True)
     if disk.image_format is ImageFormat.RAW:  # or it would be guessed from the disk's data
         settings["block_size"] = disk.block_size
     return record | Detachment(settings=settings) if settings else record
