@@ -74,6 +74,13 @@ class DiskEntry(BaseModel):
     whole_digest: str | None = None  # the first format has this in place of a checksum file
 
 
+class OmittedKey(BaseModel):
+    """A key that the config in a backup cannot have. Earlier releases recorded none."""
+
+    path: tuple[str, ...] = Field(min_length=1)  # its tables, and then its name
+    value: Any
+
+
 class Manifest(BaseModel):
     """What a backup contains."""
 
@@ -88,6 +95,7 @@ class Manifest(BaseModel):
     missing: dict[str, str] = {}  # disks that could not be backed up, with the reasons
     excluded: list[str] = []  # disks that were not selected
     jobs: dict[str, dict[str, Any]] = {}  # see `portable_jobs`
+    omitted: list[OmittedKey] = []
     files: dict[str, str] = {}  # the small files, in base64
     secrets: dict[str, str] = {}  # the original path of each secret file, even if `files` lacks it
     file_digests: dict[str, str] = {}  # the first format has only these

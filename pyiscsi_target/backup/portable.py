@@ -7,11 +7,15 @@ reservations and block sizes are kept.
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+import tomlkit
+from pydantic import BaseModel
 
 from ..config.create import numbers
 from ..config.edit import set_portals
-from ..config.model import Config
+from ..config.fields import Reach, Trait, keys_with
+from ..config.model import Config, DiskConfig, ServerConfig
 from ..config.pipe import base_dir_of
 from ..config.toml_layout import dump_toml, parse_toml
 from ..disks.identity_record import document_of, records_in
@@ -19,34 +23,22 @@ from ..disks.records import DiskRecord
 from ..state.store import Document
 from ..storage.formats import ImageFormat
 from ..storage.schemes import NO_DISC, is_volatile, without_filters
-from .manifest import DISKS, SECRETS, STATE
+from .manifest import DISKS, SECRETS, STATE, OmittedKey
 from .point_in_time import PointInTimeDisk
 
 _RAW_DEFAULTS = {"block_size": 512, "physical_block_size": 4096}
 
-# Config keys that do not apply to an image next to the config
-_IMAGE_KEYS = (
-    "format",
-    "size",
-    "kind",
-    "data_pool",
-    "differencing_of",
-    "space_limit",
-    "ignore_children",
-)
-_SERVER_KEYS = (
-    "ceph_conf",
-    "ceph_user",
-    "ceph_object",
-    "parent_folders",
-    "backup_folder",
-    "web_certificate",
-    "web_private_key",
-)
-
 _OLD_FILE_KEYS = ("image", "parent_folders", "served_bytes", "restore")  # in a disk's record
 # Documents about the old server itself. With "place", a restored server would warn of a clone.
 LOCAL_DOCUMENTS = ("hosts", "backups", "backup-jobs", "place")
+
+
+class PortableConfig(NamedTuple):
+    """The config in a backup."""
+
+    text: str
+    secret_files: dict[str, Path]  # by their names in the backup
+    omitted: list[OmittedKey]
 
 
 def persistent_disks(config_text: str) -> list[str]:
@@ -67,22 +59,20 @@ def set_image(table: MutableMapping[str, Any], disk: str, image_format: ImageFor
 
 def portable_config(
     text: str, path: Path, config: Config, disks: Iterable[PointInTimeDisk]
-) -> tuple[str, dict[str, Path]]:
-    """Return the converted `text` of the config at `path`, and its secret files by new name."""
+) -> PortableConfig:
+    """Convert the `text` of the config at `path`."""
     document = parse_toml(text.replace("\r\n", "\n"))
-    server = document.get("server", {})
+    server, tables = document.get("server", {}), document.get("disks", {})
     if "state_dir" in server:
         server["state_dir"] = STATE
-    remove_keys(server, _SERVER_KEYS)
-    remove_keys(document, ("backup_jobs",))  # they would prune the old server's backups
-    remove_keys(document, ("snapshot_jobs",))  # the disks may be restored in another format
-    if "gateways" in document:  # they share disks in Ceph
-        remove_keys(document, ("gateways",))
+    has_gateways = "gateways" in document
+    omitted = _omit_keys(server, ServerConfig, "server")
+    omitted += _omit_keys(document, Config)
+    if has_gateways:
         set_portals(document, [*map(str, config.server.portals)])
-    tables = document.get("disks", {})
     for name in persistent_disks(text):
         set_image(tables[name], name, ImageFormat.RAW)
-        remove_keys(tables[name], _IMAGE_KEYS)
+        omitted += _omit_keys(tables[name], DiskConfig, "disks", name)
     for table in tables.values():
         if table.get("cdrom"):
             table["path"] = NO_DISC
@@ -97,7 +87,21 @@ def portable_config(
             names = (f"{SECRETS}/{old.stem}{number}{old.suffix}" for number in numbers())
             files[old] = next(name for name in names if name not in files.values())
         chap["secret_file"] = files[old]
-    return dump_toml(document), {name: file for file, name in files.items()}
+    secret_files = {name: file for file, name in files.items()}
+    return PortableConfig(dump_toml(document), secret_files, omitted)
+
+
+def _omit_keys(
+    table: MutableMapping[str, Any], model: type[BaseModel], *location: str
+) -> list[OmittedKey]:
+    """Remove the keys that a backup's config cannot have. Returns those that a restore needs."""
+    remove_keys(table, keys_with(Reach.REBUILT, model))
+    omitted = []
+    for key in (*keys_with(Reach.LOCAL, model), *keys_with(Trait.NOT_FOR_RAW, model)):
+        if key in table:
+            value = tomlkit.item(table.pop(key)).unwrap()
+            omitted.append(OmittedKey(path=(*location, key), value=value))
+    return omitted
 
 
 def portable_jobs(config: Config, destination: Path) -> dict[str, dict[str, Any]]:

@@ -38,6 +38,7 @@ from .manifest import (
     BackupFormat,
     DiskEntry,
     Manifest,
+    OmittedKey,
     Ranges,
     add_range,
     embedded,
@@ -250,6 +251,7 @@ def write_backup(
             missing=missing,
             excluded=others if job.selected else [],
             jobs=portable_jobs(job.config, job.destination),
+            omitted=files.omitted,
             files=embedded(files.contents),
             secrets=files.secrets,
         )
@@ -318,6 +320,7 @@ class SmallFiles:
     contents: dict[str, bytes] = field(default_factory=dict)
     secrets: dict[str, str] = field(default_factory=dict)  # see `Manifest`
     problems: dict[str, str] = field(default_factory=dict)  # why `contents` lacks a secret
+    omitted: list[OmittedKey] = field(default_factory=list)  # from the config
 
     @property
     def missing_secrets(self) -> dict[str, str]:
@@ -326,10 +329,10 @@ class SmallFiles:
 
 def small_files(job: Job, served: PointInTime) -> SmallFiles:
     """Collect the small files, except for the secrets that cannot be used. Raises OSError."""
-    text, paths = portable_config(served.config_text, job.config_file, job.config, served.disks)
+    config = portable_config(served.config_text, job.config_file, job.config, served.disks)
     unusable = {use.secret.path: use.secret.problem for use in unusable_secrets(job.config)}
-    files = SmallFiles({CONFIG: text.encode()})
-    for name, path in paths.items():
+    files = SmallFiles({CONFIG: config.text.encode()}, omitted=config.omitted)
+    for name, path in config.secret_files.items():
         files.secrets[name] = os.path.realpath(path)
         if problem := unusable.get(path) or why_unreadable(path):
             files.problems[name] = problem

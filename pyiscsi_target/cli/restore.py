@@ -7,10 +7,13 @@ from collections.abc import Sequence
 import click
 
 from ..admin.control.command_line import command_line
+from ..admin.hosting.file_advice import space_limit_warnings
 from ..backup.destination import local_directory
 from ..backup.manifest import CONFIG
 from ..backup.restore.server import RestoreOptions
 from ..backup.restore.server import restore as restore_server
+from ..config.load import load_config
+from ..config.messages import spell
 from ..util.errors import ExpectedError
 from .options import PORTAL
 from .output import echo, inform, progress_bar
@@ -103,6 +106,8 @@ def restore(
         echo(f"{directory / CONFIG} will be restored from {restored.backup}.")
         echo("This was a dry run; nothing was changed.")
     else:
+        for key, why in space_limit_warnings(load_config(directory / CONFIG), directory):
+            inform(logging.WARNING, f"{spell(key)}: {why}.")
         echo(f"Restored {directory / CONFIG} from {restored.backup}. To start the server, run:")
         echo(command_line("serve", str(directory / CONFIG)))
     if restored.problems:

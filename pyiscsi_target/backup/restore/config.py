@@ -5,10 +5,13 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from ...config.edit import set_portals, set_web
+from ...config.fields import Trait, keys_with
 from ...config.load import load_config
-from ...config.model import Config
+from ...config.messages import spell
+from ...config.model import Config, DiskConfig, ServerConfig
 from ...config.own_addresses import has_address
 from ...config.toml_layout import dump_toml, parse_toml
 from ...config.values import Endpoint
@@ -17,22 +20,24 @@ from ...disks.records import DiskRecord
 from ...state.state_file import decode, encode
 from ...storage.formats import ImageFormat
 from ...util.files import remove, remove_tree
-from ..destination import (
-    Backup,
-    Image,
-)
+from ..destination import Backup
 from ..manifest import (
     CONFIG,
     STATE,
     read_small,
     write_private,
 )
-from ..portable import LOCAL_DOCUMENTS, persistent_disks, remove_keys, set_image, with_new_images
+from ..portable import (
+    LOCAL_DOCUMENTS,
+    persistent_disks,
+    remove_keys,
+    set_image,
+    with_new_images,
+)
 from ..verification import Inform, changed_files
 
 _COPY_PORT = 3261
 _NAMING_AUTHORITY = "iqn.2026-11.org.pyiscsi-target"
-_IDENTITY_KEYS = ("serial", "naa", "eui64", "t10_id")
 
 
 def write_config(
@@ -59,7 +64,7 @@ def write_config(
         inform(logging.WARNING, f"{backup.path / name}: has changed; the original was used instead")
     for name in LOCAL_DOCUMENTS:
         remove(new / STATE / f"{name}.json", missing_ok=True)
-    records = _adapt_config(new / CONFIG, backup.images, formats, inform, as_copy, portals)
+    records = _adapt_config(new / CONFIG, backup, formats, inform, as_copy, portals)
     identities = new / STATE / f"{DOCUMENT}.json"
     if as_copy:
         remove_tree(new / STATE)  # so that the server generates new identities
@@ -72,7 +77,7 @@ def write_config(
 
 def _adapt_config(
     file: Path,
-    images: Mapping[str, Image],
+    backup: Backup,
     formats: Mapping[str, ImageFormat],
     inform: Inform,
     as_copy: bool,
@@ -89,7 +94,7 @@ def _adapt_config(
     tables, records = document.get("disks", {}), {}
     for name in persistent_disks(text):
         records[name] = DiskRecord(ImageFormat.RAW)
-        if (image := images.get(name)) is not None:
+        if (image := backup.images.get(name)) is not None:
             image_format, entry = formats[name], image.entry
             set_image(tables[name], name, image_format)
             if image_format is ImageFormat.RAW:
@@ -100,17 +105,37 @@ def _adapt_config(
                     tables[name]["physical_block_size"] = entry.physical_block_size
             if entry.fixed and not entry.thin:
                 tables[name]["thin"] = False
+    if left_out := _restore_omitted(tables, backup, formats):
+        inform(logging.WARNING, f"These settings are left out: {', '.join(left_out)}")
     if as_copy:
         set_web(document, "off")  # the old server has its port
-        remove_keys(document["server"], ("metrics", "on_problem"))
-        remove_keys(document, ("notifications",))
+        remove_keys(document["server"], keys_with(Trait.UNIQUE, ServerConfig))
+        remove_keys(document, keys_with(Trait.UNIQUE, Config))
         for table in tables.values():
-            remove_keys(table, _IDENTITY_KEYS)
+            remove_keys(table, keys_with(Trait.UNIQUE, DiskConfig))
     if portals := portals or _default_portals(config, inform, as_copy=as_copy):
         set_portals(document, portals)
         remove_keys(document["server"], ("advertise",))
     write_private(file, dump_toml(document).encode())
     return records
+
+
+def _restore_omitted(
+    tables: Mapping[str, Any], backup: Backup, formats: Mapping[str, ImageFormat]
+) -> list[str]:
+    """Give the disks those keys of the manifest that suit their images. Returns the others."""
+    assert backup.manifest is not None
+    not_raw = [name for name in tables if formats.get(name) not in (None, ImageFormat.RAW)]
+    keys = keys_with(Trait.NOT_FOR_RAW, DiskConfig)
+    wanted = {("disks", name, key) for name in not_raw for key in keys}
+    left_out = []
+    for omitted in backup.manifest.omitted:
+        if omitted.path in wanted and isinstance(omitted.value, int | str):
+            _, disk, key = omitted.path
+            tables[disk][key] = omitted.value
+        else:
+            left_out.append(spell(omitted.path))
+    return left_out
 
 
 def _default_portals(config: Config, inform: Inform, *, as_copy: bool) -> list[str]:
