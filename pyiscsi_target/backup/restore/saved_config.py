@@ -1,8 +1,8 @@
 """Reads the parts of a backup's config that may be added to an existing server's config.
 
 Anyone who can write to the backup drive can edit a backup, so its config is not trusted. Only the
-keys that are listed here are taken, and none of them runs a program or selects a path, a device or
-a cluster. A key that a later release adds is therefore left out until it is listed.
+keys whose fields permit it are taken (see `config.fields.Reach`). All others are left out,
+including those of a later release.
 """
 
 import logging
@@ -11,52 +11,42 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_origin
 
 import tomlkit
 from pydantic import BaseModel, Field, ValidationError
 
+from ...config.fields import Reach, Trait, keys_reaching, keys_with
 from ...config.load import ConfigError, config_from_text
-from ...config.messages import KeyPath, spell
-from ...config.model import Config
+from ...config.messages import KeyPath
+from ...config.model import Config, DiskConfig
 from ...disks.identity_record import DOCUMENT, records_in
 from ...state.state_file import Document, decode
+from ...storage.formats import ImageFormat
 from ...storage.schemes import NO_DISC, is_volatile
 from ...util.errors import ExpectedError
 from ..destination import Backup, backups_in
 from ..manifest import CONFIG, DISKS, STATE, read_small
+from ..portable import set_image
 from ..reading import file_digest
 from ..retention import last_copies_of_secrets
 from ..verification import Inform, changed_files
 
 Table = dict[str, Any]
-UNIQUE_KEYS = ("serial", "naa", "eui64", "t10_id")
 
 _ANY_NAME = "*"
 
 
-def _keys(names: str, **tables: Table) -> Table:
-    """Return the permitted keys of a table. None permits the whole value."""
-    return {**dict.fromkeys(names.split()), **tables}
-
-
-_AUTHENTICATION = dict.fromkeys(("chap", "mutual_chap"), _keys("user secret_file"))
-_SERVER = _keys(
-    "max_connections max_connections_per_address login_timeout_s ping_interval_s ping_timeout_s"
-    " drain_timeout_s",
-    discovery=_AUTHENTICATION,
-)
-_DISK = _keys(
-    "description block_size physical_block_size read_only discard_on_exit removable multi_writer"
-    " write_cache thin copy_offload space_warning max_iops max_throughput vendor product revision"
-    " odx cdrom close_when_unmapped io_route " + " ".join(UNIQUE_KEYS)
-)
-_TARGET = _keys(
-    "enabled luns alias description header_digest data_digest limits",
-    initiators=_keys("name address luns max_iops max_throughput", **_AUTHENTICATION),
-    **_AUTHENTICATION,
-)
-_PERMITTED = _keys("", server=_SERVER, disks={_ANY_NAME: _DISK}, targets={_ANY_NAME: _TARGET})
+def _permitted_keys(hint: Any) -> Table | None:
+    """Return the permitted keys of the tables in a type. None permits the whole value."""
+    if isinstance(hint, type) and issubclass(hint, BaseModel):
+        keys = keys_reaching(Reach.RESTORED, hint)
+        fields = {field.alias or name: field for name, field in hint.model_fields.items()}
+        return {key: _permitted_keys(fields[key].annotation) for key in keys}
+    for part in get_args(hint):
+        if (inner := _permitted_keys(part)) is not None:
+            return {_ANY_NAME: inner} if get_origin(hint) is dict else inner
+    return None
 
 
 class _Identity(BaseModel):
@@ -84,14 +74,18 @@ class SavedConfig:
         file, left_out = backup.path / CONFIG, dict[KeyPath, object]()
         try:
             saved = tomllib.loads(small_file(backup, CONFIG).decode())
+            _add_omitted(saved, backup)
             tables: Table = {"server": {}, "disks": {}, "targets": {}}
-            tables |= _permitted(saved, _PERMITTED, (), left_out)
+            tables |= _permitted(saved, _permitted_keys(Config), (), left_out)
+            not_for_raw = set(keys_with(Trait.NOT_FOR_RAW, DiskConfig))
             for name, table in tables["disks"].items():
                 table["path"] = NO_DISC if table.get("cdrom") else f"{DISKS}/{name}.img"
                 if is_volatile(saved["disks"][name]["path"]):
                     table |= {"path": "ram:", "size": left_out.pop(("disks", name, "size"))}
                 if left_out["disks", name, "path"] == table["path"]:
                     del left_out["disks", name, "path"]
+                if not_for_raw & table.keys() and table["path"].startswith(DISKS):
+                    set_image(table, name, ImageFormat.VHDX)
                 if left_out.get(("server", "moves")):  # it changes this default
                     table.setdefault("write_cache", False)
             config, identities = config_from_text(file, tomlkit.dumps(tables)), {}
@@ -109,9 +103,16 @@ class SavedConfig:
             raise ExpectedError(f'{file}: has no disk "{name}"')
         return cls(tables, config, left_out, identities)
 
-    def left_out_of(self, *table: str) -> list[str]:
-        """Return the keys of a table that were left out."""
-        return [spell(key) for key in self.left_out if key[: len(table)] == table]
+
+def _add_omitted(saved: Table, backup: Backup) -> None:
+    """Put the keys that only the manifest has back into the tables of a backup's config."""
+    assert backup.manifest is not None
+    for omitted in backup.manifest.omitted:
+        *names, key = omitted.path
+        table = saved
+        for name in names:
+            table = table.setdefault(name, {})
+        table[key] = omitted.value
 
 
 def newest_config(backups: Sequence[Backup], inform: Inform) -> tuple[Backup, SavedConfig]:

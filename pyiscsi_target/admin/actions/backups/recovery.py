@@ -16,14 +16,16 @@ from ....backup.output_file import FileSystem
 from ....backup.restore.decision import Survivor
 from ....backup.restore.extraction import extracted, new_images, require_space
 from ....backup.restore.recovery import Content, Inspector
-from ....backup.restore.saved_config import UNIQUE_KEYS, SavedConfig, Table
+from ....backup.restore.saved_config import SavedConfig, Table
 from ....backup.restore.staging import Staging
 from ....backup.restore.survivors import FormerImage
 from ....backup.verification import Progress, problems_of
 from ....config.create import numbers
 from ....config.edit import ConfigEdit, add_disk
+from ....config.fields import Trait, keys_with
 from ....config.load import disk_files
-from ....config.model import Config
+from ....config.messages import KeyPath, spell
+from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
 from ....disks.detached import announce_new_image, take_announcement
@@ -43,6 +45,7 @@ from ....storage.vhdx.journal.file import discard_journal
 from ....util.errors import ExpectedError
 from ....util.files import LONG_RETRY_S, discard, rename
 from ...control import Json
+from ...hosting.file_advice import space_limit_warnings
 from ...hosting.grants import Needs
 from ...jobs.backup_client import server_reserves
 from ..configs import listed, relative_path
@@ -139,6 +142,7 @@ class Additions:
     edit: ConfigEdit
     plan: Plan
     files: ExitStack
+    left_out: dict[KeyPath, object]  # as in `SavedConfig`; `add_disk` updates it
     _staged: Mapping[str, _Staged]
     _leftovers: Collection[Path]  # which a dry run has not deleted
     _moves: dict[Path, Path] = field(default_factory=dict)  # the temporary file of each new image
@@ -151,6 +155,7 @@ class Additions:
         block_size = table.get("block_size", 512)
         if (kept := self.plan.kept.get(disk)) is not None:
             path, image_format = kept.path, kept.format
+            self.left_out.pop(("disks", disk, "differencing_of"), None)  # it keeps its parent
             # A parent in another directory must be permitted.
             if parent := next((it for it in parents_of(path) if it.parent != path.parent), None):
                 keys["differencing_of"] = relative_path(parent, self.context.file)
@@ -173,6 +178,9 @@ class Additions:
                 f"the backup of {local_time(staged.copy.manifest.time_s)}, which needs up to"
                 f" {format_size(most_bytes)}"
             )
+        for key in keys_with(Trait.NOT_FOR_RAW, DiskConfig):
+            if key in keys and image_format is ImageFormat.RAW:
+                self.left_out["disks", disk, key] = keys.pop(key)
         # The data of a raw disk may look like an image.
         is_evident = image_format is format_of(path) and image_format is not ImageFormat.RAW
         is_file = not is_in_ceph(str(path))
@@ -192,7 +200,7 @@ class Additions:
         `state` has the optional arguments of `adopt_identity`, or is None for a new identity.
         """
         if state is None:
-            for key in UNIQUE_KEYS:
+            for key in keys_with(Trait.UNIQUE, DiskConfig):
                 self.edit.document["disks"][name].pop(key, None)
         elif (identity := self.plan.saved.identities.get(disk)) is None:
             text = f'The backup has no record of the WWN of disk "{name}", so it gets a new one.'
@@ -402,7 +410,8 @@ class Recovery:
         if not context.dry_run:
             create_state_dir(self._config, context.file)
         with ExitStack() as undo, ExitStack() as files, context.edit() as edit:
-            additions = Additions(context, edit, plan, files, staged, self._leftovers)
+            left_out = dict(plan.saved.left_out)
+            additions = Additions(context, edit, plan, files, left_out, staged, self._leftovers)
             result = self._add(additions)
             for note in plan.notes:
                 context.inform(logging.WARNING, note)
@@ -417,6 +426,8 @@ class Recovery:
             undo.pop_all()
         if not context.dry_run:
             outcome = replace(outcome, lines=(*outcome.lines, *result.lines[1:]))
+            assert outcome.config is not None
+            _warn_of_space_limits(context, outcome.config, additions.sources)
         errors = (f"{plan.backup.path}: {problem}" for problem in dict.fromkeys(plan.problems))
         changes = tuple(_with_source(one, additions.sources) for one in outcome.changes)
         outcome = replace(outcome, errors=(*errors, *outcome.errors), changes=changes)
@@ -429,6 +440,13 @@ class Recovery:
         """An earlier attempt may have used other directories than this plan."""
         directories = image_directories(self._config, self._context.file, plan.directories.values())
         return [*map(self._staging, directories)]
+
+
+def _warn_of_space_limits(context: ActionContext, config: Config, disks: Iterable[str]) -> None:
+    """Warn of images that have outgrown their limit, because they now include a parent's data."""
+    restored = config.model_copy(update={"disks": {name: config.disks[name] for name in disks}})
+    for key, why in space_limit_warnings(restored, base_dir_of(context.file)):
+        context.inform(logging.WARNING, f"{spell(key)}: {why}.")
 
 
 def _with_source(change: Json, sources: Mapping[str, str]) -> Json:

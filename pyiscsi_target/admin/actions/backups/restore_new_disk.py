@@ -3,13 +3,17 @@
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 
 from ....backup.destination import Image
 from ....backup.restore.recovery import Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.survivors import FormerImage
 from ....config.edit_jobs import set_job_disks
+from ....config.fields import Reach, keys_reaching
 from ....config.load import config_error
+from ....config.messages import spell
+from ....config.model import DiskConfig
 from ....disks.adoption import owner_of
 from ....disks.detached import recorded_images
 from ....disks.identity_record import seeds_of
@@ -22,8 +26,6 @@ from ..disks.new_disk import directories_for_new_images, require_unused_name, wa
 from .other_copies import other_copies
 from .recovery import Additions, Plan, Recovery, choose_copy, old_directory
 from .recovery_sources import newer_data
-
-_NOT_IN_COPIES = ("description", "read_only", "discard_on_exit")
 
 
 def restore_copy(
@@ -74,16 +76,22 @@ def _restore(
 def _image(new: Additions, name: str) -> Image:
     require_unused_name(new.edit.config, new.context.file, name)
     (image,) = new.plan.copies.values()
-    if left_out := new.plan.saved.left_out_of("disks", image.disk):
-        new.context.inform(logging.WARNING, f"These settings are left out: {', '.join(left_out)}")
     return image
+
+
+def _add_disk(new: Additions, disk: str, name: str, reach: Reach) -> Path:
+    """Add the backup's `disk` with its keys that have this `reach`. Returns its image's path."""
+    keys = keys_reaching(reach, DiskConfig)
+    table = {key: one for key, one in new.plan.saved.tables["disks"][disk].items() if key in keys}
+    path = new.add_disk(disk, name, table)
+    if left_out := [spell(key) for key in new.left_out if key[:2] == ("disks", disk)]:
+        new.context.inform(logging.WARNING, f"These settings are left out: {', '.join(left_out)}")
+    return path
 
 
 def _add_copy(new: Additions, name: str) -> Outcome:
     image = _image(new, name)
-    table = new.plan.saved.tables["disks"][image.disk]
-    table = {key: one for key, one in table.items() if key not in _NOT_IN_COPIES}
-    path = new.add_disk(image.disk, name, table)
+    path = _add_disk(new, image.disk, name, Reach.COPIED)
     new.set_state(image.disk, name, None)
     new.context.inform(
         logging.WARNING,
@@ -114,7 +122,7 @@ def _add_original(new: Additions, name: str) -> Outcome:
             warn_of_former_disk(context, config, name)
     for text in newer_data(context, config, name, image):
         context.inform(logging.WARNING, text)
-    path = new.add_disk(image.disk, name, new.plan.saved.tables["disks"][image.disk])
+    path = _add_disk(new, image.disk, name, Reach.RESTORED)
     new.set_state(image.disk, name, {})
     mappings = []
     for target, old in new.plan.saved.config.targets.items():

@@ -330,7 +330,7 @@ def _add_targets(new: Additions, names: Mapping[str, str]) -> list[str]:
         document["targets"][name].update({key: converted(one, key) for key, one in table.items()})
     own = document.unwrap().get("server", {}) | {"state_dir": STATE}
     same: dict[object, object] = {("server", key): value for key, value in own.items()}
-    left_out = [spell(key) for key, value in saved.left_out.items() if same.get(key) != value]
+    left_out = [spell(key) for key, value in new.left_out.items() if same.get(key) != value]
     for name in {*names.values()} - document.get("disks", {}).keys():
         for target in saved.config.targets:
             remove_luns(document, target, name)
