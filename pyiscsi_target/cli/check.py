@@ -13,6 +13,7 @@ from ..admin.hosting.certificate_check import inspect_certificate
 from ..admin.hosting.file_advice import host_warnings
 from ..admin.hosting.grants import services_of
 from ..admin.hosting.preflight import host_problems
+from ..admin.hosting.state_advice import changed_identities, lost_registrations, unknown_images
 from ..admin.monitoring.microsoft_target import port_conflicts
 from ..config.load import ConfigError, Problem, load_config, warnings_of
 from ..config.messages import Message
@@ -22,7 +23,7 @@ from ..config.values import format_size
 from ..disks.file_checks import unstable_device_paths
 from ..server.identity.clone_detection import REMEDY, this_machine, why_copied
 from ..service.firewall import blocked_portals
-from ..state.store import DryRunStore
+from ..state.store import DryRunStore, StateError
 from ..storage.formats import ImageFormat
 from ..storage.schemes import image_path
 from ..storage.truncation import why_incomplete
@@ -68,7 +69,9 @@ def check(config: Path, config_only: bool) -> None:
     changing = partial(unstable_device_paths, base_dir=base_dir)
     incomplete = partial(_incomplete, base_dir=base_dir)
     unsuitable = partial(host_warnings, base_dir=base_dir)
-    of_servable = () if problems else (_copies, changing, incomplete, expiring, unsuitable)
+    unknown = partial(unknown_images, base_dir=base_dir)
+    of_state = (_copies, changed_identities, unknown, _registrations)
+    of_servable = () if problems else (*of_state, changing, incomplete, expiring, unsuitable)
     boot_order = partial(boot_order_warnings, file=config)
     for find in (*of_servable, partial(_windows, file=config), boot_order):
         for one in warnings_of(loaded, config, find):
@@ -111,9 +114,19 @@ def _copies(config: Config) -> Iterator[Message]:
     """Warn if the state was copied, so that the disks may share their WWNs with the originals."""
     server = config.server
     store = DryRunStore(server.state_dir)
-    why = why_copied(store, config.disks, this_machine(), moves=server.moves)
+    try:
+        why = why_copied(store, config.disks, this_machine(), moves=server.moves)
+    except StateError as error:  # the server starts anyway
+        yield ("server", "state_dir"), str(error)
+        return
     if why is not None:
         yield ("server", "state_dir"), f"holds the disks' serial numbers, but {why}; {REMEDY}"
+
+
+def _registrations(config: Config) -> Iterator[Message]:
+    """Warn of hosts that could no longer use their stored registrations."""
+    for finding in lost_registrations(config):
+        yield finding.key, finding.text.removesuffix(".")
 
 
 def _new_images(config: Config, base_dir: Path) -> Iterator[Message]:

@@ -28,8 +28,8 @@ EXIT_REFUSED = 1
 @click.option(
     "--force",
     is_flag=True,
-    help="Apply even if disks are in use, a host would lose its registration, or the server would"
-    " not start again. Also reopen disks whose storage has failed.",
+    help="Apply even if disks are in use, a connected host would lose its registration, or the"
+    " server would not start again. Also reopen disks whose storage has failed.",
 )
 @json_option
 def reload(config: Path, dry_run: bool, force: bool, as_json: bool) -> None:
@@ -74,7 +74,11 @@ def _ask(state_dir: Path, config: Path, **options: bool) -> Json:
     try:
         return ask_for_change(state_dir, "reload", config=str(config.absolute()), **options)
     except NotRunning as error:
-        raise ControlError(f"{error}; if you have changed state_dir, restart the server") from error
+        advice = (
+            "if you have changed state_dir, stop the server and move its state there before you"
+            " restart it, or the disks get new WWNs"
+        )
+        raise ControlError(f"{error}; {advice}") from error
 
 
 def _print(answer: Json, config: Path, *, dry_run: bool) -> None:

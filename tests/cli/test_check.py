@@ -290,7 +290,7 @@ async def test_similar_name_is_accepted_if_it_belongs_to_another_disk(tmp_path):
     (tmp_path / "data.img").write_bytes(bytes(MIB))
     disks = {"a": {"path": "data.img"}, "b": {"path": "Data.img", "size": MIB}}
     config = config_of(tmp_path, disks=disks)
-    assert "disks.b" not in problems(tmp_path)
+    assert check(tmp_path).exit_code == 0
     async with serving(config, tmp_path) as live:
         live.allowed_error = "disk_not_ready"
         # The first attempt may run before the other disk is open, and is then retried.

@@ -37,7 +37,7 @@ async def test_deny_reports_reserved_disks_and_how_to_release_them(tmp_path):
         denied = await asyncio.to_thread(run, "deny", path, NODE)
         assert not denied.exit_code, denied.output
         assert await write(other) == CONFLICT
-        next_login, text, command = denied.stderr.splitlines()
+        text, next_login, _, command = denied.stderr.splitlines()
         assert NODE in next_login
         assert NODE in text
         assert 'disk "disk"' in text

@@ -2,12 +2,12 @@
 
 Both configs are checked, and only new problems are reported. Only the parts that differ are
 checked, each in its own thread and for a limited time, so that a hung drive blocks no change.
-Added disks are left out, because whatever adds one opens it anyway.
+Added disks are not opened, because whatever adds one opens it anyway.
 """
 
 import time
 import tomllib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ from ...storage.formats import ImageFormat
 from .certificate_check import inspect_certificate
 from .file_advice import Folder, folder_warnings, server_folders, space_limit_warnings
 from .preflight import try_portals, web_problems, why_disk_unusable
+from .state_advice import changed_identities, lost_registrations
 from .web_process import Https
 
 TIMEOUT_S = 10.0  # for all checks
@@ -33,20 +34,25 @@ _Check = Callable[[Config], Iterable[Finding]]
 
 
 def next_start_findings(
-    before: Config, after: Config, base_dir: Path, own: Sequence[Endpoint] = ()
+    before: Config, after: Config, base_dir: Path, own: Sequence[Endpoint] | None = None
 ) -> list[Finding]:
     """Return what `check` would report for `after`, but not for `before`. Blocking.
 
-    `own` are the addresses that the running server listens on. Changes and stores nothing.
+    `own` are the addresses that the server listens on, or None if it is not running. A running one
+    checks the registrations itself. Changes and stores nothing.
     """
     checks: dict[KeyPath, _Check] = {}
     if before.server != after.server:
-        checks["server", "portals"] = partial(_portals, own=own)
-        checks["server", "web"] = partial(_web, own=own)
+        checks["server", "portals"] = partial(_portals, own=own or ())
+        checks["server", "web"] = partial(_web, own=own or ())
         checks["server",] = partial(_folders, base_dir=base_dir, known=server_folders(before))
     if Https.of(before.server) != Https.of(after.server):
         checks["server", "web_certificate"] = _certificate
     checks[()] = _advice
+    if own is None and (before.server, before.targets) != (after.server, after.targets):
+        checks["targets",] = lost_registrations
+    if moved := {name for name, _ in _paths(after) - _paths(before)}:
+        checks["disks",] = partial(_identities, disks=moved)
     for name in _affected_disks(before, after):
         checks["disks", name] = partial(_disk, name=name, base_dir=base_dir)
 
@@ -71,6 +77,10 @@ def _run(check: _Check, before: Config, after: Config, result: Future[list[Findi
         result.set_result(new_findings(known, findings))
     except BaseException as error:
         result.set_exception(error)
+
+
+def _paths(config: Config) -> set[tuple[str, str]]:
+    return {(name, disk.path) for name, disk in config.disks.items()}
 
 
 def _affected_disks(before: Config, after: Config) -> Iterator[str]:
@@ -127,6 +137,10 @@ def _folders(config: Config, base_dir: Path, known: Sequence[Folder]) -> Iterato
 def _advice(config: Config) -> Iterator[Finding]:
     messages = (*advise(config), *advise_values(tomllib.loads(config.source.text)))
     return _warnings((key, why) for key, why in messages if not isinstance(why, Unfinished))
+
+
+def _identities(config: Config, disks: Collection[str]) -> Iterator[Finding]:
+    return _warnings(changed_identities(config, disks))
 
 
 def _disk(config: Config, name: str, base_dir: Path) -> Iterator[Finding]:

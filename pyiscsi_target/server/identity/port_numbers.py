@@ -8,15 +8,43 @@ or extended (SPC-5 clause 4.2.2).
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import count
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from ...config.model import Config
-from ...config.values import Endpoint
+from ...config.values import Endpoint, parse_endpoint
 from ...state.store import StateError, StateStore
 
 _PORTALS, PORTS = "portals", "target-ports"
 
 K = TypeVar("K")
+
+
+class TargetPort(NamedTuple):
+    """A target at one portal."""
+
+    target: str
+    endpoint: Endpoint | None  # gateways do not store it
+
+
+def target_ports(
+    ports: Mapping[tuple[str, int], int], endpoints: Mapping[int, Endpoint]
+) -> dict[int, TargetPort]:
+    """Return the target ports by relative ID. `endpoints` are those of the portal group tags."""
+    return {port: TargetPort(target, endpoints.get(tag)) for (target, tag), port in ports.items()}
+
+
+def last_target_ports(store: StateStore) -> dict[int, TargetPort]:
+    """Return the target ports that were last served. Raises StateError."""
+    endpoints, ports = {}, {}
+    try:
+        for key, tag in _stored(_PORTALS, store).items():
+            endpoints[tag] = parse_endpoint(key.partition(" ")[0])
+        for key, port in _stored(PORTS, store).items():
+            tag_text, _, target = key.partition(" ")
+            ports[target, int(tag_text)] = port
+    except ValueError as error:
+        raise StateError(f"the stored port numbers are invalid: {error!r}") from error
+    return target_ports(ports, endpoints)
 
 
 def portal_tags(config: Config, store: StateStore) -> list[int]:

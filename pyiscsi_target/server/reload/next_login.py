@@ -3,13 +3,14 @@
 A reload leaves most sessions open, so a host may notice a change only weeks later, when it
 reconnects. No key has a rule here: each host's last login is repeated with the code that will
 decide the next one. Whatever would also go wrong under the old config is not reported.
+`registrations` covers what is stored for hosts, whether or not they are connected.
 
 Everything here works on copies of the server's state, so that it can run in a thread.
 """
 
 import secrets
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Self
 
@@ -18,7 +19,6 @@ from ...config.values import Endpoint
 from ...iscsi.target.login import LoginResult
 from ...iscsi.target.replay import replay_login
 from ...iscsi.text import ProtocolError
-from ...scsi.reservations import State
 from ..identity.port_numbers import plan_ports
 from ..limits.descriptors import CONNECTIONS_MAX
 from ..login_policy import PeerPolicy
@@ -26,8 +26,6 @@ from ..portal import Peer, Portal, Portals, portal_for
 from ..running_config import RunningConfig
 from ..sessions import Session, why_full
 from .plan import Finding, new_findings
-
-_DISKS_NAMED = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,36 +36,20 @@ class ConnectedHost:
     peers: tuple[Peer, ...]
     """Its connections, oldest first."""
     luns: Mapping[int, str]
-    relative_port: int
-    reservations: Mapping[str, State]
-    """Of the disks on which it is registered."""
 
     @classmethod
     def of(cls, session: Session) -> Self:
         nexus = session.nexus
         assert nexus is not None
-        units = nexus.luns.values()
-        registered = [unit for unit in units if nexus.key in unit.reservations.registrations]
         return cls(
             session.login_result,
             tuple(connection.peer for connection in session.connections.values()),
             {lun: unit.name for lun, unit in nexus.luns.items()},
-            nexus.relative_target_port,
-            {one.name: one.reservations for one in registered},
         )
 
     @property
     def target(self) -> str:
         return self.login.options.name or ""
-
-    def keeps_access(self, disk: str, ports: Iterable[int]) -> bool:
-        """Return whether it is registered, with the same rights, at one of these target ports."""
-        state, name = self.reservations[disk], self.login.initiator_port_name
-        needs_full_access = state.has_full_access((name, self.relative_port))
-        for nexus in ((name, port) for port in ports):
-            if nexus in state.registrations and state.has_full_access(nexus) >= needs_full_access:
-                return True
-        return False
 
 
 class Layout(NamedTuple):
@@ -126,7 +108,6 @@ class _Rehearsal:
     def log_in(self, host: ConnectedHost) -> Iterator[Finding]:
         """Yield what the host would not get."""
         reached = [self._connect(peer) for peer in host.peers]
-        yield from self._registrations(host, reached[0])
         for old_peer, peer in zip(host.peers, reached, strict=True):
             if (reason := self._why_denied(host, old_peer, peer, reached[0])) is not None:
                 yield _finding(host, old_peer, f"will not be able to log in again: {reason}")
@@ -168,26 +149,6 @@ class _Rehearsal:
         target = self._running.targets.get(host.target)
         return why_full(target, self._sessions[host.target, ""], max(by_name, by_address))
 
-    def _registrations(self, host: ConnectedHost, peer: Peer | None) -> Iterator[Finding]:
-        """Report registrations that belong to a target port which the host would not reach."""
-        if not host.reservations or self._running.targets.get(host.target) is None:
-            return
-        own = host.peers[0].local_endpoint
-        # Without its portal, it can be configured to use another one.
-        reachable = self._running.portals if peer is None else [peer.portal]
-        ports = {self._ports[host.target, portal.group_tag] for portal in reachable}
-        lost = [disk for disk in host.reservations if not host.keeps_access(disk, ports)]
-        if not lost:
-            return
-        cause = "will be removed" if peer is None else "will be a different target port"
-        text = (
-            f"will lose its registration on {_disks(lost)} at its next login,"
-            f" because {own} {cause}. To avoid reservation conflicts, stop its cluster service"
-            " before the change"
-        )
-        sentence = _finding(host, host.peers[0], text).text
-        yield Finding(("server", "portals"), sentence, needs_force=True)
-
     def _luns(self, host: ConnectedHost, peer: Peer) -> Iterator[Finding]:
         name = host.login.initiator_name
         luns = self._running.targets.luns_for(host.target, name, peer.address) or {}
@@ -209,10 +170,3 @@ class _Rehearsal:
 def _finding(host: ConnectedHost, peer: Peer, text: str) -> Finding:
     who = f"{host.login.initiator_name} at {peer.address}"
     return Finding(("targets", host.target), f"On target {host.target}, {who} {text}.")
-
-
-def _disks(names: Sequence[str]) -> str:
-    listed = ", ".join(f'"{name}"' for name in names[:_DISKS_NAMED])
-    if len(names) > _DISKS_NAMED:
-        listed += f" and {len(names) - _DISKS_NAMED} more"
-    return f"disk {listed}" if len(names) == 1 else f"disks {listed}"

@@ -26,12 +26,13 @@ from ...state.store import StateStore
 from ...util.threads import run_in_thread
 from ..connections import Connections
 from ..identity.lun_history import LunDisks, remember_luns
-from ..identity.port_numbers import number_ports, portal_tags
+from ..identity.port_numbers import number_ports, portal_tags, target_ports
 from ..portal import Peer, Portals
 from ..running_config import RunningConfig
 from ..sessions import Session
 from .next_login import ConnectedHost, Layout, next_login_findings
 from .plan import DiskUse, Finding, OpenSession, Plan, SessionEffect, effect_on, make_plan
+from .registrations import Registrations
 
 END_TIMEOUT_S = 15.0  # for running commands that the new config no longer allows
 
@@ -85,12 +86,22 @@ class Reloader:
         return self._plan(self._served(DiskChanges(self.disks, config, self.reopen)), config)
 
     async def next_logins(self, config: Config) -> list[Finding]:
-        """Return what this config would do to the next login of the connected hosts."""
+        """Return what this config would do to the next login of connected or registered hosts."""
         sessions = self.connections.sessions.by_key.values()
         hosts = [ConnectedHost.of(session) for session in sessions if session.nexus is not None]
         before = Layout.planned(self.running.config, self.portals, self.running)
         after = Layout.planned(config, self.portals, self.running)
-        return await run_in_thread(partial(next_login_findings, hosts, before, after))
+        findings = await run_in_thread(partial(self._registrations(before).findings, after, before))
+        return findings + await run_in_thread(partial(next_login_findings, hosts, before, after))
+
+    def _registrations(self, layout: Layout) -> Registrations:
+        endpoints = {portal.group_tag: portal.endpoint for portal in layout.portals}
+        addresses = {}
+        for session in self.connections.sessions.by_key.values():
+            if session.nexus is not None:
+                addresses[session.nexus.key] = session.connection.peer.local_endpoint
+        by_disk = {name: unit.reservations for name, unit in self.disks.units.items()}
+        return Registrations(by_disk, target_ports(layout.ports, endpoints), addresses)
 
     def _served(self, changes: DiskChanges) -> _Served:
         disks = self.disks.by_name

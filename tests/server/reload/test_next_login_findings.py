@@ -8,8 +8,10 @@ from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.iscsi.keys import Limits, Parameters
 from pyiscsi_target.iscsi.target.login import LoginOptions, LoginResult
 from pyiscsi_target.scsi.reservations import Reservation, ReservationType, State
+from pyiscsi_target.server.identity.port_numbers import target_ports
 from pyiscsi_target.server.portal import Peer, Portal
 from pyiscsi_target.server.reload.next_login import ConnectedHost, Layout, next_login_findings
+from pyiscsi_target.server.reload.registrations import Registrations, name_disks
 from pyiscsi_target.server.sessions import OWN_SESSIONS
 from tests.support.servers.live import config_of
 from tests.support.servers.server import TARGET
@@ -43,27 +45,11 @@ def peer_at(portal, address="192.0.2.101"):
 def host(name="a", peers=(peer_at(FIRST),), target=TARGET):  # noqa: B008
     options = LoginOptions(target, Limits())
     login = LoginResult(f"iqn.2026-11.example.test:{name}", bytes(6), 1, 0, options, Parameters())
-    return ConnectedHost(login, peers, {0: "data", 1: "logs"}, peers[0].portal.group_tag, {})
-
-
-def registered(ports, holder_port=None, disks=("data",)):
-    """Return a host at FIRST that is registered at these target ports."""
-    connected = host()
-    name = connected.login.initiator_port_name
-    reservation = None
-    if holder_port is not None:
-        reservation = Reservation(ReservationType.WRITE_EXCLUSIVE, (name, holder_port))
-    state = State({(name, port): 7 for port in ports}, reservation)
-    return replace(connected, reservations=dict.fromkeys(disks, state))
+    return ConnectedHost(login, peers, {0: "data", 1: "logs"})
 
 
 def texts(hosts, before, after):
     return [finding.text for finding in next_login_findings(hosts, before, after)]
-
-
-def needing_force(hosts, before, after):
-    findings = next_login_findings(hosts, before, after)
-    return [finding.text for finding in findings if finding.needs_force]
 
 
 @pytest.mark.parametrize("luns", [{0: "data", 2: "logs"}, {0: "data"}], ids=["moved", "unmapped"])
@@ -76,8 +62,8 @@ def test_disks_that_swap_their_luns_are_both_reported(layout):
     assert len(texts([host()], layout(), layout(target={"luns": {0: "logs", 1: "data"}}))) == 2
 
 
-def test_removed_target_is_reported_without_its_registrations(layout):
-    (text,) = texts([registered([1])], layout(), layout(names=[OTHER_TARGET]))
+def test_removed_target_is_reported(layout):
+    (text,) = texts([host()], layout(), layout(names=[OTHER_TARGET]))
     assert "does not exist" in text
 
 
@@ -142,33 +128,94 @@ def test_hosts_of_an_unchanged_target_count_towards_the_limits(layout):
     assert texts(hosts, layout(max_connections=1), after) == []
 
 
+# Registrations. A nexus is written as (ISID, relative target port).
+
+NODE = "iqn.2026-11.example.test:node"
+HOLDER_ONLY = ReservationType.WRITE_EXCLUSIVE
+REGISTRANTS = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
+
+
+def nexus(isid, port):
+    return f"{NODE},i,0x{isid:012x}", port
+
+
+def lost(before, after, registered, kind=REGISTRANTS, *, connected=()):
+    """Return the findings for a host whose first `registered` nexus holds the reservation."""
+    keys = {nexus(*one): 7 for one in registered}
+    state = State(keys, Reservation(kind, nexus(*registered[0])))
+    endpoints = {portal.group_tag: portal.endpoint for portal in before.portals}
+    ports = target_ports(
+        {key: one for key, one in before.ports.items() if TARGET in key}, endpoints
+    )
+    sessions = {nexus(*one): endpoints[one[1]] for one in connected}
+    return Registrations({"data": state}, ports, sessions).findings(after, before)
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
 @pytest.mark.parametrize(
-    ("ports", "holder_port", "is_lost"),
-    [([1], None, True), ([1, 2], None, False), ([1, 2], 1, True), ([1, 2], 2, False)],
-    ids=["only there", "at both", "holder there", "holder at the other"],
-)
-def test_removed_portal_needs_force_unless_another_gives_the_same_access(
-    layout, ports, holder_port, is_lost
-):
-    lost = needing_force([registered(ports, holder_port)], layout(), layout([SECOND]))
-    assert ["will be removed" in text for text in lost] == [True] * is_lost
-
-
-def test_portal_that_becomes_another_target_port_needs_force(layout):
-    swapped = [replace(FIRST, group_tag=2), replace(SECOND, group_tag=1)]
-    after = layout(swapped, max_connections=100)
-    (text,) = needing_force([registered([1])], layout(), after)
-    assert f"{FIRST.endpoint} will be a different target port" in text
-
-
-@pytest.mark.parametrize(
-    ("disks", "named"),
+    ("registered", "kind", "is_lost"),
     [
-        ("a", 'on disk "a" at'),
-        ("abcde", 'on disks "a", "b", "c", "d", "e" at'),
-        ("abcdefg", 'on disks "a", "b", "c", "d", "e" and 2 more at'),
+        pytest.param([(1, 1)], REGISTRANTS, True, id="only there"),
+        pytest.param([(1, 2)], HOLDER_ONLY, False, id="only at the other"),
+        pytest.param([(1, 1), (1, 2)], REGISTRANTS, False, id="one ISID"),
+        pytest.param([(1, 1), (2, 2)], REGISTRANTS, False, id="two ISIDs"),
+        pytest.param([(1, 1), (2, 2)], HOLDER_ONLY, True, id="holder there"),
+        pytest.param([(2, 2), (1, 1)], HOLDER_ONLY, False, id="holder at the other"),
     ],
 )
-def test_lost_registrations_name_their_first_disks(layout, disks, named):
-    (text,) = needing_force([registered([1], disks=disks)], layout(), layout([SECOND]))
-    assert named in text
+def test_removed_portal_is_reported_unless_another_path_gives_the_same_access(
+    layout, registered, kind, is_lost, is_connected
+):
+    connected = registered if is_connected else ()
+    findings = lost(layout(), layout([SECOND]), registered, kind, connected=connected)
+    assert [one.needs_force for one in findings] == [is_connected] * is_lost
+
+
+def test_a_stale_registration_is_no_path_for_a_connected_host(layout):
+    (finding,) = lost(layout(), layout([SECOND]), [(1, 1), (2, 2)], connected=[(1, 1)])
+    assert finding.needs_force
+
+
+def test_a_path_that_becomes_another_target_port_is_reported_despite_the_other_path(layout):
+    (finding,) = lost(layout(), layout([WILDCARD]), [(1, 1), (2, 2)])
+    assert f"{SECOND.endpoint} will be a different target port" in finding.text
+
+
+def test_a_split_portal_names_the_address_that_keeps_the_registration(layout):
+    (finding,) = lost(layout([WILDCARD]), layout(), [(1, 1)])
+    assert f"connect through {FIRST.endpoint}" in finding.text
+
+
+def test_a_replaced_portal_keeps_the_registration(layout):
+    moved = Portal(Endpoint("198.51.100.1", 3260), FIRST.group_tag)
+    assert not lost(layout(), layout([moved, SECOND]), [(1, 1)])
+
+
+def test_a_disabled_address_is_like_a_removed_portal(layout):
+    (finding,) = lost(layout(), layout(disabled_addresses=[FIRST.endpoint.host]), [(1, 1)])
+    assert str(FIRST.endpoint) in finding.text
+
+
+def test_a_renamed_target_is_reported_only_if_it_gets_other_ports(layout):
+    renamed = layout(names=[OTHER_TARGET])
+    assert not lost(layout(), renamed, [(1, 1)])
+    renumbered = renamed._replace(ports={key: 2 + port for key, port in renamed.ports.items()})
+    (finding,) = lost(layout(), renumbered, [(1, 1)])
+    assert f"target {TARGET}" in finding.text
+
+
+def test_a_denied_holder_is_reported_without_force(layout):
+    after = layout(target={"initiators": [f"{NODE}-other"]}, names=[TARGET])
+    (finding,) = lost(layout(), after, [(1, 1)], connected=[(1, 1)])
+    assert "holds the reservation" in finding.text
+    assert not finding.needs_force
+
+
+def test_a_registration_that_was_already_lost_is_not_reported_again(layout):
+    assert not lost(layout([SECOND]), layout([SECOND], max_connections=9), [(1, 1)])
+
+
+def test_lost_registrations_name_their_first_disks():
+    assert name_disks("a") == 'disk "a"'
+    assert name_disks("abcde") == 'disks "a", "b", "c", "d", "e"'
+    assert name_disks("abcdefg") == 'disks "a", "b", "c", "d", "e" and 2 more'

@@ -186,7 +186,7 @@ def _warn_if_still_allowed(context: ActionContext, config: Config, target: str, 
 
 
 def warn_of_reservations(context: ActionContext, config: Config) -> None:
-    """Warn about disks that are reserved by initiators that `config` no longer allows."""
+    """Show how to release the disks that are reserved by initiators that `config` denies."""
     from ...monitoring.disk_problems import held_by_denied  # imports most of the server
 
     targets = ConfiguredTargets(config)
@@ -195,9 +195,10 @@ def warn_of_reservations(context: ActionContext, config: Config) -> None:
         holders = {one["initiator"] for one in disk["registrations"] if one["holder"]}
         problem = held_by_denied(holders, disk["disk"], targets, str(context.file))
         if problem is not None:
-            web = "An alert will offer to remove its registrations."
-            cli = f"{problem.remedy}\n  {problem.command}"
-            for line in f"{problem.text} {context.wording(cli=cli, web=web)}".splitlines():
+            registrations = f"the registrations of {problem.initiator}"
+            web = f"An alert will offer to remove {registrations}."
+            cli = f'To release disk "{problem.disk}", remove {registrations}:\n  {problem.command}'
+            for line in context.wording(cli=cli, web=web).splitlines():
                 context.inform(logging.WARNING, line)
 
 
