@@ -22,6 +22,7 @@ from ...disks.legacy import legacy_settings
 from ...disks.records import DiskRecords, state_errors
 from ...disks.served import ServedDisks
 from ...disks.state_router import StateRouter, state_to_read
+from ...server.identity.lun_history import remember_luns
 from ...server.identity.port_numbers import number_ports, portal_tags
 from ...server.limits.descriptors import descriptor_shortage
 from ...server.portal import PortalError, Portals, bind, overlaps
@@ -185,6 +186,7 @@ def _make(disks: ServedDisks, config: Config, state: StateRouter) -> list[Served
     disks.use_state(state)
     identities = disks.identities(config)
     number_ports(list(config.targets), portal_tags(config, state), state)
+    remember_luns(config, state)
     return [disks.make(name, config, identities[name]) for name in config.disks]
 
 

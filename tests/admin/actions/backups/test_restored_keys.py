@@ -230,6 +230,7 @@ def test_an_image_keeps_its_format_size_and_kind(recovered):
     assert image.stat().st_size == MIB + 512  # the footer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--original-format"]])
 def test_a_restore_to_a_directory_reports_exactly_the_keys_that_it_loses(lab, tmp_path, options):
     result = result_of("restore", lab / "backups", tmp_path, "--yes", *options)
@@ -249,6 +250,7 @@ def test_a_deleted_disk_and_a_copy_keep_their_settings(lab, tmp_path):
     assert disks["a"].keys() - disks["a-copy"].keys() == {"description", *unique}
 
 
+@pytest.mark.slow
 def test_a_limit_that_the_restored_image_has_outgrown_is_reported(tmp_path):
     (tmp_path / "data.img").write_bytes(b"data" * (MIB // 4) + bytes(63 * MIB))
     lab = Lab(tmp_path, {"a": {"path": "a.vhdx", "space_limit": "20 MiB"}})
