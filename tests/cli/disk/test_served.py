@@ -337,6 +337,7 @@ async def test_snapshots_follow_a_symbolic_link(tmp_path, suffix):
         assert result.exit_code == 0, result.output
         assert link.readlink() == image
         assert sorted(path.name for path in image.parent.iterdir()) == [
+            f".a@one{suffix}.json",
             image.name,
             f"a@one{suffix}",
         ]

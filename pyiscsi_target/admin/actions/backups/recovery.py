@@ -427,7 +427,7 @@ class Recovery:
         if not context.dry_run:
             outcome = replace(outcome, lines=(*outcome.lines, *result.lines[1:]))
             assert outcome.config is not None
-            _warn_of_space_limits(context, outcome.config, additions.sources)
+            warn_of_space_limits(context, outcome.config, additions.sources)
         errors = (f"{plan.backup.path}: {problem}" for problem in dict.fromkeys(plan.problems))
         changes = tuple(_with_source(one, additions.sources) for one in outcome.changes)
         outcome = replace(outcome, errors=(*errors, *outcome.errors), changes=changes)
@@ -442,7 +442,7 @@ class Recovery:
         return [*map(self._staging, directories)]
 
 
-def _warn_of_space_limits(context: ActionContext, config: Config, disks: Iterable[str]) -> None:
+def warn_of_space_limits(context: ActionContext, config: Config, disks: Iterable[str]) -> None:
     """Warn of images that have outgrown their limit, because they now include a parent's data."""
     restored = config.model_copy(update={"disks": {name: config.disks[name] for name in disks}})
     for key, why in space_limit_warnings(restored, base_dir_of(context.file)):

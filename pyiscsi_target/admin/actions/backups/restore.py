@@ -11,7 +11,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field
 
-from ....backup.catalog import Catalog, first_good
+from ....backup.catalog import first_good
 from ....backup.destination import (
     Backup,
     Image,
@@ -22,14 +22,13 @@ from ....backup.output_file import FileSystem
 from ....backup.restore.extraction import extracted, require_space
 from ....backup.restore.recovery import Content, Inspector
 from ....backup.restore.saved_config import SavedConfig
-from ....backup.restore.selection import copies_of, yields_identity
+from ....backup.restore.selection import copies_of
 from ....backup.verification import Progress, problems_of
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
 from ....disks.detached import announce_new_image
-from ....disks.identities import identity_of
-from ....disks.identity_record import load_records, seeds_of
+from ....disks.identity_record import IdentityRecord, load_records
 from ....disks.restore_marker import delete_marker
 from ....server.reload.change import Detail, Difference, Predicate
 from ....state.store import StateError, StateReader, require_state_dir
@@ -56,8 +55,9 @@ from ..disks.new_disk import fresh_name
 from ..disks.resize import sizes_in_config
 from ..locks import Lock, disk_lock
 from .backups import Folder, existing_backups
+from .identity_match import IdentityMatch
 from .other_copies import other_copies, where_else
-from .recovery import create_state_dir, source_lock
+from .recovery import create_state_dir, source_lock, warn_of_space_limits
 from .recovery_sources import newer_data
 from .restore_new_disk import restore_copy, restore_deleted
 from .web_backups import is_permitted, require_permitted_backup
@@ -133,7 +133,8 @@ class RestoreDisk(Action):
         if is_permitted(config, folder):
             images = self._copies(config, existing_backups(local_directory(self.folder)))
             image = first_good(images) or images[0]
-            if self._is_of_earlier_disk(config, image) and not (self.as_copy or self.name):
+            overwrites = self.disk in config.disks and not (self.as_copy or self.name)
+            if overwrites and IdentityMatch(config, self.disk, image).is_of_earlier_disk:
                 self._check_identity(config, image, current_seeds(config)[self.disk])
             folder = image.backup.path
         require_permitted_backup(config, folder, self.command)
@@ -146,15 +147,22 @@ class RestoreDisk(Action):
                 it for it in copies_of(self.disk, None, backups) if is_removed(it, current)
             ]:
                 return deleted
-        seed = seeds_of(StateReader(config.server.state_dir)).get(self.disk)
-        if not (images := copies_of(self.disk, seed, backups)):
+        record = load_records(StateReader(config.server.state_dir)).get(self.disk, IdentityRecord())
+        if not (images := copies_of(self.disk, record.seed or None, backups)):
             message = f'{local_directory(self.folder)}: contains no copy of disk "{self.disk}"'
             if known := sorted({name for backup in backups for name in backup.images}):
                 raise UsageError(f"{message}, only of: {listed(known)}")
             if why := next(filter(None, (backup.error for backup in backups)), None):
                 raise UsageError(f"{message} that can be read: {why}")
             raise UsageError(f"{message}, or of any other disk")
-        return images
+        if images[0].seed != record.seed:
+            return images
+        # If all of its own copies are damaged, that is no reason to use a namesake's.
+        return [
+            image
+            for image in images
+            if image.seed is None or record.had_seed(image.seed, image.manifest.time_s)
+        ]
 
     def _changed_disk(self, config: Config) -> str:
         default = fresh_name(f"{self.disk}-copy", config.disks) if self.as_copy else self.disk
@@ -202,7 +210,7 @@ class RestoreDisk(Action):
             remedy = Remedy("Reload the config", "reload", config=str(context.file))
             message = f'the server does not use the new path of disk "{self.disk}" yet'
             raise ControlError(f"{message}; run: {remedy}").with_remedy(remedy)
-        if file is not None and self._never_had_identity(config, images[0]):
+        if file is not None and IdentityMatch(config, self.disk, images[0]).yields_if_recreated:
             require_state_dir(config.server.state_dir, base_dir_of(context.file))
             seed = images[0].seed
         if context.dry_run and context.from_web_ui:
@@ -242,7 +250,8 @@ class RestoreDisk(Action):
         image = content.image
         if foreign := self._check_identity(config, image, seed):
             context.inform(logging.WARNING, f"{foreign}; it is used because of --force")
-            if not self._takes_identity(config, image, file):
+            match = IdentityMatch(config, self.disk, image)
+            if not match.takes_identity(is_recreated=file is not None):
                 context.inform(logging.WARNING, f"The disk keeps its current WWN. {_LOST_STATE}.")
         elif image.disk != self.disk:
             context.inform(
@@ -263,7 +272,7 @@ class RestoreDisk(Action):
         text = self._other_identity(config, image, seed)
         if text is None or self.force:
             return text
-        if self._is_of_earlier_disk(config, image):
+        if IdentityMatch(config, self.disk, image).is_of_earlier_disk:
             raise ExpectedError(
                 f'disk "{self.disk}" was created empty, and has no copy here, but an earlier disk'
                 f" with its name and path has. To restore that, specify {image.backup.path}"
@@ -275,12 +284,10 @@ class RestoreDisk(Action):
 
     def _other_identity(self, config: Config, image: Image, seed: str | None) -> str | None:
         """Describe a copy whose identity is not `seed`, unless the user has evidently chosen it."""
-        if seed is None or image.seed in (None, seed):
+        match = IdentityMatch(config, self.disk, image)
+        if seed is None or image.seed in (None, seed) or match.is_own:
             return None
-        record = load_records(StateReader(config.server.state_dir)).get(self.disk)
-        if record is not None and record.had_seed(image.seed, image.manifest.time_s):
-            return None
-        if is_backup(local_directory(self.folder)) and self._is_of_earlier_disk(config, image):
+        if match.is_of_earlier_disk and is_backup(local_directory(self.folder)):
             return None
         return (
             f'{image.backup.path}: its disk "{image.disk}" has another WWN, so it may be another'
@@ -288,44 +295,26 @@ class RestoreDisk(Action):
             f" {image.manifest.host})"
         )
 
-    def _is_of_earlier_disk(self, config: Config, image: Image) -> bool:
-        """Return whether the disk was created empty in place of the one that a copy is of."""
-        records = load_records(StateReader(config.server.state_dir))
-        if self.disk not in config.disks.keys() & records or not records[self.disk].began_empty:
-            return False
-        copies = Catalog([image.backup], records).copies(self.disk, config.disks[self.disk].path)
-        return any(copy.disk == image.disk for copy in copies.earlier)
-
-    def _never_had_identity(self, config: Config, image: Image) -> bool:
-        return yields_identity(self.disk, load_records(StateReader(config.server.state_dir)), image)
-
-    def _takes_identity(self, config: Config, image: Image, new_file: Path | None) -> bool:
-        if new_file is not None and self._never_had_identity(config, image):
-            return True
-        return self._is_of_earlier_disk(config, image)
-
     def _explain_choice(self, context: ActionContext, config: Config, image: Image) -> None:
         for text in other_copies(context, config, image):
             context.inform(logging.WARNING, text)
-        if self._is_of_earlier_disk(config, image):
+        match = IdentityMatch(config, self.disk, image)
+        if match.is_of_earlier_disk:
             context.explain(
                 f'Disk "{self.disk}" was created empty in place of the disk in this backup, so it'
-                f" will get {self._former_identity(config, image)}. Do not continue on a copy of"
-                " a server."
+                f" will get {match.describe_former_identity()}. Do not continue on a copy of a"
+                " server."
             )
-
-    def _former_identity(self, config: Config, image: Image) -> str:
-        identity = identity_of(self.disk, image.backup.records[image.disk], config.disks[self.disk])
-        return f"its former serial number {identity.serial} and WWN {identity.logical_unit_name}"
 
     def _explain_new_file(
         self, context: ActionContext, config: Config, image: Image, *, is_open: bool
     ) -> None:
         """Point out what else changes if a missing image is recreated, and what may be newer."""
-        if self._never_had_identity(config, image):
+        match = IdentityMatch(config, self.disk, image)
+        if match.yields_if_recreated:
             context.explain(
                 f'Disk "{self.disk}" has never been served from this state directory, so it will'
-                f" get {self._former_identity(config, image)}. Do not continue on a copy of a"
+                f" get {match.describe_former_identity()}. Do not continue on a copy of a"
                 " server."
             )
         if (parent := config.disks[self.disk].differencing_of) is not None:
@@ -546,6 +535,7 @@ class RestoreDisk(Action):
             resized.enter_context(sizes_in_config(context.file, config, {self.disk: size_bytes}))
         announce_new_image(file, config.server.state_dir)
         delete_marker(config.server.state_dir, self.disk)
+        warn_of_space_limits(context, config, [self.disk])
         # The server may still have the deleted file open, or expect a child or another path.
         if is_open or is_child or self._is_served_from_elsewhere(context, config):
             self._reopen(context, config, file, force=is_open)
@@ -564,7 +554,8 @@ class RestoreDisk(Action):
     def _restore_identity(
         self, context: ActionContext, config: Config, image: Image, file: Path | None
     ) -> None:
-        if not self._takes_identity(config, image, file):
+        match = IdentityMatch(config, self.disk, image)
+        if not match.takes_identity(is_recreated=file is not None):
             return
         identity = SavedConfig.of(image.backup).identities.get(image.disk)
         if identity is None:
@@ -572,7 +563,7 @@ class RestoreDisk(Action):
         create_state_dir(config, context.file)
         # Any connected initiators have been accepted, or have never found the disk ready.
         context.ask(config, "restore_identity", identities={self.disk: identity}, force=True)
-        text = f'Disk "{self.disk}" has {self._former_identity(config, image)}.'
+        text = f'Disk "{self.disk}" has {match.describe_former_identity()}.'
         context.inform(logging.INFO, text)
 
     def _remove_parent(self, context: ActionContext, image: Image) -> None:

@@ -231,3 +231,14 @@ async def test_restore_does_not_overwrite_an_image_that_the_config_no_longer_nam
         shutil.copy(lab.image, lab.directory / "moved.img")
         lab.config.write_text(lab.config.read_text().replace("a.img", "moved.img"))
         assert "reload" in await lab.run("backups", "restore", lab.destination, "a", status=1)
+
+
+@pytest.mark.slow
+async def test_forced_restore_does_not_fall_back_on_the_copy_of_an_earlier_disk(lab):
+    await lab.fill()
+    lab.lose_everything()
+    async with lab.running():
+        await lab.run("backup", lab.destination)
+    (lab.backups()[-1] / "config.disks/a.img").unlink()
+    output = await lab.run("backups", "restore", lab.destination, "a", "--force", status=1)
+    assert "is intact" in output
