@@ -1,7 +1,12 @@
 # `docker compose up --detach` serves configs/lab.toml. For an empty server that you set up in a
 # browser, use examples/docker/compose.yaml.
+#
+# That example has another project name, so that neither replaces the other's container. It has the
+# same container name, so that Compose refuses to create both, which would compete for the ports.
+name: pyiscsi-target-lab
 services:
   iscsi:
+    container_name: pyiscsi-target-iscsi-1
     build: .
     image: pyiscsi-target
     command: serve lab.toml

@@ -2,7 +2,7 @@
 #
 #   docker compose up --detach
 #   docker compose logs             # shows the link to the web UI
-name: pyiscsi-target
+name: pyiscsi-target                  # part of the volume's name: another one starts with no disks
 services:
   iscsi:
     build: ../..
