@@ -22,7 +22,7 @@ from ..admin.hosting.web_secrets.password import SETUP_LINK_S, PasswordStore
 from ..config.load import load_config
 from ..config.model import ServerConfig
 from ..config.values import Endpoint
-from ..server.local_addresses import in_container
+from ..server.local_addresses import on_container_network
 from ..service.firewall import blocked_link
 from ..util.errors import ExpectedError
 from ..util.os_errors import reason
@@ -74,7 +74,8 @@ def address_notes(url: str, endpoint: Endpoint | None, fingerprint: str | None) 
     """Yield what the administrator needs to know before opening the web UI at `url`."""
     if fingerprint is not None:
         yield f"Certificate fingerprint (SHA-256): {fingerprint}"
-    if endpoint is not None and ip_address(endpoint.host).is_unspecified and in_container():
+    is_wildcard = endpoint is not None and ip_address(endpoint.host).is_unspecified
+    if is_wildcard and on_container_network():
         yield (
             f"If you published the port, replace {urlsplit(url).hostname} with the name or address"
             " of the container's host."

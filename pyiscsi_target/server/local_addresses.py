@@ -16,6 +16,7 @@ _REMOTE_ADDRESSES = {  # for each wildcard, a destination that only the default 
 }
 _LOOPBACK = ("127.0.0.0/8", "::1/128")
 _PRIVATE = tuple(map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
+NETWORK_INTERFACES = Path("/sys/class/net")
 
 
 def private_networks() -> list[str]:
@@ -93,6 +94,21 @@ def _interfaces() -> Iterator[IPv4Interface | IPv6Interface]:
 
 
 def in_container() -> bool:
-    """Return whether this process runs in a container, and so may be behind NAT."""
+    """Return whether this process runs in a container."""
     marks = (Path("/.dockerenv"), Path("/run/.containerenv"))  # of Docker and of Podman
     return "KUBERNETES_SERVICE_HOST" in os.environ or any(mark.exists() for mark in marks)
+
+
+def on_container_network() -> bool:
+    """Return whether this is a container with a network of its own, and so probably behind NAT.
+
+    Such a network has only virtual interfaces. With the host's network, a container also sees the
+    host's network cards, or at least the engine's bridge.
+    """
+    if not in_container():
+        return False
+    if socket.gethostname() == "docker-desktop":  # its host is a virtual machine behind NAT
+        return True
+    has_card = any(NETWORK_INTERFACES.glob("*/device"))
+    has_bridge = any(NETWORK_INTERFACES.glob("*/bridge"))
+    return not (has_card or has_bridge)

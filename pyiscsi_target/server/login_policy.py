@@ -17,7 +17,7 @@ from ..iscsi.target.login import NO_TARGET, LoginError, LoginOptions
 from ..log import log_event
 from .access.acl import Address, credentials, engine_limits, parse_address
 from .access.denied_logins import ALLOW_HINT
-from .local_addresses import in_container
+from .local_addresses import on_container_network
 from .portal import Peer, Portal
 from .running_config import RunningConfig
 
@@ -26,8 +26,8 @@ REPLACED = "iqn.2026-11.org.pyiscsi-target:replaced"  # no target: see `pair.tak
 
 _NOT_ALLOWED = "the initiator is not allowed on any target"
 _ADVERTISE_HINT = (
-    "initiators outside this container's network cannot reach these addresses; set advertise in"
-    " [server] to addresses that they can reach"
+    "if initiators connect through a published port of this container, they cannot reach these"
+    " addresses; set advertise in [server] to addresses that they can reach"
 )
 
 _log = logging.getLogger(__name__)
@@ -135,7 +135,7 @@ class PeerPolicy:
 
     def _report_found(self, initiator_name: str, targets: int, addresses: Sequence[str]) -> None:
         """Log a discovery. If no login follows, these addresses may be unreachable for it."""
-        is_hidden = in_container() and not (
+        is_hidden = on_container_network() and not (
             self._running.config.server.advertise or self._local_address().is_loopback
         )
         log_event(

@@ -1,7 +1,11 @@
-"""Which of the server's networks are private."""
+"""Which of the server's networks are private, and whether they belong to a container."""
+
+import socket
 
 import ifaddr
+import pytest
 
+from pyiscsi_target.server import local_addresses
 from pyiscsi_target.server.local_addresses import private_networks
 
 
@@ -19,3 +23,24 @@ def test_only_private_networks_are_returned(monkeypatch):
     adapter = ifaddr.Adapter("eth0", "eth0", addresses)
     monkeypatch.setattr(ifaddr, "get_adapters", lambda: [adapter])
     assert private_networks() == ["127.0.0.0/8", "::1/128", "192.168.7.0/24", "fd12::/64"]
+
+
+@pytest.mark.parametrize(
+    ("is_container", "host_name", "entries", "expected"),
+    [
+        (True, "0123456789ab", ["lo", "eth0"], True),
+        (True, "labhost", ["lo", "eno1/device"], False),
+        (True, "labhost", ["lo", "eth0", "docker0/bridge"], False),
+        (True, "docker-desktop", ["lo", "eth0/device", "docker0/bridge"], True),
+        (False, "labhost", ["lo", "eth0"], False),
+    ],
+)
+def test_a_container_on_the_hosts_network_is_not_behind_nat(
+    tmp_path, monkeypatch, is_container, host_name, entries, expected
+):
+    for entry in entries:
+        (tmp_path / entry).mkdir(parents=True)
+    monkeypatch.setattr(local_addresses, "NETWORK_INTERFACES", tmp_path)
+    monkeypatch.setattr(local_addresses, "in_container", lambda: is_container)
+    monkeypatch.setattr(socket, "gethostname", lambda: host_name)
+    assert local_addresses.on_container_network() is expected

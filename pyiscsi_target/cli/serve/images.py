@@ -162,8 +162,8 @@ def _create(path: Path, images: Sequence[Path], options: Options) -> None:
     _require_config_directory(images)
     if not options.allow and in_container() and not options.is_local:
         raise click.UsageError(
-            "--allow is required in a container, because NAT makes every client's address look"
-            " private; specify each initiator's name, address or network, such as"
+            "--allow is required in a container, because NAT can make every client's address"
+            " look private; specify each initiator's name, address or network, such as"
             " --allow 192.168.1.0/24"
         )
     disks = _new_disks(path, images, options, (), state_dir_for(path.absolute()))
