@@ -32,6 +32,16 @@ def log_out(guest):
     guest.run("iscsiadm -m node --logoutall=all; rm -rf /etc/iscsi/nodes /etc/iscsi/send_targets")
 
 
+def restart_services(guest):
+    """Stop and start open-iscsi with the commands of its systemd units, as a reboot does."""
+    guest.run("/lib/open-iscsi/logout-all.sh && udevadm settle")
+    assert not guest.run("ls /sys/class/iscsi_session")
+    daemon = guest.run("cat /run/iscsid.pid")
+    # Nothing reaps the process, but a zombie has no executable.
+    guest.run(f"kill {daemon}; while [ -e /proc/{daemon}/exe ]; do sleep 0.1; done")
+    guest.run("iscsid && iscsiadm -m node --loginall=automatic")
+
+
 @contextlib.contextmanager
 def serving_to(guest, setup, folder):
     """Run a server that the guest is connected to, and log out before it stops."""

@@ -3,10 +3,19 @@
 import pytest
 
 from pyiscsi_target.admin.control import ask
-from tests.kernel.administration import secret_file
+from tests.kernel.administration import command, secret_file
 from tests.kernel.cards import PORTAL
-from tests.kernel.guest import TEST_TIMEOUT_S
-from tests.kernel.open_iscsi import CHAP, DIGESTS, configure, disk, log_in, node, serving_to
+from tests.kernel.guest import LINUX, TEST_TIMEOUT_S
+from tests.kernel.open_iscsi import (
+    CHAP,
+    DIGESTS,
+    configure,
+    disk,
+    log_in,
+    node,
+    restart_services,
+    serving_to,
+)
 from tests.support.servers.server import TARGET, Setup, events
 
 pytestmark = pytest.mark.timeout(TEST_TIMEOUT_S)
@@ -14,12 +23,22 @@ pytestmark = pytest.mark.timeout(TEST_TIMEOUT_S)
 DISK = {"data": {"path": "ram:", "size": "64 MiB"}}
 
 
-def test_host_discovers_the_target_and_reads_the_disk(linux, tmp_path):
-    portal = PORTAL.format(card=0)
-    with serving_to(linux, Setup(DISK, server={"advertise": [portal]}), tmp_path):
-        found = linux.run(f"iscsiadm -m discovery -t sendtargets -p {portal}")
-        assert found == f"{portal},1 {TARGET}"
-        linux.run("iscsiadm -m node --login")
+def paste_printed_commands(guest, folder, target=TARGET, secret=""):
+    """Run the commands that the server prints for Linux, and return their output."""
+    systems = ask(folder / "state", "connect", target=target)["systems"]
+    (commands,) = (one["commands"] for one in systems if one["name"] == "Linux")
+    return guest.run("\n".join(["set -e", *commands]).replace("SECRET", secret))
+
+
+def test_the_printed_commands_connect_a_disk_that_returns_after_a_reboot(linux, tmp_path):
+    """They use one portal, because a host without multipath would see each disk twice."""
+    portals = [PORTAL.format(card=card) for card in (0, 1)]
+    with serving_to(linux, Setup(DISK, server={"advertise": portals}), tmp_path) as server:
+        linux.connect(server.portal, server.portal)
+        output = paste_printed_commands(linux, tmp_path)
+        assert output.splitlines()[:2] == [f"{portal},1 {TARGET}" for portal in portals]
+        restart_services(linux)
+        assert len(linux.run("iscsiadm -m session").splitlines()) == 1
         linux.run(f"dd if={disk(linux)} of=/dev/null bs=1M count=1")
 
 
@@ -59,13 +78,21 @@ def test_writes_succeed_with_header_and_data_digests(linux, tmp_path):
 
 
 @pytest.mark.exhaustive
-def test_the_printed_commands_connect_with_digests_and_chap_for_discovery(linux, tmp_path):
-    secret = "secret-of-linux"
+@pytest.mark.parametrize("has_discovery_chap", [False, True])
+def test_the_printed_commands_for_a_second_target_keep_the_settings_of_the_first(
+    linux, tmp_path, has_discovery_chap
+):
+    secret, second = "secret-of-linux", f"{TARGET}-2"
     chap = {"user": "linux", "secret_file": secret_file(tmp_path, secret)}
     target = {"chap": chap, "header_digest": "required", "data_digest": "required"}
-    server = {"advertise": [PORTAL.format(card=0)], "discovery": {"chap": chap}}
+    server = {"advertise": [PORTAL.format(card=0)]}
+    if has_discovery_chap:
+        server["discovery"] = {"chap": chap}
     with serving_to(linux, Setup(DISK, target=target, server=server), tmp_path):
-        systems = ask(tmp_path / "state", "connect", target=TARGET)["systems"]
-        (commands,) = (one["commands"] for one in systems if one["name"] == "Linux")
-        linux.run(" && ".join(commands).replace("SECRET", secret))
+        paste_printed_commands(linux, tmp_path, TARGET, secret)
+        command("target", "add", second, "--allow", LINUX, "--config", tmp_path / "config.toml")
+        paste_printed_commands(linux, tmp_path, second, secret)
+        restart_services(linux)
+        sessions = linux.run("iscsiadm -m session").splitlines()
+        assert {session.split()[3] for session in sessions} == {TARGET, second}
         linux.run(f"dd if={disk(linux)} of=/dev/null bs=1M count=1")

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from ...config.model import ChapConfig, InitiatorRule, TargetConfig, is_pattern
 from ...config.values import Endpoint
 from ...iscsi.constants import ISCSI_PORT
-from ...server.local_addresses import address, enabled_portals, in_container
+from ...server.local_addresses import address, enabled_portals, on_container_network
 from ...server.running_config import RunningConfig
 from ...util.shell import quote_for_cmdlet
 from ..control import ControlError, Json
@@ -111,7 +111,7 @@ def _instructions(
 ) -> _Instructions:
     """`outer_host` is an address of the machine that runs the container, if that is known."""
     portal = min(portals, key=lambda portal: ":" in portal.host)  # prefer IPv4
-    is_guess = portal.host in _WILDCARDS and in_container()
+    is_guess = portal.host in _WILDCARDS and on_container_network()
     if portal.host in _WILDCARDS:
         portal = Endpoint(outer_host or _UNKNOWN if is_guess else address(portal.host), portal.port)
     is_short = portal.port == ISCSI_PORT and ":" not in portal.host
@@ -170,13 +170,14 @@ def _windows_chap(chap: ChapConfig | None) -> str:
 
 
 def _linux(name: str, location: str, login: _Login, has_two_gateways: bool) -> Iterator[str]:
+    # Without `-o new`, discovery resets node.startup and CHAP in the records of all other targets.
     if login.discovery is None:
-        yield f"iscsiadm -m discovery -t sendtargets -p {shlex.quote(location)}"
+        yield f"iscsiadm -m discovery -t sendtargets -p {shlex.quote(location)} -o new"
     else:
         record = f"iscsiadm -m discoverydb -t sendtargets -p {shlex.quote(location)}"
         yield f"{record} -o new"
         yield from _linux_chap(record, "discovery.sendtargets", login.discovery)
-        yield f"{record} --discover"
+        yield f"{record} --discover -o new"
     node = f"iscsiadm -m node -T {shlex.quote(name)}"
     if not has_two_gateways:  # otherwise, log in to both
         node += f" -p {shlex.quote(location)}"
@@ -184,6 +185,7 @@ def _linux(name: str, location: str, login: _Login, has_two_gateways: bool) -> I
         yield from _linux_chap(node, "node.session", login.chap)
     for kind in login.digests:
         yield f"{node} -o update -n 'node.conn[0].iscsi.{kind}Digest' -v CRC32C"
+    yield f"{node} -o update -n node.startup -v automatic"
     yield f"{node} --login"
     if has_two_gateways:
         yield "# Then set no_path_retry to 12 in the defaults section of /etc/multipath.conf"

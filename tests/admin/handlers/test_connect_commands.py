@@ -16,7 +16,7 @@ NAME = "iqn.2026-11.lab.example:x"
 
 @pytest.fixture(autouse=True)
 def on_a_host(monkeypatch):
-    monkeypatch.setattr(module, "in_container", lambda: False)
+    monkeypatch.setattr(module, "on_container_network", lambda: False)
     monkeypatch.setattr(module, "address", {"0.0.0.0": "10.1.2.3", "::": "fd12::5"}.get)
 
 
@@ -98,6 +98,7 @@ def test_a_target_name_with_shell_characters_is_quoted():
 def test_hosts_log_in_to_both_gateways_and_wait_for_a_takeover():
     portals = [Endpoint("192.0.2.7", 3260)]
     lines = [*connect_lines(NAME, TargetConfig(), portals, has_two_gateways=True)]
+    assert f"iscsiadm -m node -T {NAME} -o update -n node.startup -v automatic" in lines
     assert f"iscsiadm -m node -T {NAME} --login" in lines
     assert any("-NewPDORemovePeriod 60" in line for line in lines)
     assert any("no_path_retry" in line for line in lines)
@@ -119,7 +120,7 @@ def test_hosts_log_in_to_both_gateways_and_wait_for_a_takeover():
 async def test_container_suggests_the_address_that_the_browser_used(
     monkeypatch, is_container, host, suggested
 ):
-    monkeypatch.setattr(module, "in_container", lambda: is_container)
+    monkeypatch.setattr(module, "on_container_network", lambda: is_container)
     running = RunningConfig(Config(targets={NAME: TargetConfig()}), {})
     response = await module.answer_connect(running, ConnectRequest(target=NAME, host=host))
     assert f"New-IscsiTargetPortal -TargetPortalAddress {suggested}" in response["lines"]
