@@ -229,6 +229,7 @@ class Application:
         self._background.start(DiskWatch(self._disks).run())
         self._ownership.start(config, why_deferred)
         self.connections.warn_of_few_descriptors()
+        self.connections.warn_of_low_memory()
         log_event(
             _log,
             logging.INFO,

@@ -9,6 +9,7 @@ for the start of a login.
 import asyncio
 import contextlib
 import logging
+import math
 import secrets
 import socket
 from collections import Counter
@@ -34,7 +35,7 @@ from .connection import Connection
 from .limits.connection_memory import ARENA_LENGTH
 from .limits.descriptors import CONNECTIONS_MAX, room_for_connections
 from .limits.host import available_bytes, available_processors
-from .limits.memory_budget import MemoryBudget, default_limit_bytes
+from .limits.memory_budget import MIB, MemoryBudget, default_limit_bytes, needed_host_bytes
 from .limits.time_slices import TimeSlices
 from .login_policy import REPLACED, PeerPolicy
 from .login_routing import DeferredLogins
@@ -165,6 +166,21 @@ class Connections:
                     " or docker run --ulimit nofile=",
                     windows="the server supports no more on Windows; lower max_connections",
                 ),
+            )
+
+    def warn_of_low_memory(self) -> None:
+        host_bytes = available_bytes()
+        needed_bytes = needed_host_bytes(self._running.config.server.memory_limit)
+        if host_bytes < needed_bytes:
+            needed_mib = math.ceil(needed_bytes / MIB)
+            log_event(
+                _log,
+                logging.WARNING,
+                "memory_low",
+                available_bytes=host_bytes,
+                needed_bytes=needed_bytes,
+                hint=f"the server can be killed under load; give it {needed_mib} MiB or more (RAM,"
+                " docker run --memory, or MemoryMax= in the systemd unit)",
             )
 
     def accept(self, accepted: socket.socket, peer: Peer) -> None:

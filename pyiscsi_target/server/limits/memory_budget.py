@@ -26,11 +26,19 @@ EXCEEDING_MAX = 2  # connections that may exceed the budget at the same time
 RESERVE_LENGTH = EXCEEDING_MAX * 20 * MIB  # for those: the longest command, and the data behind it
 _LARGEST_DEFAULT_BYTES = 1024 * MIB
 _MUCH_LENGTH = 16 * MIB
+_PROCESSES_BYTES = 256 * MIB  # the server, the web UI and a backup, without the budget
 
 
 def default_limit_bytes(host_bytes: int) -> int:
     """Return half of the memory that the process may use, but no more than transfers need."""
     return max(MIN_MEMORY_LIMIT_BYTES, min(host_bytes // 2, _LARGEST_DEFAULT_BYTES))
+
+
+def needed_host_bytes(configured_limit_bytes: int | None) -> int:
+    """Return the least memory in which the server can use its whole budget during a backup."""
+    if configured_limit_bytes is None:
+        return 2 * _PROCESSES_BYTES  # the default budget takes half
+    return _PROCESSES_BYTES + configured_limit_bytes
 
 
 def _nothing() -> None:

@@ -12,6 +12,7 @@ import pytest
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.model import MIN_MEMORY_LIMIT_BYTES
 from pyiscsi_target.iscsi.target.data_out import Command
+from pyiscsi_target.server import connections
 from pyiscsi_target.server.limits.memory_budget import (
     MIB,
     OWN_LENGTH,
@@ -147,6 +148,23 @@ def test_default_limit_is_half_the_memory_within_bounds():
     assert default_limit_bytes(512 * MIB) == 256 * MIB
     assert default_limit_bytes(64 * 1024 * MIB) == 1024 * MIB
     assert default_limit_bytes(64 * MIB) == MIN_MEMORY_LIMIT_BYTES
+
+
+@pytest.mark.parametrize(
+    ("host_mib", "settings", "needed_mib"),
+    [
+        (511, {}, [512]),
+        (512, {}, []),
+        (320, {"memory_limit": "64 MiB"}, []),
+        (1024, {"memory_limit": "1 GiB"}, [1280]),
+    ],
+)
+async def test_the_server_warns_if_it_starts_with_too_little_memory(
+    tmp_path, monkeypatch, host_mib, settings, needed_mib
+):
+    monkeypatch.setattr(connections, "available_bytes", lambda: host_mib * MIB)
+    async with serving(config_of(tmp_path, server=settings), tmp_path) as live:
+        assert [event["needed_bytes"] // MIB for event in live.events("memory_low")] == needed_mib
 
 
 def test_a_peak_is_reported_once():

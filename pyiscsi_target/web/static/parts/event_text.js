@@ -70,6 +70,7 @@ const SENTENCES = {
   logout: ({ who, target }) => `${who} logged out${target === "discovery" ? " after discovery" : ""}`,
   lost_reservations_cleared: ({ disk }) => `The lost reservations of disk "${disk}" were cleared`,
   lun_exchanged: ({ lun, disk, before }) => `LUN ${lun} changed from disk "${before}" to disk "${disk}"`,
+  memory_low: ({ available_bytes: available, needed_bytes: needed }) => `The server has only ${bytes(available)} of memory, but needs ${bytes(needed)}`,
   message: ({ message }) => message,
   metrics: ({ url }) => `Metrics are available at ${url}`,
   no_control_socket: () => "The control socket is unavailable, so commands cannot reach the server",
