@@ -152,10 +152,9 @@ class Buildah:
         """Provide the images that the Dockerfile starts from."""
         dockerfile = (ROOT / "Dockerfile").read_text(encoding="utf-8")
         tags = re.findall(r"^FROM python:(\S+)", dockerfile, re.MULTILINE)
-        (version,) = {tag.removesuffix("-slim") for tag in tags}
         base = self._buildah("from", "scratch")
         try:
-            run_tool(["cp", "--archive", f"{base_image(version)}/.", self._buildah("mount", base)])
+            run_tool(["cp", "--archive", f"{base_image()}/.", self._buildah("mount", base)])
             self._buildah("config", "--env=PATH=/usr/local/bin:/usr/sbin:/usr/bin", base)
             self._buildah("commit", "--format=docker", base, "localhost/base")
         finally:

@@ -1,6 +1,9 @@
-"""From `docker run` to a cluster's storage, with nothing but a browser on another computer."""
+"""From `docker run` to a cluster's storage, with a browser and Prometheus on another computer."""
 
 import os
+import re
+import shutil
+import time
 from contextlib import contextmanager
 from functools import partial
 
@@ -14,7 +17,9 @@ from tests.support.frontends.first_run import (
 from tests.support.frontends.https import PASSWORD
 from tests.support.frontends.recovery import recover_server_and_deleted_disk
 from tests.support.servers.recipients import receiving
+from tests.support.servers.server import ROOT
 from tests.support.system.network import enter, ip, network_namespace
+from tests.support.system.process import child, run_tool, tool
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(2 * TIMEOUT_S)]  # it may build the image
 
@@ -70,3 +75,26 @@ async def test_a_cluster_is_set_up_backed_up_and_recovered_in_a_remote_browser(
         container.execute("chmod", "u+w", "/config/backups")
     with start() as (_, setup_link):
         await recover_server_and_deleted_disk(setup_link, cluster)
+
+
+@pytest.mark.exhaustive
+def test_the_manuals_prometheus_job_scrapes_from_another_computer(
+    engine, host_network, workstation, tmp_path
+):
+    manual = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+    (job,) = re.findall(r"```yaml\n(rule_files:.*?)```", manual, re.DOTALL)
+    config = tmp_path / "prometheus.yml"
+    config.write_text("global: {scrape_interval: 2s}\n" + job.replace("/etc/prometheus/", ""))
+    shutil.copy(ROOT / "configs/alerts.yml", tmp_path)
+    address = "127.0.0.1:9090"  # in the workstation's network
+    with new_container(engine, None, host_network, workstation) as (container, _):
+        for name, copy in (("certificate.pem", "pem"), ("token", "token")):
+            content = container.execute("cat", f"config.state/web/{name}").stdout
+            (tmp_path / f"pyiscsi-target.{copy}").write_text(content)
+        command = [tool("prometheus"), f"--config.file={config}", f"--web.listen-address={address}"]
+        with child([*command, f"--storage.tsdb.path={tmp_path}/data"], merge=True) as prometheus:
+            prometheus.wait_for_line("Server is ready", timeout_s=120)
+            query = ["promtool", "query", "instant", f"http://{address}", "up"]
+            while "=>" not in (result := run_tool(query).stdout):
+                time.sleep(0.5)
+            assert "=> 1" in result

@@ -31,6 +31,15 @@ def qemu_io(command):
     run_tool(["qemu-io", "--format=raw", "--cmd", command, URL])
 
 
+def assert_direct_route(container):
+    """Other file systems than ext4 and XFS have no direct route, in a container or outside."""
+    file_system = container.execute("findmnt", "--noheadings", "--output=FSTYPE", "/config")
+    if file_system.stdout.strip() in ("ext4", "xfs"):
+        status = container.execute("pyiscsi-target", "status", "--json")
+        (disk,) = json.loads(status.stdout)["disks"]
+        assert disk["io_route"] == "direct", disk["io_fallbacks"]
+
+
 async def log_in():
     session = await Session.connect(Portal("127.0.0.1"), TARGET, NODE)
     await session.ready(0)
@@ -45,6 +54,7 @@ async def test_an_empty_volume_becomes_a_server_whose_data_survives_a_restart(en
             container.execute("pyiscsi-target", "target", "add", TARGET, "--allow", "127.0.0.1")
             container.execute("pyiscsi-target", "disk", "add", "data", "64MiB")
             qemu_io("write -f -P 0x5a 1M 1M")
+            assert_direct_route(container)
             session = await log_in()
             await Reservations(session, 0).register(KEY)
             await Reservations(session, 0).reserve(KEY, TYPE)
