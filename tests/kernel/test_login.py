@@ -1,5 +1,7 @@
 """A Linux host finds its target and logs in: with CHAP in both directions, and with digests."""
 
+import re
+
 import pytest
 
 from pyiscsi_target.admin.control import ask
@@ -16,7 +18,7 @@ from tests.kernel.open_iscsi import (
     restart_services,
     serving_to,
 )
-from tests.support.servers.server import TARGET, Setup, events
+from tests.support.servers.server import ROOT, TARGET, Setup, events
 
 pytestmark = pytest.mark.timeout(TEST_TIMEOUT_S)
 
@@ -96,3 +98,32 @@ def test_the_printed_commands_for_a_second_target_keep_the_settings_of_the_first
         sessions = linux.run("iscsiadm -m session").splitlines()
         assert {session.split()[3] for session in sessions} == {TARGET, second}
         linux.run(f"dd if={disk(linux)} of=/dev/null bs=1M count=1")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("headings", "cards"),
+    [(["Linux multipath"], [0, 1]), (["Linux", "Changing the server address"], [1])],
+)
+def test_the_manuals_commands_connect_disks_that_return_after_a_reboot(
+    linux, tmp_path, headings, cards
+):
+    portals = [PORTAL.format(card=card) for card in (0, 1)]
+    values = {
+        "192.0.2.10": portals[0],
+        "192.0.2.99": portals[1],
+        "iqn.2026-11.lab.example:cluster": TARGET,
+    }
+    manual = (ROOT / "docs/connecting.md").read_text(encoding="utf-8")
+    for example, value in values.items():
+        manual = manual.replace(example, value)
+    with serving_to(linux, Setup(DISK, server={"advertise": portals}), tmp_path) as server:
+        linux.connect(server.portal, server.portal)
+        for heading in headings:
+            (block,) = re.findall(rf"# {heading}\n.*?```sh\n(.*?)```", manual, re.DOTALL)
+            commands = re.findall(r"^(?:iscsiadm |node=).*", block, re.MULTILINE)
+            linux.run("\n".join(["set -e", *commands]))
+        restart_services(linux)
+        assert len(linux.run("iscsiadm -m session").splitlines()) == len(cards)
+        for card in cards:
+            linux.run(f"dd if={disk(linux, card=card)} of=/dev/null bs=1M count=1")

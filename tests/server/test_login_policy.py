@@ -7,6 +7,7 @@ from pyiscsi_target.client.cdbs import read_16
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.iscsi.constants import LoginStatus
 from pyiscsi_target.iscsi.target.login import LoginError
+from pyiscsi_target.server import login_policy
 from pyiscsi_target.server.login_policy import PeerPolicy
 from pyiscsi_target.server.portal import Peer, Portal
 from pyiscsi_target.server.running_config import RunningConfig
@@ -112,6 +113,21 @@ def test_loopback_only_server_reports_its_advertised_address(tmp_path, portals, 
     """Its hosts are forwarded by QEMU's user networking or by an SSH tunnel."""
     rules = policy(tmp_path, portals, arrived_at="127.0.0.1", server={"advertise": [NAT_V4]})
     assert rules.send_targets(INITIATOR, None) == [(TARGET, reported)]
+
+
+@pytest.mark.parametrize(
+    ("has_own_network", "advertise", "has_hint"),
+    [(True, [], True), (True, [NAT_V4], False), (False, [], False)],
+)
+def test_discovery_suggests_advertise_only_on_a_container_network(
+    tmp_path, monkeypatch, caplog, has_own_network, advertise, has_hint
+):
+    monkeypatch.setattr(login_policy, "on_container_network", lambda: has_own_network)
+    rules = policy(tmp_path, ["0.0.0.0"], arrived_at="172.17.0.2", server={"advertise": advertise})
+    with caplog.at_level("INFO", login_policy.__name__):
+        rules.send_targets(INITIATOR, None)
+    (record,) = caplog.records
+    assert bool(record.event_fields.get("hint")) is has_hint
 
 
 def test_advertised_port_maps_to_the_portal_with_that_port(tmp_path):
