@@ -41,7 +41,8 @@ demo-cluster: .venv/test tools
 check: .venv/dev
 	scripts/check
 
-bench: .venv/test tools
+bench: .venv/test
+	@scripts/install-test-tools --bench
 	$(BIN)/python -m bench $(ARGS)
 
 tools: .venv/bin/python

@@ -34,11 +34,15 @@ def _control(number: int, *arguments: str | Path) -> bool:
 
 @contextlib.contextmanager
 def tgtd(
-    images: Sequence[Path], *, command: Sequence[str] = (), uncached: Container[int] = ()
+    images: Sequence[Path],
+    *,
+    command: Sequence[str] = (),
+    uncached: Container[int] = (),
+    lun_options: Sequence[str] = (),
 ) -> Iterator[Server]:
     """Run tgtd during the block, with the images as LUN 1, 2 and so on.
 
-    Images whose index is in `uncached` have no write cache.
+    Images whose index is in `uncached` have no write cache. `lun_options` are for tgtadm.
     """
     if os.geteuid():
         pytest.skip("needs root")  # for its control socket in /run
@@ -54,7 +58,7 @@ def tgtd(
                 raise AssertionError(f"tgtd does not answer:\n{process.output}")
         for lun, image in enumerate(images, 1):
             unit = ("--op", "new", "--mode", "logicalunit", "--tid", "1", "--lun", str(lun))
-            assert _control(number, *unit, "-b", image), f"tgtd refuses {image}"
+            assert _control(number, *unit, "-b", image, *lun_options), f"tgtd refuses {image}"
             if lun - 1 in uncached:
                 update = ("--op", "update", *unit[2:], "--params", _UNCACHED)
                 assert _control(number, *update), "tgtd keeps its cache"
