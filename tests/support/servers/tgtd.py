@@ -64,3 +64,5 @@ def tgtd(
                 assert _control(number, *update), "tgtd keeps its cache"
         assert _control(number, "--op", "bind", "--mode", "target", "--tid", "1", "-I", "ALL")
         yield Server(process, [f"127.0.0.1:{port}"])
+        if lun_options:  # a killed client would keep the lock of an RBD image for 30 s
+            _control(number, "--op", "delete", "--force", "--mode", "target", "--tid", "1")
