@@ -2,19 +2,20 @@
 
 import argparse
 import math
+import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
+from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
 
 from bench import cached, report
 from bench.cluster import workloads as cluster
-from bench.cluster.runner import FORMATS, ClusterBenchmark
+from bench.cluster.runner import ClusterBenchmark
 from bench.measurements import (
-    ceph,
     copy_offload,
     fio,
     group_commit,
@@ -26,18 +27,19 @@ from bench.measurements import (
     slow_drive,
     snapshot_deletion,
     snapshot_pause,
-    snapshots,
     start_up,
     web_ui,
     windows_routes,
 )
 from bench.measurements.backup import BACKUP_FIGURES
-from bench.progress import Progress, log
+from bench.progress import STOP_SIGNALS, Progress, log
 from bench.sampling import Figure, RunOptions
 from bench.targets import TargetUnderTest, checked_out, tgtd_server, this_server
-from scripts.deletion import temporary_directory
+from docs.benchmark_results import RESULTS, Tables, read_tables, system_of
+from scripts.deletion import mount_points_in, temporary_directory
 from tests.support.servers.server import ROOT
 from tests.support.system.machine import machine, python_warning
+from tests.support.system.process import Child, run_tool
 
 MEASUREMENTS = {
     **BACKUP_FIGURES,
@@ -53,67 +55,97 @@ MEASUREMENTS = {
     "null-responder": null_responder.compare_with_null_responder,
     "image-formats": image_formats.image_formats,
     "first-writes": image_formats.first_writes,
-    "snapshots": snapshots.snapshots,
     "snapshot-deletion": snapshot_deletion.snapshot_deletion,
     "snapshot-pause": snapshot_pause.snapshot_pause,
     "qemu-nbd": image_formats.compare_with_qemu_nbd,
     "reload-latency": reload_latency.reload_latency,
     "start-up": start_up.start_up,
     "web-ui": web_ui.web_ui,
-    "ceph": ceph.compare_with_rbd_bench,
     "fio": fio.fio_in_a_guest,
     "many-disks": many_disks.many_disks,
     "copy-offload": copy_offload.copy_offload,
 }
-# This builds and boots a guest, and without KVM it measures only the emulator.
-ON_REQUEST = {"fio"}
-ROUNDS = 3
-RESULTS = ROOT / "bench" / "RESULTS.md"
+WORKLOADS = (*cluster.WORKLOADS, *cached.WORKLOADS)
+NAMES = (*(workload.name for workload in WORKLOADS), *MEASUREMENTS)
+# What a complete run measures for RESULTS.md. Everything else runs only on request.
+PUBLISHED = (
+    *("log", "checkpoint", "oltp", "miss-q32", "busy-log", "busy-fua-q4"),
+    *("threads-read", "threads-write", "threads-log", "threads-oltp"),
+    *("xfs-log", "xfs-checkpoint", "xfs-oltp", "xfs-scattered-q32", "xfs-scattered-q1"),
+    "xfs-threads-scattered-q32",
+    *("btrfs-log", "btrfs-checkpoint", "btrfs-oltp", "btrfs-scattered-q32", "btrfs-scattered-q1"),
+    *("cost-checkpoint", "cost-oltp", "cost-scattered-q32"),
+    *("ceph-log", "ceph-oltp", "ceph-read-1m"),
+    *("read-4k-q32", "write-4k-q32"),
+)
+ROUNDS, SECONDS = 5, 2.0  # the least for a published ratio
+CACHED_SETUP_S, CACHED_RESET_S = 15, 1.0  # for the estimate
+# Results are combined in one file only if these properties of their runs are equal.
+SAME_SYSTEM = ("processor", "memory", "system", "file system", "reference", "pinned to CPUs")
 
 
 def arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
-    cluster_names = [workload.name for workload in cluster.WORKLOADS]
-    cached_names = [workload.name for workload in cached.WORKLOADS]
-    names = [*cluster_names, *cached_names, *MEASUREMENTS]
-    parser = argparse.ArgumentParser(
-        prog="python -m bench", description=__doc__, epilog=f"Names: {', '.join(names)}"
-    )
+    sections: dict[str, list[str]] = {}
+    for workload in WORKLOADS:
+        if workload.name in PUBLISHED:
+            sections.setdefault(workload.section, []).append(workload.name)
+    epilog = f"Sections: {', '.join(sections)}. Names: {', '.join(NAMES)}."
+    parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__, epilog=epilog)
     add = parser.add_argument
     add("--against", metavar="GIT_REF", help="compare with this version or checkout, not tgtd")
     add("--quick", action="store_true", help="use small images, and one round by default")
-    add("--only", action="extend", nargs="+", choices=names, metavar="NAME", default=[])
-    add("--cluster", action="store_true", help="run only the cluster workloads")
-    add("--loads", action="store_true", help="run only the cached workloads")
-    add("--format", choices=FORMATS, help="run the cluster workloads on this format only")
+    add(
+        "--only",
+        action="extend",
+        nargs="+",
+        metavar="NAME",
+        default=[],
+        help="run these names, patterns such as 'cost-*', or sections of the results",
+    )
+    add("--cluster", action="store_true", help="run all workloads of `cluster` and `threads`")
+    add("--loads", action="store_true", help="run all cached workloads")
+    add(
+        "--format", choices=(cluster.RAW, cluster.VHDX), help="for workloads that have both formats"
+    )
     add("--rounds", type=int, help=f"default: {ROUNDS}")
-    add("--seconds", type=float, default=1.0, help="duration of each run")
+    add("--seconds", type=float, default=SECONDS, help=f"of each run; default: {SECONDS:g}")
     add("--minutes", type=float, default=math.inf, help="start no measurement after this time")
     add("--server-cpus", default="", metavar="LIST", help="pin the servers")
     add("--client-cpus", default="", metavar="LIST", help="pin the clients")
     add("--directory", type=Path, help="where to put the images (a real disk)")
-    add("--output", type=Path, help=f"default for a complete run: {RESULTS}")
+    add("--output", type=Path, help=f"default for published measurements: {RESULTS}")
     options = parser.parse_args(argv)
     if options.rounds is None:
         options.rounds = 1 if options.quick else ROUNDS
     if options.rounds < 1 or not options.seconds > 0:
         parser.error("--rounds and --seconds must be positive")
-    only = options.only + cluster_names * options.cluster + cached_names * options.loads
-    options.wanted = [name for name in names if name in only] or [
-        name for name in names if name not in ON_REQUEST
-    ]
-    if options.output is None and not (options.quick or only or options.against or options.format):
+    only = []
+    for pattern in options.only:
+        found = sections.get(pattern) or [name for name in NAMES if fnmatch(name, pattern)]
+        if not found:
+            parser.error(f'no measurement is named "{pattern}"; --help lists the names')
+        only += found
+    whole_sections = ["cluster", "threads"] * options.cluster + ["cached"] * options.loads
+    only += [workload.name for workload in WORKLOADS if workload.section in whole_sections]
+    options.is_partial = bool(only)
+    options.wanted = [name for name in NAMES if name in (only or PUBLISHED)]
+    is_shortened = options.quick or options.rounds < ROUNDS or options.seconds < SECONDS
+    is_published = set(only) <= set(PUBLISHED) and not (options.against or options.format)
+    if options.output is None and is_published and not is_shortened:
         options.output = RESULTS
     return options
 
 
-def cluster_workloads(options: argparse.Namespace) -> list[cluster.Workload]:
-    return [
-        replace(workload, storage=cluster.SMALL)
-        if options.quick and workload.storage == cluster.LARGE
-        else workload
-        for workload in cluster.WORKLOADS
-        if workload.name in options.wanted
-    ]
+def cluster_workloads(options: argparse.Namespace) -> Iterator[cluster.Workload]:
+    for workload in cluster.WORKLOADS:
+        if workload.name not in options.wanted:
+            continue
+        if options.quick and workload.storage.image_bytes > cluster.SMALL.image_bytes:
+            small = replace(workload.storage, image_bytes=cluster.SMALL.image_bytes)
+            workload = replace(workload, storage=small)
+        if options.format in workload.formats:
+            workload = replace(workload, formats=(options.format,))
+        yield workload
 
 
 def figures_of(name: str, targets: Sequence[TargetUnderTest], run: RunOptions) -> Iterator[Figure]:
@@ -139,45 +171,71 @@ def run_on_cached_images(
     ):
         for workload in cached.WORKLOADS:
             if workload.name in options.wanted:
-                if against:  # the goals are relative to tgtd
-                    workload = replace(workload, goal=None)
                 compare = partial(cached.compare, workload, (ours, theirs), run)
                 progress.measure(workload.name, compare)
         targets = (ours, theirs) if against else (ours,)
-        fewer = replace(run, rounds=measurement_rounds(run.rounds))
         for name in MEASUREMENTS:
             if name in options.wanted:
-                progress.measure(name, partial(figures_of, name, targets, fewer))
+                progress.measure(name, partial(figures_of, name, targets, run))
 
 
-def measurement_rounds(workload_rounds: int) -> int:
-    """Return the rounds of the other measurements, which take much longer than a workload."""
-    return max(1, workload_rounds - 2)
+def estimate(wanted: Sequence[str], run: RunOptions, cluster_s: float) -> str:
+    """Return how long the run should take, judging by the set-up times on two cores with an SSD."""
+    total_s = cluster_s
+    if count := sum(workload.name in wanted for workload in cached.WORKLOADS):
+        total_s += CACHED_SETUP_S + count * 2 * run.rounds * (run.duration_s + CACHED_RESET_S)
+    text = f"Estimated duration: {math.ceil(total_s / 60)} min"
+    if others := [name for name in wanted if name in MEASUREMENTS]:
+        text += f", plus the time for {', '.join(others)}"
+    return text
 
 
-def conditions(options: argparse.Namespace) -> str:
-    servers, clients = options.server_cpus or "any", options.client_cpus or "any"
-    return (
-        "The servers run alternately, and each ratio is the median of the rounds."
-        f" Rounds of {options.seconds:g} s: {options.rounds} for each workload,"
-        f" {measurement_rounds(options.rounds)} for the other measurements. QD is the queue depth."
-        f" Server CPUs: {servers}. Client CPUs: {clients}."
-    )
+def earlier_results(options: argparse.Namespace, system: dict[str, str]) -> Tables:
+    """Return the tables that a partial run updates. It never mixes the figures of two systems."""
+    if not (options.is_partial and options.output and options.output.exists()):
+        return {}
+    tables = read_tables(options.output)
+    recorded = system_of(tables)
+    for key in SAME_SYSTEM:
+        if recorded.get(key) != system[key]:
+            log(
+                f'{options.output} will not be updated, because its "{key}" is not "{system[key]}".'
+            )
+            options.output = None
+            return {}
+    return tables
 
 
-def save(options: argparse.Namespace, system: dict[str, str], progress: Progress) -> None:
+def save(
+    output: Path | None,
+    earlier: Tables,
+    system: dict[str, str],
+    run: RunOptions,
+    progress: Progress,
+) -> None:
     """Replace the output file atomically, so that a full disk keeps the results so far."""
-    if options.output is None or not progress.results:
+    if output is None or not progress.results:
         return
-    system = system | {"duration": f"{progress.elapsed_s / 60:.0f} min"}
-    text = report.document(conditions(options), system, report.sections(progress, options.against))
-    temporary = options.output.with_name(f"{options.output.name}.new")
+    facts = system | {"duration": f"{progress.elapsed_s / 60:.0f} min"} | system_of(earlier)
+    new = report.tables_of(progress, run, facts.pop("commit"))
+    temporary = output.with_name(f"{output.name}.new")
     try:
-        temporary.write_text(text, "utf-8")
-        temporary.replace(options.output)
+        temporary.write_text(report.document(report.merged(earlier, new, NAMES), facts), "utf-8")
+        temporary.replace(output)
     except OSError as error:
-        log(f"warning: cannot write {options.output}: {error.strerror}")
+        log(f"warning: cannot write {output}: {error.strerror}")
         progress.failed = True
+
+
+def clean_up(directory: Path) -> None:
+    """Stop and unmount what remains if a signal has arrived during a setup or a cleanup."""
+    for pid in Child.alive:
+        with suppress(ChildProcessError):
+            if os.waitpid(pid, os.WNOHANG) == (0, 0):
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
+    for mounted in mount_points_in(directory):
+        run_tool(["umount", "--lazy", mounted], check=False)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -185,29 +243,42 @@ def main(argv: Sequence[str] | None = None) -> int:
     if warning := python_warning():
         log(f"warning: {warning}")
     run = RunOptions(options.rounds, options.seconds, options.client_cpus, options.server_cpus)
-    with ExitStack() as stack:
+    with ExitStack() as handlers, ExitStack() as stack:
         temporary = temporary_directory(prefix="bench-", dir=options.directory)
         directory = Path(stack.enter_context(temporary)).resolve()
-        against = None
-        if options.against:
-            against = stack.enter_context(checked_out(options.against, directory / "source"))
+        stack.callback(clean_up, directory)
         system = dict(machine(directory))
-        progress = Progress(options.wanted, 60 * options.minutes, partial(save, options, system))
-        formats = [options.format] if options.format else list(FORMATS)
-        workloads = cluster_workloads(options)
+        system["reference"] = options.against or "tgtd"
+        system["pinned to CPUs"] = (
+            f"servers: {run.server_pin or 'no'}, clients: {run.client_pin or 'no'}"
+        )
+        earlier = earlier_results(options, system)
+        saving = partial(save, options.output, earlier, system, run)
+        progress = Progress(options.wanted, 60 * options.minutes, saving)
+        for number in STOP_SIGNALS:
+            if signal.getsignal(number) is not signal.SIG_IGN:  # as with nohup
+                handlers.callback(signal.signal, number, signal.signal(number, progress.interrupt))
         try:
-            ClusterBenchmark(run, directory, formats, against, progress).run(workloads)
+            against = None
+            if options.against:
+                against = stack.enter_context(checked_out(options.against, directory / "source"))
+            workloads = list(cluster_workloads(options))
+            benchmark = ClusterBenchmark(run, directory, against, progress)
+            log(estimate(options.wanted, run, benchmark.estimate_s(workloads)))
+            benchmark.run(workloads)
             if rest := options.wanted[len(workloads) :]:
                 progress.run_group(
                     rest, partial(run_on_cached_images, options, run, directory, against, progress)
                 )
         except KeyboardInterrupt:
             progress.failed = True
-    for title, text in report.sections(progress, options.against).items():
-        print(f"{title}\n\n{text}\n")
+    print(report.text_of(report.tables_of(progress, run, system["commit"])))
+    if options.output and progress.results:
+        log(f"The results are in {options.output}.")
+    if progress.missing:
+        log(f"To repeat what is missing, use --only {' '.join(progress.missing)}")
     return int(progress.failed)
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the servers and unmount
     sys.exit(main())

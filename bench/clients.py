@@ -76,21 +76,21 @@ _rates_per_s: dict[tuple[object, ...], float] = {}
 def _qemu(url: str, load: Load, *options: str) -> Throughput:
     """Run qemu-img bench. It takes a request count, which short runs calibrate on first use."""
     kind = url, load, options
-    if kind in _rates_per_s:
-        count = min(round(_rates_per_s[kind] * load.duration_s) + 1, MAX_COUNT)
-        elapsed_s = qemu_count(url, load, count, *options)
-        return Throughput(count / elapsed_s, count * load.block_bytes)
-    count = max(load.depth * 4, 64)
-    elapsed_s = qemu_count(url, load, count, *options)
-    total = count
-    while elapsed_s < CALIBRATION_S:
-        count = round(count * min(CALIBRATION_S / elapsed_s * 1.2, 32)) + 1
-        elapsed_s = qemu_count(url, load, count, *options)
+    calibration_count = 0
+    if kind not in _rates_per_s:
+        count, elapsed_s = max(load.depth * 4, 64), 0.0
+        while elapsed_s < CALIBRATION_S:
+            elapsed_s = qemu_count(url, load, count, *options)
+            calibration_count += count
+            _rates_per_s[kind] = count / elapsed_s
+            count = round(count * min(CALIBRATION_S / elapsed_s * 1.2, 32)) + 1
+    total, elapsed_s = 0, 0.0
+    while elapsed_s < load.duration_s:
+        remaining_s = max(load.duration_s - elapsed_s, CALIBRATION_S)
+        count = min(round(_rates_per_s[kind] * remaining_s) + 1, MAX_COUNT)
+        elapsed_s += qemu_count(url, load, count, *options)
         total += count
-    _rates_per_s[kind] = count / elapsed_s
-    count = min(round(count / elapsed_s * load.duration_s) + 1, MAX_COUNT)
-    elapsed_s = qemu_count(url, load, count, *options)
-    return Throughput(count / elapsed_s, (total + count) * load.block_bytes)
+    return Throughput(total / elapsed_s, (calibration_count + total) * load.block_bytes)
 
 
 def qemu_write(url: str, load: Load) -> Throughput:

@@ -1,5 +1,7 @@
 """What all measurements share: their options, their results, and how one load is sampled."""
 
+import statistics
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from bench.clients import (
@@ -17,6 +19,8 @@ class Sample:
     operations_per_s: float
     cpu_us: float  # of the server, per operation
     peak_bytes: int
+    p99_ms: float = 0  # the 99th percentile latency, if the client reports it
+    busy_cpus: float = 0  # how many CPUs the busy processes got, if there are any
 
 
 def measure(target: TargetUnderTest, client: Client, load: Load, disk: int = 0) -> Sample:
@@ -28,14 +32,42 @@ def measure(target: TargetUnderTest, client: Client, load: Load, disk: int = 0) 
     return Sample(throughput.operations_per_s, cpu_us, meter.cost.peak_bytes)
 
 
+def ratio_text(ratios: Sequence[float]) -> str:
+    """Format the median and the range of the rounds. A second decimal would show only noise."""
+    return f"{statistics.median(ratios):.1f} ({min(ratios):.1f} to {max(ratios):.1f})"
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """One workload on one kind of disk: in each round, this server's sample and the reference's."""
+
+    section: str
+    title: str
+    disk: str
+    rounds: Sequence[tuple[Sample, Sample]]
+
+    @property
+    def ratios(self) -> list[float]:
+        return [ours.operations_per_s / theirs.operations_per_s for ours, theirs in self.rounds]
+
+    def medians(self, field: str) -> tuple[float, float]:
+        """Return the median of a field of `Sample` for this server and for the reference."""
+        ours, theirs = (
+            statistics.median(getattr(sample, field) for sample in side)
+            for side in zip(*self.rounds, strict=True)
+        )
+        return ours, theirs
+
+    def __str__(self) -> str:
+        return f"{self.disk} {ratio_text(self.ratios)}"
+
+
 @dataclass(frozen=True)
 class Figure:
-    """A single number with its goal. `goal_met` is None if there is no goal."""
+    """The result of any other measurement."""
 
     title: str
     value: str
-    goal: str = ""
-    goal_met: bool | None = None
 
     def __str__(self) -> str:
         return f"{self.title}: {self.value}"

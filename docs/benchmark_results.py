@@ -1,100 +1,135 @@
-"""Generate the figures of the manual and the README from bench/RESULTS.md, through cog."""
+"""Generate the figures of the manual and the README from bench/RESULTS.md, through cog.
+
+A measurement can be missing from the results, so each function prints what there is.
+"""
 
 from collections.abc import Iterable, Sequence
-from itertools import takewhile
 from pathlib import Path
 
 RESULTS = Path(__file__).parents[1] / "bench" / "RESULTS.md"
+NOT_MEASURED, SYSTEM = "Not measured", "Test system"
 
-_SNAPSHOT_OLTP = "VHDX, 1 snapshot: OLTP"
-_SNAPSHOT_WRITES = "VHDX, 1 snapshot: random 8 KiB write-back, QD 32"
-# The README's rows, with the name of a workload or the start of a figure's title.
-_HEADLINES = {
-    "Cached 4 KiB reads": "read-4k-q32",
-    "Cached 4 KiB write-back writes": "write-4k-q32",
-    "Uncached 8 KiB reads from a VHDX": "miss-q32",
-    "OLTP on a VHDX": "oltp",
-    "Transaction log on a VHDX": "log",
-    "Transaction log, while other programs keep all CPUs busy": "busy-log",
-    "OLTP through threads, as on Windows (measured on Linux)": "threads-oltp",
-    "OLTP on a VHDX with a new snapshot": _SNAPSHOT_OLTP,
-    "Scattered write-back writes to a VHDX with a new snapshot": _SNAPSHOT_WRITES,
-    "Scattered write-back writes to a large VHDX with a new snapshot": "VHDX, 1 snapshot, 128 GiB",
-    "Scattered write-back writes through threads, with a new snapshot": "VHDX, 1 snapshot, threads",
-    "Scattered FUA writes to a VHDX with a new snapshot": "VHDX, 1 snapshot: checkpoint",
+Row = dict[str, str]  # the cells that are not empty, by column
+Tables = dict[str, list[Row]]  # by section
+
+# The sections that compare with tgtd, and what the README adds to the title of their rows.
+CONDITIONS = {
+    "cached": "cached {disk} file",
+    "cluster": "{disk} file",
+    "threads": "{disk} file, thread route",
+    "xfs": "{disk} file with a new snapshot, XFS",
+    "btrfs": "{disk} file with a new snapshot, btrfs",
+    "ceph": "Ceph",
 }
+# The README shows these rows, and the weakest of the others.
+HEADLINES = (
+    ("read-4k-q32", "raw"),
+    ("oltp", "VHDX"),
+    ("log", "VHDX"),
+    ("threads-oltp", "VHDX"),
+    ("xfs-oltp", "VHDX"),
+    ("ceph-oltp", "RBD"),
+)
 _BAR_UNIT = 0.2
 
 
-def _first_table(heading: str) -> list[list[str]]:
-    """Return the cells of the first table in the section whose title starts with `heading`."""
-    for section in RESULTS.read_text("utf-8").split("\n## "):
-        if section.startswith(heading):
-            lines = section[section.index("\n|") + 1 :].splitlines()
-            rows = takewhile(lambda line: line.startswith("|"), lines)
-            return [[cell.strip() for cell in row.strip("|").split("|")] for row in rows]
-    raise LookupError(f'{RESULTS} has no section "{heading}"; run `make bench` to completion')
+def read_tables(path: Path) -> Tables:
+    """Return the rows of each section of a results file."""
+    tables: Tables = {}
+    for section in path.read_text("utf-8").split("\n## ")[1:]:
+        title, *lines = section.splitlines()
+        head, _, *rows = (
+            [cell.strip() for cell in line.strip("|").split("|")]
+            for line in lines
+            if line.startswith("|")
+        )
+        tables[title] = [
+            {column: cell for column, cell in zip(head, row, strict=True) if cell} for row in rows
+        ]
+    return tables
 
 
-def _print_rows(rows: Iterable[Sequence[str]]) -> None:
-    for row in rows:
+def system_of(tables: Tables) -> dict[str, str]:
+    return {row["property"]: row.get("value", "") for row in tables.get(SYSTEM, ())}
+
+
+def _print_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    for row in (head, ["---" for _ in head], *rows):
         print(f"| {' | '.join(row)} |")
 
 
-def _figures(start: str) -> list[list[str]]:
-    """Return the titles and values of the other measurements whose titles begin with `start`."""
-    rows = [row[:2] for row in _first_table("Other measurements") if row[0].startswith(start)]
-    if not rows:
-        raise LookupError(f'{RESULTS} has no figure "{start}"; run `make bench` to completion')
-    return rows
+def _median(row: Row) -> float:
+    return float(row["ratio"].split()[0])
 
 
-def _ratio(name: str) -> float:
-    """Return the ratio of a cluster workload on VHDX, a cached workload or another figure."""
-    for heading, column in (("Cluster workloads", "VHDX"), ("Cached workloads", "ratio")):
-        head, *rows = _first_table(heading)
-        for row in (one for one in rows if one[0] == name):
-            return float(row[head.index(column)].removesuffix("x"))
-    return float(_figures(name)[0][1].partition("x")[0])
+def _rank(row: Row) -> tuple[float, float]:
+    """Order rows by their ratio, and by their IOPS if the ratios are equal when rounded."""
+    ours, theirs = map(float, row["IOPS"].split("/"))
+    return _median(row), ours / theirs
 
 
-def results(heading: str, *, before: str) -> None:
-    """Print the columns of a table that precede the column `before`, without the short names."""
-    rows = _first_table(heading)
-    columns = [number for number in range(rows[0].index(before)) if rows[0][number] != "name"]
-    _print_rows([row[number] for number in columns] for row in rows)
+def ratios(**sections: str) -> None:
+    """Print a row for each workload of the sections, and a column for each kind of disk.
 
-
-def figures(head: tuple[str, str], *starts: str, omit: Sequence[str] = ()) -> None:
-    """Print a table of the figures whose titles have these `starts`, without the `omit` phrases."""
-    _print_rows([head, ("---", "---")])
-    for title, value in (row for start in starts for row in _figures(start)):
-        for phrase in omit:
-            title = title.replace(phrase, "")
-        _print_rows([(title, value)])
+    Each value is the title of a section's columns, in which `{disk}` is the kind of disk.
+    """
+    tables = read_tables(RESULTS)
+    columns: dict[str, None] = {}
+    workloads: dict[str, Row] = {}
+    for section, title in sections.items():
+        for row in tables.get(section, ()):
+            column = title.format(disk=row["disk"])
+            columns[column] = None
+            workloads.setdefault(row["workload"], {})[column] = row["ratio"]
+    if not workloads:
+        print("These workloads were not measured.")
+        return
+    rows = (
+        [title, *(row.get(column, "") for column in columns)] for title, row in workloads.items()
+    )
+    _print_table(["Workload", *columns], rows)
 
 
 def headlines() -> None:
-    """Print a bar chart of strong and weak cases."""
-    _print_rows([("Workload", "Ratio", ""), ("---", "---", "---")])
-    ratios = {title: _ratio(name) for title, name in _HEADLINES.items()}
-    for title, ratio in sorted(ratios.items(), key=lambda item: -item[1]):
-        _print_rows([(title, f"{ratio:.2f}", "█" * max(1, round(ratio / _BAR_UNIT)))])
+    """Print a bar chart of typical comparisons with tgtd, and of the weakest one."""
+    tables = read_tables(RESULTS)
+    shown, others = [], []
+    for section, condition in CONDITIONS.items():
+        for row in tables.get(section, ()):
+            row["condition"] = condition.format(disk=row["disk"])
+            (shown if (row["name"], row["disk"]) in HEADLINES else others).append(row)
+    shown += sorted(others, key=_rank)[:1]
+    rows = [
+        [
+            row["workload"],
+            row["condition"],
+            row["ratio"],
+            "█" * max(1, round(_median(row) / _BAR_UNIT)),
+        ]
+        for row in sorted(shown, key=_rank, reverse=True)
+    ]
+    _print_table(["Workload", "Disk", "Ratio (range)", ""], rows)
 
 
 def snapshot_cost() -> None:
     """Print a sentence about the speed of a VHDX with a snapshot."""
-    print(
-        f"Just after a snapshot, a VHDX runs OLTP at {_ratio(_SNAPSHOT_OLTP):.2f} times the speed"
-        f" of tgtd on a raw file, instead of {_ratio('oltp'):.2f} times,\nand scattered write-back"
-        f" writes at {_ratio(_SNAPSHOT_WRITES):.2f} times."
-    )
+    medians = [_median(row) for row in read_tables(RESULTS).get("snapshot-cost", ())]
+    if medians:
+        print(
+            f"Just after a snapshot, workloads that write to a VHDX run at {min(medians):.1f} to"
+            f" {max(medians):.1f} times their speed without one."
+        )
 
 
 def machine() -> None:
-    """Print a sentence that describes the test system."""
-    facts = dict(_first_table("Test system"))
+    """Print the test system, the rounds, and what was not measured."""
+    tables = read_tables(RESULTS)
+    facts = system_of(tables)
+    rounds = {row["rounds"] for rows in tables.values() for row in rows if "rounds" in row}
     print(
         f"The test system has {facts['processor']} CPUs, {facts['memory']} of RAM and"
         f" {facts['file system']}, and runs {facts['system']}."
     )
+    print(f"The rounds for each ratio were {' or '.join(sorted(rounds))}.")
+    if missing := [f"`{row['name']}`" for row in tables.get(NOT_MEASURED, ())]:
+        print(f"These workloads were not measured: {', '.join(missing)}.")

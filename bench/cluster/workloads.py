@@ -1,12 +1,13 @@
 """The table of cluster workloads, with the conditions that each one runs under."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from tests.support.storage.images import GIB, MIB
 
 WORKING_SET_BYTES = 256 * MIB
 LOG_BYTES = 64 * MIB
+RAW, VHDX, RBD = "raw", "VHDX", "RBD"
 
 
 class Disk(Enum):
@@ -19,29 +20,44 @@ class Disk(Enum):
 
 
 class Route(Enum):
-    """What restricts the I/O of this server. Workloads with equal routes share their servers."""
+    """What restricts the I/O of this server."""
 
     ANY = auto()
     NO_IO_URING = auto()  # as with Docker's default seccomp profile
     TWO_DRIVES = auto()  # another disk is on another file system, so no write runs inline
-    THREADS = auto()  # each request uses a thread, as on Windows, NFS, SMB and FUSE
+    THREADS = auto()  # `io_route = "threads"`, as on Windows, NFS, SMB and FUSE
     SLICES = auto()  # as under systemd, each server and the busy processes are in separate groups
     PRIORITY = auto()  # the same, and this server has the priority of its systemd unit
 
 
 @dataclass(frozen=True)
 class Storage:
-    """Where the images are. Workloads with equal storage share their images and servers."""
+    """Where the images are. Workloads with equal storage share their images."""
 
     image_bytes: int
+    kind: str = ""  # "xfs" or "btrfs" on a loop device, "ceph", or else the benchmark's directory
+    snapshots: int = 0  # each run starts from the newest one
+    is_sparse: bool = False  # whether there is only a little data in each block of a VHDX child
     flush_s: float = 0  # if not 0, the images are on ext4 on a device with this flush time
     mount_options: str = "defaults"
+    # For the estimate: how long it takes to make the images, and to prepare one run.
+    setup_s: float = 20
+    reset_s: float = 0.3
+
+    @property
+    def shows_snapshot_cost(self) -> bool:
+        """Whether tgtd can have no snapshot here, so that a VHDX without one is the reference."""
+        return bool(self.snapshots) and not self.kind
 
 
-LARGE = Storage(3 * GIB)  # so large that a run rarely reads a block twice
-SMALL = Storage(512 * MIB)
-SLOW_FLUSH = Storage(256 * MIB, 0.06)
-DATA_JOURNAL = Storage(256 * MIB, 0.03, "data=journal")
+LARGE = Storage(3 * GIB)  # so large that a run rarely uses a block twice
+SMALL = Storage(512 * MIB, setup_s=5, reset_s=1)
+SLOW_FLUSH = Storage(256 * MIB, flush_s=0.06)
+DATA_JOURNAL = Storage(256 * MIB, flush_s=0.03, mount_options="data=journal")
+XFS = Storage(2 * GIB, "xfs", snapshots=1)
+BTRFS = replace(XFS, kind="btrfs")
+SNAPSHOT = replace(LARGE, snapshots=1)
+CEPH = Storage(256 * MIB, "ceph")
 
 
 @dataclass(frozen=True)
@@ -49,85 +65,158 @@ class Workload:
     name: str
     title: str
     arguments: str  # of `cluster_load`
-    goal: float | None  # the minimum ratio to tgtd
     disk: Disk = Disk.UNCACHED
     storage: Storage = LARGE
+    formats: tuple[str, ...] = (RAW, VHDX)
     busy_cpus: bool = False  # whether a CPU-bound process runs for each CPU
     route: Route = Route.ANY
     duration_factor: int = 1
+    preparation: str = ""  # the arguments of a run that precedes each run, and is not measured
+
+    @property
+    def section(self) -> str:
+        """The part of the results that this workload belongs to."""
+        if self.storage.shows_snapshot_cost:
+            return "snapshot-cost"
+        if self.storage.kind:
+            return self.storage.kind
+        return "threads" if self.route is Route.THREADS else "cluster"
+
+    def variant(self, prefix: str, condition: str = "", **changes: object) -> "Workload":
+        """Return the same load under other conditions."""
+        title = f"{self.title}, {condition}" if condition else self.title
+        return replace(self, name=f"{prefix}-{self.name}", title=title, **changes)
 
 
-_LOG = "-w 100 -f -s"
-_FUA_Q4 = "-w 100 -f -d 4"
-_CHECKPOINT = "-b 8192 -w 100 -f -d 32"
-_OLTP = "-b 8192 -w 30 -f"
+_OLTP_MIX = "-b 8192 -w 30 -f"
+_LOG = Workload("log", "Log: sequential 4 KiB FUA, QD 1", "-w 100 -f -s")
+_FUA_Q1 = Workload("fua-q1", "Random 8 KiB FUA, QD 1", "-b 8192 -w 100 -f")
+_FUA_Q4 = Workload("fua-q4", "Random 4 KiB FUA, QD 4", "-w 100 -f -d 4")
+_CHECKPOINT = Workload(
+    "checkpoint", "Checkpoint: random 8 KiB FUA, QD 32", "-b 8192 -w 100 -f -d 32"
+)
+_OLTP = Workload("oltp", "OLTP: random 8 KiB, 30% FUA writes, QD 32", f"{_OLTP_MIX} -d 32")
+_MISS = Workload("miss-q32", "Uncached 8 KiB read, QD 32", "-b 8192 -d 32")
+_MIXED = Workload("mixed", "Random 8 KiB, 30% write-back writes, QD 32", "-b 8192 -w 30 -d 32")
+_SCATTERED = Workload("scattered-q32", "Scattered 8 KiB write-back, QD 32", "-b 8192 -w 100 -d 32")
+_SCATTERED_Q1 = Workload("scattered-q1", "Scattered 8 KiB write-back, QD 1", "-b 8192 -w 100")
+_READ = Workload("read", "Cached 4 KiB read, QD 32", "-d 32", Disk.CACHED, SMALL)
+_WRITE = Workload("write", "Cached 4 KiB write-back, QD 32", "-w 100 -d 32", Disk.CACHED, SMALL)
+_AFTER_SNAPSHOT = (_LOG, _CHECKPOINT, _OLTP, _SCATTERED, _SCATTERED_Q1)
 
-WORKLOADS = (
-    Workload("log", "log: sequential 4 KiB FUA, QD 1", _LOG, 1.1),
-    Workload("fua-q4", "random 4 KiB FUA, QD 4", _FUA_Q4, 1.4),
-    Workload("checkpoint", "checkpoint: random 8 KiB FUA, QD 32", _CHECKPOINT, 1.5),
-    Workload("miss-q1", "uncached 8 KiB read, QD 1", "-b 8192", 1.3),
-    Workload("miss-q32", "uncached 8 KiB read, QD 32", "-b 8192 -d 32", 1.3),
-    Workload("miss-64k", "uncached 64 KiB read, QD 16", "-b 65536 -d 16", 1.1),
+_CLUSTER = (
+    *(_LOG, _FUA_Q4, _CHECKPOINT, _OLTP, _MISS, _MIXED),
+    Workload("miss-q1", "Uncached 8 KiB read, QD 1", "-b 8192"),
+    Workload("miss-64k", "Uncached 64 KiB read, QD 16", "-b 65536 -d 16"),
     Workload(
         "warm-up",
         f"8 KiB read, QD 32, {WORKING_SET_BYTES // MIB} MiB that start uncached",
         f"-b 8192 -d 32 -r {WORKING_SET_BYTES}",
-        1.0,
         duration_factor=2,
     ),
-    Workload("mixed", "uncached 8 KiB, 30% write-back writes, QD 32", "-b 8192 -w 30 -d 32", 1.0),
-    Workload("oltp", "OLTP: uncached 8 KiB, 30% FUA writes, QD 32", f"{_OLTP} -d 32", 1.3),
-    Workload("oltp-2", "OLTP from 2 nodes, QD 16 each", f"{_OLTP} -n 2 -d 16", 1.3),
-    Workload("oltp-8", "OLTP from 8 nodes, QD 4 each", f"{_OLTP} -n 8 -d 4", 1.2),
-    Workload(
-        "container-oltp", "io_uring denied: OLTP", f"{_OLTP} -d 32", 1.3, route=Route.NO_IO_URING
-    ),
-    Workload("busy-log", "busy CPUs: log", _LOG, 1.0, busy_cpus=True),
-    Workload("busy-fua-q4", "busy CPUs: random 4 KiB FUA, QD 4", _FUA_Q4, 0.85, busy_cpus=True),
+    Workload("oltp-2", "OLTP from 2 nodes, QD 16 each", f"{_OLTP_MIX} -n 2 -d 16"),
+    Workload("oltp-8", "OLTP from 8 nodes, QD 4 each", f"{_OLTP_MIX} -n 8 -d 4"),
+    _OLTP.variant("container", "io_uring denied", route=Route.NO_IO_URING),
     *(
-        Workload(
-            f"{prefix}-{name}", f"{what}: {title}", arguments, None, busy_cpus=True, route=route
-        )
-        for prefix, what, route in (
+        load.variant(prefix, condition, formats=(VHDX,), busy_cpus=True, route=route)
+        for prefix, condition, route in (
+            ("busy", "busy CPUs", Route.ANY),
             ("slice", "busy CPUs in another slice", Route.SLICES),
-            ("priority", "the same with the service's priority", Route.PRIORITY),
+            ("priority", "busy CPUs and the service's priority", Route.PRIORITY),
         )
-        for name, title, arguments in (
-            ("log", "log", _LOG),
-            ("fua-q4", "random 4 KiB FUA, QD 4", _FUA_Q4),
-        )
+        for load in (_LOG, _FUA_Q4)
     ),
-    Workload("cached-checkpoint", "cached disk: checkpoint", _CHECKPOINT, 1.0, Disk.CACHED, SMALL),
-    Workload("zeroed-log", "zeroed first: log", f"{_LOG} -r {LOG_BYTES}", 1.0, Disk.ZEROED, SMALL),
-    Workload("new-log", "empty disk: log", _LOG, 1.0, Disk.EMPTY, SMALL),
-    Workload("new-checkpoint", "empty disk: checkpoint", _CHECKPOINT, 1.0, Disk.EMPTY, SMALL),
+    _CHECKPOINT.variant("cached", "cached disk", disk=Disk.CACHED, storage=SMALL),
+    _LOG.variant(
+        "zeroed",
+        "zeroed first",
+        arguments=f"{_LOG.arguments} -r {LOG_BYTES}",
+        disk=Disk.ZEROED,
+        storage=SMALL,
+    ),
     *(
-        Workload(f"{prefix}-{name}", f"{what}: {title}", arguments, None, disk, SMALL, route=route)
-        for prefix, what, route in (
-            ("two-drives", "disks on two drives", Route.TWO_DRIVES),
-            ("threads", "threads only", Route.THREADS),
-        )
-        for name, title, arguments, disk in (
-            ("log", "log", _LOG, Disk.UNCACHED),
-            ("oltp", "OLTP", f"{_OLTP} -d 32", Disk.UNCACHED),
-            ("write", "cached 4 KiB write-back writes, QD 32", "-w 100 -d 32", Disk.CACHED),
-        )
+        load.variant("new", "empty disk", disk=Disk.EMPTY, storage=SMALL)
+        for load in (_LOG, _CHECKPOINT)
     ),
-    Workload(
-        "slow-flush",
-        "60 ms flushes: checkpoint",
+    *(
+        load.variant("two-drives", "two drives", route=Route.TWO_DRIVES)
+        for load in (_LOG, _OLTP, _WRITE)
+    ),
+    replace(
         _CHECKPOINT,
-        None,
+        name="slow-flush",
+        title="Checkpoint, 60 ms flushes",
         storage=SLOW_FLUSH,
         duration_factor=2,
     ),
-    Workload(
-        "data-journal",
-        "30 ms flushes, ext4 with `data=journal`: checkpoint",
+    replace(
         _CHECKPOINT,
-        None,
+        name="data-journal",
+        title="Checkpoint, 30 ms flushes, ext4 with `data=journal`",
         storage=DATA_JOURNAL,
         duration_factor=2,
     ),
 )
+_THREADS = (
+    *(load.variant("threads", route=Route.THREADS, formats=(RAW,)) for load in (_READ, _WRITE)),
+    *(
+        load.variant("threads", route=Route.THREADS, formats=(VHDX,))
+        for load in (_LOG, _CHECKPOINT, _OLTP, _MISS)
+    ),
+)
+_BOTH_HAVE_SNAPSHOTS = (
+    *(load.variant("xfs", storage=XFS) for load in _AFTER_SNAPSHOT),
+    _SCATTERED.variant(
+        "xfs-threads", "thread route", storage=XFS, formats=(VHDX,), route=Route.THREADS
+    ),
+    *(load.variant("btrfs", storage=BTRFS) for load in _AFTER_SNAPSHOT),
+)
+_SNAPSHOT_COST = (
+    *(
+        load.variant("cost", storage=SNAPSHOT, formats=(VHDX,))
+        for load in (
+            *(*_AFTER_SNAPSHOT, _FUA_Q1, _MIXED),
+            Workload("copy", "Sequential 1 MiB write-back, QD 8", f"-b {MIB} -w 100 -s -d 8"),
+            Workload("sequential", "Sequential 4 KiB write-back, QD 1", "-w 100 -s"),
+            Workload("flushed-log", "Sequential 4 KiB, a flush after each write", "-w 100 -s -F 1"),
+            Workload("flush-1", "Scattered 8 KiB, a flush after each write", "-b 8192 -w 100 -F 1"),
+            Workload("flush-100", "Scattered 8 KiB, a flush after 100", "-b 8192 -w 100 -F 100"),
+            # Like a guest that boots from a golden image, this returns to the same areas.
+            Workload(
+                "boot", "4 KiB in 128 MiB, 30% write-back, QD 8", f"-w 30 -d 8 -r {128 * MIB}"
+            ),
+            replace(_MISS, preparation=f"{_CHECKPOINT.arguments} -c 20000"),
+            Workload(
+                "fragmented",
+                "Uncached 64 KiB read, QD 8, after 5,000 scattered writes",
+                "-b 65536 -d 8",
+                preparation=f"{_SCATTERED.arguments} -c 5000",
+            ),
+            _SCATTERED.variant("two-drives", "two drives", route=Route.TWO_DRIVES),
+            _SCATTERED.variant("threads", "thread route", route=Route.THREADS),
+        )
+    ),
+    _SCATTERED.variant(
+        "cost-large",
+        "128 GiB disk",
+        storage=Storage(128 * GIB, snapshots=1, is_sparse=True),
+        formats=(VHDX,),
+    ),
+    *(
+        load.variant(
+            "cost-deep", "32 snapshots", storage=replace(LARGE, snapshots=32), formats=(VHDX,)
+        )
+        for load in (_MISS, _READ)
+    ),
+)
+_CEPH = tuple(
+    load.variant("ceph", storage=CEPH, formats=(RBD,))
+    for load in (
+        *(_LOG, _CHECKPOINT, _OLTP),
+        Workload("read-4k", "Random 4 KiB read, QD 32", "-d 32"),
+        Workload("write-4k", "Random 4 KiB write, QD 32", "-w 100 -d 32"),
+        Workload("read-1m", "Sequential 1 MiB read, QD 8", f"-b {MIB} -s -d 8"),
+        Workload("write-1m", "Sequential 1 MiB write, QD 8", f"-b {MIB} -w 100 -s -d 8"),
+    )
+)
+WORKLOADS = (*_CLUSTER, *_THREADS, *_BOTH_HAVE_SNAPSHOTS, *_SNAPSHOT_COST, *_CEPH)

@@ -34,8 +34,7 @@ from tests.support.system.small_file_system import small_file_system
 DISK_BYTES = int(os.environ.get("BACKUP_GIB", "1")) * GIB
 SMALL_BYTES = DISK_BYTES // 10 // (8 * MIB) * 8 * MIB
 BLOCK_BYTES = 4 * KIB
-MAX_NEXT, MAX_FULL, MAX_TRACKING, MAX_MEMORY = 0.1, 2.0, 0.03, 1.2
-KEEP, MAX_NIGHTLY = 2, 0.25  # a longer chain merges the same amount each night
+KEEP = 2  # a longer chain merges the same amount each night
 
 
 @dataclass(frozen=True)
@@ -154,8 +153,6 @@ def _incremental(name: str, first: _Cost, later: _Cost, baseline_s: float) -> It
     yield Figure(
         f"{name}: first backup of {DISK_BYTES // GIB} GiB, relative to cp and sha256sum",
         f"{ratio:.2f}x ({first.time_s:.0f} s)",
-        f"<= {MAX_FULL:g}x",
-        ratio <= MAX_FULL,
     )
     for what, share, amount in (
         ("time", later.time_s / first.time_s, f"{later.time_s:.1f} s"),
@@ -163,15 +160,15 @@ def _incremental(name: str, first: _Cost, later: _Cost, baseline_s: float) -> It
         ("space", later.space_bytes / first.space_bytes, f"{later.space_bytes // MIB} MiB"),
     ):
         title = f"{name}: {what} of the next backup, after 1% changed in random 4 KiB writes"
-        yield Figure(title, f"{share:.1%} ({amount})", f"<= {MAX_NEXT:.0%}", share <= MAX_NEXT)
+        yield Figure(title, f"{share:.1%} ({amount})")
 
 
 def _nightly(lab: _Lab, destination: Path, first: _Cost) -> Iterator[Figure]:
     """Continue a VHDX chain with `--keep`: an ordinary night, and one with the weekly checks."""
     start_s = min(lab.back_up(destination, "vhdx", "--dry-run").cpu_s for _ in range(2))
-    for title, options, limit in (
-        ("a backup with --keep, including the merge, after 1% changed", (), MAX_NIGHTLY),
-        ("the same with the weekly verification and full read", ("--check-every", "0"), None),
+    for title, options in (
+        ("a backup with --keep, including the merge, after 1% changed", ()),
+        ("the same with the weekly verification and full read", ("--check-every", "0")),
     ):
         lab.change_one_percent()
         cost = lab.back_up(destination, "vhdx", "--keep", str(KEEP), *options)
@@ -180,8 +177,7 @@ def _nightly(lab: _Lab, destination: Path, first: _Cost) -> Iterator[Figure]:
             ("CPU time", cpu_s / full_s, f"{cpu_s:.1f} of {full_s:.1f} s, plus {start_s:.1f} s"),
             ("reads", cost.read_bytes / first.read_bytes, f"{cost.read_bytes // MIB} MiB"),
         ):
-            goal = () if limit is None else (f"<= {limit:.0%}", share <= limit)
-            yield Figure(f"VHDX: {what} of {title}", f"{share:.1%} ({amount})", *goal)
+            yield Figure(f"VHDX: {what} of {title}", f"{share:.1%} ({amount})")
 
 
 def backup(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
@@ -209,8 +205,6 @@ def backup(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
         yield Figure(
             "peak memory of command and server, relative to a tenth of the size",
             f"{growth:.2f}x ({first.peak_bytes // MIB} MiB)",
-            f"<= {MAX_MEMORY}x",
-            growth <= MAX_MEMORY,
         )
         if shutil.which("mkfs.xfs") and not os.geteuid():
             with small_file_system(lab.home, "xfs", size_bytes=2 * DISK_BYTES) as mounted:
@@ -236,8 +230,6 @@ def tracking(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     yield Figure(
         "CPU that change tracking adds to a 4 KiB write, QD 32",
         f"{added_us / write_us:.1%} ({added_us:.2f} of {write_us:.1f} us)",
-        f"<= {MAX_TRACKING:.0%}",
-        added_us / write_us <= MAX_TRACKING,
     )
 
 

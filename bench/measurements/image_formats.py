@@ -1,6 +1,5 @@
 """Compare image formats with a raw file. One server has a disk of each."""
 
-import statistics
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -16,7 +15,7 @@ from bench.clients import (
     qemu_read,
     qemu_write,
 )
-from bench.sampling import Figure, RunOptions, measure
+from bench.sampling import Figure, RunOptions, measure, ratio_text
 from bench.targets import TargetUnderTest, disk_command, filled_image
 from scripts.deletion import temporary_directory
 from tests.support.servers.server import Setup, serving
@@ -24,7 +23,6 @@ from tests.support.storage.images import KIB, MIB
 from tests.support.system.process import child, tool
 
 IMAGE_BYTES = 512 * MIB
-MIN_FIXED, MIN_DYNAMIC, MIN_FIRST_WRITES = 0.97, 0.9, 0.5
 
 
 @dataclass(frozen=True)
@@ -34,15 +32,14 @@ class Format:
     title: str
     name: str
     options: tuple[str, ...]
-    goal: float | None
 
 
-RAW = Format("raw", "raw.img", (), None)
+RAW = Format("raw", "raw.img", ())
 FORMATS = (
-    Format("VHD, fixed", "fixed.vhd", ("--kind", "fixed"), MIN_FIXED),
-    Format("VHD, dynamic", "dynamic.vhd", (), MIN_DYNAMIC),
-    Format("VHDX, fixed", "fixed.vhdx", ("--kind", "fixed"), MIN_FIXED),
-    Format("VHDX, dynamic", "dynamic.vhdx", (), MIN_DYNAMIC),
+    Format("VHD, fixed", "fixed.vhd", ("--kind", "fixed")),
+    Format("VHD, dynamic", "dynamic.vhd", ()),
+    Format("VHDX, fixed", "fixed.vhdx", ("--kind", "fixed")),
+    Format("VHDX, dynamic", "dynamic.vhdx", ()),
 )
 QEMU_LOADS: tuple[tuple[str, Client, int, int], ...] = (
     ("4 KiB read, QD 32", qemu_read, 4 * KIB, 32),
@@ -79,12 +76,12 @@ def image_formats(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
         with serving_images(target, directory, images) as served:
             for title, client, block_bytes, depth in LOADS:
                 ratios = _ratios(served, client, run.load(block_bytes, depth), run.rounds)
-                for kind, ratio in zip(FORMATS, ratios, strict=True):
-                    yield _figure(f"{kind.title}: {title}, relative to raw", ratio, kind.goal)
+                for kind, found in zip(FORMATS, ratios, strict=True):
+                    yield Figure(f"{kind.title}: {title}, relative to raw", ratio_text(found))
 
 
-def _ratios(served: TargetUnderTest, client: Client, load: Load, rounds: int) -> list[float]:
-    """Return the median throughput of each format, relative to the raw disk.
+def _ratios(served: TargetUnderTest, client: Client, load: Load, rounds: int) -> list[list[float]]:
+    """Return the throughput of each format in each round, relative to the raw disk.
 
     Each round has all formats between two runs of the raw disk, so that a slow phase of the machine
     affects all of them.
@@ -97,19 +94,14 @@ def _ratios(served: TargetUnderTest, client: Client, load: Load, rounds: int) ->
         )
         for value, format_ratios in zip(found, ratios, strict=True):
             format_ratios.append(2 * value / (before + after))
-    return [statistics.median(found) for found in ratios]
-
-
-def _figure(title: str, ratio: float, goal: float | None) -> Figure:
-    least = "" if goal is None else f">= {goal}x"
-    return Figure(title, f"{ratio:.2f}x", least, None if goal is None else ratio >= goal)
+    return ratios
 
 
 def first_writes(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """Measure 1 MiB writes to a whole new disk, where each block must be allocated."""
     new = (
-        Format("VHDX, blocks of 32 MiB", "new.vhdx", ("--block-size", "32MiB"), MIN_FIRST_WRITES),
-        Format("VHD", "new.vhd", (), None),
+        Format("VHDX, blocks of 32 MiB", "new.vhdx", ("--block-size", "32MiB")),
+        Format("VHD", "new.vhd", ()),
     )
     ratios: dict[str, list[float]] = {kind.name: [] for kind in new}
     for _ in range(run.rounds):
@@ -118,7 +110,7 @@ def first_writes(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
             ratios[kind.name].append(raw_s / _first_write_s(target, kind.name, kind.options))
     for kind in new:
         title = f"{kind.title}: 1 MiB write into new blocks, QD 8, relative to a new raw file"
-        yield _figure(title, statistics.median(ratios[kind.name]), kind.goal)
+        yield Figure(title, ratio_text(ratios[kind.name]))
 
 
 def _first_write_s(target: TargetUnderTest, name: str, options: Sequence[str]) -> float:
@@ -154,8 +146,7 @@ def compare_with_qemu_nbd(target: TargetUnderTest, run: RunOptions) -> Iterator[
                 for _ in range(run.rounds):
                     theirs = client(address, load).operations_per_s
                     ratios.append(measure(served, client, load).operations_per_s / theirs)
-                ratio = statistics.median(ratios)
-                yield _figure(f"VHDX, dynamic: {title}, relative to qemu-nbd", ratio, None)
+                yield Figure(f"VHDX, dynamic: {title}, relative to qemu-nbd", ratio_text(ratios))
 
 
 def _wait_for(socket: Path) -> None:

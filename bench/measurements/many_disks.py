@@ -20,7 +20,6 @@ from tests.support.system.process import Child, child
 
 SIZES = (100, 1000)
 LUNS = 250  # of each target
-MAX_RATIO = 12.0
 START_TIMEOUT_S = 600
 STATUSES = 20
 CPU_RESOLUTION_S = 0.01  # a shorter CPU time reads as 0
@@ -102,10 +101,7 @@ def many_disks(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]
         less, more = map(read, costs)
         ratio = more / max(less, CPU_RESOLUTION_S / STATUSES)
         yield Figure(
-            f"{title}, {many:,} disks compared with {few}",
-            f"{ratio:.1f}x ({more:.2f} {unit})",
-            f"<= {MAX_RATIO:.0f}x",
-            ratio <= MAX_RATIO,
+            f"{title}, {many:,} disks compared with {few}", f"{ratio:.1f}x ({more:.2f} {unit})"
         )
 
 

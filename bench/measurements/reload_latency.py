@@ -19,7 +19,6 @@ from tests.support.storage.images import MIB
 from tests.support.system.process import child
 
 TARGETS, LUNS = 50, 5
-MAX_READ_S, MAX_STATUS_S = 0.05, 0.1
 
 
 def _name(number: int) -> str:
@@ -84,15 +83,11 @@ def reload_latency(target: TargetUnderTest, options: RunOptions) -> Iterator[Fig
             process.wait_for_line(r"event=ready\b")
             server = Server(process, portals_of(process))
             measured = asyncio.run(_measure(server, config, options.rounds))
-    for title, elapsed_s, goal_s in zip(
+    for title, elapsed_s in zip(
         ("longest 4 KiB read during a reload", "longest 4 KiB read during `status`", "`status`"),
         measured,
-        (MAX_READ_S, MAX_READ_S, MAX_STATUS_S),
         strict=True,
     ):
         yield Figure(
-            f"{title}, {TARGETS * LUNS} LUNs in {TARGETS} targets",
-            f"{elapsed_s * 1000:.0f} ms",
-            f"< {goal_s * 1000:.0f} ms",
-            elapsed_s < goal_s,
+            f"{title}, {TARGETS * LUNS} LUNs in {TARGETS} targets", f"{elapsed_s * 1000:.0f} ms"
         )

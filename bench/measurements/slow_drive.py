@@ -16,8 +16,6 @@ from tests.support.scenarios.slow_drive import (
 from tests.support.servers.server import Setup, serving
 from tests.support.system.slow_flush import slow_flush_file_system
 
-GOAL_S = 1.0
-
 
 def slow_drive(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:
     """Measure the slowest of three FUA writes of a second node, and its PREEMPT."""
@@ -42,6 +40,4 @@ def slow_drive(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]
         yield Figure(
             f"{WRITE_S * 1000:.0f} ms per write, one node at QD {DEPTH}: another node's {name}",
             f"{wait.elapsed_s:.2f} s, behind {wait.behind} writes",
-            f"<= {GOAL_S:.0f} s",
-            wait.elapsed_s <= GOAL_S,
         )

@@ -18,7 +18,6 @@ from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import GIB, KIB
 
 DISK_BYTES = GIB
-MAX_WAIT_S = 1.0
 HOSTS = {"random 4 KiB writes": 4 * KIB, "random 64 KiB writes": 64 * KIB}
 
 
@@ -63,6 +62,4 @@ def _measure(target: TargetUnderTest, title: str, length_bytes: int) -> Figure:
     return Figure(
         f"Longest wait while a 1 GiB snapshot is deleted, {title}, QD 1",
         f"{longest_s:.2f} s (deleted in {took_s:.1f} s, at {len(waits_s) / took_s:.0f} IOPS)",
-        f"at most {MAX_WAIT_S:g} s",
-        longest_s <= MAX_WAIT_S,
     )

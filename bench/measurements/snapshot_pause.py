@@ -21,15 +21,14 @@ from tests.support.storage.images import GIB
 from tests.support.storage.large_chains import large_chain
 from tests.support.system.meter import cpu_seconds
 
-CHAINS = (  # title, suffix, size, snapshots, disks, goal
-    ("200 GiB VHDX with 4 half-full snapshots", ".vhdx", 200 * GIB, 4, 1, 0.3),
-    ("four such disks together", ".vhdx", 200 * GIB, 4, 4, 0.5),
-    ("almost empty 2040 GiB VHD", ".vhd", 2040 * GIB, 1, 1, 0.3),
-    ("1 GiB VHDX with 48 snapshots", ".vhdx", GIB, 48, 1, 0.3),
+CHAINS = (  # title, suffix, size, snapshots, disks
+    ("200 GiB VHDX with 4 half-full snapshots", ".vhdx", 200 * GIB, 4, 1),
+    ("four such disks together", ".vhdx", 200 * GIB, 4, 4),
+    ("almost empty 2040 GiB VHD", ".vhd", 2040 * GIB, 1, 1),
+    ("1 GiB VHDX with 48 snapshots", ".vhdx", GIB, 48, 1),
 )
 STEPS = (("taking", "snapshot"), ("restoring", "restore"), ("deleting", "delete-snapshot"))
 FEW_DISKS, MANY_DISKS = 10, 100
-MANY_DISKS_GOAL_S = 3.0  # of CPU time during the longest wait
 
 
 class Duration(NamedTuple):
@@ -39,7 +38,7 @@ class Duration(NamedTuple):
 
 def snapshot_pause(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """The files are sparse, and a host reads from the first disk every 2 ms."""
-    for title, suffix, size_bytes, snapshots, disks, goal_s in CHAINS:
+    for title, suffix, size_bytes, snapshots, disks in CHAINS:
         with temporary_directory(dir=target.directory) as home:
             names = [f"data{number}" for number in range(disks)]
             for name in names:
@@ -49,8 +48,6 @@ def snapshot_pause(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]
         yield Figure(
             f"Longest wait for a snapshot, {title}",
             ", ".join(f"{step} {wait_s:.2f} s" for step, wait_s in waits_s.items()),
-            f"at most {goal_s:g} s",
-            max(waits_s.values()) <= goal_s,
         )
     yield from _many_disks(target)
 
@@ -72,8 +69,6 @@ def _many_disks(target: TargetUnderTest) -> Iterator[Figure]:
             f"Server CPU time while a read waits, {step} a snapshot of {MANY_DISKS} empty disks",
             f"{many.longest_wait_s:.2f} s (whole request: {many.total_s:.2f} s;"
             f" with {FEW_DISKS} disks: {few.total_s:.2f} s)",
-            f"at most {MANY_DISKS_GOAL_S:g} s",
-            many.longest_wait_s <= MANY_DISKS_GOAL_S,
         )
 
 

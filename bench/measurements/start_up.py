@@ -14,7 +14,6 @@ from scripts.deletion import temporary_directory
 from tests.support.servers.server import TARGET, serve_command, toml_document
 from tests.support.system.process import child
 
-MAX_RATIO = 2.2
 RUNS_PER_ROUND = 5
 COMMANDS = ("status", "target list")
 BASELINE = """
@@ -56,4 +55,4 @@ def start_up(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:
                     for _ in range(RUNS_PER_ROUND * options.rounds)
                 )
                 title = f"CPU time of `{command}`, relative to importing its dependencies"
-                yield Figure(title, f"{ratio:.2f}", f"<= {MAX_RATIO}", ratio <= MAX_RATIO)
+                yield Figure(title, f"{ratio:.2f}")

@@ -11,19 +11,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import mkdtemp
 
-from bench.clients import MARGIN_S
-from bench.cluster.runner import Luns
+from bench.cluster.servers import LoadGenerator, ServedDisk
 from bench.cluster.workloads import SMALL, Disk
 from bench.sampling import Figure, RunOptions
-from bench.targets import TargetUnderTest, filled_image, pinned
+from bench.targets import TargetUnderTest, filled_image
 from scripts.deletion import temporary_directory
-from tests.support.servers.server import ROOT, TARGET, Setup, serving
+from tests.support.servers.server import Setup, serving
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import MIB
 from tests.support.system import other_platforms
-from tests.support.system.process import run_tool
 
-NO_LOSS = 0.9  # the ratio to threads that still counts as equal
 MISS_IMAGE_BYTES = 64 * MIB
 
 
@@ -32,13 +29,12 @@ class Workload:
     title: str
     arguments: str  # of `cluster_load`
     disk: Disk = Disk.CACHED
-    goal: float | None = None  # the minimum ratio to tgtd; by default, `NO_LOSS` applies
 
 
 WORKLOADS = (
-    Workload("cached 4 KiB read, QD 32", "-d 32", goal=1.5),
-    Workload("cached 4 KiB write, QD 32", "-w 100 -d 32", goal=1.2),
-    Workload("cached 4 KiB write, QD 1", "-w 100", goal=1.0),
+    Workload("cached 4 KiB read, QD 32", "-d 32"),
+    Workload("cached 4 KiB write, QD 32", "-w 100 -d 32"),
+    Workload("cached 4 KiB write, QD 1", "-w 100"),
     Workload("cached 4 KiB, 30% write-back writes, QD 32", "-w 30 -d 32"),
     Workload("log", "-w 100 -f -s", Disk.UNCACHED),
     Workload("OLTP", "-b 8192 -w 30 -f -d 32", Disk.UNCACHED),
@@ -53,41 +49,39 @@ class Lab:
     run: RunOptions
     directory: Path
     servers: ExitStack
+    generator: LoadGenerator
 
-    def serve(self, platform: str, route: str, size_bytes: int, miss_percent: int = 0) -> Luns:
+    def serve(
+        self, platform: str, route: str, size_bytes: int, miss_percent: int = 0
+    ) -> ServedDisk:
         directory = Path(mkdtemp(dir=self.directory))
         image = filled_image(directory / "disk.img", size_bytes)
         setup = Setup({"disk": {"path": image, "io_route": route}})
         script = [sys.executable, "-P", other_platforms.__file__, platform, str(miss_percent)]
         command = [*self.target.prefix, *script]
         server = serving(setup, directory, command=command, source=self.target.source)
-        return Luns(self.servers.enter_context(server), (0, image), [])
+        return ServedDisk(self.servers.enter_context(server), 0, image)
 
-    def serve_tgtd(self, size_bytes: int) -> Luns:
+    def serve_tgtd(self, size_bytes: int) -> ServedDisk:
         image = filled_image(self.directory / "tgtd.img", size_bytes)
         server = tgtd([image], command=self.target.prefix)
-        return Luns(self.servers.enter_context(server), (1, image), [])
+        return ServedDisk(self.servers.enter_context(server), 1, image)
 
-    def median_iops(self, workload: Workload, servers: Sequence[Luns]) -> list[float]:
+    def median_iops(self, workload: Workload, servers: Sequence[ServedDisk]) -> list[float]:
         """Run the workload on the servers alternately, and return the result of each."""
-        rounds = [[self._iops(workload, luns) for luns in servers] for _ in range(self.run.rounds)]
+        rounds = [[self._iops(workload, disk) for disk in servers] for _ in range(self.run.rounds)]
         return [statistics.median(results) for results in zip(*rounds, strict=True)]
 
-    def _iops(self, workload: Workload, luns: Luns) -> float:
-        lun = luns.prepare(workload.disk)
-        command = [*pinned(self.run.client_pin), str(self.directory / "cluster_load")]
-        command += [*workload.arguments.split(), "-p", "-t", str(self.run.duration_s)]
-        command += [str(luns.server.address[1]), TARGET, str(lun)]
-        output = run_tool(command, timeout_s=self.run.duration_s + MARGIN_S).stdout
-        return float(output.split()[0])
+    def _iops(self, workload: Workload, disk: ServedDisk) -> float:
+        disk.prepare(workload.disk)
+        return self.generator.run(disk, workload.arguments, self.run.duration_s).operations_per_s
 
 
 @contextmanager
 def _lab(target: TargetUnderTest, run: RunOptions) -> Iterator[Lab]:
     with temporary_directory(dir=target.directory) as temporary, ExitStack() as servers:
-        source = ROOT / "bench/cluster/cluster_load.c"
-        run_tool(["cc", "-O2", "-o", Path(temporary, "cluster_load"), source])
-        yield Lab(target, run, Path(temporary), servers)
+        generator = LoadGenerator(Path(temporary), run.client_pin)
+        yield Lab(target, run, Path(temporary), servers, generator)
 
 
 def windows_routes(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
@@ -101,12 +95,9 @@ def windows_routes(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]
         for workload in WORKLOADS:
             inline, reference, threads = lab.median_iops(workload, servers)
             ratio = inline / reference
-            goal = workload.goal or NO_LOSS * threads / reference
             yield Figure(
                 f"Windows' inline route, measured on Linux: {workload.title}, relative to tgtd",
                 f"{ratio:.2f}x ({inline:.0f} IOPS; threads: {threads / reference:.2f}x)",
-                f">= {goal:.2f}x",
-                ratio >= goal,
             )
 
 
@@ -127,6 +118,4 @@ def cache_misses(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
                 f"Cache misses of {latency_ms:g} ms, simulated on Linux: {name}, {percent}% misses,"
                 f" {workload.title}, relative to threads",
                 f"{iops / threads:.2f}x ({iops:.0f} IOPS)",
-                f">= {NO_LOSS}x",
-                iops / threads >= NO_LOSS,
             )

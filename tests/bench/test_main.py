@@ -1,39 +1,89 @@
 """`python -m bench` from its command line to the tables of the manual."""
 
+import signal
+import sys
+
 import pytest
 
 from bench import __main__ as bench
 from bench.cluster import workloads
 from docs import benchmark_results
+from scripts.deletion import mount_points_in
+from tests.support.servers.server import ROOT
 from tests.support.storage.images import MIB
-from tests.support.system.process import tool
+from tests.support.system.process import child, run_tool
+
+SHORT = ["--quick", "--seconds=0.05"]
 
 
-@pytest.mark.parametrize("options", [["--quick"], ["--only", "log"], ["--against", "HEAD"]])
-def test_only_a_complete_run_replaces_the_recorded_results(options):
+@pytest.mark.parametrize(
+    "options",
+    [["--quick"], ["--rounds=4"], ["--seconds=1"], ["--only", "log", "mixed"], ["--against=HEAD"]],
+)
+def test_only_published_measurements_of_full_length_replace_the_recorded_results(options):
     assert bench.arguments([]).output == bench.RESULTS
+    assert bench.arguments(["--only", "log", "xfs"]).output == bench.RESULTS
     assert bench.arguments(options).output is None
 
 
+def test_only_accepts_sections_and_patterns_and_rejects_other_names(capsys):
+    wanted = bench.arguments(["--only", "cached", "slice-*"]).wanted
+    assert wanted == ["slice-log", "slice-fua-q4", "read-4k-q32", "write-4k-q32"]
+    with pytest.raises(SystemExit):
+        bench.arguments(["--only", "xsf"])
+    assert 'no measurement is named "xsf"' in capsys.readouterr().err
+
+
+def test_results_of_another_system_are_not_updated(tmp_path, capsys):
+    output = tmp_path / "RESULTS.md"
+    output.write_text(bench.report.document({}, {"processor": "another"}))
+    options = bench.arguments(["--only", "log", f"--output={output}"])
+    assert bench.earlier_results(options, {"processor": "this one"}) == {}
+    assert options.output is None
+    assert "will not be updated" in capsys.readouterr().err
+
+
+def skip_if_left_out(results):
+    for row in benchmark_results.read_tables(results).get("Not measured", ()):
+        if row["reason"].startswith("skipped"):
+            pytest.skip(row["reason"].removeprefix("skipped: "))
+
+
 @pytest.mark.exhaustive
-def test_results_reach_the_manual_although_a_later_measurement_fails(tmp_path, monkeypatch, capsys):
-    for program in ("cc", "tgtd"):
-        tool(program)
+@pytest.mark.parametrize("name", ["busy-log", "xfs-log", "btrfs-log", "ceph-log"])
+def test_partial_runs_reach_the_manual_although_a_measurement_fails(
+    tmp_path, monkeypatch, capsys, name
+):
     output = tmp_path / "RESULTS.md"
     monkeypatch.setattr(workloads, "SMALL", workloads.Storage(8 * MIB))
     monkeypatch.setattr(bench, "run_on_cached_images", lambda *_: 1 / 0)
-    options = ["--quick", "--seconds=0.05", f"--directory={tmp_path}", f"--output={output}"]
-    assert bench.main([*options, "--only", "busy-log", "mixed", "digests"]) == 1
-    assert "digests" in output.read_text().partition("## Not measured")[2]
+    monkeypatch.setattr(benchmark_results, "RESULTS", output)
+    options = [*SHORT, f"--directory={tmp_path}", f"--output={output}", "--only"]
+    assert bench.main([*options, "cost-oltp", "digests"]) == 1
+    assert bench.main([*options, name]) == 0
+    skip_if_left_out(output)
     assert list(tmp_path.iterdir()) == [output]
 
     capsys.readouterr()
-    monkeypatch.setattr(benchmark_results, "RESULTS", output)
-    benchmark_results.results("Cluster", before="goal")
-    head, _, *rows = (
-        line.strip("| ").split(" | ") for line in capsys.readouterr().out.splitlines()
-    )
-    assert head == ["workload", "raw", "VHDX", "raw IOPS", "VHDX IOPS", "tgtd IOPS"]
-    titles = {one.name: one.title for one in workloads.WORKLOADS}
-    assert [row[0] for row in rows] == [titles["mixed"], titles["busy-log"]]
-    assert all(int(iops) > 0 for row in rows for iops in row[3:])
+    benchmark_results.headlines()
+    benchmark_results.snapshot_cost()
+    benchmark_results.machine()
+    printed = capsys.readouterr().out
+    assert "| Log: sequential" in printed
+    assert "Just after a snapshot" in printed
+    assert "not measured: `digests`." in printed
+
+
+@pytest.mark.exhaustive
+def test_ctrl_c_leaves_no_mount_loop_device_or_server(tmp_path):
+    command = [sys.executable, "-m", "bench", *SHORT, f"--directory={tmp_path}", "--only", "xfs"]
+    with child(command, cwd=ROOT) as run:
+        outcome = run.wait_for_line("xfs-log: (.*)", timeout_s=300)[1]
+        if outcome.startswith("skipped"):
+            pytest.skip(outcome.removeprefix("skipped: "))
+        assert mount_points_in(tmp_path)
+        run.send_signal(signal.SIGINT)
+        assert run.wait(timeout_s=120) == 1
+    assert list(tmp_path.iterdir()) == []
+    # A server that still had an image open would keep the loop device attached.
+    assert str(tmp_path) not in run_tool(["losetup", "--list"]).stdout

@@ -1,44 +1,71 @@
-"""The ratios, goals and tables of the benchmark report."""
+"""The tables of the benchmark, and what the README takes from them."""
+
+import math
 
 import pytest
 
-from bench.cached import WORKLOADS, Paired
-from bench.report import paired_table
-from bench.sampling import Sample
+from bench import __main__ as bench
+from bench import report
+from bench.progress import Progress
+from bench.sampling import Comparison, RunOptions, Sample
+from docs import benchmark_results
 from tests.support.markdown import table
 from tests.support.system.machine import is_optimized
 
-
-def sample(operations_per_s):
-    return Sample(operations_per_s, cpu_us=15, peak_bytes=3 << 20)
+WORKLOADS = {workload.name: workload for workload in bench.WORKLOADS}
 
 
-def workload(name):
-    return next(row for row in WORKLOADS if row.name == name)
+def tables(**iops):
+    """Return the tables of a run against 100 IOPS. A workload without any rounds has failed."""
+    rounds_of = {name.replace("_", "-"): rounds for name, rounds in iops.items()}
+    progress = Progress(rounds_of, math.inf, lambda _: None)
+    for name, rounds in rounds_of.items():
+        pairs = [(Sample(ours, 15, 0), Sample(100, 15, 0)) for ours in rounds]
+        result = Comparison(WORKLOADS[name].section, WORKLOADS[name].title, "VHDX", pairs)
+        if rounds:
+            progress.measure(name, lambda result=result: [result])
+    return report.tables_of(progress, RunOptions(5, 2, "", ""), "abc")
 
 
-def paired(name, *rounds):
-    return Paired(workload(name), [(sample(ours), sample(theirs)) for ours, theirs in rounds])
+@pytest.fixture
+def record(tmp_path, monkeypatch):
+    """Write tables to the results that the manual reads, and return them as they are read."""
+    path = tmp_path / "RESULTS.md"
+    monkeypatch.setattr(benchmark_results, "RESULTS", path)
+
+    def write(new):
+        path.write_text(report.document(new, {"memory": "1 GiB"}))
+        return benchmark_results.read_tables(path)
+
+    return write
 
 
-def test_ratio_is_the_median_of_the_paired_rounds():
-    assert paired("read-4k-q32", (10, 1), (30, 10), (4, 2)).ratio == 3
+def test_ratio_is_the_median_of_the_rounds_with_their_range():
+    assert tables(log=[1000, 304, 196])["cluster"][0]["ratio"] == "3.0 (2.0 to 10.0)"
 
 
-@pytest.mark.parametrize(("ours", "goal_met"), [(299, False), (300, True), (301, True)])
-def test_goal_is_met_at_or_above_its_value(ours, goal_met):
-    assert paired("read-4k-q32", (ours, 100)).goal_met is goal_met
+def test_partial_run_replaces_only_the_rows_that_it_has_measured(record):
+    earlier = record(tables(log=[100], oltp=[200], xfs_log=[], xfs_oltp=[], ceph_log=[300]))
+    merged = report.merged(earlier, tables(log=[400], xfs_log=[500], ceph_log=[]), bench.NAMES)
+    assert [row["name"] for row in merged.pop("Not measured")] == ["xfs-oltp"]
+    medians = [(row["name"], row["ratio"][:3]) for rows in merged.values() for row in rows]
+    assert medians == [("log", "4.0"), ("oltp", "2.0"), ("xfs-log", "5.0"), ("ceph-log", "3.0")]
 
 
-def test_workload_without_a_goal_is_neither_met_nor_missed():
-    assert paired("read-1m-q8", (1, 100)).goal_met is None
+@pytest.mark.parametrize("weakest", ["checkpoint", "threads_write", "btrfs_log", "ceph_log", "log"])
+def test_readme_ends_with_the_weakest_comparison_with_tgtd(record, capsys, weakest):
+    iops = {"log": [90], "miss_q32": [34], "xfs_log": [50], "cost_oltp": [10], "oltp": []}
+    record(tables(**iops | {weakest: [26]}))
+    benchmark_results.headlines()
+    last = capsys.readouterr().out.splitlines()[-1]
+    assert WORKLOADS[weakest.replace("_", "-")].title in last
+    assert "0.3 (0.3 to 0.3)" in last
 
 
-def test_missed_goal_is_marked_in_bold():
-    row = paired_table(("this", "tgtd"), [paired("read-4k-q32", (50_000, 25_000))]).splitlines()[2]
-    cells = [cell.strip() for cell in row.strip("|").split("|")]
-    assert cells[2:8] == ["50.0k IOPS", "25.0k IOPS", "2.00x", "2.00", "3.0x", "**no**"]
-    assert cells[8:] == ["15", "15", "3", "3"]
+def test_every_published_comparison_with_tgtd_can_reach_the_readme():
+    sections = {WORKLOADS[name].section for name in bench.PUBLISHED}
+    assert sections - {"snapshot-cost"} == set(benchmark_results.CONDITIONS)
+    assert {name for name, _ in benchmark_results.HEADLINES} <= set(bench.PUBLISHED)
 
 
 def test_table_columns_are_aligned():

@@ -1,0 +1,135 @@
+"""Make the storage of a comparison, with images that have the same content on both sides."""
+
+import asyncio
+import os
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from bench.cluster.workloads import RAW, RBD, VHDX, Storage
+from bench.targets import disk_command, filled_image
+from pyiscsi_target.storage.base import ImageKind
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat
+from pyiscsi_target.storage.open import open_image
+from scripts.deletion import temporary_directory
+from tests.support.ceph.cluster import running_ceph
+from tests.support.servers.server import ROOT
+from tests.support.storage.images import GIB, KIB, MIB
+from tests.support.system.process import run_tool, tool
+from tests.support.system.slow_flush import slow_flush_file_system
+
+SUFFIXES = {RAW: ".img", VHDX: ".vhdx", RBD: ".rbd"}
+ORIGINAL = "original.img"  # the content of all images, and on XFS and btrfs tgtd's snapshot
+# A discard would punch holes into the loop device's file. btrfs overwrites in place, as it does in
+# the images that this server creates.
+_MAKE = {"xfs": ("mkfs.xfs", "-qK"), "btrfs": ("mkfs.btrfs", "-qK")}
+_MOUNT_OPTIONS = {"xfs": "loop", "btrfs": "loop,nodiscard,nodatacow"}
+
+
+def set_cached(image: Path, *, is_cached: bool) -> None:
+    """Evict a file from the page cache, and with `is_cached` read its data again."""
+    with image.open("rb", buffering=0) as file:
+        os.fsync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        buffer, end = bytearray(MIB), 0
+        while is_cached:
+            try:
+                end = file.seek(end, os.SEEK_DATA) + file.readinto(buffer)
+            except OSError:  # no more data
+                return
+
+
+def settle(directory: Path, storage: Storage) -> None:
+    """Wait for the file system's background work, which would slow the next run down."""
+    if storage.kind == "xfs":  # it frees the blocks of deleted files later, even after a sync
+        run_tool(["xfs_spaceman", "-c", "prealloc -s", directory], timeout_s=600)
+    run_tool(["sync", "--file-system", directory], timeout_s=600)
+
+
+@contextmanager
+def _loop_file_system(directory: Path, kind: str, size_bytes: int) -> Iterator[Path]:
+    """Mount a new file system on a loop device that adds no cache and allocates no blocks."""
+    if os.geteuid():
+        pytest.skip(f"needs root to mount {kind}")
+    tool(_MAKE[kind][0])
+    if shutil.disk_usage(directory).free < size_bytes + GIB:
+        pytest.skip(f"needs {size_bytes // GIB + 1} GiB of free space")
+    device_file, mounted = directory / f"{kind}.fs", directory / kind
+    size = [f"bs={8 * MIB}", f"count={size_bytes // (8 * MIB)}"]
+    zeroes = ["dd", "if=/dev/zero", f"of={device_file}", *size, "oflag=direct", "conv=fsync"]
+    run_tool(zeroes, timeout_s=600)
+    run_tool([*_MAKE[kind], device_file])
+    mounted.mkdir()
+    if run_tool(
+        ["mount", "-o", _MOUNT_OPTIONS[kind], device_file, mounted], check=False
+    ).returncode:
+        pytest.skip(f"needs loop devices and a kernel with {kind}")
+    try:
+        device = run_tool(["findmnt", "--noheadings", "--output=SOURCE", mounted]).stdout.strip()
+        run_tool(["losetup", "--direct-io=on", device])
+        yield mounted
+    finally:
+        run_tool(["umount", "--lazy", mounted])  # which also detaches the loop device
+
+
+async def _write_a_little_everywhere(image: Path, size_bytes: int) -> None:
+    async with open_image(image, read_only=False) as disk:
+        for offset_bytes in range(0, size_bytes, 2 * MIB):
+            await disk.write(offset_bytes, [b"\1" * (4 * KIB)])
+
+
+def _fill(directory: Path, storage: Storage, names: Sequence[str]) -> None:
+    images = [directory / name for name in names]
+    if storage.is_sparse:
+        for image in images:
+            create_image(image, NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, storage.image_bytes))
+            asyncio.run(_write_a_little_everywhere(image, storage.image_bytes))
+        return
+    original = filled_image(directory / ORIGINAL, storage.image_bytes)
+    by_suffix = {original.suffix: original}
+    for image in images:
+        if storage.kind and image.suffix in by_suffix:
+            run_tool(["cp", "--reflink=always", by_suffix[image.suffix], image], timeout_s=600)
+        elif image.suffix == original.suffix:
+            filled_image(image, storage.image_bytes)
+        else:
+            disk_command(ROOT, "convert", original, image)
+            by_suffix[image.suffix] = image
+    if not storage.kind:
+        original.unlink()
+    settle(directory, storage)
+
+
+@contextmanager
+def filled_images(parent: Path, storage: Storage, names: Sequence[str]) -> Iterator[Path]:
+    """Yield a directory with these images. For Ceph, it has the cluster's ceph.conf instead."""
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(temporary_directory(dir=parent)))
+        if storage.kind == "ceph":
+            cluster = stack.enter_context(running_ceph(directory))
+            cluster.rbd("config", "pool", "set", "rbd", "rbd_cache", "false")
+            original = filled_image(directory / ORIGINAL, storage.image_bytes)
+            for name in names:
+                cluster.rbd("import", str(original), name)
+        elif storage.flush_s:
+            directory = stack.enter_context(
+                slow_flush_file_system(
+                    directory,
+                    flush_s=storage.flush_s,
+                    size_bytes=8 * storage.image_bytes,
+                    populate=lambda mounted: _fill(mounted, storage, names),
+                    mount_options=storage.mount_options,
+                )
+            )
+        else:
+            if storage.kind:  # for a raw file, a VHDX, and what one run writes
+                size_bytes = 3 * storage.image_bytes + GIB
+                directory = stack.enter_context(
+                    _loop_file_system(directory, storage.kind, size_bytes)
+                )
+            _fill(directory, storage, names)
+        yield directory
