@@ -180,7 +180,7 @@ def run_on_cached_images(
 
 
 def estimate(wanted: Sequence[str], run: RunOptions, cluster_s: float) -> str:
-    """Return how long the run should take, judging by the set-up times on two cores with an SSD."""
+    """Return how long the run should take, judging by the set-up times on two busy cores."""
     total_s = cluster_s
     if count := sum(workload.name in wanted for workload in cached.WORKLOADS):
         total_s += CACHED_SETUP_S + count * 2 * run.rounds * (run.duration_s + CACHED_RESET_S)

@@ -115,9 +115,10 @@ def snapshot_cost() -> None:
     """Print a sentence about the speed of a VHDX with a snapshot."""
     medians = [_median(row) for row in read_tables(RESULTS).get("snapshot-cost", ())]
     if medians:
+        span = " to ".join(f"{ratio:.1f}" for ratio in sorted({min(medians), max(medians)}))
         print(
-            f"Just after a snapshot, workloads that write to a VHDX run at {min(medians):.1f} to"
-            f" {max(medians):.1f} times their speed without one."
+            f"Just after a snapshot on ext4, workloads with scattered writes to a VHDX run at"
+            f" {span} times their speed without one."
         )
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.cluster.workloads import RAW, RBD, VHDX, Storage
+from bench.cluster.workloads import RAW, RBD, SHARES_BLOCKS, VHDX, Storage
 from bench.targets import disk_command, filled_image
 from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import NewImage, create_image
@@ -26,8 +26,12 @@ SUFFIXES = {RAW: ".img", VHDX: ".vhdx", RBD: ".rbd"}
 ORIGINAL = "original.img"  # the content of all images, and on XFS and btrfs tgtd's snapshot
 # A discard would punch holes into the loop device's file. btrfs overwrites in place, as it does in
 # the images that this server creates.
-_MAKE = {"xfs": ("mkfs.xfs", "-qK"), "btrfs": ("mkfs.btrfs", "-qK")}
-_MOUNT_OPTIONS = {"xfs": "loop", "btrfs": "loop,nodiscard,nodatacow"}
+_MAKE = {
+    "xfs": ("mkfs.xfs", "-qK"),
+    "btrfs": ("mkfs.btrfs", "-qK"),
+    "ext4": ("mkfs.ext4", "-qm0", "-Enodiscard,lazy_itable_init=1,lazy_journal_init=1"),
+}
+_MOUNT_OPTIONS = {"xfs": "loop", "btrfs": "loop,nodiscard,nodatacow", "ext4": "loop,noinit_itable"}
 
 
 def set_cached(image: Path, *, is_cached: bool) -> None:
@@ -91,15 +95,15 @@ def _fill(directory: Path, storage: Storage, names: Sequence[str]) -> None:
         return
     original = filled_image(directory / ORIGINAL, storage.image_bytes)
     by_suffix = {original.suffix: original}
+    has_clones = storage.kind in SHARES_BLOCKS
+    copy = ["cp", "--reflink=always"] if has_clones else ["cp", "--reflink=never", "--sparse=never"]
     for image in images:
-        if storage.kind and image.suffix in by_suffix:
-            run_tool(["cp", "--reflink=always", by_suffix[image.suffix], image], timeout_s=600)
-        elif image.suffix == original.suffix:
-            filled_image(image, storage.image_bytes)
+        if image.suffix in by_suffix:
+            run_tool([*copy, by_suffix[image.suffix], image], timeout_s=600)
         else:
             disk_command(ROOT, "convert", original, image)
             by_suffix[image.suffix] = image
-    if not storage.kind:
+    if not has_clones:
         original.unlink()
     settle(directory, storage)
 
@@ -126,7 +130,7 @@ def filled_images(parent: Path, storage: Storage, names: Sequence[str]) -> Itera
                 )
             )
         else:
-            if storage.kind:  # for a raw file, a VHDX, and what one run writes
+            if storage.kind:  # for three images, or two and what a run writes
                 size_bytes = 3 * storage.image_bytes + GIB
                 directory = stack.enter_context(
                     _loop_file_system(directory, storage.kind, size_bytes)

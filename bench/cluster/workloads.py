@@ -8,6 +8,7 @@ from tests.support.storage.images import GIB, MIB
 WORKING_SET_BYTES = 256 * MIB
 LOG_BYTES = 64 * MIB
 RAW, VHDX, RBD = "raw", "VHDX", "RBD"
+SHARES_BLOCKS = ("xfs", "btrfs")
 
 
 class Disk(Enum):
@@ -35,29 +36,29 @@ class Storage:
     """Where the images are. Workloads with equal storage share their images."""
 
     image_bytes: int
-    kind: str = ""  # "xfs" or "btrfs" on a loop device, "ceph", or else the benchmark's directory
+    kind: str = ""  # a file system on a loop device, "ceph", or else the benchmark's directory
     snapshots: int = 0  # each run starts from the newest one
     is_sparse: bool = False  # whether there is only a little data in each block of a VHDX child
     flush_s: float = 0  # if not 0, the images are on ext4 on a device with this flush time
     mount_options: str = "defaults"
     # For the estimate: how long it takes to make the images, and to prepare one run.
-    setup_s: float = 20
-    reset_s: float = 0.3
+    setup_s: float = 45
+    reset_s: float = 0.4
 
     @property
     def shows_snapshot_cost(self) -> bool:
         """Whether tgtd can have no snapshot here, so that a VHDX without one is the reference."""
-        return bool(self.snapshots) and not self.kind
+        return bool(self.snapshots) and self.kind not in SHARES_BLOCKS
 
 
 LARGE = Storage(3 * GIB)  # so large that a run rarely uses a block twice
-SMALL = Storage(512 * MIB, setup_s=5, reset_s=1)
+SMALL = Storage(512 * MIB, setup_s=6, reset_s=0.8)
 SLOW_FLUSH = Storage(256 * MIB, flush_s=0.06)
 DATA_JOURNAL = Storage(256 * MIB, flush_s=0.03, mount_options="data=journal")
-XFS = Storage(2 * GIB, "xfs", snapshots=1)
-BTRFS = replace(XFS, kind="btrfs")
-SNAPSHOT = replace(LARGE, snapshots=1)
-CEPH = Storage(256 * MIB, "ceph")
+XFS = Storage(2 * GIB, "xfs", snapshots=1, setup_s=58, reset_s=0.8)
+BTRFS = replace(XFS, kind="btrfs", reset_s=0.5)
+EXT4 = replace(XFS, kind="ext4", reset_s=1.4)
+CEPH = Storage(256 * MIB, "ceph", setup_s=8, reset_s=0.2)
 
 
 @dataclass(frozen=True)
@@ -173,7 +174,7 @@ _BOTH_HAVE_SNAPSHOTS = (
 )
 _SNAPSHOT_COST = (
     *(
-        load.variant("cost", storage=SNAPSHOT, formats=(VHDX,))
+        load.variant("cost", storage=EXT4, formats=(VHDX,))
         for load in (
             *(*_AFTER_SNAPSHOT, _FUA_Q1, _MIXED),
             Workload("copy", "Sequential 1 MiB write-back, QD 8", f"-b {MIB} -w 100 -s -d 8"),
