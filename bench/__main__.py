@@ -69,7 +69,7 @@ WORKLOADS = (*cluster.WORKLOADS, *cached.WORKLOADS)
 NAMES = (*(workload.name for workload in WORKLOADS), *MEASUREMENTS)
 # What a complete run measures for RESULTS.md. Everything else runs only on request.
 PUBLISHED = (
-    *("log", "checkpoint", "oltp", "miss-q32", "busy-log", "busy-fua-q4"),
+    *("log", "checkpoint", "oltp", "miss-q32", "busy-log"),
     *("threads-read", "threads-write", "threads-log", "threads-oltp"),
     *("xfs-log", "xfs-checkpoint", "xfs-oltp", "xfs-scattered-q32", "xfs-scattered-q1"),
     "xfs-threads-scattered-q32",

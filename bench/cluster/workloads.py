@@ -55,7 +55,7 @@ LARGE = Storage(3 * GIB)  # so large that a run rarely uses a block twice
 SMALL = Storage(512 * MIB, setup_s=6, reset_s=0.8)
 SLOW_FLUSH = Storage(256 * MIB, flush_s=0.06)
 DATA_JOURNAL = Storage(256 * MIB, flush_s=0.03, mount_options="data=journal")
-XFS = Storage(2 * GIB, "xfs", snapshots=1, setup_s=58, reset_s=0.8)
+XFS = Storage(2 * GIB, "xfs", snapshots=1, setup_s=58, reset_s=1.2)
 BTRFS = replace(XFS, kind="btrfs", reset_s=0.5)
 EXT4 = replace(XFS, kind="ext4", reset_s=1.4)
 CEPH = Storage(256 * MIB, "ceph", setup_s=8, reset_s=0.2)
