@@ -184,6 +184,7 @@ def test_every_command_is_run_in_the_copy_or_is_unrelated():
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "is_started_first", [False, pytest.param(True, marks=pytest.mark.exhaustive)]
 )

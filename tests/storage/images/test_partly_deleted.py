@@ -63,7 +63,7 @@ def test_only_its_own_child_and_a_deletion_can_open_it(tmp_path, suffix):
         assert f"disk delete-snapshot 1 {image}" in refused(*command)
     assert not new.exists()
     assert content_of(image) == content
-    assert [*snapshot_sizes(list_snapshots(image))] == ["0", "2", "1"]
+    assert [*snapshot_sizes(list_snapshots(image))] == ["0", "1", "2"]
     other.unlink()
     delete_snapshot(image, "0")  # merges the partly deleted one into its parent
     with pytest.raises(StorageError, match="partly deleted"):

@@ -20,6 +20,7 @@ from pyiscsi_target.storage.images import merge
 from pyiscsi_target.storage.images.check import check_image
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
+from pyiscsi_target.storage.images.snapshot_marks import label_file
 from pyiscsi_target.storage.images.snapshots import (
     list_snapshots,
     restore_snapshot,
@@ -99,7 +100,8 @@ class Disk:
     def check_files(self):
         """Check that only the expected files exist, and that they are intact."""
         files = {self.image, *(snapshot_path(self.image, name) for name in self.snapshots)}
-        assert set(self.image.parent.iterdir()) == files
+        labels = {label_file(snapshot) for snapshot in files - {self.image}}
+        assert set(self.image.parent.iterdir()) - labels == files
         for path in files:
             found = asyncio.run(check_image(path))
             assert [finding for finding in found if finding.remedy is Remedy.NONE] == []

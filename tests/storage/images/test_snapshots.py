@@ -228,7 +228,7 @@ async def test_each_snapshot_in_a_chain_can_be_restored(dynamic_image):
     restore_snapshot(dynamic_image, "two")
     assert [await content(dynamic_image, at) for at in (0, 8 * MIB)] == [b"second", b""]
     assert sorted(names(dynamic_image)) == ["one", "two"]
-    assert len(list(dynamic_image.parent.iterdir())) == 3
+    assert len(list(dynamic_image.parent.iterdir())) == 5  # each snapshot has a label
 
 
 async def test_deleting_all_snapshots_merges_them_into_the_image(dynamic_image):
@@ -291,7 +291,7 @@ async def test_snapshot_can_be_retaken_after_a_crash_before_the_child_was_create
     await change(dynamic_image, b"second")
     restore_snapshot(dynamic_image, "one")
     assert await content(dynamic_image) == b"first"
-    assert len(list(dynamic_image.parent.iterdir())) == 2
+    assert len(list(dynamic_image.parent.iterdir())) == 3  # including the label
 
 
 def test_partial_copy_left_by_a_crash_is_removed_by_any_later_snapshot(tmp_path):
@@ -301,7 +301,7 @@ def test_partial_copy_left_by_a_crash_is_removed_by_any_later_snapshot(tmp_path)
     (tmp_path / ".other@running.img.tmp.img").touch()
     take_snapshot(image, "next")
     names = {path.name for path in tmp_path.iterdir()}
-    assert names == {"data.img", "data@next.img", ".other@running.img.tmp.img"}
+    assert names == {"data.img", "data@next.img", ".data@next.img.json", ".other@running.img.tmp.img"}
 
 
 async def test_hard_link_left_by_a_crash_never_becomes_a_snapshot(dynamic_image):
