@@ -33,6 +33,7 @@ class SpaceMap:
 
     def __init__(self) -> None:
         self._map = bytearray()
+        self._search_starts: dict[int, int] = {}  # by length: no clean range begins before this
 
     @property
     def end_bytes(self) -> int:
@@ -56,13 +57,16 @@ class SpaceMap:
         first, count = start_bytes // MIB, length_bytes // MIB
         self._reach(first + count)
         self._map[first : first + count] = bytes((self._CLEAN if clean else 0,)) * count
+        self._search_starts.clear()
 
     def take_clean(self, length_bytes: int, end_bytes: int) -> int | None:
         """Claim the first clean range of this length below `end_bytes`, and return its start."""
         count = length_bytes // MIB
-        first = self._map.find(bytes((self._CLEAN,)) * count, 0, end_bytes // MIB)
+        search_start = self._search_starts.get(count, 0)
+        first = self._map.find(bytes((self._CLEAN,)) * count, search_start, end_bytes // MIB)
         if first < 0:
             return None
+        self._search_starts[count] = first
         self._map[first : first + count] = bytes((self._USED,)) * count
         return first * MIB
 

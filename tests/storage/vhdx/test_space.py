@@ -62,6 +62,14 @@ def test_only_clean_space_is_allocated():
     assert not space.claim(5 * MIB, MIB)
 
 
+def test_freed_space_is_allocated_before_higher_space():
+    space = SpaceMap()
+    space.free(0, 8 * MIB, clean=True)
+    assert [space.take_clean(2 * MIB, 8 * MIB) for _ in range(3)] == [0, 2 * MIB, 4 * MIB]
+    space.free(0, 2 * MIB, clean=True)
+    assert space.take_clean(2 * MIB, 8 * MIB) == 0
+
+
 async def test_file_growth_doubles_up_to_a_limit():
     file = SizedFile()
     space = Space(file, SpaceMap(), punches=True)
