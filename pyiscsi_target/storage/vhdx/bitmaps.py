@@ -1,13 +1,15 @@
 """The sector bitmaps, which show which sectors of a child's blocks are present (section 2.4)."""
 
 from array import array
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 
 from ..blocks.image_file import ImageFile
 from .bat import Geometry
 from .format import LOG_SECTOR_BYTES
 
-_SECTORS_MAX = 4096  # 16 MiB in memory
+_SECTORS_MAX = 4096  # 16 MiB in memory, besides the pinned ones
+_PINNED_MAX = 1024
 _READ_BYTES = 8 * LOG_SECTOR_BYTES  # takes hardly longer than one sector
 
 
@@ -16,6 +18,9 @@ class SectorBitmaps:
 
     Bits are passed as integers in which bit 0 is the first requested sector. `offsets` has the file
     offset of each chunk's bitmap, or 0.
+
+    The oldest sectors are evicted first. One that has been logged is pinned, because the file has
+    its previous content until the log is applied.
     """
 
     def __init__(self, file: ImageFile, geometry: Geometry, offsets: "array[int]") -> None:
@@ -23,8 +28,9 @@ class SectorBitmaps:
         self._file = file
         self._ratio = geometry.chunk_ratio
         self._block_bytes = geometry.block_sectors // 8
-        self._sectors: dict[int, bytes] = {}
-        self._evictions = 0
+        self._sectors = OrderedDict[int, bytes]()
+        self._pinned: set[int] = set()
+        self._unpin_count = 0
 
     def _bitmap_offset(self, block: int) -> int:
         chunk, within = divmod(block, self._ratio)
@@ -35,21 +41,42 @@ class SectorBitmaps:
         start = self._bitmap_offset(block)
         return range(start & -LOG_SECTOR_BYTES, start + self._block_bytes, LOG_SECTOR_BYTES)
 
+    def load_now(self, block: int) -> bool:
+        """Like `load`, but return False if that could block."""
+        self._evict()
+        for offset in self._range(block):
+            if offset not in self._sectors:
+                data = memoryview(bytearray(_READ_BYTES))
+                if not self._file.read_now(offset & -_READ_BYTES, data):
+                    return False
+                self._add(offset & -_READ_BYTES, data)
+        return True
+
     async def load(self, block: int) -> None:
         """Load the block's bits, which may be evicted again at any time. Raises StorageError."""
-        while self._file.read_only and self.is_full:
-            del self._sectors[next(iter(self._sectors))]
+        if self.load_now(block):
+            return
         for offset in self._range(block):
             if offset not in self._sectors:
                 await self._read(offset & -_READ_BYTES)
 
     async def _read(self, offset: int) -> None:
-        data, evictions = memoryview(bytearray(_READ_BYTES)), self._evictions
-        if not self._file.read_now(offset, data):
-            await self._file.read(offset, data)
-        if evictions == self._evictions:  # otherwise a newer version may have been dropped
-            for at in range(0, _READ_BYTES, LOG_SECTOR_BYTES):
-                self._sectors.setdefault(offset + at, bytes(data[at : at + LOG_SECTOR_BYTES]))
+        data = memoryview(bytearray(_READ_BYTES))
+        unpin_count = self._unpin_count
+        await self._file.read(offset, data)
+        if unpin_count == self._unpin_count:  # otherwise a newer version may have been evicted
+            self._add(offset, data)
+
+    def _add(self, offset: int, data: memoryview) -> None:
+        for at in range(0, len(data), LOG_SECTOR_BYTES):
+            if offset + at not in self._sectors:
+                self._sectors[offset + at] = bytes(data[at : at + LOG_SECTOR_BYTES])
+
+    def _evict(self) -> None:
+        while len(self._sectors) > _SECTORS_MAX + len(self._pinned):
+            offset, sector = self._sectors.popitem(last=False)
+            if offset in self._pinned:
+                self._sectors[offset] = sector
 
     def bits(self, block: int, first: int, last: int) -> int | None:
         """Return the block's bits [first, last), or None if they are not in memory."""
@@ -77,19 +104,21 @@ class SectorBitmaps:
                 changed[at] = old[:within] + part + old[within + len(part) :]
 
     def store(self, sectors: Mapping[int, bytes]) -> None:
-        """Update the cache with sectors that have been logged."""
+        """Update the cache with sectors that have been logged, and pin them."""
         self._sectors.update(sectors)
+        self._pinned.update(sectors)
 
     @property
     def is_full(self) -> bool:
-        """Whether the cache is too large."""
-        return len(self._sectors) > _SECTORS_MAX
+        """Whether too many sectors are pinned."""
+        return len(self._pinned) > _PINNED_MAX
 
-    def forget(self) -> None:
-        """Empty the cache if it is too large. The log must be fully applied."""
+    def unpin(self) -> None:
+        """Allow all sectors to be evicted if too many are pinned. The log must be fully applied."""
         if self.is_full:
-            self._sectors.clear()
-            self._evictions += 1
+            self._pinned.clear()
+            self._unpin_count += 1
+            self._evict()
 
 
 def mask(first: int, last: int) -> int:

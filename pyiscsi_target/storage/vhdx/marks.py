@@ -2,14 +2,16 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import islice
 
-from .bat import NOT_PRESENT
+from .bat import ENTRIES_PER_SECTOR, NOT_PRESENT
 from .bitmaps import mask
 from .format import BlockState
 from .log_entry import SECTORS_PER_ENTRY_MAX
 from .tables import Tables
 
 _SECTORS_PER_BLOCK_MAX = 17  # the bitmap of a 256 MiB block, and its BAT sector
+_BLOCKS_MAX = 128  # per call, so that other tasks do not wait for long
 
 
 @dataclass(slots=True)
@@ -31,10 +33,12 @@ async def log_marks(tables: Tables, blocks: Iterable[PartialBlock]) -> list[int]
     logged: list[PartialBlock] = []
     values: dict[int, int] = {}
     sectors: dict[int, bytes] = {}
-    for block in blocks:
+    bat_sectors: set[int] = set()
+    for block in islice(blocks, _BLOCKS_MAX):
         logged.append(block)
         values[block.number] = await _patch(tables, block, sectors)
-        if len(values) + len(sectors) + _SECTORS_PER_BLOCK_MAX > SECTORS_PER_ENTRY_MAX:
+        bat_sectors.add(tables.bat.geometry.index(block.number) // ENTRIES_PER_SECTOR)
+        if len(bat_sectors) + len(sectors) + _SECTORS_PER_BLOCK_MAX > SECTORS_PER_ENTRY_MAX:
             break
     if logged:
         await tables.change(values, {}, sectors)

@@ -192,6 +192,13 @@ class Tables:
             await self.bitmaps.load(block)
         return bits
 
+    def own_sectors_now(self, block: int, start: int, end: int) -> int | None:
+        """Like `own_sectors`, after loading the block's bitmap if that cannot block."""
+        own = self.own_sectors(block, start, end)
+        if own is None and self.blocks[block] != UNKNOWN and self.bitmaps.load_now(block):
+            return self.own_sectors(block, start, end)
+        return own
+
     async def load(self, block: int) -> None:
         """Load what `pieces` needs for the block. Raises StorageError."""
         if (failure := self.pending.failure) is not None and block in self.pending.blocks:
@@ -341,7 +348,7 @@ class Tables:
         except StorageError:
             return  # the log keeps the changes, and reports the error when it is full
         if self.log.is_applied:
-            self.bitmaps.forget()
+            self.bitmaps.unpin()
 
     async def settle(self) -> None:
         """Apply the log, so that the file matches the state in memory. Raises StorageError."""

@@ -54,11 +54,54 @@ async def test_bits_have_the_specified_positions_in_the_file(block_bytes):
             assert bitmaps.bits(block, 0, count) == in_file(block, 0, count) == bits
 
 
-async def test_a_read_only_file_keeps_a_limited_number_of_sectors(monkeypatch):
+@pytest.fixture
+def small_cache(monkeypatch):
+    """A file and its bitmaps, with one log sector for each block, and a cache of one read."""
+    monkeypatch.setattr("pyiscsi_target.storage.vhdx.bitmaps._SECTORS_MAX", 0)
+    monkeypatch.setattr("pyiscsi_target.storage.vhdx.bitmaps._PINNED_MAX", 0)
+    geometry = Geometry(GIB, 16 * MIB, 512, has_parent=True)
+    file = RecordingFile(bytes(2 * MIB))
+    return file, SectorBitmaps(file, geometry, array("Q", [MIB]))
+
+
+def log_first_bit(bitmaps):
+    """Set the first bit of block 0 in the cache, and return the sector that the file lacks."""
+    assert bitmaps.load_now(0)
+    sectors = {}
+    bitmaps.patch(sectors, 0, 1)
+    bitmaps.store(sectors)
+    return sectors[MIB]
+
+
+async def test_the_oldest_sectors_are_evicted(small_cache, monkeypatch):
     monkeypatch.setattr("pyiscsi_target.storage.vhdx.bitmaps._SECTORS_MAX", 8)
-    geometry = Geometry(GIB, 16 * MIB, 512, has_parent=True)  # one log sector for each block
-    file = RecordingFile(bytes(2 * MIB), read_only=True)
-    bitmaps = SectorBitmaps(file, geometry, array("Q", [MIB]))
+    _, bitmaps = small_cache
     for block in range(24):
         await bitmaps.load(block)
     assert [block for block in range(24) if bitmaps.bits(block, 0, 1) == 0] == [*range(16, 24)]
+    assert not bitmaps.is_full
+
+
+async def test_logged_sector_is_kept_until_the_log_has_been_applied(small_cache):
+    _, bitmaps = small_cache
+    log_first_bit(bitmaps)
+    for block in (8, 16, 1):
+        await bitmaps.load(block)
+        assert bitmaps.bits(0, 0, 1) == 1
+    bitmaps.unpin()
+    assert bitmaps.bits(0, 0, 1) is None
+
+
+async def test_slow_read_does_not_restore_an_outdated_sector(small_cache):
+    async def read_during_a_commit(offset_bytes, into):
+        file.slow = False
+        into[:] = file.read_blocking(offset_bytes, len(into))
+        file.write_blocking(MIB, log_first_bit(bitmaps))
+        bitmaps.unpin()
+
+    file, bitmaps = small_cache
+    file.slow = True
+    file.read = read_during_a_commit
+    await bitmaps.load(0)
+    await bitmaps.load(0)
+    assert bitmaps.bits(0, 0, 1) == 1

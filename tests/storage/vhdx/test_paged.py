@@ -10,6 +10,7 @@ from pyiscsi_target.storage.blocks.chain import ParentPaths
 from pyiscsi_target.storage.vhdx import bitmaps
 from pyiscsi_target.storage.vhdx.create import NewDisk, ParentLink, create_vhdx
 from pyiscsi_target.storage.vhdx.disk import open_vhdx
+from pyiscsi_target.storage.vhdx.marks import PartialBlock, log_marks
 from tests.support.storage.images import MIB
 from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.vhdx_disks import (
@@ -114,8 +115,31 @@ async def test_large_child_reads_through_its_large_parent():
     await child.close()
 
 
+@pytest.mark.parametrize(
+    ("stride", "expected"),
+    [(1, 128), (8, 108), (512, 55)],
+    ids=["neighbors", "separate bitmap sectors", "separate BAT sectors"],
+)
+async def test_marks_of_scattered_blocks_fill_one_log_entry(stride, expected):
+    parent = sparse_disk(SparseFile(), TIB // 4, 32 * MIB)
+    file = SparseFile()
+    link = ParentLink(parent.data_write_guid, ParentPaths((".\\parent.vhdx",)))
+    create_vhdx(file, NewDisk(TIB // 4, ImageKind.DIFFERENCING, 2 * MIB, parent=link))
+    tables = open_vhdx(file, find_parent=lambda paths: parent).tables
+    numbers = range(0, 130 * stride, stride)
+    chunks = {number // tables.bat.geometry.chunk_ratio for number in numbers}
+    await tables.change({}, {chunk: await tables.space.take(MIB) for chunk in chunks})
+    blocks = [PartialBlock(number, await tables.space.take(2 * MIB), 1) for number in numbers]
+    remaining = iter(blocks)
+    entries = tables.log._sequence_number
+    assert await log_marks(tables, remaining) == [*numbers[:expected]]
+    assert tables.log._sequence_number == entries + 1
+    assert next(remaining) is blocks[expected]
+
+
 async def test_concurrent_writes_survive_bitmap_eviction(monkeypatch):
-    monkeypatch.setattr(bitmaps, "_SECTORS_MAX", 0)  # at every flush
+    monkeypatch.setattr(bitmaps, "_SECTORS_MAX", 0)
+    monkeypatch.setattr(bitmaps, "_PINNED_MAX", 0)  # evicts at every flush
     file, parent, _ = await child_of_filled_parent()
     child = open_disk(file, parent)
 

@@ -1,8 +1,9 @@
 """Commits pending marks, and keeps a journal open for as long as hosts make first writes.
 
-Writes continue during a commit, in the other half of the journal. The load of a write estimates
-what it costs to sync. A commit starts when half of the permitted load has accumulated, and at the
-limit, writes wait for that. The limit follows the speed of the drive, so that such a wait is short.
+Writes continue during a commit, in the other half of the journal, but more slowly. The load of a
+write estimates what it costs to sync. A commit starts when most of the permitted load has
+accumulated, and at the limit, writes wait for that. The limit follows the speed of the drive, so
+that such a wait is short.
 """
 
 import asyncio
@@ -24,6 +25,8 @@ from .writer import JournalWriter
 INTERVAL_S = 3.0  # between commits that nothing has asked for
 RETRY_S = 30.0  # after the journal could not be created or written
 LOAD_MIN, LOAD_INITIAL, LOAD_MAX = 8 * MIB, 64 * MIB, 1024 * MIB
+DUE_SHARE = 0.75  # of the permitted load, or of a half of the journal, at which a commit starts
+_DUE_BYTES = DUE_SHARE * HALF_BYTES
 _COMMIT_S = 2.0  # the time in which the drive should sync the permitted load
 _GROWTH_MAX = 16  # of the permitted load, per commit
 
@@ -76,8 +79,6 @@ class Committer:
         """Try to open the journal, and wait until it has room."""
         if self.accepting is None:
             await uninterrupted(self._open())
-        if self._tables.bitmaps.is_full:  # only a flush empties that cache
-            self._is_due.set()
         while self.accepting is not None and not self.has_room:
             self._is_due.set()
             self._changed.clear()
@@ -87,7 +88,7 @@ class Committer:
         """Count a write that has started."""
         self._was_used = True
         self._load += load
-        if 2 * self._load >= self._load_limit or 2 * journal.used_bytes >= HALF_BYTES:
+        if self._load >= DUE_SHARE * self._load_limit or journal.used_bytes >= _DUE_BYTES:
             self._is_due.set()
 
     def begin_write(self) -> None:

@@ -9,8 +9,11 @@ a host that writes little between flushes.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
+from ....util.event_loop import running_reactor
 from ....util.tasks import BackgroundTasks, uninterrupted
 from ...base import Buffer, Completion, OnComplete, StorageError, deliver_completions
 from ..allocation import Allocator
@@ -58,7 +61,7 @@ class FirstWrites:
         """See `BackingStore.write_now`."""
         journal = self.committer.accepting
         number, start = divmod(offset_bytes, self._block_bytes)
-        if journal is None or (block := self._inherited(number, start, length_bytes)) is None:
+        if journal is None or (block := self._block_now(number, start, length_bytes)) is None:
             return False
         file_offset = block.file_offset + start
         if not self._file.write_now(file_offset, data):
@@ -79,32 +82,69 @@ class FirstWrites:
     ) -> bool:
         """See `BackingStore.submit_write`."""
         journal = self.committer.accepting
+        if journal is None:
+            return False
         number, start = divmod(offset_bytes, self._block_bytes)
-        if journal is None or (block := self._inherited(number, start, length_bytes)) is None:
+        is_rewrite = self._tables.is_pending(number, start, start + length_bytes)
+        if (block := self._block_now(number, start, length_bytes, is_rewrite=is_rewrite)) is None:
             return False
         file_offset = block.file_offset + start
         record = records.written(offset_bytes, file_offset, data)
         sectors = self._sectors(start, length_bytes)
         write = _Submitted(journal, block, sectors, record, on_complete, token)
-        if not self._file.submit_write(file_offset, data, False, self._on_written, write):
+        if is_rewrite:
+            is_started = self._start_rewrite(write, offset_bytes, file_offset, b"".join(data))
+        else:
+            is_started = self._file.submit_write(file_offset, data, False, self._on_written, write)
+        if not is_started:
             return False
         block.writes += 1
         self.committer.begin_write()
         self._count(journal, length_bytes)
         return True
 
-    def _inherited(self, number: int, start: int, length_bytes: int) -> PendingBlock | None:
-        """Return the block if a write can start now, and all its pages are still the parent's."""
+    def _block_now(
+        self, number: int, start: int, length_bytes: int, *, is_rewrite: bool = False
+    ) -> PendingBlock | None:
+        """Return the block if a write can start now. Only a rewrite may include its own pages."""
         end = start + length_bytes
         if (
             (start | end) % PAGE_BYTES
             or end > self._block_bytes
             or self._declines_next
             or not self.committer.has_room
-            or self._tables.own_sectors(number, start, end) != 0
+            or (not is_rewrite and self._tables.own_sectors_now(number, start, end) != 0)
         ):
             return None
         return self._allocator.reserve_now(number)
+
+    def _start_rewrite(
+        self, write: _Submitted, offset_bytes: int, file_offset: int, data: bytes
+    ) -> bool:
+        """Journal the data and start to write it, or return False.
+
+        Recovery may apply the record, so the write is not declined once that has been appended.
+        It runs inline if possible, because a write in a thread sends the next ones there too.
+        """
+        if len(data) > _REWRITE_BYTES_MAX:
+            return False
+        if not write.journal.append_now((records.rewriting(offset_bytes, file_offset, data),)):
+            return False
+        with suppress(StorageError):  # the next attempt reports it
+            if self._file.write_now(file_offset, (data,)):
+                running_reactor().defer(partial(self._on_written, [(write, None)]))
+                return True
+        if not self._file.submit_write(file_offset, (data,), False, self._on_written, write):
+            self._tasks.start(self._rewrite_in_thread(write, file_offset, data))
+        return True
+
+    async def _rewrite_in_thread(self, write: _Submitted, file_offset: int, data: bytes) -> None:
+        try:
+            await self._file.write(file_offset, (data,))
+        except StorageError as error:
+            self._on_written([(write, error)])
+        else:
+            self._on_written([(write, None)])
 
     def _on_written(self, completions: list[Completion]) -> None:
         written: list[_Submitted] = []

@@ -157,7 +157,6 @@ class _Recovery:
 
     def _is_committed(self, number: int, at: int) -> bool:
         while (own := self._tables.own_sectors(number, at, at + PAGE_BYTES)) is None:
-            self._tables.bitmaps.forget()
             run_inline(self._tables.load(number))
         return own == self._page_sectors(0)
 

@@ -178,17 +178,18 @@ async def test_forgetting_lost_writes_spares_a_journal_in_use(drive, disk):
     assert drive.journal is not None
 
 
-@pytest.mark.parametrize("half_full", ["load", "journal"])
-async def test_commit_starts_when_half_of_a_limit_is_reached(disk, committer, half_full):
-    await run_ready_tasks()
-    assert disk.tables.pending.blocks
-    if half_full == "load":
-        committer.add_load(committer.accepting, LOAD_INITIAL // 2 - committer._load)
+@pytest.mark.parametrize("limit", ["load", "journal"])
+@pytest.mark.parametrize(("quarters", "is_committed"), [(2, False), (3, True)])
+async def test_commit_starts_at_three_quarters_of_a_limit(
+    disk, committer, limit, quarters, is_committed
+):
+    if limit == "load":
+        committer.add_load(committer.accepting, LOAD_INITIAL * quarters // 4 - committer._load)
     else:
-        committer.accepting.used_bytes = records.HALF_BYTES // 2
+        committer.accepting.used_bytes = records.HALF_BYTES * quarters // 4
         committer.add_load(committer.accepting, 0)
     await run_ready_tasks()
-    assert disk.tables.pending.blocks == {}
+    assert (disk.tables.pending.blocks == {}) == is_committed
 
 
 async def test_write_at_the_load_limit_waits_for_a_commit(disk, committer):

@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from pyiscsi_target.storage.base import StorageError
+from pyiscsi_target.storage.vhdx import bitmaps
 from pyiscsi_target.storage.vhdx.journal import commits
 from pyiscsi_target.util.tasks import run_inline
 from tests.support.storage.images import KIB, MIB
@@ -156,6 +157,9 @@ async def run(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(commits, "INTERVAL_S", 0 if seed % 7 == 2 else 3600)
     for name in ("LOAD_MIN", "LOAD_INITIAL", "LOAD_MAX"):
         monkeypatch.setattr(commits, name, 512 * KIB if seed % 3 else 64 * MIB)
+    if seed % 4 == 1:  # every flush evicts the bitmaps
+        monkeypatch.setattr(bitmaps, "_SECTORS_MAX", 0)
+        monkeypatch.setattr(bitmaps, "_PINNED_MAX", 0)
     drive = await new_drive(seed)
     if seed % 5 == 4:
         drive.journal_space_bytes = drive.random.randrange(20 * KIB)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from pyiscsi_target.storage.base import StorageError, StorageFault
+from pyiscsi_target.storage.vhdx import bitmaps
 from pyiscsi_target.storage.vhdx.journal import records
 from pyiscsi_target.storage.vhdx.journal.commits import load_per_write
 from tests.support.storage.images import KIB, MIB
@@ -108,10 +109,10 @@ async def test_write_that_the_image_declines_is_not_marked(drive, disk):
 
 @pytest.mark.parametrize(
     ("offset_bytes", "length_bytes"),
-    [(PAGE, 512), (2 * PAGE - 512, 512), (MIB - PAGE, 2 * PAGE), (0, 512), (0, 2 * PAGE)],
-    ids=["start of a page", "end of a page", "two blocks", "part of a pending page", "rewrite"],
+    [(PAGE, 512), (2 * PAGE - 512, 512), (MIB - PAGE, 2 * PAGE), (0, 512)],
+    ids=["start of a page", "end of a page", "two blocks", "part of a pending page"],
 )
-async def test_fast_path_declines_all_but_inherited_pages_of_one_block(
+async def test_fast_path_declines_all_but_whole_pages_of_one_block(
     drive, disk, offset_bytes, length_bytes
 ):
     data = fill(2, length_bytes)
@@ -121,7 +122,57 @@ async def test_fast_path_declines_all_but_inherited_pages_of_one_block(
     assert await after_kill(drive, offset_bytes, length_bytes) == data
 
 
-async def test_rewrite_that_a_kill_interrupts_is_completed(drive, disk):
+async def test_first_write_loads_an_evicted_bitmap_inline(drive, disk, monkeypatch):
+    monkeypatch.setattr(bitmaps, "_SECTORS_MAX", 0)
+    monkeypatch.setattr(bitmaps, "_PINNED_MAX", 0)
+    await disk._journaled.committer.commit()
+    await disk.tables.flush()
+    assert disk.tables.own_sectors(0, 0, PAGE) is None
+    drive.image.slow = True
+    assert submitted(disk.submit_write, PAGE, [SECOND], False) is None
+    drive.image.slow = False
+    assert disk.write_now(PAGE, [SECOND])
+    assert await after_kill(drive, 0, 3 * PAGE) == FIRST + SECOND + INHERITED
+
+
+@pytest.mark.parametrize("image_accepts", ["inline", "submitted", "neither"])
+async def test_submitted_rewrite_survives_a_kill(drive, disk, image_accepts):
+    drive.image.slow = image_accepts != "inline"
+    if image_accepts == "neither":
+        drive.image.submit_write = lambda *arguments: False
+    flushes = drive.image.flushes
+    rewrite = submitted(disk.submit_write, 0, [SECOND, SECOND], False)
+    assert not rewrite.done()
+    assert (SECOND in drive.image.content) == (image_accepts == "inline")
+    await rewrite
+    assert drive.image.flushes == flushes
+    assert await after_kill(drive, 0, 3 * PAGE) == SECOND + SECOND + INHERITED
+
+
+@pytest.mark.parametrize("is_submitted", [True, False])
+async def test_failed_rewrite_is_reported(drive, disk, is_submitted):
+    def fail(offset_bytes, data):
+        raise FAILURE
+
+    drive.image.write_blocking = fail
+    if not is_submitted:
+        drive.image.submit_write = lambda *arguments: False
+    with pytest.raises(StorageError):
+        await write_submitted(disk, 0, SECOND)
+    del drive.image.write_blocking
+    assert disk.tables.pending.blocks[0].writes == 0
+    assert await after_kill(drive, 0, PAGE) == FIRST
+
+
+async def test_rewrite_is_declined_unless_its_data_can_be_journaled_first(drive, disk):
+    drive.journal.slow = True
+    assert not disk.write_now(0, [SECOND])
+    assert submitted(disk.submit_write, 0, [SECOND], False) is None
+    assert await read(disk, 0, PAGE) == FIRST
+
+
+@pytest.mark.parametrize("write_on_route", [write_submitted, write_in_coroutine])
+async def test_rewrite_that_a_kill_interrupts_is_completed(drive, disk, write_on_route):
     def keep_torn_state(offset_bytes, data):
         killed.append(drive.after_kill())
         killed[0].image.write_blocking(offset_bytes, b"".join(data)[: PAGE + 512])
@@ -131,7 +182,7 @@ async def test_rewrite_that_a_kill_interrupts_is_completed(drive, disk):
     killed = []
     await write(disk, PAGE, FIRST, FIRST)
     drive.image.write_now = keep_torn_state
-    await write(disk, PAGE, SECOND, fill(3, PAGE))
+    await write_on_route(disk, PAGE, SECOND + fill(3, PAGE))
     for read_only in (True, False):
         recovered = killed[0].open(read_only=read_only)
         assert not recovered.has_lost_writes
