@@ -103,5 +103,6 @@ async def test_slow_read_does_not_restore_an_outdated_sector(small_cache):
     file.slow = True
     file.read = read_during_a_commit
     await bitmaps.load(0)
+    assert bitmaps.bits(0, 0, 1) is None
     await bitmaps.load(0)
     assert bitmaps.bits(0, 0, 1) == 1
