@@ -17,7 +17,7 @@ from ..allocation import PUNCH, ZERO, allocate_mode, make_sparse, room_to_grow, 
 from ..durability import sync_file
 from ..errors import storage_error
 from ..file_system import is_remote, skip_access_times, syncs_ranges
-from .calls import SeekingCalls, best_calls, reopen
+from .calls import SeekingCalls, best_calls, missing_for_durable_writes, reopen
 from .copy_range import copy_range
 from .length import FileLength
 from .page_cache import direct_alignment
@@ -117,7 +117,8 @@ class BlockingFile:
         if not self.length.is_file:
             return "direct I/O is not used on block devices"
         if not self.calls.durable_writes:
-            return "direct I/O needs Linux 4.13 or later"
+            missing = missing_for_durable_writes() or "the preadv2 system call"
+            return f"direct I/O needs {missing}"
         return "direct I/O needs a file on ext4 or XFS that can be opened with O_DIRECT"
 
     def _open_again(self) -> None:

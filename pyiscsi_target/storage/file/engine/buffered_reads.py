@@ -8,7 +8,6 @@ While starting a read may block, `read_now` does nothing. A thread then first tr
 with RWF_NOWAIT, which serves the hits and starts readahead for all misses.
 """
 
-import os
 import threading
 from collections import deque
 from time import monotonic
@@ -16,6 +15,7 @@ from time import monotonic
 from ....util.memory import page_aligned
 from .aio import NO_BUFFER, NOWAIT, AioContext
 from .in_flight import Request
+from .libc import flagged_io
 from .route import Handler, Parts, Route
 
 MAX_UNPOLLED_BATCHES = 64  # the longest back-off after polling has timed out
@@ -69,7 +69,7 @@ class BufferedReads(Route):
         try:
             while polled and may_read:
                 into = scratch[: polled[0].length_bytes]
-                if os.preadv(fd, (into,), polled[0].offset_bytes, NOWAIT) != len(into):
+                if flagged_io.preadv(fd, (into,), polled[0].offset_bytes, NOWAIT) != len(into):
                     break
                 polled[0].outcome = into.tobytes()
                 done.append(polled.popleft())

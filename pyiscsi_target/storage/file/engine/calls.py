@@ -18,17 +18,19 @@ from io import FileIO
 
 from ...base import Buffer
 from ..file_system import linux_version
+from .aio import DSYNC
+from .libc import flagged_io
 
 IOV_MAX: int = os.sysconf("SC_IOV_MAX") if hasattr(os, "sysconf") else 16
 
 
-def _is_available(name: str, flags: int = 0) -> bool:
-    """Return whether `os.preadv` or `os.pwritev` reaches the kernel with these flags.
+def _is_available(provider: object, name: str, flags: int = 0) -> bool:
+    """Return whether `preadv` or `pwritev` reaches the kernel with these flags.
 
     Python calls `preadv2` and `pwritev2`, which need Linux 4.6 and may be denied by seccomp.
     """
     try:
-        getattr(os, name)(-1, (bytearray(1),), 0, flags)
+        getattr(provider, name)(-1, (bytearray(1),), 0, flags)
     except OSError as error:
         return error.errno == errno.EBADF
     except (AttributeError, NotImplementedError):
@@ -36,10 +38,21 @@ def _is_available(name: str, flags: int = 0) -> bool:
     return False
 
 
-_HAS_VECTORED = _is_available("preadv") and _is_available("pwritev")
-# Before Linux 4.13, only one sync of a file reports a write-back error, whichever descriptor it
-# uses. A write with RWF_DSYNC could therefore hide the error from the next flush.
-_HAS_DSYNC = linux_version() >= (4, 13) and _is_available("pwritev", getattr(os, "RWF_DSYNC", 0))
+_HAS_VECTORED = _is_available(os, "preadv") and _is_available(os, "pwritev")
+_HAS_DSYNC = _is_available(flagged_io, "pwritev", DSYNC)
+
+
+def missing_for_durable_writes() -> str | None:
+    """Return what writes with RWF_DSYNC need and this system lacks, or None."""
+    # Before Linux 4.13, only one sync of a file reports a write-back error, whichever descriptor it
+    # uses. A write with RWF_DSYNC could therefore hide the error from the next flush.
+    if linux_version() < (4, 13):
+        return "Linux 4.13 or later"
+    if not hasattr(flagged_io, "RWF_DSYNC"):
+        return "os.RWF_DSYNC, which this build of Python lacks"
+    if not _HAS_DSYNC:
+        return "the pwritev2 system call, which a seccomp filter or a sandbox denies"
+    return None
 
 
 class PositionedCalls(ABC):
@@ -87,8 +100,7 @@ class VectoredCalls(PositionedCalls):
     """`preadv` and `pwritev` (Linux, the BSDs, macOS 11)."""
 
     def __init__(self) -> None:
-        self._dsync: int = getattr(os, "RWF_DSYNC", 0)
-        self.durable_writes = _HAS_DSYNC and bool(self._dsync)
+        self.durable_writes = missing_for_durable_writes() is None
 
     def read(self, fd: int, into: memoryview, offset_bytes: int) -> int:
         return os.preadv(fd, (into,), offset_bytes)
@@ -97,7 +109,8 @@ class VectoredCalls(PositionedCalls):
         return os.pwritev(fd, data if len(data) <= IOV_MAX else data[:IOV_MAX], offset_bytes)
 
     def write_durably(self, fd: int, data: Sequence[Buffer], offset_bytes: int) -> int:
-        return os.pwritev(fd, data[:IOV_MAX], offset_bytes, self._dsync)
+        count: int = flagged_io.pwritev(fd, data[:IOV_MAX], offset_bytes, DSYNC)
+        return count
 
 
 class PlainCalls(PositionedCalls):
@@ -183,11 +196,11 @@ def best_calls(fd: int, *, writable: bool) -> PositionedCalls:
 
 def takes_nowait(fd: int) -> bool:
     """Return whether the file supports RWF_NOWAIT, which reads only from the page cache."""
-    flag = getattr(os, "RWF_NOWAIT", None)
+    flag = getattr(flagged_io, "RWF_NOWAIT", None)
     if flag is None or not hasattr(os, "preadv"):
         return False
     try:
-        os.preadv(fd, (bytearray(1),), 0, flag)
+        flagged_io.preadv(fd, (bytearray(1),), 0, flag)
     except OSError as error:
         return error.errno == errno.EAGAIN
     return True

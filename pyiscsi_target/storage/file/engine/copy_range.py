@@ -7,9 +7,10 @@ copy the data. A hole may become data.
 import os
 
 from ..file_system import is_remote, linux_version
+from .libc import kernel_copies
 
 # Older kernels lack checks; see "Bugs" in copy_file_range(2).
-IS_POSSIBLE = hasattr(os, "copy_file_range") and linux_version() >= (5, 3)
+IS_POSSIBLE = hasattr(kernel_copies, "copy_file_range") and linux_version() >= (5, 3)
 
 
 def _share_file_system(source: int, target: int) -> bool:
@@ -33,7 +34,7 @@ def copy_range(source: int, target: int, from_bytes: int, to_bytes: int, length_
         while copied < length_bytes:
             left = length_bytes - copied
             try:
-                count = os.copy_file_range(
+                count = kernel_copies.copy_file_range(
                     source, target, left, from_bytes + copied, to_bytes + copied
                 )
             except OSError:

@@ -7,7 +7,6 @@ short queue is a blocking call in a thread while AIO completes late (`late_compl
 """
 
 import errno
-import os
 from functools import partial
 from time import monotonic
 
@@ -17,6 +16,7 @@ from ..workers import Job
 from .aio import DSYNC, NOWAIT, READ, REJECTED, WRITE, AioContext
 from .in_flight import Request
 from .late_completions import LateCompletions
+from .libc import flagged_io
 from .route import Handler, Parts, Route
 from .sequential_writes import SequentialWrites
 
@@ -115,7 +115,7 @@ class DirectIo(Route):
         assert write.data is not None
         try:
             fd = self._file.direct_fd
-            write.result = os.pwritev(fd, (write.data,), write.offset_bytes, DSYNC)
+            write.result = flagged_io.pwritev(fd, (write.data,), write.offset_bytes, DSYNC)
         except OSError as error:
             write.result = -(error.errno or errno.EIO)
 

@@ -29,12 +29,14 @@ from ...base import Buffer
 from ..drives import drive_of, holds_all_disks
 from ..errors import storage_error
 from ..freeze.probe import always, freeze_probe, never
+from .aio import NOWAIT
 from .blocking import BlockingFile, Medium, remaining
 from .blocking_budget import BlockingBudget
 from .calls import takes_nowait
 from .device_queue import DeviceQueue, device_queue
 from .flushes import DirtyData
 from .in_flight import InFlight
+from .libc import flagged_io
 from .page_cache import CachePolicy
 from .windows_guard import WindowsGuard
 
@@ -104,7 +106,7 @@ class InlineIo:
         if not self.may_start_read():
             return False
         try:
-            if os.preadv(self._fd, (into,), offset_bytes, os.RWF_NOWAIT) == len(into):
+            if flagged_io.preadv(self._fd, (into,), offset_bytes, NOWAIT) == len(into):
                 cache.hits += 1
                 return True
         except OSError:  # usually EAGAIN; the read that follows reports other errors
@@ -179,7 +181,7 @@ class InlineIo:
         try:
             for edge in (offset_bytes, offset_bytes + length_bytes):
                 if edge % PAGESIZE:
-                    os.preadv(self._fd, (bytearray(1),), edge - edge % PAGESIZE, os.RWF_NOWAIT)
+                    flagged_io.preadv(self._fd, (bytearray(1),), edge - edge % PAGESIZE, NOWAIT)
         except OSError:
             return True
         return False

@@ -1,0 +1,79 @@
+"""The system calls that `os` lacks if Python was built for an old C library, as conda-forge's is.
+
+Such a Python has no `copy_file_range`, and its `preadv` and `pwritev` reject all flags. The C
+library that it runs with usually has these calls, so they are made through ctypes.
+"""
+
+import ctypes
+import errno
+import os
+import sys
+from collections.abc import Sequence
+from struct import Struct
+from typing import Any
+
+from ...base import Buffer
+from ..file_system import c_library
+from .aio import DSYNC, NOWAIT
+
+_IOVEC = Struct("PN")  # address, length
+_Memory = ctypes.c_char * 0  # refers to a buffer of any length
+
+
+class Libc:
+    """The functions of `os` with the same names, on 64-bit Linux."""
+
+    RWF_DSYNC, RWF_NOWAIT = DSYNC, NOWAIT
+
+    def __init__(self) -> None:
+        self._library: Any = c_library()
+
+    def preadv(self, fd: int, buffers: Sequence[Buffer], offset_bytes: int, flags: int) -> int:
+        """Read into the first buffer."""
+        return self._transfer(self._library.preadv2, fd, buffers[0], offset_bytes, flags)
+
+    def pwritev(self, fd: int, buffers: Sequence[Buffer], offset_bytes: int, flags: int) -> int:
+        """Write the buffers. A single writable one is not copied, so it keeps its alignment."""
+        data = buffers[0]
+        if len(buffers) > 1 or memoryview(data).readonly:
+            data = bytearray().join(buffers)
+        return self._transfer(self._library.pwritev2, fd, data, offset_bytes, flags)
+
+    def copy_file_range(
+        self, source: int, target: int, length_bytes: int, from_bytes: int, to_bytes: int
+    ) -> int:
+        """Copy a range, and return the number of bytes."""
+        start = ctypes.byref(ctypes.c_int64(from_bytes))
+        destination = ctypes.byref(ctypes.c_int64(to_bytes))
+        length = ctypes.c_size_t(length_bytes)
+        return _call(self._library.copy_file_range, source, start, target, destination, length, 0)
+
+    @staticmethod
+    def _transfer(function: Any, fd: int, buffer: Buffer, offset_bytes: int, flags: int) -> int:
+        memory = _Memory.from_buffer(buffer)  # keeps the buffer in place during the call
+        vector = _IOVEC.pack(ctypes.addressof(memory), len(buffer))
+        return _call(function, fd, vector, 1, ctypes.c_int64(offset_bytes), flags)
+
+
+def _call(function: Any, *arguments: object) -> int:
+    """Return the number of bytes, which Linux limits to what a C int holds, or raise OSError."""
+    while True:
+        result: int = function(*arguments)
+        if result >= 0:
+            return result
+        code = ctypes.get_errno()
+        if code != errno.EINTR:
+            raise OSError(code, os.strerror(code))
+
+
+def _provider(python_name: str, c_name: str) -> Any:
+    """Return `os`, unless only the C library has the feature."""
+    if hasattr(os, python_name) or sys.platform != "linux" or sys.maxsize < 1 << 32:
+        return os
+    if not hasattr(c_library(), c_name):
+        return os
+    return Libc()
+
+
+flagged_io = _provider("RWF_NOWAIT", "preadv2")  # for `preadv` and `pwritev` with flags
+kernel_copies = _provider("copy_file_range", "copy_file_range")
