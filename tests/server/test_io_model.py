@@ -15,6 +15,7 @@ import pytest
 
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.server.commands import Commands
+from pyiscsi_target.storage.file.workers import Workers
 from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
 from tests.support.servers.live import MIB, config_of, serving
 
@@ -117,6 +118,28 @@ async def run_node(peer, model, source, image, commands):
     ],
 )
 async def test_every_read_returns_a_current_write(tmp_path, monkeypatch, io_engine, name, commands):
+    await run_model(tmp_path, monkeypatch, name, commands, "auto")
+
+
+@pytest.mark.parametrize("name", ["disk.img", pytest.param("disk.vhdx", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("timeouts_s", [[60], [0, 1e-5, 1e-4]], ids=["in time", "missed"])
+async def test_batches_on_the_thread_route_return_current_writes(
+    tmp_path, monkeypatch, name, timeouts_s
+):
+    """The event loop never backs off here, and stops waiting at any point of a batch."""
+    sizes, run_batch = [], Workers.run_batch
+
+    def run_with_timeout(self, jobs, timeout_s):
+        sizes.append(len(jobs))
+        run_batch(self, jobs, timeouts_s[len(sizes) % len(timeouts_s)])
+        return math.inf  # so many calls have ended that no time counts as lost
+
+    monkeypatch.setattr(Workers, "run_batch", run_with_timeout)
+    await run_model(tmp_path, monkeypatch, name, 200, "threads")
+    assert sizes, "no batch has run"
+
+
+async def run_model(tmp_path, monkeypatch, name, commands, io_route):
     submitted, complete = [], Commands._complete_submitted
 
     def count(self, completions):
@@ -124,7 +147,8 @@ async def test_every_read_returns_a_current_write(tmp_path, monkeypatch, io_engi
         complete(self, completions)
 
     monkeypatch.setattr(Commands, "_complete_submitted", count)
-    config = config_of(tmp_path, disks={"disk": {"path": name, "size": 16 * MIB}})
+    disk = {"path": name, "size": 16 * MIB, "io_route": io_route}
+    config = config_of(tmp_path, disks={"disk": disk})
     model, source = Model(), random.Random(commands)
     async with serving(config, tmp_path) as live:
         peers = [await live.log_in(initiator=node) for node in NODES]

@@ -19,11 +19,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 SERVER = """
 import functools, math, sys, threading
 from pyiscsi_target.cli import main
-from pyiscsi_target.storage.file.engine import blocking_budget, miss_budget, windows_guard
+from pyiscsi_target.storage.file.engine import batches, blocking_budget, miss_budget, windows_guard
+from pyiscsi_target.storage.file.workers import Workers
 from pyiscsi_target.windows import blocking
 from pyiscsi_target.windows.files import OverlappedFile
 
 blocking_budget.CREDIT_S = miss_budget.CREDIT_S = windows_guard.TRUST_S = math.inf
+batches.CREDIT_S = math.inf
 blocking.SHADOW_COPY_SERVICE = "no such service"
 print_once = functools.cache(lambda line: sys.stderr.write(line))
 transfer = OverlappedFile._transfer
@@ -33,7 +35,12 @@ def report_inline_calls(self, function, *arguments):
         print_once(f"{function.__name__} on the event loop\\n")
     return transfer(self, function, *arguments)
 
+def report_batches(*arguments, run_batch=Workers.run_batch):
+    print_once("a batch has run\\n")
+    return run_batch(*arguments)
+
 OverlappedFile._transfer = report_inline_calls
+Workers.run_batch = report_batches
 main()
 """
 
@@ -103,6 +110,7 @@ def test_both_routes_return_current_writes_even_after_a_kill(windows, tmp_path, 
             run_on_server_loop(run_model(portal, model, tmp_path / name, commands=150))
             server.kill()
         assert {call[1] for call in server.matches(r"(\w+) on the event loop")} == inline_calls
+        assert bool(server.matches("a batch has run")) == (route == "auto")
 
 
 def test_shares_slow_files_and_the_shadow_copy_service_are_detected(windows, tmp_path):

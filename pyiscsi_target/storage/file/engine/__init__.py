@@ -8,6 +8,7 @@ that are listed after it.
   sequential_writes  prepares the range ahead of a log for them
   buffered_reads     submitted reads that fill the page cache
   buffered_writes    submitted writes to the page cache, and their group commit
+  batches            when one thread makes all calls of a round, while the event loop waits
   threaded           coroutines that use the file's threads; they also repeat failed requests
   inline             the calls that may run on the event loop
   windows_guard      the additional conditions for them on Windows

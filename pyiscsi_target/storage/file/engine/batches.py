@@ -1,0 +1,80 @@
+"""Decides when the event loop waits for one thread that makes all calls of a round.
+
+With a job for each cached call, the threads and the loop spend most of their time passing the
+interpreter lock back and forth. One thread is much faster, but only while the loop leaves it the
+lock. Unlike an inline call, such a wait can be given up, and these rules bound what it costs:
+
+  the waits of one round, for all files     end after `WAIT_S`; the unstarted calls get own jobs
+  a file whose batch is still running       is not waited for
+  missed waits, and waits for a slow file   are measured, and get `LOST_SHARE` of the loop's time
+
+A file is slow once its waits have cost `miss_budget.CREDIT_S` more than separate jobs would have.
+It is tried again only when all lost time is repaid, which leaves the credit to the fast files.
+"""
+
+import asyncio
+from time import perf_counter
+from weakref import WeakKeyDictionary
+
+from ....util.event_loop import running_reactor
+from ..workers import Job, Workers
+from . import miss_budget
+from .blocking_budget import CREDIT_S, LONGEST_PAUSE_S
+
+WAIT_S = 0.001  # Windows' timers can stretch a missed wait to 15.6 ms
+LOST_SHARE = 0.01
+
+
+class LoopBudget:
+    """The time that one event loop has spent waiting, for all of its files."""
+
+    def __init__(self) -> None:
+        self.round_s = 0.0  # in this round
+        self.repaid_at_s = 0.0
+
+    def end_round(self) -> None:
+        self.round_s = 0.0
+
+    def charge(self, now_s: float, lost_s: float) -> None:
+        """Record a wait that must be repaid."""
+        pause_s = min(lost_s / LOST_SHARE, LONGEST_PAUSE_S)
+        self.repaid_at_s = max(self.repaid_at_s, now_s) + pause_s
+
+
+_budgets: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopBudget] = WeakKeyDictionary()
+
+
+class Batches:
+    """The batches of one file's reads, or of its writes."""
+
+    def __init__(self, workers: Workers) -> None:
+        self._workers = workers
+        self._reactor = running_reactor()
+        self._budget = _budgets.setdefault(asyncio.get_running_loop(), LoopBudget())
+        self._debt_s = 0.0
+
+    def run(self, jobs: list[Job], length_bytes: int) -> bool:
+        """Run jobs that transfer this much in all, or return False if they need separate starts."""
+        budget = self._budget
+        copy_s = length_bytes * miss_budget.COPY_S_PER_BYTE
+        # A file that gets only the end of the round's time would miss it however fast it is.
+        if len(jobs) == 1 or budget.round_s + copy_s > WAIT_S / 2 or self._workers.is_late:
+            return False
+        started_s = perf_counter()
+        credit_s = 0.0 if self._is_slow else CREDIT_S
+        if (budget.repaid_at_s - started_s) * LOST_SHARE > credit_s:
+            return False
+        if not budget.round_s:
+            self._reactor.defer(budget.end_round)
+        ended = self._workers.run_batch(jobs, WAIT_S - budget.round_s)
+        waited_s = perf_counter() - started_s
+        budget.round_s += waited_s
+        lost_s = waited_s - ended * miss_budget.THREAD_S
+        self._debt_s = min(max(self._debt_s + lost_s, 0.0), miss_budget.CREDIT_S)
+        if lost_s > 0 and (self._is_slow or budget.round_s >= WAIT_S):
+            budget.charge(started_s, waited_s)
+        return True
+
+    @property
+    def _is_slow(self) -> bool:
+        return self._debt_s >= miss_budget.CREDIT_S
