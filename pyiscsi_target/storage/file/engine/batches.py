@@ -30,15 +30,10 @@ class LoopBudget:
 
     def __init__(self) -> None:
         self.round_s = 0.0  # in this round
-        self.repaid_at_s = 0.0
+        self.repaid_at_s = 0.0  # when the lost time will be down to its share
 
     def end_round(self) -> None:
         self.round_s = 0.0
-
-    def charge(self, now_s: float, lost_s: float) -> None:
-        """Record a wait that must be repaid."""
-        pause_s = min(lost_s / LOST_SHARE, LONGEST_PAUSE_S)
-        self.repaid_at_s = max(self.repaid_at_s, now_s) + pause_s
 
 
 _budgets: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopBudget] = WeakKeyDictionary()
@@ -69,10 +64,12 @@ class Batches:
         ended = self._workers.run_batch(jobs, WAIT_S - budget.round_s)
         waited_s = perf_counter() - started_s
         budget.round_s += waited_s
-        lost_s = waited_s - ended * miss_budget.THREAD_S
+        # One long wait does not make a file slow, because the loop may have been preempted.
+        lost_s = min(waited_s - ended * miss_budget.THREAD_S, WAIT_S)
         self._debt_s = min(max(self._debt_s + lost_s, 0.0), miss_budget.CREDIT_S)
         if lost_s > 0 and (self._is_slow or budget.round_s >= WAIT_S):
-            budget.charge(started_s, waited_s)
+            pause_s = min(waited_s / LOST_SHARE, LONGEST_PAUSE_S)
+            budget.repaid_at_s = max(budget.repaid_at_s, started_s) + pause_s
         return True
 
     @property
