@@ -4,7 +4,7 @@ With a job for each cached call, the threads and the loop spend most of their ti
 interpreter lock back and forth. One thread is much faster, but only while the loop leaves it the
 lock. Unlike an inline call, such a wait can be given up, and these rules bound what it costs:
 
-  the waits of one round, for all files     end after `WAIT_S`; the unstarted calls get own jobs
+  the waits of one round, for all files     end after `WAIT_S`; the rest use separate threads
   a file whose batch is still running       is not waited for
   missed waits, and waits for a slow file   are measured, and get `LOST_SHARE` of the loop's time
 

@@ -16,6 +16,7 @@ from tests.support.storage.submitted import submitted
 BLOCK = 512
 DEPTH = 16
 COARSE_TIMER_S = 0.0156
+TIMEOUT_S = 30
 
 # Real files and threads
 
@@ -99,7 +100,7 @@ async def test_a_hung_call_holds_back_only_its_own_request(file, calls, submit):
         requests = submit(file)
         hung = requests.pop(3)
         draining = asyncio.ensure_future(file.drain())
-        await asyncio.gather(*requests)
+        await asyncio.wait_for(asyncio.gather(*requests), TIMEOUT_S)
         assert not hung.done()
         assert not draining.done()
         assert file._workers.is_late
