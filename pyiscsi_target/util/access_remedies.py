@@ -5,10 +5,11 @@
 | with ACLs             | `setfacl`, which takes nothing from anyone              |
 | without ACLs (ZFS)    | `chgrp` and `chmod`                                     |
 | without owners (FAT)  | the mount option `uid=`                                 |
+| private FUSE (sshfs)  | the mount option `allow_other`                          |
 | NFS                   | none, because only the file server can be sure to do it |
 
-A remedy states who loses or gains more than was asked for, and ends with its command. All
-functions block.
+A remedy states who loses or gains more than was asked for, and ends with its command. None opens
+a directory such as /root or /mnt. All functions block.
 """
 
 import errno
@@ -22,11 +23,22 @@ from contextlib import suppress
 from pathlib import Path
 
 from . import posix_acl, unit_files
-from .debian_service import DEDICATED, NAME, UNIT, account, is_home, snapshots_of, why_unfit
-from .mount_table import MountEntry, fstab, mount_at
+from .debian_service import (
+    DEDICATED,
+    NAME,
+    UNIT,
+    account,
+    is_general_purpose,
+    is_home,
+    snapshots_of,
+    why_unfit,
+)
+from .mount_table import MountEntry, fstab, mount_at, why_unmounted
+from .privileges.file_calls import has_own_access
 
+_SSHFS = "fuse.sshfs"
 # fuseblk is exFAT or NTFS with a FUSE driver.
-_WITHOUT_OWNERS = ("cifs", "exfat", "fuseblk", "msdos", "ntfs", "smb3", "vboxsf", "vfat")
+_WITHOUT_OWNERS = ("cifs", "exfat", "fuseblk", "msdos", "ntfs", "smb3", "vboxsf", "vfat", _SSHFS)
 _NFS = ("nfs", "nfs4")
 _ONLY_READ = (".crt", ".iso", ".key", ".pem")
 _COPIES = Path("/srv/iscsi")
@@ -67,7 +79,7 @@ def describe_user(user: int) -> str:
 
 def to_allow(path: Path, rights: str) -> str:
     """Return the remedy that gives the package's service `rights`, such as "rw", to a path."""
-    if remedy := _of_file_system(path):
+    if remedy := _of_file_system(path) or _to_avoid(path):
         return remedy
     status = path.stat()
     if user_name(status.st_uid) == NAME:  # no ACL entry applies to the owner
@@ -132,8 +144,9 @@ def to_take_over(denied: Sequence[Path], directories: Collection[Path], user: st
     Only a process of `user` may pass `directories` of root, which get its group.
     """
     for path in denied:
-        if remedy := _of_file_system(path):
+        if remedy := _of_file_system(path) or _to_avoid(path):
             return remedy
+    directories = [directory for directory in directories if not is_general_purpose(directory)]
     commands = []
     owners = {path: path.lstat().st_uid for path in denied}
     for owner in sorted({*owners.values()}):
@@ -151,6 +164,16 @@ def to_take_over(denied: Sequence[Path], directories: Collection[Path], user: st
         commands.append(["chgrp", "-h", str(os.getegid()), *map(str, shared)])
     losers = [describe_user(owner) for owner in sorted({*owners.values()} - {0})]
     return _remedy(commands, [f"takes the files from {' and '.join(losers)}"] if losers else [])
+
+
+def _to_avoid(directory: Path) -> str | None:
+    """Return what to use instead of a directory that must not be opened to the service."""
+    if not is_general_purpose(directory):
+        return None
+    why = f"access to {directory} would expose the other files there"
+    if is_home(directory):
+        return f"{why}, so use a dedicated directory, such as {_COPIES}"
+    return f"{why}, so use a directory in it that belongs to the service's user"
 
 
 def _was_granted_to(groups: Collection[int], directory: Path) -> bool:
@@ -182,13 +205,33 @@ def _joined(commands: Iterable[Sequence[str]]) -> str:
 # File systems on which root cannot simply change a file
 
 
+def why_mount_is_private(path: Path, user: int) -> str | None:
+    """Describe a FUSE mount that denies a user all access, whatever the permissions of a file."""
+    mount = mount_at(path)
+    if mount is None or not mount.fs_type.startswith("fuse"):
+        return None
+    options = mount.fs_options.split(",")
+    if "allow_other" in options or f"user_id={user}" in options:
+        return None
+    return (
+        f"only the user who mounted {mount.point} can use it; mount it again with the option"
+        " allow_other, which opens it to all local users"
+    )
+
+
 def _of_file_system(path: Path) -> str | None:
     assert sys.platform != "win32"  # for mypy
     mount = mount_at(path)
     user, group = account() or (os.geteuid(), os.getegid())
-    if mount is not None and mount.fs_type in _NFS:
+    if why := why_mount_is_private(path, user):
+        return why
+    if mount is None:
+        return None
+    if mount.fs_type in _NFS:
         return f"on the file server, give user ID {user} access to it"
-    if mount is not None and mount.fs_type in _WITHOUT_OWNERS:
+    if mount.fs_type == _SSHFS and "default_permissions" not in mount.fs_options.split(","):
+        return "on the SSH server, give the account of this mount access to it"
+    if mount.fs_type in _WITHOUT_OWNERS:
         return _to_remount(mount, f"uid={user},gid={group}")
     return None
 
@@ -228,11 +271,13 @@ def advice(file: Path, number: int) -> str:
         if os.path.islink(link) and link.lstat().st_uid == os.geteuid():
             return f"; the service has created the link {link}, so check whether it is compromised"
     file = Path(os.path.realpath(file))
-    path = next(one for one in (file, *file.parents) if os.access(one, os.F_OK))
+    path = next(one for one in (file, *file.parents) if has_own_access(one, os.F_OK))
+    if path != file and (why := why_unmounted(file)):
+        return f"; {why}"
     if path.is_block_device():  # without a persistent name, to which a udev rule could refer
         command = _joined([["setfacl", "-m", f"u:{NAME}:rw", str(path)]])
         return f"; {_GRANT} until the next boot, run: {command}"
-    is_unreadable = not os.access(path, os.X_OK if path.is_dir() else os.R_OK)
+    is_unreadable = not has_own_access(path, os.X_OK if path.is_dir() else os.R_OK)
     what = why_unfit(file, writes=True)
     is_only_read = what is not None or file.suffix.lower() in _ONLY_READ
     if what is not None and (number == errno.EROFS or not is_unreadable):
@@ -240,7 +285,7 @@ def advice(file: Path, number: int) -> str:
     if number == errno.EROFS:
         return _to_unprotect(path)
     if path.is_dir() and is_unreadable and path != file and user_name(path.stat().st_uid):
-        return f"; {to_reach(file, path, writes=not is_only_read)}"
+        return f"; {to_reach(file, path, writes=file.suffix.lower() not in _ONLY_READ)}"
     if path.is_dir():
         return f"; {to_allow(path, 'rwx' if what is None else 'rx')}"
     if user_name(path.stat().st_uid) != NAME and not is_only_read:

@@ -22,6 +22,7 @@ START = f"sudo systemctl start {NAME}"
 
 _SYSTEM = "bin boot dev efi etc lib lib32 lib64 libx32 opt proc run sbin snap sys usr var"
 _HOMES = ("home", "root")  # read-only because of ProtectHome
+_COMMON = (Path("/media"), Path("/mnt"), Path("/srv"))  # for the drives and data of all programs
 DEDICATED = "keep disks and backups in a dedicated directory, such as /srv/iscsi"
 _MAX_LINKS = 40  # as in Linux
 
@@ -168,6 +169,16 @@ def why_unfit(path: Path, *, writes: bool) -> str | None:
 
 def is_home(path: Path) -> bool:
     return any(path.is_relative_to(Path("/", name)) for name in _HOMES)
+
+
+def is_whole_home(path: Path) -> bool:
+    """Return whether a path is /home, or the home directory of a user."""
+    return path in (Path("/root"), Path("/home")) or path.parent == Path("/home")
+
+
+def is_general_purpose(directory: Path) -> bool:
+    """Return whether a directory, such as /root or /mnt, must never be opened to the service."""
+    return is_whole_home(directory) or directory in _COMMON
 
 
 def snapshots_of(image: Path) -> list[Path]:

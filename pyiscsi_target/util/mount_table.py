@@ -24,6 +24,7 @@ class MountEntry(NamedTuple):
     options: str
     fs_type: str
     source: str
+    fs_options: str = ""  # those of the file system, which all of its mounts share
 
 
 def mount_table(root: Path = Path("/")) -> list[MountEntry]:
@@ -34,11 +35,10 @@ def mount_table(root: Path = Path("/")) -> list[MountEntry]:
     found = []
     for fields in table_rows(root / "proc/self/mountinfo"):
         mount_id, _, device_number, mounted_root, point, options, *_ = fields
-        fs_type, *source, _ = fields[fields.index("-", _OPTIONAL_FIELDS_START) + 1 :]
+        fs_type, *source, fs_options = fields[fields.index("-", _OPTIONAL_FIELDS_START) + 1 :]
         name = source[0] if source else ""
-        found.append(
-            MountEntry(int(mount_id), device_number, mounted_root, point, options, fs_type, name)
-        )
+        mount = (int(mount_id), device_number, mounted_root, point, options)
+        found.append(MountEntry(*mount, fs_type, name, fs_options))
     return found
 
 

@@ -3,6 +3,7 @@
 import errno
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from shlex import quote
 
@@ -13,6 +14,14 @@ from .similar_names import SimilarNames
 VOLUME = "PYISCSI_TARGET_VOLUME"  # set by the Dockerfile: the mount point of the data directory
 _IN_USE = (32, 33)  # ERROR_SHARING_VIOLATION and ERROR_LOCK_VIOLATION are also mapped to EACCES
 
+_preferred_advice: Callable[[Path], str | None] | None = None
+
+
+def prefer_advice(advise: Callable[[Path], str | None]) -> None:
+    """Let a function say what to append when this process is denied a file, unless it says None."""
+    global _preferred_advice
+    _preferred_advice = advise
+
 
 def reason(error: OSError) -> str:
     """Describe an error, with a hint if a volume is not mounted or belongs to another user."""
@@ -22,11 +31,17 @@ def reason(error: OSError) -> str:
     volume = os.environ.get(VOLUME)
     if volume and not os.path.ismount(volume):
         return f"{text}; no volume is mounted: use `docker run --volume DIRECTORY:{volume}`"
+    file = Path(os.fsdecode(error.filename))
     if error.errno == errno.ENOENT:
-        similar = next(SimilarNames().of(Path(os.fsdecode(error.filename))), None)
+        similar = next(SimilarNames().of(file), None)
         return text if similar is None else f"{text}, but there is {str(similar)!r}"
+    if error.errno == errno.EACCES and sys.platform == "linux":
+        if why := access_remedies.why_mount_is_private(file, os.geteuid()):
+            return f"{text}; {why}"
+        if _preferred_advice is not None and (advice := _preferred_advice(file)) is not None:
+            return text + advice
     if debian_service.is_current_user():
-        return text + access_remedies.advice(Path(os.fsdecode(error.filename)), error.errno)
+        return text + access_remedies.advice(file, error.errno)
     is_denied = error.errno == errno.EACCES and getattr(error, "winerror", None) not in _IN_USE
     return text + (_other_owner(error.filename) if is_denied else "")
 

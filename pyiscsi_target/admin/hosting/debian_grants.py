@@ -38,6 +38,7 @@ from ...util.debian_service import (
     DEDICATED,
     NAME,
     is_home,
+    is_whole_home,
     packaged,
     snapshots_of,
     why_unfit,
@@ -118,7 +119,7 @@ def _plan(path: Path, access: Access, contents: list[Path], granted: set[Path]) 
     if os.path.isfile(path) and not writes:
         _require_reachable(path, granted, writes=False)
         return [_plan_reading(file) for file in _with_snapshots(path) if not _passes("r", file)]
-    if what := why_unfit(path, writes=writes or _is_whole_home(path)):
+    if what := why_unfit(path, writes=writes or is_whole_home(path)):
         why = f"{'write access' if writes else 'access'} to {what} is never granted"
         images = [*filter(os.path.isfile, (path, *contents))]
         if images and is_home(path):  # one in a system directory may belong to another program
@@ -130,10 +131,6 @@ def _plan(path: Path, access: Access, contents: list[Path], granted: set[Path]) 
     if os.path.isdir(path):
         return [_plan_directory(path, access, contents)]
     return _plan_ownership(path)
-
-
-def _is_whole_home(path: Path) -> bool:
-    return path == Path("/root") or Path("/home") in (path, path.parent)
 
 
 def _require_reachable(path: Path, granted: set[Path], *, writes: bool) -> None:

@@ -118,6 +118,40 @@ def test_system_and_home_directories_are_never_granted(drive, image):
     assert "sudo" not in advice(Path(image), errno.EROFS)
 
 
+@pytest.mark.parametrize("directory", ["/root", "/home", "/home/person", "/mnt", "/media", "/srv"])
+def test_no_remedy_opens_a_general_purpose_directory(directory):
+    path = Path(directory)
+    for remedy in (
+        access_remedies.to_allow(path, "x"),
+        access_remedies.to_take_over([path], [path], "service"),
+    ):
+        assert remedy.startswith(f"access to {directory} would expose the other files there")
+        assert "sudo" not in remedy
+
+
+def test_a_general_purpose_directory_is_not_searched_for_a_users_files(drive, monkeypatch):
+    monkeypatch.setattr(debian_service, "_COMMON", [drive])
+    image = create(drive / "a.img", 0o600, OTHER)
+    remedy = access_remedies.to_take_over([image], [drive], "service")
+    assert remedy.endswith(f"run: sudo chown -h service {image}")
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy"),
+    [
+        ("rw,user_id=0", "with the option allow_other"),
+        ("rw,user_id=0,allow_other", "on the SSH server"),
+        (f"rw,user_id={SERVICE}", "on the SSH server"),
+        ("rw,user_id=0,default_permissions,allow_other", "mount it again with uid=65534"),
+    ],
+)
+def test_the_remedy_for_sshfs_depends_on_its_options(drive, monkeypatch, options, remedy):
+    mount = mount_table.MountEntry(1, "0:9", "/", str(drive), "rw", "fuse.sshfs", "nas:", options)
+    monkeypatch.setattr(access_remedies, "mount_at", lambda path: mount)
+    with pytest.raises(ExpectedError, match=remedy):
+        lacking(drive / "a.img")
+
+
 def test_a_readable_iso_file_needs_no_grant(drive):
     drive.chmod(0o711)
     assert lacking_for(disc_needs(create(drive / "a.iso", 0o644))) == []
@@ -236,6 +270,7 @@ def test_no_directory_is_created_below_a_missing_mount(drive, monkeypatch):
     (drive / "fstab").write_text(f"LABEL=usb {drive}/usb ext4 nofail\n")
     with pytest.raises(ExpectedError, match=f"sudo mount {drive}/usb$"):
         lacking(drive / "usb/disks/a.img")
+    assert advice(drive / "usb/disks/a.img", errno.EACCES).endswith(f"sudo mount {drive}/usb")
 
 
 def test_a_link_of_the_service_is_not_followed(drive):
