@@ -14,6 +14,7 @@ from ...config.model import Config
 from ...state.store import StateError
 from ...storage.base import StorageError
 from ...util import shell
+from ...util.debian_service import is_general_purpose
 from ...util.os_errors import VOLUME
 from ...util.tasks import periodically
 from ...util.threads import run_in_thread
@@ -110,5 +111,7 @@ def _why_denied(folder: Path) -> str | None:
 def _chown(folder: Path) -> str | None:
     """Return the command that gives a directory to the server, unless that is in a container."""
     if sys.platform == "win32" or VOLUME in os.environ:
+        return None
+    if is_general_purpose(folder):  # most of what is in /mnt has nothing to do with the server
         return None
     return shell.join(["sudo", "chown", "-R", f"{os.getuid()}:{os.getgid()}", str(folder)])
