@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from ...util import shell
+from ...util.os_errors import reason
 from ..base import StorageError, StorageFault
 from ..directories import folders_of
 
@@ -103,6 +104,8 @@ class Chain:
             raise self._forbidden(forbidden[0])
         where = ", ".join(map(str, tried)) or "nowhere: no path is recorded"
         message = f"{self.path}: its parent {paths.name!r} is missing; looked for {where}"
+        if denial := _first_denial(tried):
+            message = f"{self.path}: its parent {paths.name!r} cannot be reached: {denial}"
         raise StorageError(StorageFault.MISSING, message)
 
     def _allows(self, parent: Path) -> bool:
@@ -174,6 +177,18 @@ def _candidates(child: Path, paths: ParentPaths) -> Iterator[Path]:
     for text in (*paths.relative, *paths.absolute):
         for folder in folders:
             yield folder / _file_name(text)
+
+
+def _first_denial(candidates: Sequence[Path]) -> str | None:
+    """Describe the first path that may only seem missing, because its directory is private."""
+    for candidate in candidates:
+        try:
+            os.readlink(candidate)  # a root command's `stat` hides a denial in its own directory
+        except PermissionError as error:
+            return f"{candidate}: {reason(error)}"
+        except (OSError, ValueError):
+            continue
+    return None
 
 
 def _in_other_case(path: Path) -> Path | None:
