@@ -12,6 +12,7 @@ returned by such calls, so the gauge sees the peak of an operation however brief
 import contextlib
 import gc
 import importlib
+import io
 import json
 import mmap
 import os
@@ -26,6 +27,7 @@ from pathlib import Path
 from typing import Literal, get_args, get_origin
 
 from pydantic import BaseModel
+from rich.console import Console
 
 import pyiscsi_target
 from pyiscsi_target.admin.actions.action import (
@@ -58,6 +60,7 @@ def preload():
         if not name.endswith("__main__") and name.split(".")[1:2] != ["web"]:
             with contextlib.suppress(ImportError, AttributeError, AssertionError):  # Windows only
                 importlib.import_module(name)
+    Console(file=io.StringIO()).print("\N{EM DASH} :ok:")  # imports its width and emoji tables
     models = BaseModel.__subclasses__()
     for model in models:
         models += model.__subclasses__()
