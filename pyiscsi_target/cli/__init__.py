@@ -95,7 +95,7 @@ class _Main(Group):
             from .privileges import drop_privileges
 
             try:
-                drop_privileges(self._load_if_listed, sys.argv[1:], found)
+                sys.argv[1:] = drop_privileges(self._load_if_listed, sys.argv[1:], found)
             except ExpectedError as error:
                 inform(ERROR, error)
                 sys.exit(error.exit_status)
@@ -133,6 +133,20 @@ class _Main(Group):
             if HINT in ctx.meta:
                 inform(ERROR, ctx.meta[HINT])
             sys.exit(error.exit_status)
+        except PermissionError as error:  # even `Path.exists` raises it in a private directory
+            if not isinstance(error.filename, str):
+                raise
+            from ..util.os_errors import reason
+
+            inform(ERROR, f"{error.filename}: {reason(error)}")
+            sys.exit(ExpectedError.exit_status)
+        except ModuleNotFoundError as error:
+            from ..util.privileges.channel import has_root_parent
+
+            if not has_root_parent():  # otherwise `root_advice` has printed the cause
+                raise
+            inform(ERROR, f"cannot import {error.name}")
+            sys.exit(ExpectedError.exit_status)
         except (OSError, UnicodeError) as error:
             if (why := why_unusable(error)) is None:
                 raise

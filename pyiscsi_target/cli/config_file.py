@@ -112,7 +112,8 @@ def _report(config: Path) -> Path:
                 f'only administrators can access {config}, the config of service "{name}";'
                 f" run this command {how}"
             )
-        notice(f'Using {config} from service "{name}".', is_routine=True)
+        source = "" if name is None else f' from service "{name}"'
+        notice(f"Using {config}{source}.", is_routine=True)
     return config
 
 
@@ -251,7 +252,7 @@ class ConfigPath(ReadablePath):
             if context and not context.resilient_parsing and _may_mean_disk(context, str(value)):
                 # The command then fails to load it, with its own exit status and JSON.
                 context.meta[HINT] = _explain_argument(context, str(value))
-        if path.is_file() and path.stat().st_size and not is_config(path):
+        if os.path.isfile(path) and path.stat().st_size and not is_config(path):
             names = " or ".join(str(config) for config, _ in configs_with([path]))
             hint = f"; its config is {names}" if names else ""
             self.fail(f"{path} is a disk, not a config{hint}", param, context)

@@ -26,9 +26,9 @@ from ..util.privileges.accounts import Account
 from ..util.privileges.file_calls import forward_denied_calls
 from ..util.privileges.process import continue_as, working_directory
 from ..util.privileges.root_files import RootFiles
-from ..util.privileges.scopes import Use
+from ..util.privileges.scopes import Use, resolve
 from ..util.privileges.walk import belongs_to
-from . import config_file
+from . import config_file, root_advice
 from .named_paths import Values, disks_or_files, named_paths
 
 _COMPLETION_VARIABLE = "_PYISCSI_TARGET_COMPLETE"
@@ -49,27 +49,66 @@ class _CommandLine:
 
 def drop_privileges(
     load: Callable[[str], click.Command | None], words: Sequence[str], services: Sequence[Service]
-) -> None:
+) -> list[str]:
     """Return as the user that should run a command line. Raises ExpectedError.
 
-    `load` returns a top-level command by its name.
+    `load` returns a top-level command by its name. The result is the `words`, with a path to the
+    config that this user can follow.
     """
     is_completing = bool(os.environ.get(_COMPLETION_VARIABLE))
     line = _parse(load, _completed_words() if is_completing else words)
     if line is None:
         config_file.fix_candidates([], with_services=False)
-        return
+        return [*words]
     local = _local_configs(services)
     service = _service_for(line, local, services, is_completing=is_completing)
     if service is None:
         # If this module has misjudged the words, the command fails instead of using such a config.
         own = [config for config in local if _owner_of(config, services) is None]
         config_file.fix_candidates(own, with_services=False)
-        return
-    if not local:  # the service would take any file here that it cannot read for a config
-        config_file.fix_candidates([], with_services=True)
-    values = {"config": [str(service.config)], **line.values}
+        return [*words]
+    _redirect_default_config(local, service)
+    if "config" in line.values:
+        [given] = line.values["config"]
+        config = str(_direct_path(Path(given), service))
+        if Path(config) != Path(given):
+            words = _replace_config(words, given, config)
+    else:
+        config = str(service.config)
+    values = {**line.values, "config": [config]}
     _continue_as(service, line.name, {} if is_completing else values)
+    return [*words]
+
+
+def _redirect_default_config(local: Sequence[Path], service: Service) -> None:
+    """Let the service's user find the configs that root sees in the environment or directory."""
+    candidates = [_direct_path(config, service) for config in local]
+    if config_file.from_environment() is not None:
+        os.environ[config_file.CONFIG_VARIABLE] = str(candidates[0])
+    elif not local:  # the service would take any file here that it cannot read for a config
+        config_file.fix_candidates([], with_services=True)
+    elif candidates != local:
+        config_file.fix_candidates([*dict.fromkeys(candidates)], with_services=True)
+
+
+def _direct_path(config: Path, service: Service) -> Path:
+    """Return a path to a config that does not lead through a directory such as /root.
+
+    For the service's own config, that is the path in its unit, because the paths in a config are
+    relative to it.
+    """
+    direct = config.absolute()
+    if service_of(config) == service:
+        direct = service.config
+    else:
+        with suppress(OSError):  # the command will report it
+            direct = resolve(config.parent, _account(service)) / config.name
+    return config if direct == config.absolute() else direct
+
+
+def _replace_config(words: Sequence[str], old: str, new: str) -> list[str]:
+    replacements = {old: new, f"--config={old}": f"--config={new}"}
+    return [replacements.get(word, word) for word in words]
 
 
 def _continue_as(service: Service, command: str, values: Values) -> None:
@@ -85,9 +124,15 @@ def _continue_as(service: Service, command: str, values: Values) -> None:
         from .report.parts import journal
 
         operations["journal"] = journal
-    continue_as(account, operations)
     asks_first = bool(pipes) or any(scope.is_public for scope in scopes)
+    root_command = root_advice.RootCommand(
+        command, values, account, service.is_packaged, scopes, root_creates_files=asks_first
+    )
+    findings = root_advice.inspect(root_command)
+    continue_as(account, operations)
     forward_denied_calls(directory, asks_first=asks_first)
+    if values:  # tab completion must print nothing else
+        root_advice.prepare(root_command, findings)
 
 
 def _account(service: Service) -> Account:
