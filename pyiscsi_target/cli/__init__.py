@@ -133,13 +133,6 @@ class _Main(Group):
             if HINT in ctx.meta:
                 inform(ERROR, ctx.meta[HINT])
             sys.exit(error.exit_status)
-        except PermissionError as error:  # even `Path.exists` raises it in a private directory
-            if not isinstance(error.filename, str):
-                raise
-            from ..util.os_errors import reason
-
-            inform(ERROR, f"{error.filename}: {reason(error)}")
-            sys.exit(ExpectedError.exit_status)
         except ModuleNotFoundError as error:
             from ..util.privileges.channel import has_root_parent
 
@@ -148,10 +141,16 @@ class _Main(Group):
             inform(ERROR, f"cannot import {error.name}")
             sys.exit(ExpectedError.exit_status)
         except (OSError, UnicodeError) as error:
-            if (why := why_unusable(error)) is None:
-                raise
-            inform(ERROR, why)
-            sys.exit(UsageError.exit_status)
+            if why := why_unusable(error):
+                inform(ERROR, why)
+                sys.exit(UsageError.exit_status)
+            # Even `Path.exists` raises this for a path in a private directory.
+            if isinstance(error, PermissionError) and isinstance(error.filename, str):
+                from ..util.os_errors import reason
+
+                inform(ERROR, f"{error.filename}: {reason(error)}")
+                sys.exit(ExpectedError.exit_status)
+            raise
         finally:
             current_origin.reset(origin)
             on_delay.reset(token)

@@ -187,7 +187,8 @@ def _advice(command: RootCommand, findings: Findings, file: Path) -> str | None:
     if command.name == "backups list":  # which prints how to name a destination
         return ""
     real = Path(os.path.realpath(file))
-    if findings.names_image and _is_unnamed_parent(real, command):
+    may_be_parent = findings.names_image and file not in findings.obstacles
+    if may_be_parent and _is_unnamed_image(real, command):
         directory = shlex.quote(str(real.parent))
         return (
             "; root opens only the paths that you specify, so if the image may use this parent,"
@@ -201,7 +202,7 @@ def _advice(command: RootCommand, findings: Findings, file: Path) -> str | None:
     return f"{runs_as}, and root opens only the paths that you specify, so give that user access"
 
 
-def _is_unnamed_parent(file: Path, command: RootCommand) -> bool:
+def _is_unnamed_image(file: Path, command: RootCommand) -> bool:
     if format_of(file) is ImageFormat.RAW:
         return False
     return not any(scope.includes(file) for scope in command.scopes)
