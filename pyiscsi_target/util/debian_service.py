@@ -21,10 +21,11 @@ UNIT = Path(f"/usr/lib/systemd/system/{NAME}.service")
 START = f"sudo systemctl start {NAME}"
 
 _SYSTEM = "bin boot dev efi etc lib lib32 lib64 libx32 opt proc run sbin snap sys usr var"
-_HOMES = ("home", "root")  # read-only because of ProtectHome
+_HOMES = (Path("/home"), Path("/root"))  # read-only because of ProtectHome
 _COMMON = (Path("/media"), Path("/mnt"), Path("/srv"))  # for the drives and data of all programs
 DEDICATED = "keep disks and backups in a dedicated directory, such as /srv/iscsi"
 _MAX_LINKS = 40  # as in Linux
+_EXECUTABLE_PREFIXES = "@-:"  # see "Command lines" in systemd.service(5)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,8 +48,13 @@ def services() -> list[Service]:
     """Return the package's service and those in /etc/systemd/system. Blocking."""
     if sys.platform != "linux":
         return []
-    units = dict.fromkeys((UNIT.name, *unit_files.local_services()))
-    return [service for service in map(_read_service, units) if service is not None]
+    units = [UNIT.name, *unit_files.local_services()]
+    found = []
+    for unit in dict.fromkeys(units):  # the package's may have a copy in /etc
+        service = _read_service(unit)
+        if service is not None:
+            found.append(service)
+    return found
 
 
 def service_of(config: Path) -> Service | None:
@@ -56,17 +62,22 @@ def service_of(config: Path) -> Service | None:
     names = _names_of(config, follows_any_link=True)
     for service in services():
         # With a planted link, a service could claim another server's config.
-        if names & _names_of(service.config, follows_any_link=False):
+        served_names = _names_of(service.config, follows_any_link=False)
+        if names & served_names:
             return service
     return None
 
 
 def _names_of(file: Path, *, follows_any_link: bool) -> set[Path]:
-    """Return the absolute paths of a file and of each link on the way to its target."""
+    """Return the absolute paths of a file and of each link on the way to its target.
+
+    Without `follows_any_link`, only root's links are followed.
+    """
     names = {Path(os.path.abspath(file))}
     with suppress(OSError):  # it is missing, or not a link
         for _ in range(_MAX_LINKS):
-            file = Path(os.path.realpath(file.parent), file.name)
+            directory = Path(os.path.realpath(file.parent))
+            file = directory / file.name
             names.add(file)
             if not follows_any_link and file.lstat().st_uid != 0:
                 break
@@ -74,38 +85,59 @@ def _names_of(file: Path, *, follows_any_link: bool) -> set[Path]:
     return names
 
 
+# Reading a unit
+
+
 def _read_service(unit: str) -> Service | None:
+    """Return None unless the unit runs this server as an existing user other than root."""
     assert sys.platform != "win32"  # for mypy
-    import grp
     import pwd
 
-    def group_id(name: str) -> int:
-        return int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid
-
     settings = unit_files.settings_of(unit)
-    command, user = _serve_command(settings), unit_files.last(settings, "User")
+    command = _serve_command(settings)
+    user = unit_files.last(settings, "User")
     if command is None or user is None:
         return None
     try:
         entry = pwd.getpwuid(int(user)) if user.isdecimal() else pwd.getpwnam(user)
-        gid = group_id(unit_files.last(settings, "Group") or str(entry.pw_gid))
-        added = [group_id(name) for name in settings.get("SupplementaryGroups", ())]
+        group = unit_files.last(settings, "Group") or str(entry.pw_gid)
+        gid = _group_id(group)
+        added_groups = [_group_id(name) for name in settings.get("SupplementaryGroups", ())]
     except KeyError:  # systemd cannot start it either
         return None
     if entry.pw_uid == 0:
         return None
+
+    groups = [*os.getgrouplist(entry.pw_name, gid), *added_groups]
     program, config = command
-    has_program = os.path.realpath(program) == os.path.realpath(PROGRAM) and os.path.isfile(UNIT)
     return Service(
         unit=unit,
         config=config,
         user=entry.pw_name,
         uid=entry.pw_uid,
         gid=gid,
-        groups=tuple(dict.fromkeys((*os.getgrouplist(entry.pw_name, gid), *added))),
+        groups=tuple(dict.fromkeys(groups)),
         home=Path(entry.pw_dir),
-        is_packaged=has_program and (unit, entry.pw_name, config) == (UNIT.name, NAME, CONFIG),
+        is_packaged=_is_packaged(unit, entry.pw_name, program, config),
     )
+
+
+def _group_id(group: str) -> int:
+    """Look up a group's name or number. Raises KeyError."""
+    assert sys.platform != "win32"  # for mypy
+    import grp
+
+    if group.isdecimal():
+        return int(group)
+    return grp.getgrnam(group).gr_gid
+
+
+def _is_packaged(unit: str, user: str, program: Path, config: Path) -> bool:
+    if unit != UNIT.name or user != NAME or config != CONFIG:
+        return False
+    if os.path.realpath(program) != os.path.realpath(PROGRAM):
+        return False
+    return os.path.isfile(UNIT)
 
 
 def _serve_command(settings: unit_files.Settings) -> tuple[Path, Path] | None:
@@ -114,21 +146,45 @@ def _serve_command(settings: unit_files.Settings) -> tuple[Path, Path] | None:
     if "serve" not in words:
         return None
     position = words.index("serve")
-    programs = [Path(word.lstrip("@-:")) for word in words[:position]]
-    programs = [one for one in programs if one.name.replace("_", "-") == NAME]
-    if not programs:
+    program = _own_program(words[:position])
+    if program is None:
         return None
-    arguments = words[position + 1 :]
-    configs = [word for word in arguments if word.endswith(".toml")]
-    configs += [word for word in arguments[:1] if not word.startswith("-")]
-    directory = (unit_files.last(settings, "WorkingDirectory") or "/").removeprefix("-")
-    return programs[0], Path(directory, configs[0] if configs else CONFIG.name)
+    config = _config_argument(words[position + 1 :])
+    directory = unit_files.last(settings, "WorkingDirectory") or "/"
+    directory = directory.removeprefix("-")  # which permits it to be missing
+    return program, Path(directory, config)
+
+
+def _own_program(words: list[str]) -> Path | None:
+    """Return the word that names this program, or its module after `python -m`."""
+    for word in words:
+        program = Path(word.lstrip(_EXECUTABLE_PREFIXES))
+        if program.name.replace("_", "-") == NAME:
+            return program
+    return None
+
+
+def _config_argument(arguments: list[str]) -> str:
+    """Return the config that `serve` uses with these arguments."""
+    for word in arguments:
+        if word.endswith(".toml"):
+            return word
+    if arguments and not arguments[0].startswith("-"):
+        return arguments[0]
+    return CONFIG.name
+
+
+# The package's service
 
 
 def packaged() -> Service | None:
     """Return the package's service, unless a different one has replaced it. Blocking."""
-    service = _read_service(UNIT.name) if sys.platform == "linux" else None
-    return service if service is not None and service.is_packaged else None
+    if sys.platform != "linux":
+        return None
+    service = _read_service(UNIT.name)
+    if service is None or not service.is_packaged:
+        return None
+    return service
 
 
 def is_installed() -> bool:
@@ -149,31 +205,52 @@ def account() -> tuple[int, int] | None:
     import pwd
 
     try:
-        return pwd.getpwnam(NAME)[2:4]
+        entry = pwd.getpwnam(NAME)
     except KeyError:
         return None
+    return entry.pw_uid, entry.pw_gid
 
 
 def is_current_user() -> bool:
-    return sys.platform != "win32" and (ids := account()) is not None and ids[0] == os.geteuid()
+    """Return whether this process runs as the package's user."""
+    if sys.platform == "win32":
+        return False
+    ids = account()
+    if ids is None:
+        return False
+    user, _ = ids
+    return user == os.geteuid()
+
+
+# Where it may be given access
 
 
 def why_unfit(path: Path, *, writes: bool) -> str | None:
     """Describe a resolved path if the service may be given at most a file to read there."""
     if path.is_relative_to(CONFIG.parent):
         return None
-    if path == path.parent or path.parts[1] in _SYSTEM.split():
+    if _is_system(path):
         return "a system directory"
-    return "a user's home directory" if writes and is_home(path) else None
+    if writes and is_home(path):
+        return "a user's home directory"
+    return None
+
+
+def _is_system(path: Path) -> bool:
+    if path == path.parent:  # the root directory
+        return True
+    top_level = path.parts[1]
+    return top_level in _SYSTEM.split()
 
 
 def is_home(path: Path) -> bool:
-    return any(path.is_relative_to(Path("/", name)) for name in _HOMES)
+    """Return whether a path is in /home or /root."""
+    return any(path.is_relative_to(home) for home in _HOMES)
 
 
 def is_whole_home(path: Path) -> bool:
     """Return whether a path is /home, or the home directory of a user."""
-    return path in (Path("/root"), Path("/home")) or path.parent == Path("/home")
+    return path in _HOMES or path.parent == Path("/home")
 
 
 def is_general_purpose(directory: Path) -> bool:
@@ -183,5 +260,6 @@ def is_general_purpose(directory: Path) -> bool:
 
 def snapshots_of(image: Path) -> list[Path]:
     """Return the files that the service must own together with an image. Blocking."""
-    files = image.parent.glob(f"{glob.escape(image.stem)}@*{glob.escape(image.suffix)}")
-    return sorted(one for one in files if one.is_file() and not one.is_symlink())
+    pattern = f"{glob.escape(image.stem)}@*{glob.escape(image.suffix)}"
+    matches = sorted(image.parent.glob(pattern))
+    return [file for file in matches if file.is_file() and not file.is_symlink()]
