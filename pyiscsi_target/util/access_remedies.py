@@ -43,6 +43,8 @@ _NFS = ("nfs", "nfs4")
 _ONLY_READ = (".crt", ".iso", ".key", ".pem")
 _COPIES = Path("/srv/iscsi")
 _GRANT = "to give the service access"
+_EXFAT_NAME = b"EXFAT   "  # FileSystemName in the boot sector
+_EXFAT_NAME_OFFSET = 3
 
 
 def has_owners(path: Path) -> bool:
@@ -74,65 +76,86 @@ def group_name(group: int) -> str | None:
 
 def describe_user(user: int) -> str:
     name = user_name(user)
-    return f"the former user {user}" if name is None else f'user "{name}"'
+    if name is None:
+        return f"the former user {user}"
+    return f'user "{name}"'
 
 
 def to_allow(path: Path, rights: str) -> str:
     """Return the remedy that gives the package's service `rights`, such as "rw", to a path."""
-    if remedy := _of_file_system(path) or _to_avoid(path):
+    if remedy := _special_case(path):
         return remedy
     status = path.stat()
-    if user_name(status.st_uid) == NAME:  # no ACL entry applies to the owner
-        return _remedy([["chmod", f"u+{rights}", str(path)]], [])
-    if user_name(status.st_uid) is None and "w" in rights:
+    owner = user_name(status.st_uid)
+    if owner == NAME:  # no ACL entry applies to the owner
+        chmod = ["chmod", f"u+{rights}", str(path)]
+        return _remedy([chmod], effects=[])
+    if owner is None and "w" in rights:
         return to_take_over([path], [path], NAME)
+
     effects = []
+    is_sticky = bool(status.st_mode & stat.S_ISVTX)
     if rights == "x":
         effects.append(f"lets it open any file in {path} that all users may read")
-    elif "w" in rights and path.is_dir() and not status.st_mode & stat.S_ISVTX:
+    elif "w" in rights and path.is_dir() and not is_sticky:
         effects.append("lets it replace the other files there")
+
+    commands = []
     if posix_acl.is_supported(path):
-        commands = [["setfacl", "-m", f"u:{NAME}:{rights}", str(path)]]
         if shutil.which("setfacl", path=os.defpath) is None:
-            commands.insert(0, ["apt-get", "install", "acl"])
+            commands.append(["apt-get", "install", "acl"])
+        commands.append(["setfacl", "-m", f"u:{NAME}:{rights}", str(path)])
     else:
-        commands = [["chgrp", NAME, str(path)], ["chmod", f"g={rights}", str(path)]]
-        if status.st_gid != 0 and (group := group_name(status.st_gid)) not in (None, NAME):
+        commands.append(["chgrp", NAME, str(path)])
+        commands.append(["chmod", f"g={rights}", str(path)])
+        group = group_name(status.st_gid)
+        if status.st_gid != 0 and group not in (None, NAME):
             effects.append(f'takes it from group "{group}"')
     return _remedy(commands, effects)
 
 
 def to_own(image: Path) -> str:
     """Return the remedy that makes the package's service the owner of an image."""
-    return _of_file_system(image) or to_take_over([image, *snapshots_of(image)], [], NAME)
+    if remedy := _of_file_system(image):
+        return remedy
+    files = [image, *snapshots_of(image)]
+    return to_take_over(files, [], NAME)
 
 
 def to_reach(path: Path, blocked: Path, *, writes: bool) -> str:
     """Return the remedy for a path below a directory that the package's service cannot enter."""
-    if writes or not is_home(blocked) or not os.path.isfile(path):
+    can_use_copy = not writes and is_home(blocked) and os.path.isfile(path)
+    if not can_use_copy:
         return to_allow(blocked, "x")
     copy = _COPIES / path.name
     while os.path.lexists(copy):
         copy = copy.with_stem(f"{copy.stem}-copy")
-    command = ["install", "-D", "-m", "640", "-g", NAME, str(path), str(copy)]
+    install = ["install", "-D", "-m", "640", "-g", NAME, str(path), str(copy)]
     return (
         f"access to {blocked} would expose the other files there, so specify {copy} instead,"
-        f" after you run: {_joined([command])}"
+        f" after you run: {_joined([install])}"
     )
 
 
 def to_move(images: Sequence[Path]) -> str:
     """Return the remedy for images in a directory to which the package's service cannot write."""
-    files = [*dict.fromkeys(file for image in images for file in (image, *snapshots_of(image)))]
+    files: list[Path] = []
+    for image in images:
+        for file in (image, *snapshots_of(image)):
+            if file not in files:
+                files.append(file)
+
     directory = _COPIES
-    if any(os.path.lexists(directory / file.name) for file in files):
-        # An image finds its snapshots by name, so it cannot be renamed.
+    has_namesake = any(os.path.lexists(directory / file.name) for file in files)
+    if has_namesake:  # an image finds its snapshots by name, so it cannot be renamed
         directory /= images[0].stem
         while os.path.lexists(directory):
             directory = directory.with_name(f"{directory.name}-moved")
-    commands = [["mv", "-n", *map(str, files), f"{directory}/"]]
+
+    commands = []
     if not os.path.isdir(directory):
-        commands.insert(0, ["mkdir", "-p", str(directory)])
+        commands.append(["mkdir", "-p", str(directory)])
+    commands.append(["mv", "-n", *map(str, files), f"{directory}/"])
     moved = " and ".join(str(directory / image.name) for image in images)
     return f"specify {moved} instead, after you run: {_joined(commands)}"
 
@@ -144,62 +167,96 @@ def to_take_over(denied: Sequence[Path], directories: Collection[Path], user: st
     Only a process of `user` may pass `directories` of root, which get its group.
     """
     for path in denied:
-        if remedy := _of_file_system(path) or _to_avoid(path):
+        if remedy := _special_case(path):
             return remedy
     directories = [directory for directory in directories if not is_general_purpose(directory)]
+
+    paths_by_owner: dict[int, list[Path]] = {}
+    former_groups = set()
+    for path in denied:
+        status = path.lstat()
+        paths_by_owner.setdefault(status.st_uid, []).append(path)
+        if status.st_gid != 0:
+            former_groups.add(status.st_gid)
+
     commands = []
-    owners = {path: path.lstat().st_uid for path in denied}
-    for owner in sorted({*owners.values()}):
-        paths = [path for path in denied if owners[path] == owner]
-        trees = [one for one in directories if owner != 0 and _has_files_of(owner, one)]
-        if trees:
-            # Unlike a list of names, --from cannot be turned against root's files with links.
-            trees += [path for path in paths if not any(map(path.is_relative_to, trees))]
-            commands.append(["chown", "-R", f"--from={owner}", user, *map(str, trees)])
-        else:
-            commands.append(["chown", "-h", user, *map(str, paths)])
-    groups = {path.lstat().st_gid for path in denied} - {0}
-    if shared := [one for one in directories if _was_granted_to(groups, one)]:
+    former_owners = []
+    for owner, paths in sorted(paths_by_owner.items()):
+        commands.append(_chown(paths, directories, owner, user))
+        if owner != 0:
+            former_owners.append(describe_user(owner))
+
+    granted = [directory for directory in directories if _was_granted_to(former_groups, directory)]
+    if granted:
         assert sys.platform != "win32"  # for mypy
-        commands.append(["chgrp", "-h", str(os.getegid()), *map(str, shared)])
-    losers = [describe_user(owner) for owner in sorted({*owners.values()} - {0})]
-    return _remedy(commands, [f"takes the files from {' and '.join(losers)}"] if losers else [])
+        commands.append(["chgrp", "-h", str(os.getegid()), *map(str, granted)])
+
+    effects = []
+    if former_owners:
+        effects.append(f"takes the files from {' and '.join(former_owners)}")
+    return _remedy(commands, effects)
 
 
-def _to_avoid(directory: Path) -> str | None:
-    """Return what to use instead of a directory that must not be opened to the service."""
-    if not is_general_purpose(directory):
+def _chown(paths: list[Path], directories: Collection[Path], owner: int, user: str) -> list[str]:
+    """Return the command that gives `user` the `paths` of `owner`, and its other files."""
+    trees = []
+    if owner != 0:
+        trees = [directory for directory in directories if _has_files_of(owner, directory)]
+    if not trees:
+        return ["chown", "-h", user, *map(str, paths)]
+    outside = [path for path in paths if not _is_in_any(path, trees)]
+    # Unlike a list of names, --from cannot be turned against root's files with links.
+    return ["chown", "-R", f"--from={owner}", user, *map(str, trees + outside)]
+
+
+def _is_in_any(path: Path, directories: Iterable[Path]) -> bool:
+    return any(path.is_relative_to(directory) for directory in directories)
+
+
+def _special_case(path: Path) -> str | None:
+    """Return the remedy for a path whose permissions cannot or must not be changed."""
+    if remedy := _of_file_system(path):
+        return remedy
+    if not is_general_purpose(path):
         return None
-    why = f"access to {directory} would expose the other files there"
-    if is_home(directory):
+    why = f"access to {path} would expose the other files there"
+    if is_home(path):
         return f"{why}, so use a dedicated directory, such as {_COPIES}"
     return f"{why}, so use a directory in it that belongs to the service's user"
 
 
 def _was_granted_to(groups: Collection[int], directory: Path) -> bool:
     """Return whether a directory of root has the group and the sticky bit of a former service."""
-    with suppress(OSError):
+    try:
         status = directory.stat()
-        is_sticky = bool(status.st_mode & stat.S_ISVTX)
-        return is_sticky and status.st_uid == 0 and status.st_gid in groups
-    return False
+    except OSError:
+        return False
+    is_sticky = bool(status.st_mode & stat.S_ISVTX)
+    return is_sticky and status.st_uid == 0 and status.st_gid in groups
 
 
 def _has_files_of(owner: int, directory: Path) -> bool:
+    """Return whether a directory, or an entry directly in it, belongs to a user."""
     with suppress(OSError):
         if directory.stat().st_uid == owner:
             return True
-        return any(entry.lstat().st_uid == owner for entry in directory.iterdir())
+        for entry in directory.iterdir():
+            if entry.lstat().st_uid == owner:
+                return True
     return False
 
 
 def _remedy(commands: Iterable[Sequence[str]], effects: Sequence[str]) -> str:
-    also = f", which {' and '.join(effects)}" if effects else ""
-    return f"{_GRANT}{also}, run: {_joined(commands)}"
+    text = _GRANT
+    if effects:
+        text += f", which {' and '.join(effects)}"
+    return f"{text}, run: {_joined(commands)}"
 
 
 def _joined(commands: Iterable[Sequence[str]]) -> str:
-    return " && ".join(shlex.join(["sudo", *command]) for command in commands)
+    """Return one shell line that runs the commands as root."""
+    lines = [shlex.join(["sudo", *command]) for command in commands]
+    return " && ".join(lines)
 
 
 # File systems on which root cannot simply change a file
@@ -220,16 +277,18 @@ def why_mount_is_private(path: Path, user: int) -> str | None:
 
 
 def _of_file_system(path: Path) -> str | None:
+    """Return the remedy for a path whose mount or file server decides who has access."""
     assert sys.platform != "win32"  # for mypy
     mount = mount_at(path)
+    if mount is None:
+        return None
     user, group = account() or (os.geteuid(), os.getegid())
     if why := why_mount_is_private(path, user):
         return why
-    if mount is None:
-        return None
     if mount.fs_type in _NFS:
         return f"on the file server, give user ID {user} access to it"
-    if mount.fs_type == _SSHFS and "default_permissions" not in mount.fs_options.split(","):
+    checks_modes = "default_permissions" in mount.fs_options.split(",")
+    if mount.fs_type == _SSHFS and not checks_modes:
         return "on the SSH server, give the account of this mount access to it"
     if mount.fs_type in _WITHOUT_OWNERS:
         return _to_remount(mount, f"uid={user},gid={group}")
@@ -239,17 +298,25 @@ def _of_file_system(path: Path) -> str | None:
 def _to_remount(mount: MountEntry, options: str) -> str:
     """These file systems ignore the options of `mount -o remount`, so they must be unmounted."""
     text = f"all files in {mount.point} have the owner that its mount options specify"
-    command = ["mount", "-o", options]
-    if any(entry.point == Path(mount.point) for entry in fstab()):
+    is_in_fstab = any(entry.point == Path(mount.point) for entry in fstab())
+    if is_in_fstab:
         text += f", so add {options} to its line in /etc/fstab"
+        source = []
     elif mount.source.startswith("/dev/"):
         text += f", so always mount it with {options}"
-        command += [*_driver_options(mount), mount.source]
+        source = [*_driver_options(mount), mount.source]
     else:  # a share, whose credentials are unknown
         return f"{text}, so mount it again with {options}"
+
+    commands = [
+        ["umount", mount.point],
+        ["mount", "-o", options, *source, mount.point],
+    ]
+    effects = []
     owner = os.stat(mount.point).st_uid
-    effects = [f"takes the drive from {describe_user(owner)}"] if owner != 0 else []
-    return f"{text}; {_remedy([['umount', mount.point], [*command, mount.point]], effects)}"
+    if owner != 0:
+        effects.append(f"takes the drive from {describe_user(owner)}")
+    return f"{text}; {_remedy(commands, effects)}"
 
 
 def _driver_options(mount: MountEntry) -> list[str]:
@@ -257,7 +324,8 @@ def _driver_options(mount: MountEntry) -> list[str]:
     if mount.fs_type != "fuseblk":
         return ["-t", mount.fs_type]
     with suppress(OSError), open(mount.source, "rb") as device:
-        if device.read(11).endswith(b"EXFAT   "):
+        start = device.read(_EXFAT_NAME_OFFSET + len(_EXFAT_NAME))
+        if start.endswith(_EXFAT_NAME):
             return ["-t", "exfat-fuse"]
     return []
 
@@ -267,37 +335,74 @@ def _driver_options(mount: MountEntry) -> list[str]:
 
 def advice(file: Path, number: int) -> str:
     """Return what to append to an EACCES or EROFS error of the package's service."""
-    for link in (file, *file.absolute().parents):
-        if os.path.islink(link) and link.lstat().st_uid == os.geteuid():
-            return f"; the service has created the link {link}, so check whether it is compromised"
-    file = Path(os.path.realpath(file))
-    path = next(one for one in (file, *file.parents) if has_own_access(one, os.F_OK))
-    if path != file and (why := why_unmounted(file)):
-        return f"; {why}"
-    if path.is_block_device():  # without a persistent name, to which a udev rule could refer
-        command = _joined([["setfacl", "-m", f"u:{NAME}:rw", str(path)]])
-        return f"; {_GRANT} until the next boot, run: {command}"
-    is_unreadable = not has_own_access(path, os.X_OK if path.is_dir() else os.R_OK)
-    what = why_unfit(file, writes=True)
-    is_only_read = what is not None or file.suffix.lower() in _ONLY_READ
-    if what is not None and (number == errno.EROFS or not is_unreadable):
-        return f"; the service cannot write to {what}: {DEDICATED}"
-    if number == errno.EROFS:
-        return _to_unprotect(path)
-    if path.is_dir() and is_unreadable and path != file and user_name(path.stat().st_uid):
-        return f"; {to_reach(file, path, writes=file.suffix.lower() not in _ONLY_READ)}"
-    if path.is_dir():
-        return f"; {to_allow(path, 'rwx' if what is None else 'rx')}"
-    if user_name(path.stat().st_uid) != NAME and not is_only_read:
-        return f"; {to_own(path)}"
-    return f"; {to_allow(path, 'r')}" if is_unreadable else ""  # it may be deliberately read-only
-
-
-def _to_unprotect(path: Path) -> str:
-    """A generated unit may have replaced the package's, and lists the writable directories."""
-    if unit_files.last(unit_files.settings_of(UNIT.name), "ProtectSystem") != "strict":
+    link = _own_link_in(file)
+    if link is not None:
+        return f"; the service has created the link {link}, so check whether it is compromised"
+    remedy = _for_denied(Path(os.path.realpath(file)), number)
+    if remedy is None:
         return ""
+    return f"; {remedy}"
+
+
+def _own_link_in(file: Path) -> Path | None:
+    """Return a link on the way to a file that belongs to this process's user."""
+    for path in (file, *file.absolute().parents):
+        if os.path.islink(path) and path.lstat().st_uid == os.geteuid():
+            return path
+    return None
+
+
+def _for_denied(file: Path, number: int) -> str | None:
+    """Return the remedy for a path without links."""
+    nearest = _nearest_visible(file)
+    if nearest != file and (why := why_unmounted(file)):
+        return why
+    if nearest.is_block_device():  # without a persistent name, to which a udev rule could refer
+        setfacl = ["setfacl", "-m", f"u:{NAME}:rw", str(nearest)]
+        return f"{_GRANT} until the next boot, run: {_joined([setfacl])}"
+
+    is_directory = nearest.is_dir()
+    if is_directory:
+        is_readable = has_own_access(nearest, os.X_OK)
+    else:
+        is_readable = has_own_access(nearest, os.R_OK)
+    is_mounted_read_only = number == errno.EROFS
+    unfit = why_unfit(file, writes=True)
+    if unfit is not None and (is_mounted_read_only or is_readable):
+        return f"the service cannot write to {unfit}: {DEDICATED}"
+    if is_mounted_read_only:
+        return _to_unprotect(nearest)
+
+    owner = user_name(nearest.stat().st_uid)
+    is_only_read = file.suffix.lower() in _ONLY_READ
+    if is_directory:
+        blocks_the_way = nearest != file and not is_readable
+        if blocks_the_way and owner is not None:
+            return to_reach(file, nearest, writes=not is_only_read)
+        if unfit is not None:
+            return to_allow(nearest, "rx")
+        return to_allow(nearest, "rwx")
+    if owner != NAME and unfit is None and not is_only_read:
+        return to_own(nearest)
+    if not is_readable:
+        return to_allow(nearest, "r")
+    return None  # it may be deliberately read-only
+
+
+def _nearest_visible(file: Path) -> Path:
+    """Return a file, or if this user cannot find it, the last directory on the way that it can."""
+    path = file
+    while path != path.parent and not has_own_access(path, os.F_OK):
+        path = path.parent
+    return path
+
+
+def _to_unprotect(path: Path) -> str | None:
+    """A generated unit may have replaced the package's, and lists the writable directories."""
+    settings = unit_files.settings_of(UNIT.name)
+    if unit_files.last(settings, "ProtectSystem") != "strict":
+        return None
     return (
-        f"; the unit in /etc permits only the directories that it lists, so add {path} to"
+        f"the unit in /etc permits only the directories that it lists, so add {path} to"
         " ReadWritePaths= there, or delete that unit, and restart the service"
     )
