@@ -64,6 +64,9 @@ OPTIONAL_WRITE = Access.CREATE
 _READ = Access.READ_AND_EXECUTE
 _NOTHING = Access(0)
 _SRV_RULE = Path(f"/etc/tmpfiles.d/{NAME}-srv.conf")
+_UNCHANGED = -1  # as a user or group ID
+_OWNER_SHIFT = 6  # of the permissions in a mode
+_GROUP_SHIFT = 3
 
 
 class Step(NamedTuple):
@@ -84,47 +87,58 @@ class _Impossible(Exception):
 def lacking(named: Mapping[Path, Access], needs: Mapping[Path, Access]) -> Iterator[Step]:
     """Yield the missing access that is both `named` and needed. Raises ExpectedError."""
     paths = {name: resolved(name) for name in named}
+    names = sorted(named, key=lambda name: paths[name])  # a directory precedes its files
     granted: set[Path] = set()
     seen: set[Path] = set()
-    for name in sorted(named, key=paths.__getitem__):  # a directory precedes its files
+    for name in names:
         path = paths[name]
         access = named[name] & needs.get(path, _NOTHING)
         if not access or path in seen:
             continue
         seen.add(path)
-        contents = [one for one in paths.values() if one.parent == path != one]
+        contents = [other for other in paths.values() if other != path and other.parent == path]
         if contents and access == _READ:  # reading a file needs no access to its neighbors
             continue
-        try:
-            steps = _plan(path, access, contents, granted)
-        except _Impossible as remedy:
-            if not _is_usable_read_only(path, access, contents):
-                raise _denied(f'service "{NAME}" has no access to {path}; {remedy}') from None
-            note = f"The service cannot create disks or snapshots in {path}; {remedy}"
-            steps = [Step(path, _NOTHING, note)]
-        for step in steps:
+        for step in _plan_or_warn(path, access, contents, granted):
             if step.access:
-                _require_no_planted_link(name if step.path == path else step.path)
+                if step.path == path:
+                    _require_no_planted_link(name)  # as it was specified, with its links
+                else:
+                    _require_no_planted_link(step.path)
                 granted.add(step.path)
             yield step
+
+
+def _plan_or_warn(
+    path: Path, access: Access, contents: list[Path], granted: set[Path]
+) -> list[Step]:
+    """Like `_plan`, but an impossible grant is a warning or an ExpectedError."""
+    try:
+        return _plan(path, access, contents, granted)
+    except _Impossible as remedy:
+        if not _is_usable_read_only(path, access, contents):
+            raise _denied(f'service "{NAME}" has no access to {path}; {remedy}') from None
+        warning = f"The service cannot create disks or snapshots in {path}; {remedy}"
+        return [Step(path, _NOTHING, warning)]
 
 
 def _plan(path: Path, access: Access, contents: list[Path], granted: set[Path]) -> list[Step]:
     """Return the steps for one path. `contents` are the named files in it. Raises _Impossible."""
     writes = access != _READ
+    is_file = os.path.isfile(path)
     if _passes(_rights(path, access), path):
-        return _plan_for_usable_image(path) if writes and os.path.isfile(path) else []
-    if not any(map(os.path.isfile, (path, *contents))) and (why := why_unmounted(path)):
-        raise ExpectedError(f"{path}: {why}").of_kind(ErrorKind.NOT_FOUND)
-    if os.path.isfile(path) and not writes:
+        if writes and is_file:
+            return _plan_for_usable_image(path)
+        return []
+
+    files = [file for file in (path, *contents) if os.path.isfile(file)]
+    if not files:
+        _require_mounted(path)
+    if is_file and not writes:
         _require_reachable(path, granted, writes=False)
-        return [_plan_reading(file) for file in _with_snapshots(path) if not _passes("r", file)]
-    if what := why_unfit(path, writes=writes or is_whole_home(path)):
-        why = f"{'write access' if writes else 'access'} to {what} is never granted"
-        images = [*filter(os.path.isfile, (path, *contents))]
-        if images and is_home(path):  # one in a system directory may belong to another program
-            raise _Impossible(f"{why}, so {to_move(images)}")
-        raise _Impossible(f"{why}: {DEDICATED}")
+        return _plan_reading(path)
+
+    _require_fit(path, files, writes=writes)
     _require_reachable(path, granted, writes=writes)
     if not os.path.lexists(path):
         return [_plan_new_directory(path)]
@@ -133,7 +147,26 @@ def _plan(path: Path, access: Access, contents: list[Path], granted: set[Path]) 
     return _plan_ownership(path)
 
 
+def _require_mounted(path: Path) -> None:
+    if why := why_unmounted(path):
+        raise ExpectedError(f"{path}: {why}").of_kind(ErrorKind.NOT_FOUND)
+
+
+def _require_fit(path: Path, images: list[Path], *, writes: bool) -> None:
+    """Raise _Impossible for a system or home directory. A whole home may not even be read."""
+    unfit = why_unfit(path, writes=writes or is_whole_home(path))
+    if unfit is None:
+        return
+    why = f"access to {unfit} is never granted"
+    if writes:
+        why = f"write {why}"
+    if images and is_home(path):  # one in a system directory may belong to another program
+        raise _Impossible(f"{why}, so {to_move(images)}")
+    raise _Impossible(f"{why}: {DEDICATED}")
+
+
 def _require_reachable(path: Path, granted: set[Path], *, writes: bool) -> None:
+    """Raise _Impossible if the service cannot enter a directory on the way to a path."""
     for directory in reversed(path.parents):
         if directory in granted:
             return
@@ -144,7 +177,8 @@ def _require_reachable(path: Path, granted: set[Path], *, writes: bool) -> None:
 def _is_usable_read_only(directory: Path, access: Access, contents: list[Path]) -> bool:
     """Return whether a directory need not be writable, as for an image that exists."""
     if contents:
-        return all(map(os.path.isfile, contents)) and _passes("x", directory)
+        all_exist = all(os.path.isfile(file) for file in contents)
+        return all_exist and _passes("x", directory)
     return access == OPTIONAL_WRITE and _passes("drx", directory)
 
 
@@ -152,22 +186,31 @@ def _with_snapshots(image: Path) -> list[Path]:
     return [image, *snapshots_of(image)]
 
 
-def _plan_reading(file: Path) -> Step:
-    is_possible = posix_acl.is_supported(file) or _is_only_for_root(file)
-    if not (is_possible and _can_change(file)):
-        raise _Impossible(to_allow(file, "r"))
-    return Step(file, _READ)
+def _plan_reading(image: Path) -> list[Step]:
+    steps = []
+    for file in _with_snapshots(image):
+        if _passes("r", file):
+            continue
+        if not (_can_add_reader(file) and _can_change(file)):
+            raise _Impossible(to_allow(file, "r"))
+        steps.append(Step(file, _READ))
+    return steps
 
 
 def _plan_for_usable_image(image: Path) -> list[Step]:
     """Return what its snapshots still need. That is no reason to take it from a user."""
-    foreign = [file for file in _with_snapshots(image) if not _passes("O", file)]
-    if not foreign or not has_owners(image) or why_unfit(image, writes=True):
+    not_owned = [file for file in _with_snapshots(image) if not _passes("O", file)]
+    if not not_owned:
         return []
-    if all(file.lstat().st_uid == 0 and _can_change(file) for file in foreign):
-        return [Step(file, Access.MODIFY) for file in foreign]
-    note = f"Snapshots of {image} will fail, because the service is not its owner; {to_own(image)}"
-    return [Step(image, _NOTHING, note)]
+    if not has_owners(image) or why_unfit(image, writes=True):
+        return []
+    steps = []
+    for file in not_owned:
+        if file.lstat().st_uid != 0 or not _can_change(file):
+            warning = f"Snapshots of {image} will fail, because the service is not its owner"
+            return [Step(image, _NOTHING, f"{warning}; {to_own(image)}")]
+        steps.append(Step(file, Access.MODIFY))
+    return steps
 
 
 def _plan_ownership(image: Path) -> list[Step]:
@@ -176,14 +219,26 @@ def _plan_ownership(image: Path) -> list[Step]:
         owner = file.lstat().st_uid
         if owner == _account().user:
             continue
-        is_in_use = owner != 0 and user_name(owner) is not None
-        if not _can_change(file) or (is_in_use and not posix_acl.is_supported(file)):
+        if not _can_change(file):
             raise _Impossible(to_own(image))
-        note = f"It replaces {describe_user(owner)} as the owner" if owner != 0 else ""
-        if is_in_use:
-            note += ", and an ACL entry preserves that user's access"
-        steps.append(Step(file, Access.MODIFY, note and f"{note}."))
+        if _keeps_access(owner) and not posix_acl.is_supported(file):
+            raise _Impossible(to_own(image))
+        steps.append(Step(file, Access.MODIFY, _note_on_former_owner(owner)))
     return steps
+
+
+def _keeps_access(owner: int) -> bool:
+    """Return whether the former owner of an image needs an ACL entry."""
+    return owner != 0 and user_name(owner) is not None
+
+
+def _note_on_former_owner(owner: int) -> str:
+    if owner == 0:
+        return ""
+    note = f"It replaces {describe_user(owner)} as the owner"
+    if _keeps_access(owner):
+        note += ", and an ACL entry preserves that user's access"
+    return f"{note}."
 
 
 def _plan_new_directory(directory: Path) -> Step:
@@ -196,27 +251,35 @@ def _plan_new_directory(directory: Path) -> Step:
 
 
 def _plan_directory(directory: Path, access: Access, contents: list[Path]) -> Step:
+    rights = _rights(directory, access)
     if access == _READ:
-        is_possible = posix_acl.is_supported(directory) or _is_only_for_root(directory)
-    else:
-        is_possible = _is_only_for_root(directory)
-    if not (is_possible and _can_change(directory)):
-        raise _Impossible(to_allow(directory, _rights(directory, access)))
-    if access == _READ:
+        if not (_can_add_reader(directory) and _can_change(directory)):
+            raise _Impossible(to_allow(directory, rights))
         return Step(directory, _READ)
+    if not (_is_only_for_root(directory) and _can_change(directory)):
+        raise _Impossible(to_allow(directory, rights))
+
     entries = {directory / name for name in os.listdir(directory) if name != "lost+found"}
-    if not entries and len(directory.parts) > 2:
+    is_top_level = len(directory.parents) <= 1
+    if not entries and not is_top_level:
         return Step(directory, Access.MODIFY)
-    others = entries.difference(*map(_with_snapshots, contents))
-    if contents and not _passes("x", directory) and any(map(_is_public, others)):
-        raise _Impossible(to_allow(directory, "x"))
+
+    others = set(entries)
+    for image in contents:
+        others.difference_update(_with_snapshots(image))
+    if contents and not _passes("x", directory):
+        exposes_others = any(_is_public(entry) for entry in others)
+        if exposes_others:
+            raise _Impossible(to_allow(directory, "x"))
     return Step(directory, Access.CREATE)
 
 
 def _is_public(entry: Path) -> bool:
     """Return whether only its directory keeps other users from a file."""
     mode = entry.lstat().st_mode
-    return not stat.S_ISLNK(mode) and bool(mode & stat.S_IRWXO)
+    if stat.S_ISLNK(mode):
+        return False
+    return bool(mode & stat.S_IRWXO)
 
 
 def _can_change(path: Path) -> bool:
@@ -232,16 +295,22 @@ def _can_change(path: Path) -> bool:
     return True
 
 
-def _is_only_for_root(path: Path | str) -> bool:
+def _can_add_reader(path: Path) -> bool:
+    """Return whether the service can be allowed to read a path without affecting other users."""
+    return posix_acl.is_supported(path) or _is_only_for_root(path)
+
+
+def _is_only_for_root(path: Path) -> bool:
     """Return whether a new group and the sticky bit would change no other user's access."""
     status = os.stat(path)
-    is_unused = status.st_gid in (0, _account().group) or group_name(status.st_gid) is None
-    return status.st_uid == 0 and is_unused and _has_only_own_entry(path)
-
-
-def _has_only_own_entry(path: Path | str) -> bool:
-    """With an ACL, the group's bits limit all of its entries."""
-    return posix_acl.named_ids(path) <= {_account().user}
+    service = _account()
+    if status.st_uid != 0:
+        return False
+    is_other_group = status.st_gid not in (0, service.group)
+    if is_other_group and group_name(status.st_gid) is not None:
+        return False
+    # With an ACL, the group's bits limit all of its entries.
+    return posix_acl.named_ids(path) <= {service.user}
 
 
 def _require_no_planted_link(path: Path) -> None:
@@ -262,21 +331,32 @@ def _denied(message: str) -> ExpectedError:
 
 
 def _nearest_existing(path: Path) -> Path:
-    return next(one for one in (path, *path.parents) if os.path.lexists(one))
+    while path != path.parent and not os.path.lexists(path):
+        path = path.parent
+    return path
 
 
 # Asking the service
 
 
 def _rights(path: Path, access: Access) -> str:
-    rights = "r" if access == _READ else "rw"
-    return f"{rights}x" if os.path.isdir(path) else rights
+    """Return the letters that test(1) and setfacl(1) use for the access, such as "rw"."""
+    rights = "r"
+    if access != _READ:
+        rights += "w"
+    if os.path.isdir(path):
+        rights += "x"
+    return rights
 
 
 def _passes(tests: str, path: Path) -> bool:
-    """Run test(1) as the service, so that its groups, ACLs and NFS servers count."""
-    script = " && ".join(f'test -{one} "$0"' for one in tests)
-    return run_as_service("/bin/sh", "-c", script, path.absolute()).returncode == 0
+    """Run test(1) as the service, so that its groups, ACLs and NFS servers count.
+
+    Each letter of `tests` is an option: "d" for a directory, "O" for its own file, or a right.
+    """
+    script = " && ".join(f'test -{letter} "$0"' for letter in tests)
+    result = run_as_service("/bin/sh", "-c", script, path.absolute())
+    return result.returncode == 0
 
 
 def run_as_service(*command: str | Path) -> subprocess.CompletedProcess[str]:
@@ -312,7 +392,7 @@ def perform(step: Step, undo: ExitStack) -> None:
 
     Raises ExpectedError or OSError.
     """
-    path, access, _ = step
+    path = step.path
     existing = _nearest_existing(path)
     if existing != path and _passes("wx", existing):
         _create_as_service(path, existing, undo)
@@ -324,19 +404,27 @@ def perform(step: Step, undo: ExitStack) -> None:
 
     try:
         with opened(path, _account(), on_create) as descriptor:
-            _grant(descriptor, path, access, undo)
+            _grant(descriptor, path, step.access, undo)
     except PermissionError:  # as on NFS with root_squash
         is_granted = False
-    else:  # some file systems accept a change and ignore it. A snapshot stays read-only.
-        is_granted = _passes(_rights(path, _READ if os.path.isfile(path) else access), path)
+    else:
+        is_granted = _has_taken_effect(step)
     if not is_granted:
-        remedy = to_allow(existing, _rights(existing, access))
+        remedy = to_allow(existing, _rights(existing, step.access))
         raise _denied(f'service "{NAME}" could not be given access to {path}; {remedy}')
+
+
+def _has_taken_effect(step: Step) -> bool:
+    """Some file systems accept a change and ignore it."""
+    access = step.access
+    if os.path.isfile(step.path):  # a snapshot stays read-only
+        access = _READ
+    return _passes(_rights(step.path, access), step.path)
 
 
 def _create_as_service(directory: Path, existing: Path, undo: ExitStack) -> None:
     """This also works where root cannot change the owner afterwards."""
-    missing = [one for one in (directory, *directory.parents) if existing in one.parents]
+    missing = [path for path in (directory, *directory.parents) if existing in path.parents]
     undo.callback(run_as_service, "/bin/rmdir", *missing)
     created = run_as_service("/bin/mkdir", "-p", directory)
     if created.returncode != 0:
@@ -345,40 +433,74 @@ def _create_as_service(directory: Path, existing: Path, undo: ExitStack) -> None
 
 def _grant(descriptor: int, path: Path, access: Access, undo: ExitStack) -> None:
     require_one_name(descriptor)
-    file, service = descriptor_path(descriptor), _account()
+    service = _account()
     old = os.fstat(descriptor)
-    mode, is_directory = stat.S_IMODE(old.st_mode), stat.S_ISDIR(old.st_mode)
-    undo.callback(_restore, path, old, posix_acl.read(file))
-    if access == Access.MODIFY and is_directory:
-        hand_over(descriptor, service.user, service.group)
-        os.chmod(file, mode | stat.S_IRWXU)
+    old_acl = posix_acl.read(descriptor_path(descriptor))
+    undo.callback(_restore, path, old, old_acl)
+    if access == Access.MODIFY and stat.S_ISDIR(old.st_mode):
+        _give_directory(descriptor, old, service)
     elif access == Access.MODIFY:
-        if old.st_uid != 0 and user_name(old.st_uid) is not None:
-            posix_acl.allow(file, old.st_uid, (mode & stat.S_IRWXU) >> 6)
-        hand_over(descriptor, service.user, -1)
+        _give_file(descriptor, old, service)
     elif access == Access.CREATE:
-        hand_over(descriptor, -1, service.group)
-        os.chmod(file, mode | stat.S_ISVTX | stat.S_IRWXG)
-        if posix_acl.read(file) is not None:  # the service's entry overrides that of its group
-            posix_acl.allow(
-                file, service.user, posix_acl.READ | posix_acl.WRITE | posix_acl.EXECUTE
-            )
-        if path == Path("/srv") and not _SRV_RULE.exists():  # systemd resets its mode at each boot
-            new_mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
-            _SRV_RULE.write_text(f"z /srv {new_mode:o} - {NAME} -\n", encoding="ascii")
-            undo.callback(discard, _SRV_RULE)
+        _allow_creating(descriptor, old, service)
+        if path == Path("/srv"):
+            _keep_mode_of_srv(descriptor, undo)
     else:
-        permissions = posix_acl.READ | posix_acl.EXECUTE if is_directory else posix_acl.READ
-        if posix_acl.is_supported(file):
-            posix_acl.allow(file, service.user, permissions)
-        else:
-            os.chmod(file, mode & ~stat.S_IRWXG | permissions << 3)
-            hand_over(descriptor, -1, service.group)
+        _allow_reading(descriptor, old, service)
+
+
+def _give_directory(descriptor: int, old: os.stat_result, service: Account) -> None:
+    hand_over(descriptor, service.user, service.group)
+    mode = stat.S_IMODE(old.st_mode) | stat.S_IRWXU
+    os.chmod(descriptor_path(descriptor), mode)
+
+
+def _give_file(descriptor: int, old: os.stat_result, service: Account) -> None:
+    if _keeps_access(old.st_uid):
+        permissions = (old.st_mode & stat.S_IRWXU) >> _OWNER_SHIFT
+        posix_acl.allow(descriptor_path(descriptor), old.st_uid, permissions)
+    hand_over(descriptor, service.user, _UNCHANGED)
+
+
+def _allow_creating(descriptor: int, old: os.stat_result, service: Account) -> None:
+    directory = descriptor_path(descriptor)
+    hand_over(descriptor, _UNCHANGED, service.group)
+    mode = stat.S_IMODE(old.st_mode) | stat.S_ISVTX | stat.S_IRWXG
+    os.chmod(directory, mode)
+    if posix_acl.read(directory) is not None:  # the service's entry overrides that of its group
+        permissions = posix_acl.READ | posix_acl.WRITE | posix_acl.EXECUTE
+        posix_acl.allow(directory, service.user, permissions)
+
+
+def _keep_mode_of_srv(descriptor: int, undo: ExitStack) -> None:
+    """Without this rule, systemd resets the mode of /srv at each boot."""
+    if _SRV_RULE.exists():
+        return
+    mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
+    _SRV_RULE.write_text(f"z /srv {mode:o} - {NAME} -\n", encoding="ascii")
+    undo.callback(discard, _SRV_RULE)
+
+
+def _allow_reading(descriptor: int, old: os.stat_result, service: Account) -> None:
+    file = descriptor_path(descriptor)
+    permissions = posix_acl.READ
+    if stat.S_ISDIR(old.st_mode):
+        permissions |= posix_acl.EXECUTE
+    if posix_acl.is_supported(file):
+        posix_acl.allow(file, service.user, permissions)
+        return
+    mode = stat.S_IMODE(old.st_mode) & ~stat.S_IRWXG
+    mode |= permissions << _GROUP_SHIFT
+    os.chmod(file, mode)
+    hand_over(descriptor, _UNCHANGED, service.group)
 
 
 def _restore(path: Path, old: os.stat_result, acl: bytes | None) -> None:
+    """Revert a grant, unless the file has been replaced since."""
     with suppress(OSError), opened(path, _account()) as descriptor:
-        if os.path.samestat(os.fstat(descriptor), old):
-            hand_over(descriptor, old.st_uid, old.st_gid)
-            posix_acl.restore(descriptor_path(descriptor), acl)
-            os.chmod(descriptor_path(descriptor), stat.S_IMODE(old.st_mode))
+        if not os.path.samestat(os.fstat(descriptor), old):
+            return
+        file = descriptor_path(descriptor)
+        hand_over(descriptor, old.st_uid, old.st_gid)
+        posix_acl.restore(file, acl)
+        os.chmod(file, stat.S_IMODE(old.st_mode))
