@@ -10,9 +10,11 @@ import os
 import re
 import shlex
 import stat
-from collections.abc import Callable, Iterator, Sequence
+import sys
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import click
@@ -26,14 +28,19 @@ from ..util.privileges.accounts import Account
 from ..util.privileges.file_calls import forward_denied_calls
 from ..util.privileges.process import continue_as, working_directory
 from ..util.privileges.root_files import RootFiles
-from ..util.privileges.scopes import Use, resolve
+from ..util.privileges.scopes import Scope, Use, resolve
 from ..util.privileges.walk import belongs_to
 from . import config_file, root_advice
-from .named_paths import Values, disks_or_files, named_paths
+from .named_paths import Named, Values, disks_or_files, named_paths
 
 _COMPLETION_VARIABLE = "_PYISCSI_TARGET_COMPLETE"
 _FIRST_PERSON = 1000  # UID_MIN in login.defs(5)
 _DESCRIPTOR = re.compile(r"/(?:dev|proc/self)/fd/(\d{1,6})|/dev/stdin")
+_STDIN = 0
+_ALL_REMAINING = -1  # click's `nargs`
+
+_Load = Callable[[str], click.Command | None]
+"""Returns a top-level command by its name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,37 +54,42 @@ class _CommandLine:
     """It may be CONFIG, whatever `values` has."""
 
 
-def drop_privileges(
-    load: Callable[[str], click.Command | None], words: Sequence[str], services: Sequence[Service]
-) -> list[str]:
+def drop_privileges(load: _Load, words: Sequence[str], services: Sequence[Service]) -> list[str]:
     """Return as the user that should run a command line. Raises ExpectedError.
 
-    `load` returns a top-level command by its name. The result is the `words`, with a path to the
-    config that this user can follow.
+    The result is the `words`, with a path to the config that this user can follow.
     """
     is_completing = bool(os.environ.get(_COMPLETION_VARIABLE))
-    line = _parse(load, _completed_words() if is_completing else words)
+    typed_words = _completed_words() if is_completing else words
+    line = _parse(load, typed_words)
     if line is None:
         config_file.fix_candidates([], with_services=False)
-        return [*words]
+        return list(words)
+
     local = _local_configs(services)
     service = _service_for(line, local, services, is_completing=is_completing)
     if service is None:
         # If this module has misjudged the words, the command fails instead of using such a config.
-        own = [config for config in local if _owner_of(config, services) is None]
-        config_file.fix_candidates(own, with_services=False)
-        return [*words]
+        roots_configs = [config for config in local if _owner_of(config, services) is None]
+        config_file.fix_candidates(roots_configs, with_services=False)
+        return list(words)
+
     _redirect_default_config(local, service)
+    config = service.config
     if "config" in line.values:
         [given] = line.values["config"]
-        config = str(_direct_path(Path(given), service))
-        if Path(config) != Path(given):
-            words = _replace_config(words, given, config)
-    else:
-        config = str(service.config)
-    values = {**line.values, "config": [config]}
-    _continue_as(service, line.name, {} if is_completing else values)
-    return [*words]
+        config = _direct_path(Path(given), service)
+        if config != Path(given):
+            words = _replace_config(words, given, str(config))
+
+    values: Values = {}  # root opens nothing for tab completion
+    if not is_completing:
+        values = {**line.values, "config": [str(config)]}
+    _continue_as(service, line.name, values)
+    return list(words)
+
+
+# Becoming the service's user
 
 
 def _redirect_default_config(local: Sequence[Path], service: Service) -> None:
@@ -88,7 +100,8 @@ def _redirect_default_config(local: Sequence[Path], service: Service) -> None:
     elif not local:  # the service would take any file here that it cannot read for a config
         config_file.fix_candidates([], with_services=True)
     elif candidates != local:
-        config_file.fix_candidates([*dict.fromkeys(candidates)], with_services=True)
+        distinct = list(dict.fromkeys(candidates))
+        config_file.fix_candidates(distinct, with_services=True)
 
 
 def _direct_path(config: Path, service: Service) -> Path:
@@ -103,7 +116,9 @@ def _direct_path(config: Path, service: Service) -> Path:
     else:
         with suppress(OSError):  # the command will report it
             direct = resolve(config.parent, _account(service)) / config.name
-    return config if direct == config.absolute() else direct
+    if direct == config.absolute():
+        return config
+    return direct
 
 
 def _replace_config(words: Sequence[str], old: str, new: str) -> list[str]:
@@ -112,23 +127,33 @@ def _replace_config(words: Sequence[str], old: str, new: str) -> list[str]:
 
 
 def _continue_as(service: Service, command: str, values: Values) -> None:
-    account, directory = _account(service), working_directory()
-    named = named_paths(command, values)
-    scopes = [scope for one in named for scope in one.scopes(account)]
-    pipes = dict(_pipes([str(one.path) for one in named]))
-    operations = {**RootFiles(account, scopes, TEMPORARY_PREFIX, pipes).operations()}
+    """Return as the service's user, with root's help for the paths in `values`."""
+    account = _account(service)
+    directory = working_directory()
+    arguments = named_paths(command, values)
+    scopes: list[Scope] = []
+    for argument in arguments:
+        scopes.extend(argument.scopes(account))
+    pipes = _pipes(arguments)
+
+    files = RootFiles(account, scopes, TEMPORARY_PREFIX, pipes)
+    operations = dict(files.operations())
     if service.is_packaged:
-        granted = [one.path for one in named if Use.GRANT in one.use]
-        operations |= RootGrants(granted, scopes, account).operations()
+        grantable = [argument.path for argument in arguments if Use.GRANT in argument.use]
+        grants = RootGrants(grantable, scopes, account)
+        operations.update(grants.operations())
     if command == "report":
         from .report.parts import journal
 
         operations["journal"] = journal
-    asks_first = bool(pipes) or any(scope.is_public for scope in scopes)
+
+    has_public_directory = any(scope.is_public for scope in scopes)
+    asks_first = bool(pipes) or has_public_directory
     root_command = root_advice.RootCommand(
         command, values, account, service.is_packaged, scopes, root_creates_files=asks_first
     )
     findings = root_advice.inspect(root_command)
+
     continue_as(account, operations)
     forward_denied_calls(directory, asks_first=asks_first)
     if values:  # tab completion must print nothing else
@@ -139,14 +164,22 @@ def _account(service: Service) -> Account:
     return Account(service.user, service.uid, service.gid, frozenset(service.groups))
 
 
-def _pipes(paths: Sequence[str]) -> Iterator[tuple[str, int]]:
-    """Yield the arguments that name one of root's descriptors, as a shell's `<(...)` does."""
-    for path in paths:
-        if match := _DESCRIPTOR.fullmatch(path):
-            number = int(match[1] or 0)
-            with suppress(OSError):
-                if stat.S_IFMT(os.fstat(number).st_mode) in (stat.S_IFIFO, stat.S_IFREG):
-                    yield path, number
+def _pipes(arguments: Sequence[Named]) -> dict[str, int]:
+    """Return root's descriptors by the arguments that name them, as a shell's `<(...)` does."""
+    pipes = {}
+    for argument in arguments:
+        path = str(argument.path)
+        match = _DESCRIPTOR.fullmatch(path)
+        if match is None:
+            continue
+        descriptor = int(match[1] or _STDIN)
+        try:
+            mode = os.fstat(descriptor).st_mode
+        except OSError:  # it is not open
+            continue
+        if stat.S_ISFIFO(mode) or stat.S_ISREG(mode):
+            pipes[path] = descriptor
+    return pipes
 
 
 # Whose command it is
@@ -155,117 +188,209 @@ def _pipes(paths: Sequence[str]) -> Iterator[tuple[str, int]]:
 def _service_for(
     line: _CommandLine, local: Sequence[Path], services: Sequence[Service], *, is_completing: bool
 ) -> Service | None:
+    """Return the service as whose user a command runs, or None if it stays root's."""
     first = line.first_argument
-    if first and config_file.may_be_config(first) and (owner := _owner_of(Path(first), services)):
-        return owner
+    if first and config_file.may_be_config(first):
+        owner = _owner_of(Path(first), services)
+        if owner is not None:
+            return owner
+
     configs = [Path(word) for word in line.values.get("config", ())]
     if not configs and (is_completing or _uses_default_config(line)):
         configs = _default_configs(line, local)
-    if configs:
-        return next(filter(None, (_owner_of(config, services) for config in configs)), None)
-    paths = [named.path for named in named_paths(line.name, line.values)]
-    paths += map(Path, line.values.get("paths", ()))  # the images of `serve`
-    for service in filter(_is_dedicated, services):
-        if any(belongs_to(path, _account(service), with_neighbors=True) for path in paths):
-            return service
+    if not configs:
+        return _owner_of_paths(line, services)
+
+    for config in configs:
+        owner = _owner_of(config, services)
+        if owner is not None:
+            return owner
     return None
 
 
 def _owner_of(config: Path, services: Sequence[Service]) -> Service | None:
     """Return the service that serves a config, or else one that can change it."""
-    if service := service_of(config):
-        return service
-    dedicated = filter(_is_dedicated, services)
-    return next((one for one in dedicated if belongs_to(config, _account(one))), None)
+    serving = service_of(config)
+    if serving is not None:
+        return serving
+    for service in services:
+        if _is_dedicated(service) and belongs_to(config, _account(service)):
+            return service
+    return None
+
+
+def _owner_of_paths(line: _CommandLine, services: Sequence[Service]) -> Service | None:
+    """Return a service that can change one of a command's paths, or add files next to it."""
+    paths = [argument.path for argument in named_paths(line.name, line.values)]
+    paths += [Path(image) for image in line.values.get("paths", ())]  # those of `serve`
+    for service in services:
+        if not _is_dedicated(service):
+            continue
+        for path in paths:
+            if belongs_to(path, _account(service), with_neighbors=True):
+                return service
+    return None
 
 
 def _is_dedicated(service: Service) -> bool:
     """Return False for a person's account, whose other files have nothing to do with the unit."""
+    assert sys.platform != "win32"  # for mypy
     import pwd
 
-    shell = Path(pwd.getpwuid(service.uid).pw_shell).name  # type: ignore[attr-defined,unused-ignore]
-    return service.uid < _FIRST_PERSON or shell in ("nologin", "false")
+    if service.uid < _FIRST_PERSON:
+        return True
+    shell = Path(pwd.getpwuid(service.uid).pw_shell)
+    return shell.name in ("nologin", "false")
 
 
 def _uses_default_config(line: _CommandLine) -> bool:
-    if not line.takes_config or (line.name in ("serve", "validate") and line.first_argument):
+    """Return whether a command that specifies no config will look for one."""
+    if not line.takes_config:
+        return False
+    if line.name in ("serve", "validate") and line.first_argument:  # an image or a URL
         return False
     disks = disks_or_files(line.name, line.values)
     if disks is None:
         return True
-    return bool(disks) and not any(config_file.is_file(word) or is_in_ceph(word) for word in disks)
+    if not disks:
+        return False
+    names_image = any(config_file.is_file(word) or is_in_ceph(word) for word in disks)
+    return not names_image
 
 
 def _default_configs(line: _CommandLine, local: Sequence[Path]) -> list[Path]:
+    """Return the configs that a command may use if it specifies none."""
     if line.name in ("serve", "init"):  # they create one if there is none
         return [config_file.from_environment() or config_file.DEFAULT_CONFIG]
+    if local:
+        return list(local)
     if line.name in ("backups list", "backups verify") and line.values.get("folder"):
-        return [*local]
-    return [*local] or [*config_file.service_configs()]
+        return []  # they also work without a config
+    return list(config_file.service_configs())
 
 
 def _local_configs(services: Sequence[Service]) -> list[Path]:
     """Return the configs in the environment or the current directory, but read no service's."""
-    if config_file.from_environment() is None and not os.path.lexists(config_file.DEFAULT_CONFIG):
-        with suppress(OSError):
-            names = sorted(name for name in os.listdir() if name.lower().endswith(CONFIG_SUFFIXES))
-            if foreign := [Path(name) for name in names if _owner_of(Path(name), services)]:
-                return foreign
+    has_default = os.path.lexists(config_file.DEFAULT_CONFIG)
+    if config_file.from_environment() is None and not has_default:
+        # `local_candidates` would read these to find out which of them are configs.
+        services_files = _services_files(services)
+        if services_files:
+            return services_files
     return config_file.local_candidates()
+
+
+def _services_files(services: Sequence[Service]) -> list[Path]:
+    """Return the files in the current directory that may be configs, and are a service's."""
+    try:
+        names = sorted(os.listdir())
+        files = [Path(name) for name in names if name.lower().endswith(CONFIG_SUFFIXES)]
+        return [file for file in files if _owner_of(file, services) is not None]
+    except OSError:
+        return []
 
 
 # Sorting the words
 
 
 def _completed_words() -> list[str]:
-    text = os.environ.get("COMP_WORDS", "")
-    lexer = shlex.shlex(text, posix=True)
-    lexer.whitespace_split, lexer.commenters = True, ""
+    """Return the arguments that the shell asks to complete."""
+    lexer = shlex.shlex(os.environ.get("COMP_WORDS", ""), posix=True)
+    lexer.whitespace_split = True
+    lexer.commenters = ""
     words: list[str] = []
     with suppress(ValueError):  # the last word has an open quote
         words.extend(lexer)
     return words[1:]
 
 
-def _parse(
-    load: Callable[[str], click.Command | None], words: Sequence[str]
-) -> _CommandLine | None:
+def _parse(load: _Load, words: Sequence[str]) -> _CommandLine | None:
     """Return None if the words select no command, so that click will only print help or fail."""
-    remaining = [*words]
-    names: list[str] = []
-    command: click.Command | None = None
-    while command is None or isinstance(command, click.Group):
-        while remaining and remaining[0].startswith("-"):  # groups have only flags, and "--"
-            del remaining[0]
-        if not remaining:
-            return None
-        names.append(name := remaining.pop(0))
-        command = (
-            load(name) if command is None else command.get_command(click.Context(command), name)
-        )
+    selected = _select_command(load, words)
+    if selected is None:
+        return None
+    name, command, remaining = selected
+    values, arguments = _options_and_arguments(command, remaining)
+    parameters = [param for param in command.params if isinstance(param, click.Argument)]
+    takes_config = any("--config" in param.opts for param in command.params)
+
+    first = None
+    if takes_config and arguments:
+        first = arguments[0]
+    config_option = values.pop("config_option", None)
+    if config_option:
+        values["config"] = config_option
+    elif first is not None and config_file.looks_like_config(parameters, arguments):
+        values["config"] = [first]
+        arguments = arguments[1:]
+
+    values.update(_by_parameter(parameters, arguments))
+    return _CommandLine(name, values, takes_config, first)
+
+
+def _select_command(
+    load: _Load, words: Sequence[str]
+) -> tuple[str, click.Command, list[str]] | None:
+    """Return the full name of the command, the command, and the words after its name."""
+    names = []
+    find = load
+    for position, word in enumerate(words):
+        if word.startswith("-"):  # groups have only flags, and "--"
+            continue
+        names.append(word)
+        command = find(word)
         if command is None:
             return None
-    values, arguments = _options_and_arguments(command, remaining)
-    parameters = [one for one in command.params if isinstance(one, click.Argument)]
-    takes_config = any("--config" in one.opts for one in command.params)
-    first = arguments[0] if arguments and takes_config else None
-    if option := values.pop("config_option", None):
-        values["config"] = option
-    elif first is not None and config_file.looks_like_config(parameters, arguments):
-        values["config"] = [arguments.pop(0)]
+        if not isinstance(command, click.Group):
+            remaining = list(words[position + 1 :])
+            return " ".join(names), command, remaining
+        find = partial(command.get_command, click.Context(command))
+    return None
+
+
+def _by_parameter(parameters: Sequence[click.Argument], words: list[str]) -> dict[str, list[str]]:
+    """Assign the arguments that follow CONFIG to their parameters."""
+    values = {}
     for parameter in parameters:
-        if parameter.name != "config":
-            count = len(arguments) if parameter.nargs == -1 else 1
-            default = [parameter.default] if isinstance(parameter.default, str) else []
-            values[str(parameter.name)] = arguments[:count] or default
-            del arguments[:count]
-    return _CommandLine(" ".join(names), values, takes_config, first)
+        if parameter.name == "config":
+            continue
+        count = 1
+        if parameter.nargs == _ALL_REMAINING:
+            count = len(words)
+        given = words[:count]
+        words = words[count:]
+        if not given and isinstance(parameter.default, str):
+            given = [parameter.default]
+        values[str(parameter.name)] = given
+    return values
 
 
 def _options_and_arguments(
     command: click.Command, words: list[str]
 ) -> tuple[dict[str, list[str]], list[str]]:
-    options = {str(one.name): one for one in command.params if isinstance(one, click.Option)}
+    """Return the values of the options by name, and the other words."""
+    options = {}
+    for parameter in command.params:
+        if isinstance(parameter, click.Option):
+            options[str(parameter.name)] = parameter
+    probe = _without_conversions(options)
+    context = click.Context(probe, resilient_parsing=True, ignore_unknown_options=True)
+    given, arguments, _ = probe.make_parser(context).parse_args(words)
+
+    values = {}
+    for name, value in given.items():
+        if not isinstance(value, list):  # a flag
+            values[name] = [name]
+            continue
+        texts = [str(text) for text in value]
+        if not options[name].multiple:
+            texts = texts[-1:]
+        values[name] = texts
+    return values, arguments
+
+
+def _without_conversions(options: Mapping[str, click.Option]) -> click.Command:
+    """Return a command that accepts the same options, but only collects their words."""
     probe = click.Command(None, add_help_option=False)
     for name, option in options.items():
         spellings = [name, *option.opts, *option.secondary_opts]
@@ -273,10 +398,4 @@ def _options_and_arguments(
             probe.params.append(click.Option(spellings, is_flag=True))
         else:
             probe.params.append(click.Option(spellings, multiple=True))
-    context = click.Context(probe, resilient_parsing=True, ignore_unknown_options=True)
-    given, arguments, _ = probe.make_parser(context).parse_args(words)
-    values = {}
-    for name, value in given.items():
-        texts = [*map(str, value)] if isinstance(value, list) else [name]
-        values[name] = texts if options[name].multiple else texts[-1:]
-    return values, arguments
+    return probe
