@@ -4,6 +4,7 @@ The version comes from git. A build writes it into `_version.py`. A checkout ask
 editable install stays correct after each `git pull`.
 """
 
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -16,7 +17,8 @@ _DESCRIBED = re.compile(r"v?(\d+)\.(\d+)\.(\d+)-(\d+)-(g\w+)")
 
 def find_version(root: Path = Path(__file__).parents[1]) -> str:
     """Return the version of the package in the directory `root`."""
-    return (_of_checkout(root) if (root / ".git").exists() else None) or _built()
+    is_checkout = os.path.exists(root / ".git")  # unlike `Path.exists`, False if access is denied
+    return (_of_checkout(root) if is_checkout else None) or _built()
 
 
 def _of_checkout(root: Path) -> str | None:
