@@ -80,7 +80,8 @@ def test_every_command_works_for_the_service(sandbox):
         results = [run(sandbox, line, is_running=state)[0] for state in (True, False)]
         is_broken = any("Traceback" in one.output or "Usage:" in one.output for one in results)
         works = any(one.status == 0 for one in results)
-        if (is_broken and "--help" not in line.text) or not (works or line.fails):
+        prints_help = "--help" in line.text or line.text.startswith("help ")
+        if (is_broken and not prints_help) or not (works or line.fails):
             problems.append(f"{line.text}: {results}")
     assert not problems, "\n".join(problems)
 
