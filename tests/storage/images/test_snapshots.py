@@ -301,7 +301,12 @@ def test_partial_copy_left_by_a_crash_is_removed_by_any_later_snapshot(tmp_path)
     (tmp_path / ".other@running.img.tmp.img").touch()
     take_snapshot(image, "next")
     names = {path.name for path in tmp_path.iterdir()}
-    assert names == {"data.img", "data@next.img", ".data@next.img.json", ".other@running.img.tmp.img"}
+    assert names == {
+        "data.img",
+        "data@next.img",
+        ".data@next.img.json",
+        ".other@running.img.tmp.img",
+    }
 
 
 async def test_hard_link_left_by_a_crash_never_becomes_a_snapshot(dynamic_image):
