@@ -9,6 +9,7 @@ same paths, and its disks must not get the WWNs of the originals.
 """
 
 import heapq
+import logging
 import os
 import time
 from collections import defaultdict
@@ -26,6 +27,7 @@ from ..state.store import StateError
 from ..util.errors import ExpectedError
 from ..util.times import time_in_message
 from .destination import Backup, Image, backups_in, is_backup, with_subdirectories
+from .verification import Inform
 
 RESPONSE_S = 20.0  # enough for a drive to spin up
 _EARLIER_DISKS_SHOWN = 3  # a script may have rebuilt the lab many times
@@ -73,6 +75,18 @@ class Catalog:
                 copies.earlier.append(image)
         return copies
 
+    def newest_elsewhere(self, disk: str, destination: Path) -> Image | None:
+        """Return the newest good copy of a disk in any other destination."""
+        identified = (copy for copy in self.copies(disk, "").own if copy.seed is not None)
+        return first_good(copy for copy in identified if copy.backup.path.parent != destination)
+
+    def alternatives(self, copy: Image, current: Records) -> Iterator[str]:
+        """Yield warnings about the copies that the user may want instead. See `earlier_disks`."""
+        newest = self.newest_elsewhere(copy.disk, copy.backup.path.parent)
+        if newest is not None and newest.manifest.time_s > copy.manifest.time_s:
+            yield newer_copy(copy.disk, newest)
+        yield from self.earlier_disks(copy, current)
+
     def earlier_disks(self, copy: Image, current: Records) -> Iterator[str]:
         """Yield warnings if the disk of a copy that is being restored may have replaced a lost one.
 
@@ -112,6 +126,11 @@ def first_good(copies: Iterable[Image]) -> Image | None:
     return next((copy for copy in copies if copy.is_good), None)
 
 
+def newer_copy(disk: str, copy: Image) -> str:
+    backed_up = time_in_message(copy.manifest.time_s)
+    return f'Disk "{disk}" has a newer copy in {copy.backup.path.parent} ({backed_up}).'
+
+
 # Reading the destinations
 
 
@@ -134,12 +153,30 @@ def all_backups(destinations: Collection[Path], roots: Iterable[Path | None]) ->
     return [*heapq.merge(*by_real_path.values(), key=_time_of, reverse=True)]
 
 
+def responsive_backups(
+    destinations: Iterable[Path], roots: Iterable[Path | None], inform: Inform
+) -> list[Backup]:
+    """Like `all_backups`, for a command, which a destination that hangs must not stop."""
+    folders = dict.fromkeys(destinations)
+    for folder in _unresponsive(folders):
+        del folders[folder]
+        inform(logging.WARNING, f"{folder} is not responding, and may have newer backups.")
+    return all_backups(folders, roots)
+
+
+def job_destinations(backup: Backup) -> list[Path]:
+    """Return where the jobs of a backup's server wrote to. These paths are untrusted."""
+    assert backup.manifest is not None
+    paths = [job.get("destination") for job in backup.manifest.jobs.values()]
+    return [Path(path) for path in paths if isinstance(path, str) and os.path.isabs(path)]
+
+
 def _time_of(backup: Backup) -> float:
     assert backup.manifest is not None
     return backup.manifest.time_s
 
 
-def unresponsive(folders: Collection[Path]) -> list[Path]:
+def _unresponsive(folders: Collection[Path]) -> list[Path]:
     """Return the directories that cannot be listed in time, such as the shares of a failed NAS."""
 
     def probe(folder: Path, done: Event) -> None:

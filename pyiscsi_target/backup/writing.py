@@ -3,7 +3,7 @@
 import os
 import secrets
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from socket import gethostname
@@ -159,12 +159,13 @@ class Job:
             total_bytes += data_bytes + _OVERHEAD_BYTES
         return total_bytes + max(merged, default=0)
 
-    def require_same_server(self, served: PointInTime) -> None:
+    def require_same_server(self, served: PointInTime, is_copy: Callable[[], bool]) -> None:
         """Raise StorageError if the destination has the backups of another server.
 
         Otherwise `restore` would mix up the two. A rebuilt server, or another container with the
         same host name, is accepted: retention tells its disks from the earlier ones. So is a
-        copied server, if the destination was copied along.
+        copied server, if the destination was copied along. `is_copy` returns whether the original
+        still exists with the same identities.
         """
         last = next((backup for backup in self.earlier if backup.manifest is not None), None)
         if last is None or (then := last.manifest) is None:
@@ -172,17 +173,21 @@ class Job:
         if (then.host, then.config) == (gethostname(), str(self.config_file.absolute())):
             return
         seeds = {*last.seeds.values()}
-        if not seeds.isdisjoint(served.seeds.values()):
+        has_same_disks = not seeds.isdisjoint(served.seeds.values())
+        if has_same_disks and not is_copy():
             return
         message = (
             f"{self.destination}: has backups of another server (config {then.config} on"
             f" {then.host}); use another directory"
         )
-        records = load_records(StateReader(self.config.server.state_dir))
-        if any(not seeds.isdisjoint(record.former_seeds) for record in records.values()):
+        records = load_records(StateReader(self.config.server.state_dir)).values()
+        if has_same_disks or any(not seeds.isdisjoint(one.former_seeds) for one in records):
             if self.destination.resolve().is_relative_to(base_dir_of(self.config_file).resolve()):
                 return
-            raise StorageError(StorageFault.INVALID, f"{message} for this copy of that server")
+            message += " for this copy of that server"
+            if has_same_disks:
+                message += ", or if you have moved the server, delete the old state directory"
+            raise StorageError(StorageFault.INVALID, message)
         remedy = Remedy("Restore identity", "restore-identity", config=str(self.config_file))
         raise StorageError(
             StorageFault.INVALID,

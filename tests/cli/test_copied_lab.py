@@ -213,20 +213,23 @@ def test_copy_runs_every_command_and_never_touches_the_original(tmp_path, is_sta
 
 
 @pytest.mark.slow
-def test_copy_does_not_delete_an_image_that_was_not_copied(tmp_path):
+def test_copy_spares_the_images_and_backups_that_were_not_copied(tmp_path):
     original, outside = tmp_path / "lab", tmp_path / "outside"
     original.mkdir()
     outside.mkdir()
     (original / "config.toml").write_text(CONFIG)
     directory = shlex.quote(str(outside))
     lines = [f"disk add {name} 4MiB --no-target --directory {directory}" for name in ("old", "new")]
-    assert served(original, "\n".join([*lines, "disk detach old"])) == {}
+    backup = f"backup {shlex.quote(str(outside / 'backups'))} --keep 1"
+    assert served(original, "\n".join([*lines, "disk detach old", backup])) == {}
     copy = copy_of(original)
     delete = "disk delete-image old --confirm old"
     assert "no record of having created" in run_lines(copy, delete)[delete]
+    assert "for this copy" in run_lines(copy, backup)[backup]
     output = run("disk", "new-identity", "--all", "--config", copy / "config.toml")
     assert f"the original may also use {outside / 'new.vhdx'}" in output
     assert "no detached image" in run_lines(copy, delete)[delete]
+    assert "for this copy" in run_lines(copy, backup)[backup]
     assert run_lines(original, delete) == {}
 
 

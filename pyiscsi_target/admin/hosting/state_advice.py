@@ -79,13 +79,14 @@ def changed_identities(config: Config, only: Collection[str] | None = None) -> I
             former = images.other_name(name, disk)
             if former is None or (former in config.disks and config.disks[former].is_volatile):
                 continue  # a disk with `discard_on_exit` may share its file
+            advice = "to rename a disk, undo the edit, stop the server and use `disk rename`"
             if _has_configured_wwn(disk):
                 effect = "will not have that disk's reservations"
             elif name in images.records and images.records[name].was_served:
                 effect = f'will get the serial number, WWN and reservations of disk "{name}"'
+                advice = "unless this image is that disk, correct its path"
             else:
                 effect = "will get a new serial number and WWN, and no reservations"
-            advice = "to rename a disk, stop the server and use `disk rename` instead"
             yield (
                 ("disks", name),
                 f'its image was last served as disk "{former}", and {effect}; {advice}',

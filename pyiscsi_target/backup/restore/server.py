@@ -24,7 +24,7 @@ from ...util.errors import ExpectedError, UsageError
 from ...util.files import LONG_RETRY_S, remove, remove_tree, rename
 from ...util.permissions import make_private_directory
 from ...util.user_text import read_text
-from ..catalog import Catalog, all_backups
+from ..catalog import Catalog, job_destinations, responsive_backups
 from ..destination import (
     UNFINISHED,
     Backup,
@@ -146,11 +146,14 @@ def _cautions(backup: Backup, config: Config, options: RestoreOptions) -> Iterat
             )
 
 
-def _earlier_disks(candidate: Candidate) -> Iterator[str]:
-    backups = all_backups([candidate.backup.path.parent], roots=())
-    catalog = Catalog(backups, candidate.backup.records)
+def _alternatives(candidate: Candidate, inform: Inform) -> Iterator[str]:
+    """Without a config, the known destinations are those of the old server's jobs."""
+    backup = candidate.backup
+    destination = backup.path.parent
+    backups = responsive_backups([destination, *job_destinations(backup)], [destination], inform)
+    catalog = Catalog(backups, backup.records)
     for copy in candidate.images:
-        yield from catalog.earlier_disks(copy, current={})
+        yield from catalog.alternatives(copy, current={})
 
 
 class _ImageRestore:
@@ -237,7 +240,7 @@ class _ImageRestore:
         formats |= {name: one.format for name, one in wanted.items()}
         config = _write_small_files(self._new, options, backup, formats, note)
         disks = config.disks
-        for text in (*_cautions(backup, config, options), *_earlier_disks(candidate)):
+        for text in (*_cautions(backup, config, options), *_alternatives(candidate, note)):
             note(logging.WARNING, text)
         total_bytes, done_bytes = sum(image.entry.size_bytes for image in candidate.images), 0
         for image in candidate.images:

@@ -21,7 +21,7 @@ from typing import Any
 from ...config.model import Config
 from ...disks.identity_record import seeds_of
 from ...log import log_event
-from ...state.store import Document, StateError, StateReader, StateStore
+from ...state.store import Document, DryRunStore, StateError, StateReader, StateStore
 from ...util.threads import run_in_thread
 from ..local_addresses import in_container
 
@@ -115,6 +115,14 @@ def has_moved(state: StateReader) -> bool:
     """Return whether the directory was last served under another path. Raises StateError."""
     place = state.load(DOCUMENT)
     return place is not None and place["state_dir"] != os.path.realpath(state.directory)
+
+
+def has_original(config: Config) -> bool:
+    """Return whether the directory is a copy of one that this machine still has. Blocking."""
+    try:
+        return why_copied(DryRunStore(config.server.state_dir), config.disks, ()) is not None
+    except StateError:
+        return False
 
 
 async def warn_of_copy(store: StateStore, config: Config) -> None:

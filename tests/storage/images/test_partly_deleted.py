@@ -70,7 +70,8 @@ def test_only_its_own_child_and_a_deletion_can_open_it(tmp_path, suffix):
         content_of(snapshot)
     delete_snapshot(image, "1")
     assert content_of(image) == content
-    assert {path.name for path in image.parent.iterdir()} == {image.name, f"data@2{suffix}"}
+    expected = {image.name, f"data@2{suffix}", f".data@2{suffix}.json"}
+    assert {path.name for path in image.parent.iterdir()} == expected
 
 
 def test_renamed_image_still_opens(tmp_path):

@@ -5,6 +5,7 @@ import os
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
@@ -46,6 +47,7 @@ from ....backup.writing import (
 )
 from ....config.model import Config
 from ....config.pipe import base_dir_of
+from ....server.identity.clone_detection import has_original
 from ....server.reload.change import Fact
 from ....storage.base import StorageError, StorageFault
 from ....storage.file.errors import open_error
@@ -248,7 +250,7 @@ class BackUp(Action):
         for disk in served.disks:
             if is_volatile(disk.path):
                 raise UsageError(f'disk "{disk.name}" is in memory and cannot be backed up')
-        job.require_same_server(served)
+        job.require_same_server(served, partial(has_original, config))
         configured = configured_files(config, base_dir_of(context.file))
         pruner = Pruner(earlier, configured, context.inform, served.reserves)
         try:

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from ....backup.catalog import newer_copy
 from ....backup.destination import Backup, Image
 from ....backup.restore.decision import Doubt, Question, Survivor, Verdict
 from ....backup.restore.search import MAX_ENTRIES, Search
@@ -180,11 +181,6 @@ def search_gaps(search: Search) -> Iterator[str]:
             "These directories were not searched for surviving images, because they are links or"
             f" cannot be read: {listed([*map(str, search.skipped)])}. {advice}"
         )
-
-
-def newer_copy(disk: str, copy: Image) -> str:
-    backed_up = local_time(copy.manifest.time_s)
-    return f'Disk "{disk}" has a newer copy in {copy.backup.path.parent} ({backed_up}).'
 
 
 def expiring_copy(disk: str, copy: Image) -> str:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from ....backup.catalog import Catalog
+from ....backup.catalog import Catalog, job_destinations, newer_copy
 from ....backup.destination import Backup, Image, is_backup
 from ....backup.restore.decision import DiskFacts, Evidence, Survivor, Use, Verdict, decide
 from ....backup.restore.facts import Survey
@@ -28,7 +28,7 @@ from ..configs import listed
 from ..context import ActionContext
 from ..disks.new_disk import directories_for_new_images
 from . import recovery_messages as messages
-from .other_copies import backups_everywhere, newest_elsewhere
+from .other_copies import backups_everywhere
 from .recovery import Choice, Plan, choose_copy, image_directories, old_directory
 from .recovery_access import denied_files, require_access, require_readable
 from .web_backups import is_permitted
@@ -149,12 +149,7 @@ class ServerFacts:
     @cached_property
     def catalog(self) -> Catalog:
         """The copies of the old server's disks, including those in its jobs' destinations."""
-        assert self.newest.manifest is not None
-        of_jobs = []
-        for job in self.newest.manifest.jobs.values():
-            destination = job.get("destination")
-            if isinstance(destination, str) and os.path.isabs(destination):
-                of_jobs.append(Path(destination))
+        of_jobs = job_destinations(self.newest)
         if self._context.from_web_ui:
             of_jobs = [folder for folder in of_jobs if is_permitted(self.config, folder)]
         backups = backups_everywhere(self._context, self.config, self._folder, of_jobs)
@@ -164,7 +159,7 @@ class ServerFacts:
         """Return the newest good copy of a disk in another destination, if that is a choice."""
         if is_backup(self._folder):
             return None
-        return newest_elsewhere(self.catalog, disk, self._folder)
+        return self.catalog.newest_elsewhere(disk, self._folder)
 
 
 class Planner:
@@ -233,7 +228,7 @@ class Planner:
             else:
                 _add_gap(plan, disk)
             if verdict.image is None and elsewhere is not None and facts.has_newer_copy:
-                plan.notes.append(messages.newer_copy(disk, elsewhere))
+                plan.notes.append(newer_copy(disk, elsewhere))
             plan.notes.extend(messages.passed_over(disk, verdict))
             mentioned += _files_of(verdict)
         if others := self._facts.survey.other_images(mentioned):

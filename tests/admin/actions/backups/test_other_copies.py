@@ -242,3 +242,12 @@ async def test_forced_restore_does_not_fall_back_on_the_copy_of_an_earlier_disk(
     (lab.backups()[-1] / "config.disks/a.img").unlink()
     output = await lab.run("backups", "restore", lab.destination, "a", "--force", status=1)
     assert "is intact" in output
+
+
+@pytest.mark.slow
+async def test_restore_into_a_directory_warns_of_a_newer_copy_of_a_job(lab, tmp_path):
+    await lab.run("schedule", "add", "nightly", tmp_path / "nightly")
+    await lab.fill()
+    await lab.run("backup", tmp_path / "nightly")
+    await asyncio.to_thread(lab.restored, "--as-copy")
+    assert f"has a newer copy in {tmp_path / 'nightly'}" in lab.output
