@@ -22,10 +22,7 @@ from .plan import Finding
 _DISKS_NAMED = 5
 _DENIED = "it is not allowed"
 _IF_CONNECTED = "To avoid reservation conflicts, stop its cluster service before the change."
-_IF_DISCONNECTED = (
-    "To avoid reservation conflicts, keep that path, or remove its registrations with"
-    " `reservations --purge`."
-)
+_IF_DISCONNECTED = "To avoid reservation conflicts, keep that path, or remove its registrations."
 
 
 class _Loss(NamedTuple):
