@@ -38,9 +38,6 @@ class IdentityMatch:
         """Whether the disk takes the copy's identity if its image is missing."""
         return yields_identity(self._disk, self._records, self._copy)
 
-    def takes_identity(self, *, is_recreated: bool) -> bool:
-        return self.is_of_earlier_disk or (is_recreated and self.yields_if_recreated)
-
     def describe_former_identity(self) -> str:
         record = self._copy.backup.records[self._copy.disk]
         identity = identity_of(self._disk, record, self._settings)

@@ -229,6 +229,9 @@ class Planner:
                 _add_gap(plan, disk)
             if verdict.image is None and elsewhere is not None and facts.has_newer_copy:
                 plan.notes.append(newer_copy(disk, elsewhere))
+            if choice.copy is not None:
+                current = self._facts.state.records
+                plan.notes.extend(self._facts.catalog.earlier_disks(choice.copy, current))
             plan.notes.extend(messages.passed_over(disk, verdict))
             mentioned += _files_of(verdict)
         if others := self._facts.survey.other_images(mentioned):
@@ -256,7 +259,6 @@ class Planner:
         former = self._facts.former.get(disk) or FormerImage.of(plan.backup, disk, None)
         if is_in_ceph(former.path):
             plan.notes.append(messages.was_in_ceph(disk, former.path))
-        plan.notes.extend(self._facts.catalog.earlier_disks(choice.copy, self._facts.state.records))
         plan.copies[disk] = choice.copy
         plan.directories[disk] = self._directory(plan, disk, former)
 

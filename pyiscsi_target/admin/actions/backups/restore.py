@@ -133,12 +133,22 @@ class RestoreDisk(Action):
         if is_permitted(config, folder):
             images = self._copies(config, existing_backups(local_directory(self.folder)))
             image = first_good(images) or images[0]
-            overwrites = self.disk in config.disks and not (self.as_copy or self.name)
-            if overwrites and IdentityMatch(config, self.disk, image).is_of_earlier_disk:
+            if self._overwrites_with_earlier_disk(config, image):
                 self._check_identity(config, image, current_seeds(config)[self.disk])
             folder = image.backup.path
         require_permitted_backup(config, folder, self.command)
-        return self.model_copy(update={"folder": str(folder)})
+        changes: Json = {"folder": str(folder)}
+        if self.force and folder == Path(self.folder):
+            chosen = Backup.load(folder).images.get(self.disk)
+            if chosen is not None and self._overwrites_with_earlier_disk(config, chosen):
+                # "Continue anyway" is meant for the connected hosts, and must not drop the WWN.
+                changes |= {"force": False, "connected": True}
+        return self.model_copy(update=changes)
+
+    def _overwrites_with_earlier_disk(self, config: Config, image: Image) -> bool:
+        if self.as_copy or self.name or self.disk not in config.disks:
+            return False
+        return IdentityMatch(config, self.disk, image).is_of_earlier_disk
 
     def _copies(self, config: Config, backups: list[Backup]) -> list[Image]:
         if self.name and not self.as_copy:  # another disk may have taken the deleted disk's name
@@ -250,8 +260,7 @@ class RestoreDisk(Action):
         image = content.image
         if foreign := self._check_identity(config, image, seed):
             context.inform(logging.WARNING, f"{foreign}; it is used because of --force")
-            match = IdentityMatch(config, self.disk, image)
-            if not match.takes_identity(is_recreated=file is not None):
+            if not self._takes_identity(IdentityMatch(config, self.disk, image), file):
                 context.inform(logging.WARNING, f"The disk keeps its current WWN. {_LOST_STATE}.")
         elif image.disk != self.disk:
             context.inform(
@@ -287,7 +296,7 @@ class RestoreDisk(Action):
         match = IdentityMatch(config, self.disk, image)
         if seed is None or image.seed in (None, seed) or match.is_own:
             return None
-        if match.is_of_earlier_disk and is_backup(local_directory(self.folder)):
+        if self._replaces_empty_disk(match):
             return None
         return (
             f'{image.backup.path}: its disk "{image.disk}" has another WWN, so it may be another'
@@ -295,11 +304,22 @@ class RestoreDisk(Action):
             f" {image.manifest.host})"
         )
 
+    def _replaces_empty_disk(self, match: IdentityMatch) -> bool:
+        """Return whether the user has asked for the earlier disk. --force wants only its data."""
+        if self.force or not match.is_of_earlier_disk:
+            return False
+        return is_backup(local_directory(self.folder))
+
+    def _takes_identity(self, match: IdentityMatch, new_file: Path | None) -> bool:
+        if new_file is not None and match.yields_if_recreated:
+            return True
+        return self._replaces_empty_disk(match)
+
     def _explain_choice(self, context: ActionContext, config: Config, image: Image) -> None:
         for text in other_copies(context, config, image):
             context.inform(logging.WARNING, text)
         match = IdentityMatch(config, self.disk, image)
-        if match.is_of_earlier_disk:
+        if self._replaces_empty_disk(match):
             context.explain(
                 f'Disk "{self.disk}" was created empty in place of the disk in this backup, so it'
                 f" will get {match.describe_former_identity()}. Do not continue on a copy of a"
@@ -555,7 +575,7 @@ class RestoreDisk(Action):
         self, context: ActionContext, config: Config, image: Image, file: Path | None
     ) -> None:
         match = IdentityMatch(config, self.disk, image)
-        if not match.takes_identity(is_recreated=file is not None):
+        if not self._takes_identity(match, file):
             return
         identity = SavedConfig.of(image.backup).identities.get(image.disk)
         if identity is None:

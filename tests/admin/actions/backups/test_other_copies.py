@@ -9,12 +9,15 @@ from threading import Event
 
 import pytest
 
+from pyiscsi_target.admin.actions.backups.restore import RestoreDisk
+from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.monitoring import lost_disks
 from pyiscsi_target.admin.monitoring.problem_log import ProblemLog
 from pyiscsi_target.backup import catalog
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identity_record import seeds_of
 from pyiscsi_target.state.store import StateReader
+from pyiscsi_target.util.errors import ExpectedError
 from tests.support.servers.live import MIB, serving
 from tests.support.storage.backups import Lab, run
 
@@ -251,3 +254,35 @@ async def test_restore_into_a_directory_warns_of_a_newer_copy_of_a_job(lab, tmp_
     await lab.run("backup", tmp_path / "nightly")
     await asyncio.to_thread(lab.restored, "--as-copy")
     assert f"has a newer copy in {tmp_path / 'nightly'}" in lab.output
+
+
+@pytest.mark.slow
+async def test_forced_restore_of_an_earlier_disk_keeps_the_current_wwn(lab):
+    """Two containers have the same paths, so the backup may be of a server that still runs."""
+    backup = await lab.fill()
+    seed = lab.seed
+    lab.lose_everything()
+    async with lab.running():
+        assert "keeps its current WWN" in await lab.run(
+            "backups", "restore", backup, "a", "--force"
+        )
+    assert lab.image.read_bytes() == DATA
+    assert lab.seed != seed
+
+
+@pytest.mark.slow
+async def test_web_ui_restores_an_earlier_disk_only_from_the_backup_that_was_chosen(lab):
+    backup = await lab.fill()
+    seed = lab.seed
+    lab.lose_everything()
+    context = ActionContext(lab.config, from_web_ui=True)
+
+    def restore(folder, **options):
+        RestoreDisk(folder=str(folder), disk="a", **options).for_web_ui(context).run(context)
+
+    async with lab.running() as live:
+        await live.log_in()
+        with pytest.raises(ExpectedError, match="earlier disk"):
+            await asyncio.to_thread(restore, lab.destination)
+        await asyncio.to_thread(restore, backup, force=True)
+    assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
