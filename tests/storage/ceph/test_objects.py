@@ -69,6 +69,7 @@ def test_fenced_client_is_notified_and_changes_nothing(connect):
     assert victim.change({"owner": b"victim"}, only_if={})
     watch = victim.watch(lambda question: b"", errors.put)
     other.fence(address)
+    other.read("owner")  # the OSD is certain to know of the fence only after this client's request
     with pytest.raises(Fenced, match="has blocklisted this client"):
         victim.change({"owner": b"late"}, only_if={})
     assert errors.get(timeout=PATIENCE_S)
