@@ -325,6 +325,8 @@ class RestoreDisk(Action):
                 f" will get {match.describe_former_identity()}. Do not continue on a copy of a"
                 " server."
             )
+            for text in newer_data(context, config, self.disk, image):
+                context.inform(logging.WARNING, text)
 
     def _explain_new_file(
         self, context: ActionContext, config: Config, image: Image, *, is_open: bool

@@ -222,6 +222,8 @@ class GeneratedLab:
         if "detach it" in output:
             await self.run("disk", "detach", disk.name, "--config", self.config)
             output = await self.run(*command)
+        elif earlier := re.search("To restore that, specify (.*)", output):
+            output = await self.run("backups", "restore", self.config, earlier[1], disk.name)
         if disk.newest > 1:  # a restore does what it is told, but not silently
             assert str(self.drive / max(disk.files, key=disk.files.get)) in output
 
