@@ -354,7 +354,7 @@ async def test_snapshot_beyond_the_maximum_chain_depth_is_rejected(dynamic_image
     for _ in range(2):
         with pytest.raises(StorageError, match="more than 64 files in the chain of parents"):
             take_snapshot(dynamic_image, "one-more")
-    assert len(list(dynamic_image.parent.iterdir())) == chain.MAX_DEPTH
+    assert len(list(dynamic_image.parent.glob("[!.]*"))) == chain.MAX_DEPTH
     assert await content(dynamic_image) == b"first"
     await asyncio.to_thread(delete_snapshot, dynamic_image, "s5")
     take_snapshot(dynamic_image, "one-more")
