@@ -83,14 +83,6 @@ class DiskChanges:
         self.names = frozenset({*self._new, *(disk.name for disk in affected)})
         self._added: list[ServedDisk] = []
         self._in_use: list[ServedDisk] = []  # locked, perhaps by a removed disk that was renamed
-        # These have nothing to lose, so their new path is accepted before the image is restored.
-        self._moved_while_missing = {
-            one
-            for one in changed
-            if one.why_not_ready is not None
-            and one.config.is_backed_up
-            and one.config.path != config.disks[one.name].path
-        }
         self._still_missing: list[ServedDisk] = []
         self._closed: dict[ServedDisk, DiskConfig] = {}  # with the config to roll back to
         self._identities: dict[str, Identity] = {}
@@ -154,6 +146,7 @@ class DiskChanges:
             if disk.config.write_cache and not config.disks[disk.name].write_cache
         ]
         closing = [*self._removed, *self._reopened] if self._reopened or self._in_use else []
+        may_stay_missing = {disk for disk in self._reopened if self._is_moved_while_not_ready(disk)}
         layers = {}
         for disk in self._reopened:
             has_same_path = disk.config.path == config.disks[disk.name].path
@@ -175,9 +168,15 @@ class DiskChanges:
             try:
                 await disk.open(self._locks, layers.get(disk))
             except StorageError as error:
-                if error.fault is not StorageFault.MISSING or disk not in self._moved_while_missing:
+                if error.fault is not StorageFault.MISSING or disk not in may_stay_missing:
                     raise
                 self._still_missing.append(disk)
+
+    def _is_moved_while_not_ready(self, disk: ServedDisk) -> bool:
+        """Such a disk has nothing to lose, so its new path is accepted before it is restored."""
+        if disk.why_not_ready is None or not disk.config.is_backed_up:
+            return False
+        return disk.config.path != self._config.disks[disk.name].path
 
     async def _quiesce(self, disk: ServedDisk, held: AsyncExitStack) -> None:
         """Pause the disk's commands until `held` is closed, and flush it."""

@@ -72,7 +72,7 @@ def is_same_file(stored: ImageRecord | None, now: ImageRecord) -> bool:
 
 
 def _was_copied_along(stored: ImageRecord, now: ImageRecord) -> bool:
-    """Return whether the state directory is a copy, and has a copy of the image beside it."""
+    """Return whether the state directory is a copy, and the image was copied with it."""
     if stored.state in (None, now.state) or now.file in (None, stored.file):
         return False
     return stored.relative is not None and stored.relative == now.relative
@@ -195,15 +195,19 @@ def take_announcement(image: Path, state_dir: Path) -> bool:
 def announce_new_disk(name: str, state_dir: Path) -> None:
     """Leave a note that the empty image which the server will create is wanted. Blocking."""
     with suppress(OSError):
-        _leave_note(state_dir / f"new-disk-{name}")
+        _leave_note(_note_for_disk(name, state_dir))
 
 
 def take_new_disk_note(name: str, state_dir: Path) -> bool:
     """Remove the note of `announce_new_disk`, and return whether there was one. Blocking."""
     with suppress(OSError):
-        remove(state_dir / f"new-disk-{name}")
+        remove(_note_for_disk(name, state_dir))
         return True
     return False
+
+
+def _note_for_disk(name: str, state_dir: Path) -> Path:
+    return state_dir / f"new-disk-{name}"
 
 
 def _leave_note(note: Path) -> None:

@@ -167,7 +167,7 @@ class RestoreDisk(Action):
             raise UsageError(f"{message}, or of any other disk")
         if images[0].seed != record.seed:
             return images
-        # If all of its own copies are damaged, that is no reason to use a namesake's.
+        # Never fall back on another disk with this name, even if all of these are damaged.
         return [
             image
             for image in images
@@ -293,10 +293,10 @@ class RestoreDisk(Action):
 
     def _other_identity(self, config: Config, image: Image, seed: str | None) -> str | None:
         """Describe a copy whose identity is not `seed`, unless the user has evidently chosen it."""
-        match = IdentityMatch(config, self.disk, image)
-        if seed is None or image.seed in (None, seed) or match.is_own:
+        if seed is None or image.seed in (None, seed):
             return None
-        if self._replaces_empty_disk(match):
+        match = IdentityMatch(config, self.disk, image)
+        if match.is_own or self._replaces_empty_disk(match):
             return None
         return (
             f'{image.backup.path}: its disk "{image.disk}" has another WWN, so it may be another'
