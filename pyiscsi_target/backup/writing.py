@@ -163,9 +163,9 @@ class Job:
         """Raise StorageError if the destination has the backups of another server.
 
         Otherwise `restore` would mix up the two. A rebuilt server, or another container with the
-        same host name, is accepted: retention tells its disks from the earlier ones. So is a
-        copied server, if the destination was copied along. `is_copy` returns whether the original
-        still exists with the same identities.
+        same host name, is accepted: retention tells its disks from the earlier ones. A copied
+        server is accepted if the destination was copied with it. `is_copy` returns whether the
+        original still exists with the same identities.
         """
         last = next((backup for backup in self.earlier if backup.manifest is not None), None)
         if last is None or (then := last.manifest) is None:

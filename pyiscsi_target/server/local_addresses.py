@@ -100,7 +100,7 @@ def in_container() -> bool:
 
 
 def on_container_network() -> bool:
-    """Return whether this is a container with a network of its own, and so probably behind NAT.
+    """Return whether this is a container with a separate network, and so probably behind NAT.
 
     Such a network has only virtual interfaces. With the host's network, a container also sees the
     host's network cards, or at least the engine's bridge.

@@ -173,8 +173,8 @@ def _recreated(disk: str, copy: Image, config_file: str) -> Problem:
         "disk_recreated",
         f'Disk "{disk}" was created empty, but an earlier disk with this name and path has the'
         f" backup {copy.backup.path}, from {time_in_message(copy.manifest.time_s)}.",
-        "If you have rebuilt the lab on purpose, dismiss this warning. If a drive was not mounted,"
-        " stop the server and mount it. If the disk was lost, restore its data and WWN:",
+        "If you have deliberately rebuilt the lab, dismiss this warning. If a drive was not"
+        " mounted, stop the server and mount it. If the disk was lost, restore its data and WWN:",
         Remedy("Restore", "restore-disk", restore, config_file),
         others=[Remedy("Dismiss", "dismiss-alert", dismiss, config_file)],
         disk=disk,
