@@ -20,7 +20,7 @@ from bench.progress import Progress
 from bench.sampling import Comparison, RunOptions, Sample
 from bench.targets import pinned
 from pyiscsi_target.cli.systemd import CPU_WEIGHT
-from pyiscsi_target.util.scheduling import PRIORITY_VARIABLE, RAISED
+from pyiscsi_target.linux.scheduling import PRIORITY_VARIABLE, RAISED
 from scripts.deletion import temporary_directory
 from tests.support.servers.server import ROOT
 from tests.support.system.meter import Meter

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 
 from ..log import log_event
-from ..util.privileges.channel import has_root_parent
+from ..privileges.channel import has_root_parent
 
 REPEAT_S = 0.5  # `timeout` and closing terminals signal twice; within this time, count it once
 

@@ -89,7 +89,7 @@ class _Main(Group):
         return super().main(*args, **{"windows_expand_args": False, **extra})
 
     def _drop_privileges(self) -> None:
-        from ..util.debian_service import services
+        from ..linux.debian_service import services
 
         if found := services():
             from .privileges import drop_privileges
@@ -134,7 +134,7 @@ class _Main(Group):
                 inform(ERROR, ctx.meta[HINT])
             sys.exit(error.exit_status)
         except ModuleNotFoundError as error:
-            from ..util.privileges.channel import has_root_parent
+            from ..privileges.channel import has_root_parent
 
             if not has_root_parent():  # otherwise `root_advice` has printed the cause
                 raise

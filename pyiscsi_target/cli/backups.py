@@ -13,8 +13,8 @@ from ..admin.jobs.backup_report import DestinationReport, backup_report
 from ..backup.destination import local_directory
 from ..config.load import load_config
 from ..config.values import format_size
+from ..privileges.channel import has_root_parent
 from ..util.errors import ExpectedError
-from ..util.privileges.channel import has_root_parent
 from .actions import add_commands, dry_run_option, make, print_outcome
 from .config_file import default_config, optional_config, optional_config_argument
 from .group import Group

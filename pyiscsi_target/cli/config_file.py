@@ -31,13 +31,13 @@ from ..admin.control.config_detection import (
 )
 from ..config.iscsi_names import PREFIXES
 from ..config.load import ConfigError, load_config
+from ..linux import debian_service
+from ..privileges.channel import has_root_parent
 from ..storage.base import StorageError
 from ..storage.text_file import IMAGE_SUFFIXES
-from ..util import debian_service
 from ..util.errors import ExpectedError
 from ..util.files import open_file
 from ..util.os_errors import reason
-from ..util.privileges.channel import has_root_parent
 from .output import HINT, notice
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from pathlib import Path
 from ..admin.hosting import requirements
 from ..config.messages import Message
 from ..config.model import Config
-from ..util import debian_service, unit_files
-from ..util.mount_table import FstabEntry, fstab, mount_table
+from ..linux import debian_service, unit_files
+from ..linux.mount_table import FstabEntry, fstab, mount_table
 
 ISCSID = "iscsid.service"
 

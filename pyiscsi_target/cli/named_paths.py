@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..config.settings import entries_of
+from ..linux.accounts import Account
+from ..linux.walk import descriptor_path, opened
+from ..privileges.scopes import Scope, Use, resolve, scope_of
 from ..storage.schemes import image_path
 from ..storage.snapshot_names import image_or_snapshot_pattern
 from ..util.errors import ExpectedError
-from ..util.privileges.accounts import Account
-from ..util.privileges.scopes import Scope, Use, resolve, scope_of
-from ..util.privileges.walk import descriptor_path, opened
 from .config_file import is_file
 
 Values = Mapping[str, Sequence[str]]

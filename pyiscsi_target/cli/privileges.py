@@ -21,15 +21,15 @@ import click
 
 from ..admin.control.config_detection import CONFIG_SUFFIXES
 from ..admin.hosting.root_grants import RootGrants
+from ..linux.accounts import Account
+from ..linux.debian_service import Service, service_of
+from ..linux.walk import belongs_to
+from ..privileges.file_calls import forward_denied_calls
+from ..privileges.process import continue_as, working_directory
+from ..privileges.root_files import RootFiles
+from ..privileges.scopes import Scope, Use, resolve
 from ..storage.file.new_file import TEMPORARY_PREFIX
 from ..storage.schemes import is_in_ceph
-from ..util.debian_service import Service, service_of
-from ..util.privileges.accounts import Account
-from ..util.privileges.file_calls import forward_denied_calls
-from ..util.privileges.process import continue_as, working_directory
-from ..util.privileges.root_files import RootFiles
-from ..util.privileges.scopes import Scope, Use, resolve
-from ..util.privileges.walk import belongs_to
 from . import config_file, root_advice
 from .named_paths import Named, Values, disks_or_files, named_paths
 

@@ -15,16 +15,15 @@ from pathlib import Path
 
 import click
 
+from ..linux.access_remedies import describe_user, has_owners, why_mount_is_private
+from ..linux.accounts import Account, has_own_access
+from ..linux.walk import UntrustedLink
+from ..privileges.scopes import Scope, Use, resolve
 from ..storage.base import StorageError
 from ..storage.formats import ImageFormat, format_of
 from ..storage.snapshot_names import snapshot_path
 from ..util import os_errors
-from ..util.access_remedies import describe_user, has_owners, why_mount_is_private
 from ..util.errors import ErrorKind, ExpectedError
-from ..util.privileges.accounts import Account
-from ..util.privileges.file_calls import has_own_access
-from ..util.privileges.scopes import Scope, Use, resolve
-from ..util.privileges.walk import UntrustedLink
 from .config_file import is_file
 from .named_paths import Values, disks_or_files, named_paths
 from .output import inform

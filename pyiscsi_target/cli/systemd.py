@@ -10,7 +10,7 @@ import click
 from ..admin.hosting import requirements
 from ..config.load import load_config
 from ..config.model import Config, ServerConfig
-from ..util import debian_service, unit_files
+from ..linux import debian_service, unit_files
 from ..util.errors import ExpectedError
 from .config_file import config_argument
 from .mounts import ISCSID, Mount, mount_of, mounts, mounts_of_images

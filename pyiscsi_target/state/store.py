@@ -19,12 +19,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from threading import RLock
 
+from ..linux.mount_table import why_unmounted
 from ..log import log_event
 from ..storage.directories import may_create, require_writable
 from ..storage.file.durability import sync_directory
 from ..storage.file.os_lock import try_lock
 from ..util.files import discard, read_file, remove
-from ..util.mount_table import why_unmounted
 from ..util.os_errors import reason
 from ..util.permissions import make_private_directory, open_lock_file
 from ..util.similar_names import SimilarNames

@@ -4,7 +4,7 @@ import os
 import tempfile
 from pathlib import Path
 
-from ..util.mount_table import why_unmounted
+from ..linux.mount_table import why_unmounted
 from .base import StorageError, StorageFault
 from .file.new_file import TEMPORARY_PREFIX
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from shlex import quote
 
-from . import access_remedies, debian_service
+from ..linux import access_remedies, debian_service
 from .permissions import access_advice
 from .similar_names import SimilarNames
 

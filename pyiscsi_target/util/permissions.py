@@ -14,11 +14,12 @@ from functools import cache
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING
 
+from ..linux import posix_acl
+from ..linux.walk import descriptor_path, hand_over
 from ..windows.sddl import Descriptor, private_sddl, service_sid
 from ..windows.service_command import InstalledService
-from . import posix_acl, shell
+from . import shell
 from .files import open_private
-from .privileges.walk import descriptor_path, hand_over
 
 if TYPE_CHECKING or sys.platform == "win32":
     from ..windows import security, services

@@ -16,7 +16,7 @@ from click.shell_completion import get_completion_class
 
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.systemd import packaged_unit
-from pyiscsi_target.util.debian_service import NAME, PROGRAM, UNIT
+from pyiscsi_target.linux.debian_service import NAME, PROGRAM, UNIT
 from scripts.bundling import BuildError, copy_wheel_licenses, run, write_checksum
 from scripts.deletion import delete_tree, temporary_directory
 

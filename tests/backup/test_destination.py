@@ -13,8 +13,8 @@ from pyiscsi_target.admin.monitoring.last_backups import load_results
 from pyiscsi_target.backup import destination
 from pyiscsi_target.backup.output_file import FileSystem
 from pyiscsi_target.cli.backups import backups
+from pyiscsi_target.linux import mount_table
 from pyiscsi_target.state.store import StateReader, StateStore
-from pyiscsi_target.util import mount_table
 from tests.support.storage.backups import Lab, images_in, run
 from tests.support.storage.images import GIB, MIB
 from tests.support.system.small_file_system import small_file_system

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from pyiscsi_target.app.application import Application, StartError
 from pyiscsi_target.cli import main
-from pyiscsi_target.util import mount_table
+from pyiscsi_target.linux import mount_table
 from tests.support.servers.live import config_of
 from tests.support.servers.server import Setup
 

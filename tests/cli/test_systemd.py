@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from pyiscsi_target.cli import main, mounts
 from pyiscsi_target.cli.systemd import packaged_unit
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.util import mount_table, unit_files
+from pyiscsi_target.linux import mount_table, unit_files
 from tests.support.servers.server import Setup, toml_document
 from tests.support.system.process import run_tool
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from pyiscsi_target import cli
-from pyiscsi_target.util.debian_service import CONFIG
+from pyiscsi_target.linux.debian_service import CONFIG
 from tests.privileges.sandbox import HOME, PRIVATE
 
 DISKS, BACKUPS = Path("/srv/iscsi"), Path("/srv/backups")

@@ -11,7 +11,7 @@ import subprocess
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from pyiscsi_target.util.debian_service import CONFIG
+from pyiscsi_target.linux.debian_service import CONFIG
 from scripts.deletion import delete_tree
 from tests.privileges.commands import BACKUPS, DISKS
 from tests.privileges.sandbox import HOME

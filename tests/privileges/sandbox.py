@@ -29,7 +29,7 @@ import pyiscsi_target
 from pyiscsi_target import cli
 from pyiscsi_target.cli.systemd import packaged_unit
 from pyiscsi_target.config.create import create_empty_config
-from pyiscsi_target.util.debian_service import CONFIG, NAME, STATE_DIR, UNIT
+from pyiscsi_target.linux.debian_service import CONFIG, NAME, STATE_DIR, UNIT
 from scripts.deletion import delete_tree
 from tests.support.system.process import tool
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import pyiscsi_target
-from pyiscsi_target.util.debian_service import CONFIG
+from pyiscsi_target.linux.debian_service import CONFIG
 from tests.privileges.sandbox import HOME, PRIVATE, SERVICE, in_sandbox, wait_until
 from tests.privileges.test_arguments import PERSON, add_user, make_lab, owners
 from tests.support.system.process import tool

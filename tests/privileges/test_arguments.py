@@ -18,9 +18,9 @@ from pyiscsi_target.admin.hosting import root_grants
 from pyiscsi_target.cli.named_paths import named_paths
 from pyiscsi_target.cli.options import ImagePath
 from pyiscsi_target.cli.privileges import drop_privileges
-from pyiscsi_target.util.debian_service import CONFIG, NAME, services
-from pyiscsi_target.util.privileges import channel
-from pyiscsi_target.util.privileges.channel import Declined, ask_root
+from pyiscsi_target.linux.debian_service import CONFIG, NAME, services
+from pyiscsi_target.privileges import channel
+from pyiscsi_target.privileges.channel import Declined, ask_root
 from pyiscsi_target.windows.sddl import Access
 from tests.privileges.commands import all_commands
 from tests.privileges.sandbox import HOME, PRIVATE, SERVICE, exit_status, fork, in_sandbox

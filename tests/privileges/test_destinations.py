@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.admin.hosting import backup_grants
-from pyiscsi_target.util.debian_service import NAME
-from pyiscsi_target.util.privileges.accounts import Account
+from pyiscsi_target.linux.accounts import Account
+from pyiscsi_target.linux.debian_service import NAME
 from tests.privileges.sandbox import PRIVATE, SERVICE, in_sandbox
 from tests.privileges.test_arguments import owners
 

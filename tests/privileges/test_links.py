@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from pyiscsi_target.util.debian_service import CONFIG, STATE_DIR, UNIT
+from pyiscsi_target.linux.debian_service import CONFIG, STATE_DIR, UNIT
 from tests.privileges.commands import BACKUPS, Line, all_commands, furnish, lines_of
 from tests.privileges.markers import ATTACKS, ATTACKS_ON_ARGUMENTS, MARKERS, attacked
 from tests.privileges.sandbox import DRIVES, in_sandbox

@@ -33,4 +33,4 @@ def test_only_one_function_changes_an_owner():
     package = Path(pyiscsi_target.__file__).parent
     call = re.compile(r"\.[fl]?chown\(")
     users = [file for file in package.rglob("*.py") if call.search(file.read_text())]
-    assert users == [package / "util/privileges/walk.py"]
+    assert users == [package / "linux/walk.py"]

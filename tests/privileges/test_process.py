@@ -13,10 +13,10 @@ from pathlib import Path
 import click
 import pytest
 
-from pyiscsi_target.util.debian_service import CONFIG, NAME
-from pyiscsi_target.util.privileges.accounts import Account
-from pyiscsi_target.util.privileges.process import continue_as
-from pyiscsi_target.util.privileges.terminal import OutputFilter
+from pyiscsi_target.linux.accounts import Account
+from pyiscsi_target.linux.debian_service import CONFIG, NAME
+from pyiscsi_target.privileges.process import continue_as
+from pyiscsi_target.privileges.terminal import OutputFilter
 from tests.privileges.sandbox import (
     HOME,
     PRIVATE,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.util.debian_service import CONFIG
+from pyiscsi_target.linux.debian_service import CONFIG
 from tests.privileges.sandbox import PRIVATE, in_sandbox
 
 

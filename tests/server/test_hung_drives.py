@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.client import Portal, Session
+from pyiscsi_target.linux.mount_table import mount_table
 from pyiscsi_target.util.memory import page_aligned
-from pyiscsi_target.util.mount_table import mount_table
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
 from tests.support.storage.cold_file import PAGE, evict

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from pyiscsi_target.linux.debian_service import snapshots_of
 from pyiscsi_target.storage.snapshot_names import (
     image_or_snapshot_pattern,
     image_stem,
@@ -12,7 +13,6 @@ from pyiscsi_target.storage.snapshot_names import (
     snapshot_name,
     snapshot_path,
 )
-from pyiscsi_target.util.debian_service import snapshots_of
 
 
 @pytest.mark.parametrize("file_name", ["data.vhdx", "sql@lab.vhdx", "a.b [1].img"])

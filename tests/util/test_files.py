@@ -92,7 +92,7 @@ def test_package_renames_and_deletes_files_only_through_this_module():
     found = [
         f"{path.relative_to(package)}: {match[0].strip()}"
         for path in package.rglob("*.py")
-        if path not in (Path(files.__file__), package / "util/privileges/root_files.py")
+        if path not in (Path(files.__file__), package / "privileges/root_files.py")
         for match in direct.finditer(path.read_text(encoding="utf-8").replace("files.rename(", ""))
     ]
     assert not found

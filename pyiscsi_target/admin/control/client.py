@@ -10,9 +10,10 @@ from selectors import EVENT_READ, DefaultSelector
 from socket import MSG_PEEK, SHUT_WR, socket
 from typing import TypeVar
 
+from ...linux import debian_service
 from ...state.store import is_in_use
 from ...storage.base import Buffer
-from ...util import debian_service, shell
+from ...util import shell
 from ...util.errors import ExpectedError
 from ...util.os_errors import reason
 from ...util.printable import one_line

@@ -14,9 +14,9 @@ from pathlib import Path
 
 from ...backup.destination import LOCK, REMOVED, UNFINISHED, VERIFY_LOCK, has_backup_name
 from ...backup.manifest import MANIFESTS
-from ...util.access_remedies import has_owners
-from ...util.privileges.accounts import Account
-from ...util.privileges.walk import descriptor_path, hand_over, may_replace, opened, walk
+from ...linux.access_remedies import has_owners
+from ...linux.accounts import Account
+from ...linux.walk import descriptor_path, hand_over, may_replace, opened, walk
 from ...windows.sddl import Access
 from .debian_grants import Step
 

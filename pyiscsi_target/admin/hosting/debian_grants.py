@@ -10,7 +10,7 @@ The service is asked first, and nothing changes if it has the access. Otherwise:
   cannot rename or delete what is already there.
 
 Anything else would take access from a user or expose other files, so the error has a command for
-the administrator (`util/access_remedies.py`). Block devices are left to a udev rule
+the administrator (`linux/access_remedies.py`). Block devices are left to a udev rule
 (`storage/devices/refusals.py`). All functions block.
 """
 
@@ -23,8 +23,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from ...util import posix_acl
-from ...util.access_remedies import (
+from ...linux import posix_acl
+from ...linux.access_remedies import (
     describe_user,
     group_name,
     has_owners,
@@ -34,7 +34,8 @@ from ...util.access_remedies import (
     to_reach,
     user_name,
 )
-from ...util.debian_service import (
+from ...linux.accounts import Account
+from ...linux.debian_service import (
     DEDICATED,
     NAME,
     is_home,
@@ -43,18 +44,10 @@ from ...util.debian_service import (
     snapshots_of,
     why_unfit,
 )
+from ...linux.mount_table import why_unmounted
+from ...linux.walk import UntrustedLink, descriptor_path, hand_over, opened, require_one_name, walk
 from ...util.errors import ErrorKind, ExpectedError
 from ...util.files import discard, remove_if_empty
-from ...util.mount_table import why_unmounted
-from ...util.privileges.accounts import Account
-from ...util.privileges.walk import (
-    UntrustedLink,
-    descriptor_path,
-    hand_over,
-    opened,
-    require_one_name,
-    walk,
-)
 from ...windows.sddl import Access
 from .grantable import resolved
 

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING
 from ...backup.destination import directories_in
 from ...config.create import secret_file
 from ...config.model import Config
+from ...linux import debian_service
 from ...storage.schemes import image_path
-from ...util import debian_service
 from ...util.errors import ErrorKind, ExpectedError
 from ...util.files import is_link, remove_if_empty
 from ...util.permissions import descriptor_of, is_on_share, make_private_directory

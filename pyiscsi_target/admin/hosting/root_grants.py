@@ -10,11 +10,11 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from ...util import debian_service
+from ...linux import debian_service
+from ...linux.accounts import Account
+from ...privileges.channel import Declined, Operations, ask_root, has_root_parent
+from ...privileges.scopes import Scope, Use
 from ...util.errors import ErrorKind, ExpectedError
-from ...util.privileges.accounts import Account
-from ...util.privileges.channel import Declined, Operations, ask_root, has_root_parent
-from ...util.privileges.scopes import Scope, Use
 from ...windows.sddl import Access
 from . import backup_grants, debian_grants
 from .debian_grants import Step

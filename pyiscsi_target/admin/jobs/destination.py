@@ -11,9 +11,9 @@ from ...backup.manifest import BackupFormat
 from ...backup.output_file import FileSystem
 from ...backup.writing import remembered_format
 from ...config.model import Config
+from ...linux import debian_service
+from ...linux.mount_table import missing_mount, why_unmounted
 from ...storage.base import StorageError
-from ...util import debian_service
-from ...util.mount_table import missing_mount, why_unmounted
 from ...util.os_errors import VOLUME
 from ...util.permissions import is_on_share
 from ...util.shell import quote

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from ...backup.destination import Backup, backups_in, directories_in
 from ...config.model import Config
+from ...linux.debian_service import is_general_purpose
 from ...state.store import StateError
 from ...storage.base import StorageError
 from ...util import shell
-from ...util.debian_service import is_general_purpose
 from ...util.os_errors import VOLUME
 from ...util.tasks import periodically
 from ...util.threads import run_in_thread

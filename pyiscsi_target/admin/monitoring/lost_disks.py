@@ -20,11 +20,11 @@ from ...backup.restore.selection import yields_identity
 from ...config.model import Config
 from ...disks.identity_record import IdentityRecord, load_records
 from ...disks.served import ServedDisks
+from ...linux.mount_table import missing_mount
 from ...state.store import StateError, StateReader
 from ...storage.base import StorageError
 from ...storage.images.snapshots import Snapshot, list_snapshots
 from ...storage.schemes import image_path
-from ...util.mount_table import missing_mount
 from ...util.remedy import Remedy
 from ...util.similar_names import SimilarNames
 from ...util.tasks import periodically

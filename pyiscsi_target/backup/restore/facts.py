@@ -16,6 +16,7 @@ from pathlib import Path
 from ...config.model import Config
 from ...disks.detached import is_announced, recorded_images
 from ...disks.restore_marker import has_marker
+from ...linux.mount_table import missing_mount
 from ...storage.base import StorageError
 from ...storage.file.file_mark import creation_time_s, file_mark
 from ...storage.formats import ImageFormat, format_of
@@ -27,7 +28,6 @@ from ...storage.text_file import IMAGE_SUFFIXES
 from ...storage.vhd.layout import read_origin
 from ...storage.vhdx.journal.file import SUFFIX as JOURNAL_SUFFIX
 from ...storage.vhdx.metadata import read_header_and_metadata
-from ...util.mount_table import missing_mount
 from ...util.spare_space import SPARE_FILE
 from ..manifest import Origin
 from ..origin import origin_of

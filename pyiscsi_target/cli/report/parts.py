@@ -17,7 +17,9 @@ from ...admin.control import Json, ask
 from ...config.load import load_config, warnings_of
 from ...config.model import Config
 from ...config.pipe import base_dir_of
+from ...linux.mount_table import MountEntry, mount_table
 from ...log import KeyValueFormatter
+from ...privileges.channel import ask_root, has_root_parent
 from ...server.limits.host import available_bytes, available_processors
 from ...server.local_addresses import in_container
 from ...storage.base import StorageError, StorageFault
@@ -25,8 +27,6 @@ from ...storage.images.check import check_image
 from ...storage.images.inspect import ImageDescription, describe_chain
 from ...storage.open import open_image
 from ...storage.schemes import image_path
-from ...util.mount_table import MountEntry, mount_table
-from ...util.privileges.channel import ask_root, has_root_parent
 from ..check import HostError, check_host
 
 _UNIT = "pyiscsi-target"  # the service name in docs/install-linux.md

@@ -22,11 +22,11 @@ from ...config.load import load_config, warnings_of
 from ...config.model import Config
 from ...config.pipe import base_dir_of, is_pipe
 from ...config.values import parse_endpoint
+from ...linux.scheduling import shorten_time_slice
 from ...server.limits.descriptors import raise_limit
 from ...server.local_addresses import enabled_portals
 from ...util import shell
 from ...util.event_loop import PollingEventLoop
-from ...util.scheduling import shorten_time_slice
 from ...util.spare_space import keep_spare_space, using_spare_space
 from ...util.threads import run_in_thread
 from ..output import echo, echo_json, print_table

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from ... import log
 from ...app import Application
+from ...linux.scheduling import PRIORITY_VARIABLE
 from ...service import host as service_host
 from ...service.log_file import LogFile
 from ...util.errors import ExpectedError
-from ...util.scheduling import PRIORITY_VARIABLE
 from ...windows.api import kernel32
 from ...windows.service_command import State, log_of
 from ..output import prepare_output

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...util.mount_table import mount_table, table_rows
+from ...linux.mount_table import mount_table, table_rows
 from .device import ROOT, Device
 from .identity import persistent_link
 

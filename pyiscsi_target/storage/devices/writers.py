@@ -12,7 +12,7 @@ from math import inf
 from pathlib import Path
 from time import monotonic
 
-from ...util.mount_table import mount_table
+from ...linux.mount_table import mount_table
 from .device import ROOT, Device
 from .uses import Use, swap_spaces, together, uses_of
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from ...util.mount_table import mount_table
+from ...linux.mount_table import mount_table
 
 try:
     import fcntl

@@ -8,11 +8,11 @@ from pyiscsi_target.admin.control.applied_config import running_config
 from pyiscsi_target.cli.install import print_web_address
 from pyiscsi_target.config.create import create_appliance_config
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.linux.accounts import Account
+from pyiscsi_target.linux.debian_service import CONFIG, NAME
+from pyiscsi_target.privileges.process import continue_as
 from pyiscsi_target.server.portal import bind
-from pyiscsi_target.util.debian_service import CONFIG, NAME
 from pyiscsi_target.util.errors import ExpectedError
-from pyiscsi_target.util.privileges.accounts import Account
-from pyiscsi_target.util.privileges.process import continue_as
 
 
 def create_config() -> None:

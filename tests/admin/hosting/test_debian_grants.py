@@ -13,10 +13,10 @@ import pytest
 from pyiscsi_target.admin.hosting import debian_grants
 from pyiscsi_target.admin.hosting.debian_grants import Step
 from pyiscsi_target.admin.hosting.grants import directory_needs, disc_needs, image_needs
-from pyiscsi_target.util import access_remedies, debian_service, mount_table, posix_acl
-from pyiscsi_target.util.access_remedies import advice
+from pyiscsi_target.linux import access_remedies, debian_service, mount_table, posix_acl
+from pyiscsi_target.linux.access_remedies import advice
+from pyiscsi_target.linux.accounts import Account
 from pyiscsi_target.util.errors import ExpectedError
-from pyiscsi_target.util.privileges.accounts import Account
 from pyiscsi_target.windows.sddl import Access
 from tests.support.system.process import run_tool, tool
 

@@ -5,8 +5,8 @@ from functools import cache
 
 import pytest
 
+from pyiscsi_target.linux.mount_table import MountEntry
 from pyiscsi_target.storage.file import file_system
-from pyiscsi_target.util.mount_table import MountEntry
 from tests.support.system.loop_device import loop_device
 
 

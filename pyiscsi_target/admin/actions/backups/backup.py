@@ -47,15 +47,15 @@ from ....backup.writing import (
 )
 from ....config.model import Config
 from ....config.pipe import base_dir_of
+from ....linux.mount_table import missing_mount
+from ....privileges.channel import has_root_parent
 from ....server.identity.clone_detection import has_original
 from ....server.reload.change import Fact
 from ....storage.base import StorageError, StorageFault
 from ....storage.file.errors import open_error
 from ....storage.schemes import is_volatile
 from ....util.errors import ExpectedError, UsageError
-from ....util.mount_table import missing_mount
 from ....util.permissions import give_to_owner, make_private_directory
-from ....util.privileges.channel import has_root_parent
 from ....util.remedy import Remedy
 from ...control.requests import describe_disks
 from ...hosting.grants import show_backups

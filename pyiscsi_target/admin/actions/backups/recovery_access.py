@@ -11,13 +11,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from ....backup.destination import backups_in, is_backup
+from ....linux.access_remedies import to_take_over, user_name
+from ....linux.accounts import has_own_access
+from ....linux.debian_service import snapshots_of
 from ....storage.base import StorageError
 from ....storage.images.orphans import parents_of
-from ....util.access_remedies import to_take_over, user_name
-from ....util.debian_service import snapshots_of
 from ....util.errors import ErrorKind, ExpectedError
 from ....util.os_errors import VOLUME, reason
-from ....util.privileges.file_calls import has_own_access
 from ..configs import listed
 
 

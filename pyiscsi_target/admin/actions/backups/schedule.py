@@ -34,9 +34,9 @@ from ....config.edit_jobs import SNAPSHOT_JOBS, remove_job, set_job_disks
 from ....config.load import config_error
 from ....config.model import Config
 from ....config.pipe import base_dir_of
+from ....linux import debian_service
 from ....storage.base import StorageError
 from ....storage.images.snapshots import require_schedulable
-from ....util import debian_service
 from ....util.errors import ExpectedError, UsageError
 from ...control import ControlError, Json, NotRunning, ask, require_support
 from ...control.command_line import command_line

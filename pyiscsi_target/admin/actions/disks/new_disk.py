@@ -22,6 +22,7 @@ from ....disks.file_checks import parent_warning
 from ....disks.images import KnownDisks
 from ....disks.renaming import successor_name
 from ....disks.reservations import document_name
+from ....linux.mount_table import mount_table
 from ....state.store import StateReader
 from ....storage.base import ImageKind
 from ....storage.block_sizes import partitioned_block_size
@@ -38,7 +39,6 @@ from ....storage.schemes import NO_DISC, check_scheme, image_path, without_filte
 from ....storage.snapshot_names import parse_snapshot_path
 from ....storage.truncation import why_incomplete
 from ....util.errors import ErrorKind, UsageError
-from ....util.mount_table import mount_table
 from ....util.similar_names import SimilarNames
 from ...control.command_line import command_line
 from ...control.config_detection import configs_with

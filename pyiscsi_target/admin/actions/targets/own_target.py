@@ -13,9 +13,9 @@ from ....config.iscsi_names import check_name
 from ....config.load import load_config
 from ....config.model import TargetConfig, is_pattern
 from ....config.values import Endpoint, parse_endpoint
+from ....linux import debian_service
 from ....server.access.acl import ConfiguredTargets, credentials
 from ....server.local_addresses import address, enabled_portals
-from ....util import debian_service
 from ....util.errors import UsageError
 from ....util.remedy import Remedy
 from ...control.command_line import command_line

@@ -14,7 +14,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from ....util.mount_table import mount_table
+from ....linux.mount_table import mount_table
 
 _OPENED = 0x20  # IN_OPEN
 _OF_DIRECTORY = 0x4000_0000  # IN_ISDIR

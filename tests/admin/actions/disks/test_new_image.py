@@ -13,7 +13,7 @@ from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identity_record import ImageRecord
 from pyiscsi_target.disks.images import has_same_path
-from pyiscsi_target.util.mount_table import MountEntry
+from pyiscsi_target.linux.mount_table import MountEntry
 from tests.support.frontends.commands import change, error_kind, listed, result_of
 from tests.support.frontends.disk_commands import image_info
 from tests.support.servers.live import MIB, config_of, serving

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from enum import Flag, auto
 from pathlib import Path
 
-from .accounts import Account
-from .walk import walk
+from ..linux.accounts import Account
+from ..linux.walk import walk
 
 
 class Use(Flag):

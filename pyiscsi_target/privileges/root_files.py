@@ -13,10 +13,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from .accounts import Account
+from ..linux.accounts import Account
+from ..linux.walk import descriptor_path, hand_over, may_replace, require_one_name, walk
 from .channel import Declined, Descriptor, Operations
 from .scopes import Scope, Use, resolve
-from .walk import descriptor_path, hand_over, may_replace, require_one_name, walk
 
 _PERMISSION_BITS = 0o777  # without setuid and setgid
 _Permits = Callable[[Scope, Path], bool]

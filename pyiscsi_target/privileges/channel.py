@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from ..errors import ErrorKind, ExpectedError
+from ..util.errors import ErrorKind, ExpectedError
 
 Operations = Mapping[str, Callable[..., object]]
 """The parent's functions by name. Their arguments are untrusted, and may have any type."""

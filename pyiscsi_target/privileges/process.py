@@ -14,8 +14,8 @@ import sys
 from contextlib import suppress
 from typing import NoReturn
 
-from ..errors import ExpectedError
-from .accounts import Account
+from ..linux.accounts import Account
+from ..util.errors import ExpectedError
 from .channel import Operations, accepted, connect, respond
 from .terminal import Relay
 

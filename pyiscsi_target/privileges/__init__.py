@@ -16,6 +16,6 @@ is in a `Scope` which the parent has derived from its own command line.
 | `file_calls` | child   | forwards the file calls that were denied                          |
 | `root_files` | parent  | performs them                                                     |
 | `scopes`     | parent  | what an argument permits                                          |
-| `walk`       | any     | opens a path as root, and hands a file to another user            |
-| `accounts`   | any     | what a user can change                                            |
+
+`linux.walk` opens a path as root, and `linux.accounts` finds out what a user can change.
 """

@@ -7,8 +7,8 @@ import pytest
 
 from pyiscsi_target.cli.systemd import packaged_unit, unit_of
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.util import debian_service, unit_files
-from pyiscsi_target.util.debian_service import is_installed, service_of
+from pyiscsi_target.linux import debian_service, unit_files
+from pyiscsi_target.linux.debian_service import is_installed, service_of
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has systemd")
 

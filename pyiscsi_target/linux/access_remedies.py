@@ -23,6 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from . import posix_acl, unit_files
+from .accounts import has_own_access
 from .debian_service import (
     DEDICATED,
     NAME,
@@ -34,7 +35,6 @@ from .debian_service import (
     why_unfit,
 )
 from .mount_table import MountEntry, fstab, mount_at, why_unmounted
-from .privileges.file_calls import has_own_access
 
 _SSHFS = "fuse.sshfs"
 # fuseblk is exFAT or NTFS with a FUSE driver.

@@ -1,4 +1,4 @@
-"""The users that services run as."""
+"""The users that services run as, and what they can access."""
 
 import os
 import stat
@@ -12,6 +12,13 @@ _ACL_HEADER_BYTES = 4
 _ACL_ENTRY = struct.Struct("<HHI")
 _ACL_USER, _ACL_GROUP = 0x02, 0x08
 _ACL_WRITE = 0x02
+
+_native_access = os.access  # `privileges.file_calls` replaces it later
+
+
+def has_own_access(path: os.PathLike[str], mode: int) -> bool:
+    """Like `os.access`, but without root's help, so the result also applies to the server."""
+    return _native_access(path, mode)
 
 
 @dataclass(frozen=True, slots=True)

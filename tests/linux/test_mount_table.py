@@ -1,6 +1,6 @@
 import os
 
-from pyiscsi_target.util.mount_table import MountEntry, mount_table
+from pyiscsi_target.linux.mount_table import MountEntry, mount_table
 
 
 def test_unusual_mount_points_and_sources_are_parsed(tmp_path):

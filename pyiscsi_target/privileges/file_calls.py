@@ -16,8 +16,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Self
 
+from ..linux.walk import descriptor_path
 from .channel import Declined, ask_root
-from .walk import descriptor_path
 
 _Call = Callable[..., Any]
 
@@ -44,11 +44,6 @@ def forward_denied_calls(directory: str, *, asks_first: bool) -> None:
     if globber is not None and getattr(globber, "scandir", None) is _native_scandir:
         globber.scandir = staticmethod(os.scandir)
         globber.lstat = staticmethod(os.lstat)
-
-
-def has_own_access(path: os.PathLike[str], mode: int) -> bool:
-    """Like `os.access`, but without root's help, so the result also applies to the server."""
-    return _native_access(path, mode)
 
 
 def _call(native: _Call, by_root: _Call, asks_first: bool, *arguments: Any, **options: Any) -> Any:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.util.scheduling import PRIORITY_VARIABLE, TIME_SLICE_NS
+from pyiscsi_target.linux.scheduling import PRIORITY_VARIABLE, TIME_SLICE_NS
 from tests.support.servers.server import Setup, serving
 from tests.support.system.seccomp import MACHINES, denying
 
