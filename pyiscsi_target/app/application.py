@@ -28,18 +28,19 @@ from ..admin.handlers.validator_access import allow_validator, announce_validati
 from ..admin.hosting.web_process import web_listeners
 from ..admin.jobs.operations import LongOperations
 from ..admin.jobs.scheduler import Scheduler
-from ..admin.monitoring import microsoft_target, network_problems
-from ..admin.monitoring.certificate_problems import CertificateProblems
-from ..admin.monitoring.destination_watch import DestinationWatch
-from ..admin.monitoring.host_problems import HostProblems
-from ..admin.monitoring.last_backups import LastBackups
-from ..admin.monitoring.lost_writes import LostWrites
+from ..admin.monitoring.active_alerts import Problems
+from ..admin.monitoring.alerts import microsoft_target
+from ..admin.monitoring.alerts import server as network_problems
+from ..admin.monitoring.alerts.certificate import CertificateProblems
+from ..admin.monitoring.alerts.destination_watch import DestinationWatch
+from ..admin.monitoring.alerts.hosts import HostProblems
+from ..admin.monitoring.alerts.last_backups import LastBackups
+from ..admin.monitoring.alerts.lost_writes import LostWrites
+from ..admin.monitoring.alerts.redundancy import Redundancy
 from ..admin.monitoring.metrics import Sources, answer_metrics, sample_loop_lag
 from ..admin.monitoring.overview import Overview, overview_of
-from ..admin.monitoring.problems import Problems
 from ..admin.monitoring.recent_events import RecentEvents
 from ..admin.monitoring.recorder import History
-from ..admin.monitoring.redundancy import Redundancy
 from ..admin.monitoring.server_status import ServerStatus
 from ..admin.monitoring.traces import Traces
 from ..backup.offline_lock import preempting_offline_backup

@@ -14,7 +14,7 @@ from ..admin.hosting.file_advice import host_warnings
 from ..admin.hosting.grants import services_of
 from ..admin.hosting.preflight import host_problems
 from ..admin.hosting.state_advice import changed_identities, lost_registrations, unknown_images
-from ..admin.monitoring.microsoft_target import port_conflicts
+from ..admin.monitoring.alerts.microsoft_target import port_conflicts
 from ..config.load import ConfigError, Problem, load_config, warnings_of
 from ..config.messages import Message
 from ..config.model import Config

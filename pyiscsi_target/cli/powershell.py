@@ -43,7 +43,7 @@ def powershell(as_json: bool) -> None:
 def _warnings() -> list[str]:
     """Return the warnings that the module shows when it is imported."""
     if sys.platform == "win32":
-        from ..admin.monitoring.microsoft_target import port_conflicts
+        from ..admin.monitoring.alerts.microsoft_target import port_conflicts
         from ..config.load import load_config
         from .config_file import find_config
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ..admin.control import ControlError, Json, ask
 from ..admin.hosting import grants
-from ..admin.monitoring.microsoft_target import port_conflicts
+from ..admin.monitoring.alerts.microsoft_target import port_conflicts
 from ..config.model import Config
 from ..util.errors import ExpectedError
 from ..windows import firewall, security, services, setup

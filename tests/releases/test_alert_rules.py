@@ -9,7 +9,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.admin.monitoring.problem import Problem
+from pyiscsi_target.admin.monitoring.alerts.alert import Problem
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.web.metrics import metrics_text
 from tests.support.frontends.commands import succeeds

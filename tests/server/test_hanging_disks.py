@@ -11,7 +11,7 @@ import pytest
 
 from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.admin.handlers import snapshots
-from pyiscsi_target.admin.monitoring.problems import Problems
+from pyiscsi_target.admin.monitoring.active_alerts import Problems
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.disks import served as served_disks
 from pyiscsi_target.disks import watch as disk_watch

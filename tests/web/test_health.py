@@ -35,7 +35,7 @@ main(sys.argv[sys.argv.index("serve"):])
 CRASH_WITH_LEVEL = """
 import sys
 from dataclasses import replace
-from pyiscsi_target.admin.monitoring.problem import KINDS
+from pyiscsi_target.admin.monitoring.alerts.alert import KINDS
 from pyiscsi_target.cli import main
 KINDS["unclean_stop"] = replace(KINDS["unclean_stop"], level="{}")
 main(sys.argv[sys.argv.index("serve"):])

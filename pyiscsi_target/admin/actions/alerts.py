@@ -8,7 +8,7 @@ from ...util.remedy import Remedy
 from ..control import ControlError, Json, ask
 from ..control.command_line import command_line
 from ..control.requests import CRASH
-from ..monitoring.problem import KINDS
+from ..monitoring.alerts.alert import KINDS
 from .action import Action, Button, Text
 from .configs import full_initiator_name, listed
 from .context import ActionContext, Outcome, change

@@ -28,7 +28,7 @@ from ...state.store import StateError, StateReader
 from ...storage.base import StorageError
 from ...util.times import time_in_message
 from ..control.command_line import command_line
-from ..monitoring.last_backups import (
+from ..monitoring.alerts.last_backups import (
     INTERRUPTED,
     Results,
     destinations_of,

@@ -18,7 +18,7 @@ from ...log import iso_time
 from ...state.store import Document, StateError, StateReader
 from ...util.times import time_zone_name
 from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport, StatusReport
-from ..monitoring.last_backups import load_job_errors
+from ..monitoring.alerts.last_backups import load_job_errors
 
 DOCUMENT = "backup-jobs"
 DAY_S = 86400.0

@@ -22,8 +22,8 @@ from ...util.threads import run_in_thread
 from ...util.times import time_zone_problem
 from ..control import ControlError, Json
 from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport
-from ..monitoring.last_backups import Job, LastBackups
-from ..monitoring.problem import Problem
+from ..monitoring.alerts.alert import Problem
+from ..monitoring.alerts.last_backups import Job, LastBackups
 from .destination import check_in_thread
 from .history import (
     DOCUMENT,

@@ -24,8 +24,8 @@ from ...util.tasks import periodically
 from ..control import Json
 from ..control.requests import MetricsRequest
 from ..handlers.faults import ActiveFaults
-from .problem import KINDS
-from .problems import Problems
+from .active_alerts import Problems
+from .alerts.alert import KINDS
 
 LAG_INTERVAL_S = 1.0
 

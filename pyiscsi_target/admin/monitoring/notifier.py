@@ -25,9 +25,9 @@ from ..control import ControlError, Json
 from ..control.command_line import command_line
 from ..control.requests import NotificationRequest, NotifyRequest
 from ..control.schema import Event, NotificationReport
+from .alerts.alert import CRITICAL, KINDS, Problem, summary
 from .delivery import ALL, ENTRIES_MAX, TEST, Delivery, Entry, Severity, digest_of, reason_of
 from .history.last_run import LastRun
-from .problem import CRITICAL, KINDS, Problem, summary
 from .short_names import shorten
 
 COLLECT_S = 5.0  # alerts within this time share a notification

@@ -22,12 +22,12 @@ from ...util.tasks import periodically
 from ...util.threads import run_in_thread
 from ..control.requests import CRASH
 from ..control.schema import Event
+from .alerts.alert import Problem
+from .alerts.redundancy import Redundancy, parse_losses
 from .history.files import DAMAGE, read_records, write_records
 from .history.last_run import ADVICE, LastRun
 from .notifier import LastDelivery, Notifier
-from .problem import Problem
 from .recent_events import RecentEvents
-from .redundancy import Redundancy, parse_losses
 from .samples import Samples
 
 EVENTS_FILE, GRAPHS_FILE = "history-events.gz", "history-graphs.gz"

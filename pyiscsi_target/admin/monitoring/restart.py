@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from ...storage.schemes import is_volatile
 from ..control.schema import DiskReport, GatewayReport, RestartReport
-from .problem import Problem
+from .alerts.alert import Problem
 
 # With these alerts, data that initiators are using would not be available after a restart.
 _LOST_BY_STOP = ("disk_file_lost", "image_harmed")

@@ -43,16 +43,16 @@ from ..control.schema import (
 from ..handlers.disks import report_of
 from ..handlers.faults import ActiveFaults
 from ..handlers.snapshots import unknown_disk
+from .active_alerts import Problems
+from .alert_log import ProblemLog
+from .alerts.alert import KINDS, Problem, critical_first, summary
+from .alerts.hosts import HostProblems
+from .alerts.logged import LoggedProblems
+from .alerts.redundancy import Redundancy
 from .decoding import describe_failed_command, describe_rejected_pdu
-from .host_problems import HostProblems
-from .logged_problems import LoggedProblems
-from .problem import KINDS, Problem, critical_first, summary
-from .problem_log import ProblemLog
-from .problems import Problems
 from .rates import Counters, Rates, disk_counters
 from .recent_events import RecentEvents
 from .recorder import History
-from .redundancy import Redundancy
 from .restart import if_stopped
 from .samples import SPANS
 from .short_names import short_names_in

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from ...admin.actions.configs import find_disk, no_such_disk
-from ...admin.monitoring.last_backups import LastBackups, destinations_of
+from ...admin.monitoring.alerts.last_backups import LastBackups, destinations_of
 from ...config.fields import Trait, keys_with
 from ...config.load import load_config
 from ...config.model import Config, DiskConfig

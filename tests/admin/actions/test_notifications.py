@@ -7,8 +7,8 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.admin.monitoring import notifier
+from pyiscsi_target.admin.monitoring.alerts.alert import Problem
 from pyiscsi_target.admin.monitoring.delivery import why_invalid
-from pyiscsi_target.admin.monitoring.problem import Problem
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report.secrets import Cleaner
 from pyiscsi_target.config.load import ConfigError, load_config

@@ -10,9 +10,9 @@ import time
 import pytest
 
 from pyiscsi_target.admin.monitoring import notifier, recorder
+from pyiscsi_target.admin.monitoring.alerts.alert import Problem
 from pyiscsi_target.admin.monitoring.history import files, last_run
 from pyiscsi_target.admin.monitoring.history.last_run import LastRun
-from pyiscsi_target.admin.monitoring.problem import Problem
 from pyiscsi_target.admin.monitoring.recent_events import EVENTS_MAX, RecentEvents
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.log import log_event

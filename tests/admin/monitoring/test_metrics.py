@@ -9,8 +9,8 @@ import pytest
 
 from pyiscsi_target import __version__
 from pyiscsi_target.admin.control import ask
+from pyiscsi_target.admin.monitoring.alerts.alert import Problem
 from pyiscsi_target.admin.monitoring.metrics import sample_loop_lag
-from pyiscsi_target.admin.monitoring.problem import Problem
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi.task import Status

@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from pyiscsi_target.admin.control.requests import NotifyRequest
 from pyiscsi_target.admin.monitoring import delivery, notifier
+from pyiscsi_target.admin.monitoring.alerts.alert import Problem
 from pyiscsi_target.admin.monitoring.notifier import Notifier
-from pyiscsi_target.admin.monitoring.problem import Problem
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report.secrets import Cleaner
 from pyiscsi_target.config.model import Config

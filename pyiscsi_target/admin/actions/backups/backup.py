@@ -62,7 +62,7 @@ from ...hosting.grants import show_backups
 from ...jobs.backup_client import ServerStarting, create_state_dir, point_in_time_of
 from ...jobs.backup_report import describe_new_backup, kept_backups, known_destinations
 from ...jobs.destination import default_format
-from ...monitoring.last_backups import running_backup, try_report
+from ...monitoring.alerts.last_backups import running_backup, try_report
 from ..action import Action, Button, FormField, Text
 from ..context import ActionContext, Outcome, change
 from ..locks import POINT_IN_TIME, Lock

@@ -26,7 +26,7 @@ from ....util.errors import UsageError
 from ...control import NotRunning, ask
 from ...control.events import report_event
 from ...jobs.backup_report import known_destinations
-from ...monitoring.last_backups import report, try_report
+from ...monitoring.alerts.last_backups import report, try_report
 from ..action import Action, Button, FormField, Text
 from ..context import ActionContext, Outcome, change
 from .backup_removal import delete_backup, release_disk

@@ -11,8 +11,8 @@ import pytest
 
 from pyiscsi_target.admin.actions.backups.restore import RestoreDisk
 from pyiscsi_target.admin.actions.context import ActionContext
-from pyiscsi_target.admin.monitoring import lost_disks
-from pyiscsi_target.admin.monitoring.problem_log import ProblemLog
+from pyiscsi_target.admin.monitoring.alert_log import ProblemLog
+from pyiscsi_target.admin.monitoring.alerts import lost_disks
 from pyiscsi_target.backup import catalog
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identity_record import seeds_of

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.admin.monitoring import duplicate_names
-from pyiscsi_target.admin.monitoring.duplicate_names import (
+from pyiscsi_target.admin.monitoring.alerts import duplicate_names
+from pyiscsi_target.admin.monitoring.alerts.duplicate_names import (
     ABSENT_KEPT,
     REPLACEMENTS_MIN,
     WINDOW_S,

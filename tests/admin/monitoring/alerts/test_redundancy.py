@@ -4,9 +4,9 @@ import socket
 
 import pytest
 
-from pyiscsi_target.admin.monitoring import lost_paths, redundancy
-from pyiscsi_target.admin.monitoring.flapping import IPXE_ISID
-from pyiscsi_target.admin.monitoring.problem import Problem
+from pyiscsi_target.admin.monitoring.alerts import lost_paths, redundancy
+from pyiscsi_target.admin.monitoring.alerts.alert import Problem
+from pyiscsi_target.admin.monitoring.alerts.flapping import IPXE_ISID
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from pyiscsi_target.client.initiator import random_isid
 from tests.support.frontends.commands import succeeds

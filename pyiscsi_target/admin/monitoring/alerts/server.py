@@ -2,13 +2,13 @@
 
 from collections.abc import Iterator
 
-from ...config.model import Config
-from ...pair.gateway import Gateway
-from ...server.portal import Portals
-from ...util.remedy import Remedy
-from ...util.restart_command import restart_command
-from ..control.command_line import command_line
-from .problem import Problem
+from ....config.model import Config
+from ....pair.gateway import Gateway
+from ....server.portal import Portals
+from ....util.remedy import Remedy
+from ....util.restart_command import restart_command
+from ...control.command_line import command_line
+from .alert import Problem
 
 
 def of_ceph(reason: str | None) -> Iterator[Problem]:

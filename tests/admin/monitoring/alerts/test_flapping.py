@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from pyiscsi_target.admin.monitoring.flapping import WINDOW_S, FlappingPaths
+from pyiscsi_target.admin.monitoring.alerts.flapping import WINDOW_S, FlappingPaths
 from pyiscsi_target.client import cdbs
 from pyiscsi_target.server.transport.tcp_info import TcpState
 from tests.support.protocol.peer import INITIATOR

@@ -11,11 +11,11 @@ from click.testing import CliRunner
 
 from pyiscsi_target.admin.actions.all import action_of
 from pyiscsi_target.admin.actions.context import ActionContext
-from pyiscsi_target.admin.monitoring import lost_writes
-from pyiscsi_target.admin.monitoring.lost_writes import DOCUMENT, REPORTED_S
+from pyiscsi_target.admin.monitoring.alerts import lost_writes
+from pyiscsi_target.admin.monitoring.alerts.lost_writes import DOCUMENT, REPORTED_S
 from pyiscsi_target.cli import main
 from pyiscsi_target.state.store import StateReader, StateStore
-from tests.admin.monitoring.test_problems import problems, run
+from tests.admin.monitoring.alerts.test_alerts import problems, run
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, Live, config_of, serving

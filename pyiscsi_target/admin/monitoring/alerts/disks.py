@@ -6,19 +6,19 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
 
-from ...client.initiator import VALIDATOR_ISID
-from ...config.values import format_size
-from ...disks.disk import ServedDisk
-from ...scsi.transport_ids import device_name
-from ...server.access.acl import ConfiguredTargets
-from ...server.running_config import RunningConfig
-from ...server.stale_registrations import left_registrations, why_left
-from ...storage.schemes import is_in_ceph
-from ...util.remedy import Remedy
-from ...util.restart_command import restart_command
-from ...util.shell import quote
-from ..control.command_line import command_line
-from .problem import Problem
+from ....client.initiator import VALIDATOR_ISID
+from ....config.values import format_size
+from ....disks.disk import ServedDisk
+from ....scsi.transport_ids import device_name
+from ....server.access.acl import ConfiguredTargets
+from ....server.running_config import RunningConfig
+from ....server.stale_registrations import left_registrations, why_left
+from ....storage.schemes import is_in_ceph
+from ....util.remedy import Remedy
+from ....util.restart_command import restart_command
+from ....util.shell import quote
+from ...control.command_line import command_line
+from .alert import Problem
 
 FULL_BYTES = 1 << 20  # with less free space than this, writes fail
 LOW_SPACE = 0.05  # as a fraction of the disk size; configs/alerts.yml uses the same value

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from pyiscsi_target.admin.monitoring import destination_watch
+from pyiscsi_target.admin.monitoring.alerts import destination_watch
 from pyiscsi_target.backup.destination import directories_in
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.state.store import StateStore

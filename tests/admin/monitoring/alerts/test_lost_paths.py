@@ -2,8 +2,8 @@
 
 import pytest
 
-from pyiscsi_target.admin.monitoring import lost_paths
-from pyiscsi_target.admin.monitoring.flapping import IPXE_ISID
+from pyiscsi_target.admin.monitoring.alerts import lost_paths
+from pyiscsi_target.admin.monitoring.alerts.flapping import IPXE_ISID
 from pyiscsi_target.client import Initiator, Portal, Session
 from tests.admin.monitoring.test_status import status
 from tests.support.servers.live import config_of, serving

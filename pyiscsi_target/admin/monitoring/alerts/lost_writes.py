@@ -17,15 +17,15 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from ...disks.reservations import read_boot_id
-from ...disks.served import ServedDisks
-from ...log import log_event
-from ...server.sessions import Session
-from ...state.store import Document, StateError, StateStore
-from ...storage.kept_layers import image_chain
-from ...storage.vhdx.disk import VhdxDisk
-from ...util.tasks import periodically
-from ...util.threads import run_in_thread
+from ....disks.reservations import read_boot_id
+from ....disks.served import ServedDisks
+from ....log import log_event
+from ....server.sessions import Session
+from ....state.store import Document, StateError, StateStore
+from ....storage.kept_layers import image_chain
+from ....storage.vhdx.disk import VhdxDisk
+from ....util.tasks import periodically
+from ....util.threads import run_in_thread
 
 DOCUMENT = "hosts"
 KEPT_S = 60.0  # after a session ends; by then, Linux has written back its cached data

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from ...log import log_event
-from .problem import KINDS, Problem
+from .alerts.alert import KINDS, Problem
 
 NO_NODE = "no node is connected"
 

@@ -14,9 +14,9 @@ still in use: a host gives up on a connection only after it has been silent for 
 from collections import deque
 from collections.abc import Iterable
 
-from ...scsi.transport_ids import device_name
-from ...server.sessions import Session, SessionKey
-from ...server.transport.liveness import PATH_TIMEOUT_S
+from ....scsi.transport_ids import device_name
+from ....server.sessions import Session, SessionKey
+from ....server.transport.liveness import PATH_TIMEOUT_S
 from .flapping import IPXE_ISID
 
 RETURNS_MIN = 2  # from a to b, back to a, and back to b

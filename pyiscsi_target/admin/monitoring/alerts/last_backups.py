@@ -16,17 +16,17 @@ from itertools import pairwise
 from pathlib import Path
 from threading import Lock, Thread
 
-from ...backup.offline_lock import holding, is_locked, offline_backup
-from ...config.model import Config
-from ...log import iso_time
-from ...state.store import StateError, StateReader, StateStore
-from ...util.remedy import Remedy
-from ...util.threads import run_in_thread
-from ...util.times import local_datetime
-from ..control import ControlError, Json, ask, require_support
-from ..control.requests import BackupReportRequest
-from ..handlers.offline import wait_for_server
-from .problem import Problem
+from ....backup.offline_lock import holding, is_locked, offline_backup
+from ....config.model import Config
+from ....log import iso_time
+from ....state.store import StateError, StateReader, StateStore
+from ....util.remedy import Remedy
+from ....util.threads import run_in_thread
+from ....util.times import local_datetime
+from ...control import ControlError, Json, ask, require_support
+from ...control.requests import BackupReportRequest
+from ...handlers.offline import wait_for_server
+from .alert import Problem
 
 INTERRUPTED = "it was interrupted before it finished"
 

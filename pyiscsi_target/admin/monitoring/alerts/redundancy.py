@@ -12,11 +12,11 @@ its nodes are no longer expected, so that they can start one after the other.
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from ...config.values import Endpoint
-from ...server.running_config import RunningConfig
-from ...util.remedy import Remedy
+from ....config.values import Endpoint
+from ....server.running_config import RunningConfig
+from ....util.remedy import Remedy
+from .alert import Problem
 from .lost_paths import Loss, LostPaths, NetworkPath
-from .problem import Problem
 
 GRACE_S = 60.0
 

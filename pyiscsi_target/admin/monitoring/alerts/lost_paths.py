@@ -6,12 +6,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ...config.values import Endpoint
-from ...log import iso_time
-from ...scsi.transport_ids import device_name
-from ...server.connection import Connection
-from ...server.sessions import Session
-from ..control.schema import LostPathReport
+from ....config.values import Endpoint
+from ....log import iso_time
+from ....scsi.transport_ids import device_name
+from ....server.connection import Connection
+from ....server.sessions import Session
+from ...control.schema import LostPathReport
 from .flapping import HOSTS_KEPT, IPXE_ISID
 
 KEPT_S = 86400.0  # an initiator that has a new address never uses its old path again

@@ -3,23 +3,23 @@
 import time
 from collections.abc import Iterator, Sequence
 
-from ...config.iscsi_names import check_form, normalise
-from ...config.model import Authentication, Config
-from ...iscsi.chap import MUTUAL_NOT_CONFIGURED
-from ...iscsi.constants import LoginStatus
-from ...iscsi.target.login import CHAP_NOT_CONFIGURED, CHAP_REQUIRED, NO_TARGET
-from ...log import iso_time
-from ...server.access.denied_logins import DeniedLogin
-from ...server.close_reason import CloseReason
-from ...server.connection import Connection
-from ...server.connections import Connections
-from ...server.running_config import RunningConfig
-from ...server.sessions import Session
-from ...util.remedy import Remedy
+from ....config.iscsi_names import check_form, normalise
+from ....config.model import Authentication, Config
+from ....iscsi.chap import MUTUAL_NOT_CONFIGURED
+from ....iscsi.constants import LoginStatus
+from ....iscsi.target.login import CHAP_NOT_CONFIGURED, CHAP_REQUIRED, NO_TARGET
+from ....log import iso_time
+from ....server.access.denied_logins import DeniedLogin
+from ....server.close_reason import CloseReason
+from ....server.connection import Connection
+from ....server.connections import Connections
+from ....server.running_config import RunningConfig
+from ....server.sessions import Session
+from ....util.remedy import Remedy
+from .alert import Problem
 from .duplicate_names import DuplicateNames
 from .flapping import FlappingPaths
 from .lost_writes import LostWrites
-from .problem import Problem
 
 REFUSED_S = 3600.0  # an alert for a denied login clears this long after the last attempt
 

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from math import inf
 
-from ...util.printable import one_line
-from ...util.restart_command import restart_command
-from ..control.schema import Event
-from .problem import Problem
+from ....util.printable import one_line
+from ....util.restart_command import restart_command
+from ...control.schema import Event
+from .alert import Problem
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,11 +6,11 @@ from pathlib import Path
 from ...disks.disk import ServedDisk
 from ...disks.served import ServedDisks
 from ...server.running_config import RunningConfig
-from .disk_problems import DiskProblems
-from .lost_disks import LostDisks
+from .alerts.alert import KINDS, Problem
+from .alerts.disks import DiskProblems
+from .alerts.lost_disks import LostDisks
+from .alerts.secrets import SecretProblems
 from .notifier import Notifier
-from .problem import KINDS, Problem
-from .secret_problems import SecretProblems
 
 Source = Callable[[str], Iterable[Problem]]
 """Returns current alerts, given the config file for the commands that they suggest.

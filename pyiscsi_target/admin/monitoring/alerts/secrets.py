@@ -3,13 +3,13 @@
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from ...config.model import Config
-from ...config.secret_uses import SecretUse, secret_uses, unusable_secrets
-from ...config.values import MIN_SECRET_BYTES, SecretFileError, read_secret
-from ...util.remedy import Remedy
-from ...util.tasks import periodically
-from ...util.threads import run_in_thread
-from .problem import Problem
+from ....config.model import Config
+from ....config.secret_uses import SecretUse, secret_uses, unusable_secrets
+from ....config.values import MIN_SECRET_BYTES, SecretFileError, read_secret
+from ....util.remedy import Remedy
+from ....util.tasks import periodically
+from ....util.threads import run_in_thread
+from .alert import Problem
 
 CHECK_S = 60.0
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from ...util.remedy import Remedy
-from ..control.schema import ProblemReport
+from ....util.remedy import Remedy
+from ...control.schema import ProblemReport
 
 NAMES_SHOWN = 5  # disks listed in one summary entry
 TRANSIENT_S = 30.0  # delay before logging an alert that is often transient

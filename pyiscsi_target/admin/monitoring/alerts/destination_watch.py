@@ -9,21 +9,21 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from ...backup.destination import Backup, backups_in, directories_in
-from ...config.model import Config
-from ...linux.debian_service import is_general_purpose
-from ...state.store import StateError
-from ...storage.base import StorageError
-from ...util import shell
-from ...util.os_errors import VOLUME
-from ...util.tasks import periodically
-from ...util.threads import run_in_thread
-from ..control import Json
-from ..control.dispatcher import Handler
-from ..control.requests import Request
+from ....backup.destination import Backup, backups_in, directories_in
+from ....config.model import Config
+from ....linux.debian_service import is_general_purpose
+from ....state.store import StateError
+from ....storage.base import StorageError
+from ....util import shell
+from ....util.os_errors import VOLUME
+from ....util.tasks import periodically
+from ....util.threads import run_in_thread
+from ...control import Json
+from ...control.dispatcher import Handler
+from ...control.requests import Request
+from .alert import Problem
 from .last_backups import LastBackups
 from .lost_disks import LostDisks
-from .problem import Problem
 
 RETURN_CHECK_S = 60.0  # only while a destination is on an unexpected drive
 ACCESS_CHECK_S = 5.0  # only while access to a destination is denied

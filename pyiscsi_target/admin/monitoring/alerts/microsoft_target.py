@@ -3,8 +3,8 @@
 import sys
 from collections.abc import Iterator
 
-from ...config.model import Config
-from .problem import Problem
+from ....config.model import Config
+from .alert import Problem
 
 SERVICE = "WinTarget"
 _PORT = 3260
@@ -14,7 +14,7 @@ def find(config: Config) -> Iterator[Problem]:
     """Yield the alert, if it applies. Reads one registry value."""
     if sys.platform != "win32" or all(portal.port != _PORT for portal in config.server.portals):
         return
-    from ...windows import services
+    from ....windows import services
 
     if services.starts_at_boot(SERVICE):
         yield Problem(

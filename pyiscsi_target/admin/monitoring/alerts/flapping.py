@@ -11,10 +11,10 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from ...server.close_reason import PATH_FAILURES, CloseReason
-from ...server.connection import Connection
-from ...server.sessions import Session
-from ...server.transport.tcp_info import TcpState
+from ....server.close_reason import PATH_FAILURES, CloseReason
+from ....server.connection import Connection
+from ....server.sessions import Session
+from ....server.transport.tcp_info import TcpState
 
 WINDOW_S = 600.0  # how long a failure counts
 TIMEOUTS_MIN = 3  # consecutive TCP retransmission timeouts, which take a second or two

@@ -12,12 +12,12 @@ from click.testing import CliRunner
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.control.requests import ConnectRequest
+from pyiscsi_target.admin.monitoring.alert_log import ProblemLog
+from pyiscsi_target.admin.monitoring.alerts.alert import KINDS, TRANSIENT_S, Problem
+from pyiscsi_target.admin.monitoring.alerts.disks import FULL_BYTES
+from pyiscsi_target.admin.monitoring.alerts.server import of_gateways
 from pyiscsi_target.admin.monitoring.delivery import Severity
-from pyiscsi_target.admin.monitoring.disk_problems import FULL_BYTES
-from pyiscsi_target.admin.monitoring.network_problems import of_gateways
 from pyiscsi_target.admin.monitoring.notifier import _Queue
-from pyiscsi_target.admin.monitoring.problem import KINDS, TRANSIENT_S, Problem
-from pyiscsi_target.admin.monitoring.problem_log import ProblemLog
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
 from pyiscsi_target.client.cdbs import read_16, write_16

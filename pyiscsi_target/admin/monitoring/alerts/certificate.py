@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
-from ...config.model import ServerConfig
-from ...util.tasks import periodically
-from ...util.threads import run_in_thread
-from ..hosting.certificate_check import Finding, inspect_certificate
-from .problem import Problem
+from ....config.model import ServerConfig
+from ....util.tasks import periodically
+from ....util.threads import run_in_thread
+from ...hosting.certificate_check import Finding, inspect_certificate
+from .alert import Problem
 
 CHECK_S = 60.0
 

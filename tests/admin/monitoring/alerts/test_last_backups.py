@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyiscsi_target.admin.monitoring.last_backups import LastBackups
+from pyiscsi_target.admin.monitoring.alerts.last_backups import LastBackups
 from pyiscsi_target.state.store import StateStore
 
 DAY_S = 86400

@@ -15,7 +15,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from pyiscsi_target.admin.hosting.web_secrets import certificate as certificates
-from pyiscsi_target.admin.monitoring import certificate_problems, logged_problems
+from pyiscsi_target.admin.monitoring.alerts import certificate as certificate_problems
+from pyiscsi_target.admin.monitoring.alerts import logged as logged_problems
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.serve import web_ui
 from pyiscsi_target.web import https

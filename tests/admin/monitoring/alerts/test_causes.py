@@ -7,9 +7,9 @@ import os
 import pytest
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.admin.monitoring import disk_problems
-from pyiscsi_target.admin.monitoring.problem import TRANSIENT_S, Problem
-from pyiscsi_target.admin.monitoring.problem_log import ProblemLog
+from pyiscsi_target.admin.monitoring.alert_log import ProblemLog
+from pyiscsi_target.admin.monitoring.alerts import disks as disk_problems
+from pyiscsi_target.admin.monitoring.alerts.alert import TRANSIENT_S, Problem
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.config.iscsi_names import PLACEHOLDERS

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from ...backup.catalog import (
+from ....backup.catalog import (
     Catalog,
     LostIdentity,
     all_backups,
@@ -15,25 +15,25 @@ from ...backup.catalog import (
     lost_identities,
     unconfirmed_disks,
 )
-from ...backup.destination import Image, may_exist
-from ...backup.restore.selection import yields_identity
-from ...config.model import Config
-from ...disks.identity_record import IdentityRecord, load_records
-from ...disks.served import ServedDisks
-from ...linux.mount_table import missing_mount
-from ...state.store import StateError, StateReader
-from ...storage.base import StorageError
-from ...storage.images.snapshots import Snapshot, list_snapshots
-from ...storage.schemes import image_path
-from ...util.remedy import Remedy
-from ...util.similar_names import SimilarNames
-from ...util.tasks import periodically
-from ...util.threads import run_in_thread
-from ...util.times import time_in_message
-from ..control import ControlError
-from ..handlers.snapshots import unknown_disk
+from ....backup.destination import Image, may_exist
+from ....backup.restore.selection import yields_identity
+from ....config.model import Config
+from ....disks.identity_record import IdentityRecord, load_records
+from ....disks.served import ServedDisks
+from ....linux.mount_table import missing_mount
+from ....state.store import StateError, StateReader
+from ....storage.base import StorageError
+from ....storage.images.snapshots import Snapshot, list_snapshots
+from ....storage.schemes import image_path
+from ....util.remedy import Remedy
+from ....util.similar_names import SimilarNames
+from ....util.tasks import periodically
+from ....util.threads import run_in_thread
+from ....util.times import time_in_message
+from ...control import ControlError
+from ...handlers.snapshots import unknown_disk
+from .alert import TRANSIENT_S, Problem
 from .last_backups import destinations_of, load_results
-from .problem import TRANSIENT_S, Problem
 
 CHECK_S = 60.0  # only while a disk is not ready, because backups come and go
 WAIT_S = 2.0  # for which `status` waits for a search
