@@ -20,8 +20,8 @@ from pathlib import Path
 from threading import Event, Thread
 
 from ..config.model import Config
-from ..disks.identities import identity_of
-from ..disks.identity_record import IdentityRecord, Records
+from ..disks.identity.document import IdentityRecord, Records
+from ..disks.identity.identities import identity_of
 from ..scsi.identifiers import Identity
 from ..state.store import StateError
 from ..util.errors import ExpectedError

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from ..disks.identity_record import DOCUMENT, Records, records_in, seeds_in
+from ..disks.identity.document import DOCUMENT, Records, records_in, seeds_in
 from ..state.state_file import StateError, decode
 from ..storage.file.durability import sync_directory
 from ..storage.file.errors import open_error

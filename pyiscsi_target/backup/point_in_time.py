@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from ..disks.identity_record import DOCUMENT, records_in, seeds_in
+from ..disks.identity.document import DOCUMENT, records_in, seeds_in
 from ..state.store import Document
 from ..storage.copy_before_write import Piece
 from ..storage.dirty_bitmap import DirtyBitmap

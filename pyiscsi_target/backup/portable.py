@@ -18,8 +18,8 @@ from ..config.fields import Reach, Trait, keys_with
 from ..config.model import Config, DiskConfig, ServerConfig
 from ..config.pipe import base_dir_of
 from ..config.toml_layout import dump_toml, parse_toml
-from ..disks.identity_record import document_of, records_in
-from ..disks.records import DiskRecord
+from ..disks.identity.document import document_of, records_in
+from ..disks.identity.records import DiskRecord
 from ..state.store import Document
 from ..storage.formats import ImageFormat
 from ..storage.schemes import NO_DISC, is_volatile, without_filters

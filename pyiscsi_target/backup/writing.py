@@ -13,7 +13,7 @@ from ..config.model import Config
 from ..config.pipe import base_dir_of
 from ..config.secret_uses import unusable_secrets
 from ..config.values import format_size, why_unreadable
-from ..disks.identity_record import load_records
+from ..disks.identity.document import load_records
 from ..state.state_file import encode
 from ..state.store import StateReader
 from ..storage.base import StorageError, StorageFault

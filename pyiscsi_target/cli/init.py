@@ -17,7 +17,7 @@ from ..config.create import (
     state_dir_for,
 )
 from ..config.iscsi_names import PLACEHOLDERS
-from ..disks.images import KnownDisks
+from ..disks.identity.images import KnownDisks
 from ..util import shell
 from ..util.errors import ExpectedError
 from .ceph_iscsi_import import import_from

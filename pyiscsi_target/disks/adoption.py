@@ -4,8 +4,14 @@ from collections.abc import Collection, Mapping
 
 from ..config.model import DiskConfig
 from ..state.store import Document, StateError, StateReader
-from .identities import identity_of, regenerate_identities
-from .identity_record import IdentityRecord, changing_records, load_records, parse_record, seeds_of
+from .identity.document import (
+    IdentityRecord,
+    changing_records,
+    load_records,
+    parse_record,
+    seeds_of,
+)
+from .identity.identities import identity_of, regenerate_identities
 from .renaming import release_name
 from .state_router import StateRouter
 

@@ -18,7 +18,7 @@ from ..storage.file.drives import Drive
 from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers
 from ..storage.schemes import DRIVE, kind_of
-from .records import DiskRecords
+from .identity.records import DiskRecords
 
 
 @dataclass(frozen=True, slots=True)

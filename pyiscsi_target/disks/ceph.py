@@ -15,8 +15,8 @@ from ..storage.schemes import split, without_filters
 from ..util.threads import run_in_thread
 from .backend import Backend, OpenOptions, ProbeResult
 from .file_checks import require_configured_size, require_not_truncated
-from .identity_record import ImageRecord
-from .records import DiskRecord, last_served, state_errors
+from .identity.document import ImageRecord
+from .identity.records import DiskRecord, last_served, state_errors
 
 _log = logging.getLogger(__name__)
 

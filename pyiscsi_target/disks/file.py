@@ -35,7 +35,6 @@ from ..storage.unavailable import AbsentStore
 from ..util.permissions import make_directories_for
 from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult
-from .detached import detachment_of, is_same_file, take_announcement, take_new_disk_note
 from .file_checks import (
     file_for_snapshots,
     require_configured_size,
@@ -45,10 +44,17 @@ from .file_checks import (
     require_right_file,
     require_same_device,
 )
-from .identity_record import IdentityRecord, ImageRecord
-from .images import describe_image, has_same_path, mark_image
-from .legacy import LegacySettings, legacy_keys, legacy_settings
-from .records import DiskRecord, DiskRecords, last_served, state_errors, warn_of_unsaved_record
+from .identity.detached import detachment_of, is_same_file, take_announcement, take_new_disk_note
+from .identity.document import IdentityRecord, ImageRecord
+from .identity.images import describe_image, has_same_path, mark_image
+from .identity.legacy import LegacySettings, legacy_keys, legacy_settings
+from .identity.records import (
+    DiskRecord,
+    DiskRecords,
+    last_served,
+    state_errors,
+    warn_of_unsaved_record,
+)
 
 _log = logging.getLogger(__name__)
 

@@ -43,9 +43,9 @@ from ..util import shell
 from ..util.remedy import Remedy
 from ..util.similar_names import SimilarNames
 from ..util.threads import run_in_thread
-from .detached import is_announced, known_raw_image
-from .identity_record import ImageRecord
-from .records import DiskRecord
+from .identity.detached import is_announced, known_raw_image
+from .identity.document import ImageRecord
+from .identity.records import DiskRecord
 
 
 class SimilarFile(StorageError):

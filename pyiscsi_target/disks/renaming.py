@@ -11,9 +11,8 @@ from ..config.create import numbers
 from ..config.model import Config
 from ..state.store import StateReader, StateStore
 from ..storage.schemes import is_in_ceph
-from .detached import recorded_images
-from .identities import regenerate_identities
-from .identity_record import (
+from .identity.detached import recorded_images
+from .identity.document import (
     DOCUMENT,
     IdentityRecord,
     ImageRecord,
@@ -22,6 +21,7 @@ from .identity_record import (
     save_records,
     seeds_of,
 )
+from .identity.identities import regenerate_identities
 from .reservations import document_name
 from .restore_marker import delete_marker, marker_renamed
 from .state_router import StateRouter, state_to_change

@@ -24,8 +24,8 @@ from ..util.files import remove
 from ..util.permissions import open_for_owner
 from ..util.threads import run_in_thread
 from .backend import Backend
-from .identity_record import IdentityRecord, RestoreRecord
-from .records import state_errors
+from .identity.document import IdentityRecord, RestoreRecord
+from .identity.records import state_errors
 
 
 class RestoreMarker:

@@ -28,12 +28,12 @@ from ..util.threads import run_in_thread
 from .adoption import adopt_identity
 from .backend import backend_of
 from .disk import ServedDisk, settings_of
-from .identities import confirm_identities, identities_of, store_cache_off_by
-from .identity_record import load_records, parse_record
+from .identity.document import load_records, parse_record
+from .identity.identities import confirm_identities, identities_of, store_cache_off_by
+from .identity.records import DiskRecords, warn_of_unsaved_record
 from .in_parallel import for_each
 from .offline_disks import OfflineDisks
 from .operation_locks import EVERYTHING, OperationLocks, Scope
-from .records import DiskRecords, warn_of_unsaved_record
 from .renaming import release_name
 from .reservations import StoredReservations, read_boot_id
 from .state_router import StateRouter

@@ -24,7 +24,7 @@ from ..state.store import DamagedState, Document, DryRunStore, StateError, State
 from ..storage.ceph.image_name import ImageName
 from ..storage.images.in_ceph import name_in_ceph
 from ..storage.schemes import pool_of, without_filters
-from .identity_record import DOCUMENT, entries_in
+from .identity.document import DOCUMENT, entries_in
 from .reservations import document_name, is_per_disk, read_boot_id
 
 

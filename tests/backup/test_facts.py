@@ -13,8 +13,8 @@ from pyiscsi_target.backup.restore import facts
 from pyiscsi_target.backup.restore.decision import Doubt, Evidence, Survivor
 from pyiscsi_target.backup.restore.facts import Survey
 from pyiscsi_target.backup.restore.survivors import FormerImage, SurvivingState
-from pyiscsi_target.disks.detached import announce_new_image
-from pyiscsi_target.disks.identity_record import IdentityRecord, ImageRecord, save_records
+from pyiscsi_target.disks.identity.detached import announce_new_image
+from pyiscsi_target.disks.identity.document import IdentityRecord, ImageRecord, save_records
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import NewImage, create_image

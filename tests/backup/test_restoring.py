@@ -10,7 +10,7 @@ import pytest
 
 from pyiscsi_target.backup.output_file import FileSystem
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks.identity_record import seeds_of
+from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.state.store import StateReader, StateStore
 from pyiscsi_target.storage.create import ImageKind, NewImage, create_image
 from pyiscsi_target.storage.formats import ImageFormat

@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
-from pyiscsi_target.disks.identities import identities_of
+from pyiscsi_target.disks.identity.identities import identities_of
 from pyiscsi_target.disks.reservations import document_name
 from pyiscsi_target.log import fields_of
 from pyiscsi_target.server.identity.clone_detection import why_copied

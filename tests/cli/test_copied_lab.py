@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from pyiscsi_target.admin.control import NotRunning, ask, channel
 from pyiscsi_target.cli import main
-from pyiscsi_target.disks.identity_record import seeds_of
+from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.state.store import StateReader, StateStore
 from tests.privileges.commands import NODE, all_commands
 from tests.support.servers.live import config_of, serving

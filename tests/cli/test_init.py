@@ -10,7 +10,7 @@ from pyiscsi_target.admin.control.config_detection import is_config
 from pyiscsi_target.cli import init as module
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks.identities import identities_of
+from pyiscsi_target.disks.identity.identities import identities_of
 from pyiscsi_target.state.store import StateStore
 from tests.support.frontends.commands import succeeds
 from tests.support.protocol.peer import INITIATOR

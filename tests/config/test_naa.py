@@ -3,7 +3,7 @@
 import pytest
 
 from pyiscsi_target.config.load import ConfigError, load_config
-from pyiscsi_target.disks.identities import identities_of
+from pyiscsi_target.disks.identity.identities import identities_of
 from pyiscsi_target.state.store import StateStore
 from tests.support.servers.live import MIB, config_of, serving
 

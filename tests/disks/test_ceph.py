@@ -23,7 +23,7 @@ from pyiscsi_target.disks import served
 from pyiscsi_target.disks import watch as disk_watch
 from pyiscsi_target.disks.backend import OpenOptions
 from pyiscsi_target.disks.ceph import Ceph
-from pyiscsi_target.disks.records import DiskRecords
+from pyiscsi_target.disks.identity.records import DiskRecords
 from pyiscsi_target.scsi.scheduling.queue_slots import SLOTS_MAX
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.base import StorageError, StorageFault

@@ -7,7 +7,7 @@ import pytest
 
 from pyiscsi_target.config.model import DiskConfig
 from pyiscsi_target.disks.file_checks import require_right_file
-from pyiscsi_target.disks.records import DiskRecord
+from pyiscsi_target.disks.identity.records import DiskRecord
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.formats import ImageFormat
 from tests.support.frontends.disk_commands import done

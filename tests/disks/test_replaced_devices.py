@@ -12,10 +12,10 @@ from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.disks.backend import OpenOptions
 from pyiscsi_target.disks.file import File
 from pyiscsi_target.disks.file_checks import unstable_device_paths
-from pyiscsi_target.disks.identities import identities_of, record_image
-from pyiscsi_target.disks.identity_record import DOCUMENT
-from pyiscsi_target.disks.images import KnownDisks
-from pyiscsi_target.disks.records import DiskRecords
+from pyiscsi_target.disks.identity.document import DOCUMENT
+from pyiscsi_target.disks.identity.identities import identities_of, record_image
+from pyiscsi_target.disks.identity.images import KnownDisks
+from pyiscsi_target.disks.identity.records import DiskRecords
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.base import StorageError
 from tests.support.servers.live import config_of, serving

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyiscsi_target.disks.identity_record import DOCUMENT
+from pyiscsi_target.disks.identity.document import DOCUMENT
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.images.snapshots import snapshot_size, take_snapshot
 from pyiscsi_target.storage.open import open_image

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from pyiscsi_target.disks.identities import record_image
-from pyiscsi_target.disks.identity_record import DOCUMENT
+from pyiscsi_target.disks.identity.document import DOCUMENT
+from pyiscsi_target.disks.identity.identities import record_image
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.vhd.create import new_fixed
 from pyiscsi_target.storage.vhd.format import geometry_of, parse_footer

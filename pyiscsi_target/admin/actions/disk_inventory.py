@@ -14,8 +14,8 @@ from typing_extensions import TypedDict
 
 from ...config.model import Config, DiskConfig
 from ...config.pipe import base_dir_of
-from ...disks.identities import identities_of
-from ...disks.identity_record import seeds_of
+from ...disks.identity.document import seeds_of
+from ...disks.identity.identities import identities_of
 from ...log import iso_time
 from ...scsi.identifiers import Identity
 from ...state.store import DryRunStore

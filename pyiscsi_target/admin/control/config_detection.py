@@ -14,8 +14,8 @@ from pathlib import Path
 from ...config.load import ConfigError, disk_files, load_config, read_content
 from ...config.model import Config
 from ...config.pipe import is_pipe
-from ...disks.identity_record import DOCUMENT
-from ...disks.images import KnownDisks
+from ...disks.identity.document import DOCUMENT
+from ...disks.identity.images import KnownDisks
 from ...state.store import StateError
 from ...storage.schemes import image_path
 from ...storage.text_file import is_text_file

@@ -19,7 +19,7 @@ from ...backup.offline_lock import is_server_waiting
 from ...backup.point_in_time import PointInTimeDisk
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
-from ...disks.identity_record import DOCUMENT
+from ...disks.identity.document import DOCUMENT
 from ...disks.reservations import document_name, is_per_disk
 from ...disks.reserves import measure_reserves
 from ...disks.served import ServedDisks

@@ -18,8 +18,8 @@ from ...config.values import Endpoint, parse_endpoint
 from ...disks.backend import Backend, backend_of
 from ...disks.disk import ServedDisk
 from ...disks.file_checks import SimilarFile, has_no_images, require_configured_size
-from ...disks.legacy import legacy_settings
-from ...disks.records import DiskRecords, state_errors
+from ...disks.identity.legacy import legacy_settings
+from ...disks.identity.records import DiskRecords, state_errors
 from ...disks.served import ServedDisks
 from ...disks.state_router import StateRouter, state_to_read
 from ...server.identity.lun_history import remember_luns

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from ...config.messages import Message
 from ...config.model import Config, DiskConfig
-from ...disks.detached import is_announced
-from ...disks.identity_record import load_records
-from ...disks.images import KnownDisks, describe_image, has_same_path
+from ...disks.identity.detached import is_announced
+from ...disks.identity.document import load_records
+from ...disks.identity.images import KnownDisks, describe_image, has_same_path
 from ...disks.reservations import KnownReservations, read_boot_id
 from ...disks.state_router import state_to_read
 from ...server.identity.port_numbers import last_target_ports, number_ports, portal_tags

@@ -22,7 +22,7 @@ from ...backup.verification import problems_of
 from ...backup.writing import remembered_format
 from ...config.model import Config
 from ...config.values import format_size
-from ...disks.identity_record import seeds_of
+from ...disks.identity.document import seeds_of
 from ...log import iso_time
 from ...state.store import StateError, StateReader
 from ...storage.base import StorageError

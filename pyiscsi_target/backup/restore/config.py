@@ -15,8 +15,8 @@ from ...config.model import Config, DiskConfig, ServerConfig
 from ...config.own_addresses import has_address
 from ...config.toml_layout import dump_toml, parse_toml
 from ...config.values import Endpoint
-from ...disks.identity_record import DOCUMENT
-from ...disks.records import DiskRecord
+from ...disks.identity.document import DOCUMENT
+from ...disks.identity.records import DiskRecord
 from ...state.state_file import decode, encode
 from ...storage.formats import ImageFormat
 from ...util.files import remove, remove_tree

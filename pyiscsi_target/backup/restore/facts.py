@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ...config.model import Config
-from ...disks.detached import is_announced, recorded_images
+from ...disks.identity.detached import is_announced, recorded_images
 from ...disks.restore_marker import has_marker
 from ...linux.mount_table import missing_mount
 from ...storage.base import StorageError

@@ -20,7 +20,7 @@ from ...config.fields import Reach, Trait, keys_reaching, keys_with
 from ...config.load import ConfigError, config_from_text
 from ...config.messages import KeyPath
 from ...config.model import Config, DiskConfig
-from ...disks.identity_record import DOCUMENT, records_in
+from ...disks.identity.document import DOCUMENT, records_in
 from ...state.state_file import Document, decode
 from ...storage.formats import ImageFormat
 from ...storage.schemes import NO_DISC, is_volatile

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...config.model import Config
-from ...disks.identity_record import Records
+from ...disks.identity.document import Records
 from ...util.errors import ExpectedError, UsageError
 from ..destination import Backup, Image, backups_in
 from ..verification import Inform, changed_files

@@ -12,8 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path, PureWindowsPath
 
-from ...disks.identity_record import IdentityRecord, ImageRecord, load_records
-from ...disks.images import mark_image
+from ...disks.identity.document import IdentityRecord, ImageRecord, load_records
+from ...disks.identity.images import mark_image
 from ...disks.reservations import document_name
 from ...state.store import Document, StateReader
 from ...storage.base import BackingStore, StorageError

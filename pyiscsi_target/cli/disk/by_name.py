@@ -12,7 +12,7 @@ from ...admin.actions.configs import listed
 from ...config.load import config_error, load_config
 from ...config.model import Config
 from ...config.pipe import base_dir_of
-from ...disks.detached import known_raw_image
+from ...disks.identity.detached import known_raw_image
 from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.ceph.image import Login
 from ...storage.formats import format_of

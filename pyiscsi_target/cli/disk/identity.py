@@ -13,9 +13,9 @@ from ...config.fields import Trait, keys_with
 from ...config.load import load_config
 from ...config.model import Config, DiskConfig
 from ...config.pipe import base_dir_of
-from ...disks.detached import adopt_copied_images, recorded_images
-from ...disks.identities import regenerate_identities
-from ...disks.identity_record import changing_records
+from ...disks.identity.detached import adopt_copied_images, recorded_images
+from ...disks.identity.document import changing_records
+from ...disks.identity.identities import regenerate_identities
 from ...disks.reservations import KnownReservations, read_boot_id
 from ...disks.state_router import StateRouter, state_to_change
 from ...scsi.identifiers import Identity

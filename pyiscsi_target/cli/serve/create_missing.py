@@ -9,8 +9,8 @@ import os
 from pathlib import Path
 
 from ...config.model import Config
-from ...disks.identities import forget_sizes
-from ...disks.identity_record import load_records
+from ...disks.identity.document import load_records
+from ...disks.identity.identities import forget_sizes
 from ...log import log_event
 from ...state.store import StateReader
 from ...storage.base import ImageKind

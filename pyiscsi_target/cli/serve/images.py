@@ -35,7 +35,7 @@ from ...config.edit import ConfigEdit, add_disk, add_lun, edit_config, set_porta
 from ...config.load import ConfigError, config_error, load_config
 from ...config.model import Config, InitiatorRule
 from ...config.values import parse_endpoint
-from ...disks.images import KnownDisks
+from ...disks.identity.images import KnownDisks
 from ...iscsi.constants import ISCSI_PORT
 from ...server.local_addresses import in_container, private_networks
 from ...state.store import is_in_use

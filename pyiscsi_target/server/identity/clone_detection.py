@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from ...config.model import Config
-from ...disks.identity_record import seeds_of
+from ...disks.identity.document import seeds_of
 from ...log import log_event
 from ...state.store import Document, DryRunStore, StateError, StateReader, StateStore
 from ...util.threads import run_in_thread

@@ -6,8 +6,9 @@ from collections import Counter
 import pytest
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.disks import identity_record, served
-from pyiscsi_target.disks.identity_record import load_records
+from pyiscsi_target.disks import served
+from pyiscsi_target.disks.identity import document as identity_record
+from pyiscsi_target.disks.identity.document import load_records
 from pyiscsi_target.state.store import StateError, StateReader, StateStore
 from pyiscsi_target.storage.file.file_mark import file_mark
 from pyiscsi_target.storage.images import orphans

@@ -14,10 +14,10 @@ from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.actions.disks.attach import Attach
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks.identities import identities_of
-from pyiscsi_target.disks.identity_record import DOCUMENT
-from pyiscsi_target.disks.images import mark_image
-from pyiscsi_target.disks.records import DiskRecord, DiskRecords
+from pyiscsi_target.disks.identity.document import DOCUMENT
+from pyiscsi_target.disks.identity.identities import identities_of
+from pyiscsi_target.disks.identity.images import mark_image
+from pyiscsi_target.disks.identity.records import DiskRecord, DiskRecords
 from pyiscsi_target.state.store import StateStore
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET

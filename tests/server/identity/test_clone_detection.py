@@ -7,7 +7,7 @@ import pytest
 
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.config.model import DiskConfig
-from pyiscsi_target.disks.identities import identities_of, regenerate_identities
+from pyiscsi_target.disks.identity.identities import identities_of, regenerate_identities
 from pyiscsi_target.server.identity.clone_detection import this_machine, why_copied
 from pyiscsi_target.state.store import StateStore
 from tests.support.servers.live import config_of, serving

@@ -9,7 +9,7 @@ from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks.identity_record import seeds_of
+from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.state.store import StateReader
 from tests.support.frontends.browser import (
     accessibility_violations,

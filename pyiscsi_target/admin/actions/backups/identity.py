@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from ....backup.catalog import Catalog, lost_identities, unconfirmed_disks
-from ....disks.identity_record import load_records
+from ....disks.identity.document import load_records
 from ....server.reload.change import Subject
 from ....state.store import StateReader
 from ....util.errors import UsageError

@@ -4,8 +4,8 @@ from ....backup.catalog import Catalog
 from ....backup.destination import Image
 from ....backup.restore.selection import yields_identity
 from ....config.model import Config
-from ....disks.identities import identity_of
-from ....disks.identity_record import IdentityRecord, load_records
+from ....disks.identity.document import IdentityRecord, load_records
+from ....disks.identity.identities import identity_of
 from ....state.store import StateReader
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from ....backup.catalog import Catalog, first_good, responsive_backups
 from ....backup.destination import Backup, Image, is_backup
 from ....config.model import Config
-from ....disks.identity_record import load_records
+from ....disks.identity.document import load_records
 from ....state.store import StateReader
 from ...jobs.backup_report import known_destinations
 from ..context import ActionContext

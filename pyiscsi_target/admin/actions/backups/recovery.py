@@ -28,7 +28,7 @@ from ....config.messages import KeyPath, spell
 from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
-from ....disks.detached import announce_new_image, take_announcement
+from ....disks.identity.detached import announce_new_image, take_announcement
 from ....disks.reserves import least_reserves
 from ....state.store import StateStore, require_state_dir
 from ....storage.create import NewImage

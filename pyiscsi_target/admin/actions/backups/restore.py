@@ -27,8 +27,8 @@ from ....backup.verification import Progress, problems_of
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
-from ....disks.detached import announce_new_image
-from ....disks.identity_record import IdentityRecord, load_records
+from ....disks.identity.detached import announce_new_image
+from ....disks.identity.document import IdentityRecord, load_records
 from ....disks.restore_marker import delete_marker
 from ....server.reload.change import Detail, Difference, Predicate
 from ....state.store import StateError, StateReader, require_state_dir

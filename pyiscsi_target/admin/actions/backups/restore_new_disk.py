@@ -15,8 +15,8 @@ from ....config.load import config_error
 from ....config.messages import spell
 from ....config.model import DiskConfig
 from ....disks.adoption import owner_of
-from ....disks.detached import recorded_images
-from ....disks.identity_record import seeds_of
+from ....disks.identity.detached import recorded_images
+from ....disks.identity.document import seeds_of
 from ....state.store import StateReader
 from ....util.errors import ErrorKind, ExpectedError
 from ..context import ActionContext, Outcome

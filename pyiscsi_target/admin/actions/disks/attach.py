@@ -16,10 +16,10 @@ from ....config.fields import Trait, keys_with
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
 from ....config.values import format_size, parse_disk_size, parse_size
-from ....disks.detached import recorded_images
 from ....disks.file_checks import require_right_file
-from ....disks.images import KnownDisks
-from ....disks.records import DiskRecord
+from ....disks.identity.detached import recorded_images
+from ....disks.identity.images import KnownDisks
+from ....disks.identity.records import DiskRecord
 from ....state.store import is_in_use
 from ....storage.base import ImageKind, StorageError, StorageFault
 from ....storage.blocks.chain import ForbiddenParent

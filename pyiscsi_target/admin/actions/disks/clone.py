@@ -14,7 +14,7 @@ from ....config.edit import ConfigEdit, add_disk
 from ....config.fields import Reach, keys_reaching
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
-from ....disks.detached import announce_new_image, take_announcement
+from ....disks.identity.detached import announce_new_image, take_announcement
 from ....disks.reserves import least_reserves
 from ....storage.base import ImageKind
 from ....storage.create import NewImage, new_image

@@ -12,7 +12,7 @@ from typing_extensions import TypedDict
 from ....config.load import ConfigError, disk_files
 from ....config.model import Config
 from ....config.values import format_size
-from ....disks.detached import DetachedImage, recorded_images
+from ....disks.identity.detached import DetachedImage, recorded_images
 from ....log import iso_time
 from ....server.reload.change import Predicate, Subject
 from ....storage.base import StorageError

@@ -10,7 +10,7 @@ from pydantic import Field
 from ....config.edit import add_disk, remove_disk
 from ....config.model import Config, DiskConfig
 from ....config.values import format_size
-from ....disks.identities import record_image
+from ....disks.identity.identities import record_image
 from ....server.reload.change import Difference, Subject
 from ....state.store import is_in_use
 from ....storage.formats import FORMATS

@@ -12,14 +12,14 @@ from ....config.edit import ConfigEdit, disk_name
 from ....config.load import config_error
 from ....config.model import Config
 from ....config.values import format_size
-from ....disks.detached import (
+from ....disks.file_checks import parent_warning
+from ....disks.identity.detached import (
     announce_new_disk,
     known_raw_image,
     recorded_images,
     take_new_disk_note,
 )
-from ....disks.file_checks import parent_warning
-from ....disks.images import KnownDisks
+from ....disks.identity.images import KnownDisks
 from ....disks.renaming import successor_name
 from ....disks.reservations import document_name
 from ....linux.mount_table import mount_table

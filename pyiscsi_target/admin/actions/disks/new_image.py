@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ....config.model import Config
-from ....disks.detached import announce_new_image, take_announcement
+from ....disks.identity.detached import announce_new_image, take_announcement
 from ....storage.base import StorageError, StorageFault
 from ....storage.create import NewImage, create_image, require_possible
 from ....storage.directories import require_mounted

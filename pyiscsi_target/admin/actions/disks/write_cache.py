@@ -4,7 +4,7 @@ import logging
 from dataclasses import replace
 
 from ....config.model import Config
-from ....disks.identity_record import IdentityRecord, load_records
+from ....disks.identity.document import IdentityRecord, load_records
 from ....disks.state_router import state_to_read
 from ....server.reload.change import Subject
 from ....util.errors import ErrorKind, ExpectedError

@@ -13,7 +13,7 @@ from ....config.edit_jobs import set_job_disks
 from ....config.iscsi_names import normalise
 from ....config.load import config_error
 from ....config.model import Config
-from ....disks.identities import record_image
+from ....disks.identity.identities import record_image
 from ....util.errors import ErrorKind
 from ...control import NotRunning, require_support
 from ...control.names import display_name, new_target_name

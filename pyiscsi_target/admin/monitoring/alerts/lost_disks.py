@@ -18,7 +18,7 @@ from ....backup.catalog import (
 from ....backup.destination import Image, may_exist
 from ....backup.restore.selection import yields_identity
 from ....config.model import Config
-from ....disks.identity_record import IdentityRecord, load_records
+from ....disks.identity.document import IdentityRecord, load_records
 from ....disks.served import ServedDisks
 from ....linux.mount_table import missing_mount
 from ....state.store import StateError, StateReader

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, nullcontext
 import pytest
 
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks.identity_record import seeds_of
+from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.state.store import StateReader
 from tests.support.servers.live import serving
 from tests.support.storage.backups import Lab, content, read_image, run

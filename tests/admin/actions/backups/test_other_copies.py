@@ -15,7 +15,7 @@ from pyiscsi_target.admin.monitoring.alert_log import ProblemLog
 from pyiscsi_target.admin.monitoring.alerts import lost_disks
 from pyiscsi_target.backup import catalog
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks.identity_record import seeds_of
+from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.state.store import StateReader
 from pyiscsi_target.util.errors import ExpectedError
 from tests.support.servers.live import MIB, serving

@@ -12,7 +12,7 @@ from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.backup.manifest import embedded, write_manifest
 from pyiscsi_target.client import Reservations
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks.identity_record import seeds_of
+from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.scsi.reservations import ReservationType
 from pyiscsi_target.state.store import StateReader
 from tests.support.frontends.web_api import serving_web_api

@@ -11,8 +11,8 @@ from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.actions.disks import new_disk
 from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks.identity_record import ImageRecord
-from pyiscsi_target.disks.images import has_same_path
+from pyiscsi_target.disks.identity.document import ImageRecord
+from pyiscsi_target.disks.identity.images import has_same_path
 from pyiscsi_target.linux.mount_table import MountEntry
 from tests.support.frontends.commands import change, error_kind, listed, result_of
 from tests.support.frontends.disk_commands import image_info

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks.identity_record import seeds_of
+from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.disks.reservations import KnownReservations, read_boot_id
 from pyiscsi_target.state.store import StateReader
 from tests.support.frontends.disk_commands import disk

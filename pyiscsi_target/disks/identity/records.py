@@ -11,22 +11,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from threading import Lock
 
-from ..config.model import DiskConfig
-from ..log import log_event
-from ..state.store import StateError, StateStore
-from ..storage.base import StorageError, StorageFault
-from ..storage.devices.identity import DeviceIdentity
-from ..storage.formats import ImageFormat
-from ..storage.images.neighbors import Neighbors
-from ..util.similar_names import SimilarNames
-from .identity_record import (
-    DOCUMENT,
-    IdentityRecord,
-    ImageRecord,
-    Records,
-    changing_records,
-    load_records,
-)
+from ...config.model import DiskConfig
+from ...log import log_event
+from ...state.store import StateError, StateStore
+from ...storage.base import StorageError, StorageFault
+from ...storage.devices.identity import DeviceIdentity
+from ...storage.formats import ImageFormat
+from ...storage.images.neighbors import Neighbors
+from ...util.similar_names import SimilarNames
+from .document import DOCUMENT, IdentityRecord, ImageRecord, Records, changing_records, load_records
 from .images import assign_images
 
 _log = logging.getLogger(__name__)

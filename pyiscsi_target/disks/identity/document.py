@@ -14,8 +14,8 @@ from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from ..state.store import Document, StateError, StateReader, StateStore
-from ..storage.devices.identity import DeviceIdentity
+from ...state.store import Document, StateError, StateReader, StateStore
+from ...storage.devices.identity import DeviceIdentity
 
 DOCUMENT = "identities"
 

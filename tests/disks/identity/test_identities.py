@@ -3,10 +3,10 @@
 import pytest
 
 from pyiscsi_target.config.model import DiskConfig
-from pyiscsi_target.disks.identities import identities_of
-from pyiscsi_target.disks.identity_record import DOCUMENT, IdentityRecord
-from pyiscsi_target.disks.images import KnownDisks, describe_image, mark_image
-from pyiscsi_target.disks.records import DiskRecord, DiskRecords, last_served
+from pyiscsi_target.disks.identity.document import DOCUMENT, IdentityRecord
+from pyiscsi_target.disks.identity.identities import identities_of
+from pyiscsi_target.disks.identity.images import KnownDisks, describe_image, mark_image
+from pyiscsi_target.disks.identity.records import DiskRecord, DiskRecords, last_served
 from pyiscsi_target.scsi.identifiers import DEFAULT_VENDOR
 from pyiscsi_target.state.store import StateError, StateStore
 from pyiscsi_target.storage.formats import ImageFormat

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from pyiscsi_target.disks.identity_record import (
+from pyiscsi_target.disks.identity.document import (
     DOCUMENT,
     IdentityRecord,
     changing_records,

@@ -15,15 +15,15 @@ import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from ..config.edit import disk_name
-from ..state.store import StateReader
-from ..storage.devices.device import device_at
-from ..storage.devices.identity import identity_of
-from ..storage.file.file_mark import file_mark
-from ..storage.formats import format_of
-from ..storage.schemes import image_path, resolve_path
-from ..util.files import open_file
-from .identity_record import IdentityRecord, ImageRecord, Records, load_records
+from ...config.edit import disk_name
+from ...state.store import StateReader
+from ...storage.devices.device import device_at
+from ...storage.devices.identity import identity_of
+from ...storage.file.file_mark import file_mark
+from ...storage.formats import format_of
+from ...storage.schemes import image_path, resolve_path
+from ...util.files import open_file
+from .document import IdentityRecord, ImageRecord, Records, load_records
 
 
 def describe_image(path: str, state_dir: Path) -> ImageRecord:

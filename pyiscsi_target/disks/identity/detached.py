@@ -15,15 +15,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..config.fields import Trait, keys_with
-from ..config.model import DiskConfig
-from ..state.store import StateError, StateReader
-from ..storage.file.durability import sync_directory
-from ..storage.file.file_mark import file_mark
-from ..storage.formats import ImageFormat, format_of
-from ..util.files import remove
-from ..util.permissions import open_for_owner
-from .identity_record import Detachment, IdentityRecord, ImageRecord, Records, load_records
+from ...config.fields import Trait, keys_with
+from ...config.model import DiskConfig
+from ...state.store import StateError, StateReader
+from ...storage.file.durability import sync_directory
+from ...storage.file.file_mark import file_mark
+from ...storage.formats import ImageFormat, format_of
+from ...util.files import remove
+from ...util.permissions import open_for_owner
+from .document import Detachment, IdentityRecord, ImageRecord, Records, load_records
 from .images import KnownDisks, has_same_path, mark_image
 
 

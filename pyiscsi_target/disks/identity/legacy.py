@@ -8,10 +8,10 @@ the keys below preserve them.
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..storage.base import BackingStore
-from ..storage.kept_layers import image_chain
-from ..storage.vhdx.disk import VhdxDisk
-from .identity_record import IdentityRecord
+from ...storage.base import BackingStore
+from ...storage.kept_layers import image_chain
+from ...storage.vhdx.disk import VhdxDisk
+from .document import IdentityRecord
 
 
 @dataclass(frozen=True, slots=True)

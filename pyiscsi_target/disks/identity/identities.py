@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from pathlib import Path
 
-from ..config.model import DiskConfig
-from ..scsi.identifiers import (
+from ...config.model import DiskConfig
+from ...scsi.identifiers import (
     DEFAULT_PRODUCT,
     DEFAULT_REVISION,
     DEFAULT_VENDOR,
@@ -23,11 +23,11 @@ from ..scsi.identifiers import (
     parse_naa,
     seed_of_new_disk,
 )
-from ..state.store import StateError, StateStore, is_in_use
-from ..storage.schemes import NO_DISC
-from ..util.threads import run_in_thread
+from ...state.store import StateError, StateStore, is_in_use
+from ...storage.schemes import NO_DISC
+from ...util.threads import run_in_thread
 from .detached import detachment_of, is_same_file
-from .identity_record import DOCUMENT, IdentityRecord, changing_records, parse_record
+from .document import DOCUMENT, IdentityRecord, changing_records, parse_record
 from .images import assign_images, cache_off_for_image, describe_image, mark_image
 
 _DRIVE_PRODUCT = "Virtual DVD"

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.disks.identity_record import DOCUMENT
-from pyiscsi_target.disks.images import KnownDisks, describe_image
+from pyiscsi_target.disks.identity.document import DOCUMENT
+from pyiscsi_target.disks.identity.images import KnownDisks, describe_image
 from pyiscsi_target.state.store import StateStore
 
 
