@@ -24,7 +24,7 @@ RUN pip install --no-cache-dir --root-user-action=ignore --no-deps /wheel/*.whl 
     && ln -s /usr/local /opt/pyiscsi-target
 
 # A new named volume inherits the owner and the mode of this directory, and the server then makes the
-# volume writable (see cli/container.py). The directory itself stays read-only, so that disks cannot
+# volume writable (see cli/common/container.py). The directory itself stays read-only, so that disks cannot
 # end up in the container's writable layer by mistake. A derived image that contains its config can
 # write there.
 RUN install -d -o 1000 -g 1000 -m 515 /config

@@ -18,9 +18,9 @@ import click
 from .. import __version__
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError, UsageError
-from .container import unlock_new_volume
-from .group import Group, add_related, ignore_case_of_choices, overridden_options
-from .output import HINT, inform, prepare_output
+from .common.container import unlock_new_volume
+from .common.group import Group, add_related, ignore_case_of_choices, overridden_options
+from .common.output import HINT, inform, prepare_output
 
 # The command NAME is the function NAME in the module NAME. `--help` lists the commands in this
 # order, starting with those that a new user needs.
@@ -92,7 +92,7 @@ class _Main(Group):
         from ..linux.debian_service import services
 
         if found := services():
-            from .privileges import drop_privileges
+            from .as_root.decision import drop_privileges
 
             try:
                 sys.argv[1:] = drop_privileges(self._load_if_listed, sys.argv[1:], found)

@@ -14,11 +14,11 @@ from ..config.model import Config
 from ..iscsi.constants import LoginStatus
 from ..server.access.acl import ConfiguredTargets
 from ..util.printable import one_line
-from . import completion
-from .actions import dry_run_option, make, run_action
-from .config_file import config_argument
-from .output import echo, echo_json, inform, json_option, local_time, print_table
-from .results import result_as_json
+from .common import completion
+from .common.actions import dry_run_option, make, run_action
+from .common.config_file import config_argument
+from .common.output import echo, echo_json, inform, json_option, local_time, print_table
+from .common.results import result_as_json
 
 _NONE_DENIED = "there are no recent denied logins"
 

@@ -9,7 +9,7 @@ import click
 from ..admin.actions.backups.backup import BackUp
 from ..backup.destination import require_no_pasted_option
 from ..util.errors import UsageError
-from .actions import command_of
+from .common.actions import command_of
 
 # Without a handler, Python would print log events that repeat the command's own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())

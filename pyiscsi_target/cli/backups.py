@@ -15,11 +15,11 @@ from ..config.load import load_config
 from ..config.values import format_size
 from ..privileges.channel import has_root_parent
 from ..util.errors import ExpectedError
-from .actions import add_commands, dry_run_option, make, print_outcome
-from .config_file import default_config, optional_config, optional_config_argument
-from .group import Group
-from .output import echo, echo_json, inform, local_time, print_table, progress_bar
-from .results import add_result, json_result
+from .common.actions import add_commands, dry_run_option, make, print_outcome
+from .common.config_file import default_config, optional_config, optional_config_argument
+from .common.group import Group
+from .common.output import echo, echo_json, inform, local_time, print_table, progress_bar
+from .common.results import add_result, json_result
 
 # Without a handler, Python would print log events that repeat the commands' own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())

@@ -12,8 +12,8 @@ from ..client import ClientError, Initiator, TargetUrl
 from ..config.values import format_size
 from ..load_generator.load import LOADS, Load, Measured, run
 from ..load_generator.probe import NotMeasured, ProbeResult, probe
-from .login_options import chap_file_option, credentials_of, target_url, timeout_option
-from .output import echo_json, inform, json_option, print_table
+from .common.login_options import chap_file_option, credentials_of, target_url, timeout_option
+from .common.output import echo_json, inform, json_option, print_table
 
 ROUNDS = 3  # a comparison alternates between the disks, because system load may vary over time
 _PERCENTILES = (50.0, 99.0, 99.9)

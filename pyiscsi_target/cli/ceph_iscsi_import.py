@@ -11,8 +11,8 @@ from ..config.ceph_iscsi_import import take_over
 from ..config.create import require_unused
 from ..config.values import MIN_SECRET_BYTES
 from ..util import shell
-from .output import echo, inform, on_terminal
-from .results import wants_json
+from .common.output import echo, inform, on_terminal
+from .common.results import wants_json
 
 _OBJECT = "gateway.conf"
 _IN_CEPH = "rbd:"

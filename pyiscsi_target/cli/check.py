@@ -27,9 +27,9 @@ from ..state.store import DryRunStore, StateError
 from ..storage.formats import ImageFormat
 from ..storage.schemes import image_path
 from ..storage.truncation import why_incomplete
-from .config_file import config_argument
+from .common.config_file import config_argument
+from .common.output import echo
 from .mounts import boot_order_warnings
-from .output import echo
 
 
 class HostError(ConfigError):

@@ -23,7 +23,7 @@ from ..demo.server import DemoServer, demo_server
 from ..demo.shared_log import DemoFailed
 from ..demo.timeline import LiveTimeline, print_event
 from ..demo.web_demo import WEB_TIMING, WebDemo
-from .output import echo
+from .common.output import echo
 
 EXIT_FAILED = 1
 EXIT_INTERRUPTED = 130

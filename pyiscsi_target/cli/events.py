@@ -9,8 +9,8 @@ import click
 from ..admin.control import ask
 from ..config.load import load_config
 from ..log import JsonFormatter, KeyValueFormatter
-from .config_file import config_argument
-from .output import echo
+from .common.config_file import config_argument
+from .common.output import echo
 
 FOLLOW_INTERVAL_S = 0.5
 

@@ -13,11 +13,11 @@ from ..admin.handlers.faults import ErrorName
 from ..config.iscsi_names import PREFIXES
 from ..config.load import load_config
 from ..util import shell
-from . import completion
-from .config_file import config_argument
-from .options import INITIATOR_NAME
-from .output import echo, echo_json, json_option, print_table
-from .results import add_result, json_result
+from .common import completion
+from .common.config_file import config_argument
+from .common.options import INITIATOR_NAME
+from .common.output import echo, echo_json, json_option, print_table
+from .common.results import add_result, json_result
 from .status import describe_fault
 
 _for_option = click.option(

@@ -7,9 +7,9 @@ import click
 from ..admin.control import ask
 from ..config.load import ConfigError, load_config
 from ..util.errors import ExpectedError
-from .config_file import default_config, optional_config_argument
-from .container import recorded_state_dir
-from .output import echo
+from .common.config_file import default_config, optional_config_argument
+from .common.container import recorded_state_dir
+from .common.output import echo
 
 
 @click.command()

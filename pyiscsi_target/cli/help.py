@@ -2,7 +2,7 @@
 
 import click
 
-from .output import echo
+from .common.output import echo
 
 
 @click.command()

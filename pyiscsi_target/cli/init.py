@@ -21,10 +21,10 @@ from ..disks.identity.images import KnownDisks
 from ..util import shell
 from ..util.errors import ExpectedError
 from .ceph_iscsi_import import import_from
-from .config_file import DEFAULT_CONFIG, config_option, environment_config, given_config
-from .options import DISK_SIZE, allow_option, initiators_in, portal_option
-from .output import echo, inform, on_terminal
-from .results import add_result, json_result, wants_json
+from .common.config_file import DEFAULT_CONFIG, config_option, environment_config, given_config
+from .common.options import DISK_SIZE, allow_option, initiators_in, portal_option
+from .common.output import echo, inform, on_terminal
+from .common.results import add_result, json_result, wants_json
 
 TARGET = "iqn.2026-11.lab.example:cluster"
 DISKS = ("disks/quorum.vhdx=1GiB", "disks/data.vhdx=100GiB")

@@ -2,8 +2,8 @@
 
 import click
 
-from .group import Group, add_actions
-from .lists import initiator_list
+from .common.group import Group, add_actions
+from .common.lists import initiator_list
 
 
 @click.group(cls=Group, commands=[initiator_list], add_more=add_actions)

@@ -17,10 +17,10 @@ from ..service.program import PRODUCT, Package
 from ..service.steps import describe
 from ..util.errors import ExpectedError
 from .check import HostError, check_host
-from .config_file import optional_config_argument
-from .options import WEB, portal_option
-from .output import echo
-from .results import add_result, json_result
+from .common.config_file import optional_config_argument
+from .common.options import WEB, portal_option
+from .common.output import echo
+from .common.results import add_result, json_result
 from .service.plans import check_name, dry_run_option, perform, windows
 from .web import SETUP_LINK_LIMITS, fingerprint_of, new_setup_link, running_url
 

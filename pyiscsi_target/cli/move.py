@@ -7,9 +7,9 @@ import click
 
 from ..admin.control import ControlError, Json, ask
 from ..config.load import load_config
-from .config_file import config_argument
-from .output import echo
-from .results import add_result, json_result
+from .common.config_file import config_argument
+from .common.output import echo
+from .common.results import add_result, json_result
 
 INTERVAL_S = 0.2
 TIMEOUT_S = 60.0

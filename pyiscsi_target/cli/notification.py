@@ -11,10 +11,10 @@ from ..admin.control import Json
 from ..admin.control.command_line import command_line
 from ..config.load import load_config
 from ..config.notification_settings import stored_settings
-from .actions import add_commands
-from .config_file import config_argument
-from .group import Group
-from .output import echo, echo_json, json_option, local_time, print_table
+from .common.actions import add_commands
+from .common.config_file import config_argument
+from .common.group import Group
+from .common.output import echo, echo_json, json_option, local_time, print_table
 
 _DELIVERY = ("error", "last_attempt", "last_error")
 

@@ -1,6 +1,6 @@
 """`pyiscsi-target notify`: send a test notification."""
 
 from ..admin.actions.notifications import SendTestNotification
-from .actions import command_of
+from .common.actions import command_of
 
 notify = command_of(SendTestNotification)

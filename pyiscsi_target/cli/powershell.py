@@ -10,7 +10,7 @@ import click
 
 from ..service.program import stable_module_directory
 from ..util.errors import ExpectedError
-from .output import echo, echo_json, json_option
+from .common.output import echo, echo_json, json_option
 
 MODULE_DIRECTORY = Path(__file__).absolute().parents[1] / "powershell" / "PyIscsiTarget"
 
@@ -45,7 +45,7 @@ def _warnings() -> list[str]:
     if sys.platform == "win32":
         from ..admin.monitoring.alerts.microsoft_target import port_conflicts
         from ..config.load import load_config
-        from .config_file import find_config
+        from .common.config_file import find_config
 
         with suppress(ExpectedError):  # the first cmdlet reports a config that cannot be read
             if (config := find_config()) is not None:

@@ -10,10 +10,10 @@ import click
 from ..admin.control import ControlError, Json, NotRunning, ask_for_change
 from ..admin.hosting.grants import awaits_grants, for_change, granted
 from ..config.load import ConfigError, Problem, load_config
-from .actions import print_changes
 from .check import check_host
-from .config_file import config_argument
-from .output import echo, echo_json, inform, json_option
+from .common.actions import print_changes
+from .common.config_file import config_argument
+from .common.output import echo, echo_json, inform, json_option
 
 EXIT_REFUSED = 1
 

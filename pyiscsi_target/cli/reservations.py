@@ -22,12 +22,12 @@ from ..admin.control.schema import ReservationReport
 from ..config.load import load_config
 from ..config.model import Config
 from ..state.store import require_state_dir
-from . import completion
-from .actions import dry_run_option, make, run_action
-from .config_file import config_argument
-from .options import INITIATOR_NAME
-from .output import echo, echo_json, inform, json_option, plain, print_table
-from .results import result_as_json
+from .common import completion
+from .common.actions import dry_run_option, make, run_action
+from .common.config_file import config_argument
+from .common.options import INITIATOR_NAME
+from .common.output import echo, echo_json, inform, json_option, plain, print_table
+from .common.results import result_as_json
 
 
 @click.command()

@@ -15,9 +15,9 @@ from ..backup.restore.server import restore as restore_server
 from ..config.load import load_config
 from ..config.messages import spell
 from ..util.errors import ExpectedError
-from .options import PORTAL
-from .output import echo, inform, progress_bar
-from .results import add_result, json_result
+from .common.options import PORTAL
+from .common.output import echo, inform, progress_bar
+from .common.results import add_result, json_result
 
 # Without a handler, Python would print log events that repeat the command's own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())

@@ -10,10 +10,10 @@ from ..admin.control.schema import BackupJobReport, SnapshotJobReport
 from ..admin.jobs.history import server_time_zone, stored_reports, stored_snapshot_reports
 from ..config.backup_jobs import SnapshotJobConfig, describe_schedule, job_kind
 from ..config.load import load_config
-from .actions import add_commands
-from .config_file import config_argument
-from .group import Group
-from .output import echo, echo_json, json_option, local_time, print_table
+from .common.actions import add_commands
+from .common.config_file import config_argument
+from .common.group import Group
+from .common.output import echo, echo_json, json_option, local_time, print_table
 
 _TIME_FORMAT = "%Y-%m-%d %H:%M %Z"
 

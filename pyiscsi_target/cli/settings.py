@@ -6,12 +6,12 @@ import click
 
 from ..admin.actions.settings import list_settings
 from ..config.load import load_config
-from . import completion
-from .config_file import config_argument
-from .group import Group, add_actions
-from .options import INITIATOR_NAME
-from .output import echo_json, json_option, print_table
-from .results import errors_as_json
+from .common import completion
+from .common.config_file import config_argument
+from .common.group import Group, add_actions
+from .common.options import INITIATOR_NAME
+from .common.output import echo_json, json_option, print_table
+from .common.results import errors_as_json
 
 _EFFECTS = {None: "", "reopens": "reopens the disk", "restarts": "requires a restart"}
 

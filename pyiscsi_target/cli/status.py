@@ -15,9 +15,9 @@ from ..admin.control.names import short_names
 from ..config.load import load_config
 from ..config.values import format_size
 from ..log import Field, KeyValueFormatter
-from .config_file import config_argument
-from .output import echo_json, inform, json_option, local_time, plain, print_table
-from .results import result_as_json
+from .common.config_file import config_argument
+from .common.output import echo_json, inform, json_option, local_time, plain, print_table
+from .common.results import result_as_json
 
 WATCH_INTERVAL_S = 2.0
 SLOW_S = 0.05  # even hard disks reach this average latency only when overloaded
@@ -72,7 +72,7 @@ def _dismiss(config: Path, alert: str, *, dry_run: bool, as_json: bool) -> None:
     # Importing the actions would slow down every other use of this command.
     from ..admin.actions.alerts import DismissAlert
     from ..admin.actions.context import ActionContext
-    from .actions import make, run_action
+    from .common.actions import make, run_action
 
     context = ActionContext(config, dry_run=dry_run, inform=inform)
     with result_as_json(as_json, config, dry_run=dry_run):

@@ -12,9 +12,9 @@ from ..config.load import load_config
 from ..config.model import Config, ServerConfig
 from ..linux import debian_service, unit_files
 from ..util.errors import ExpectedError
-from .config_file import config_argument
+from .common.config_file import config_argument
+from .common.output import echo
 from .mounts import ISCSID, Mount, mount_of, mounts, mounts_of_images
-from .output import echo
 
 CPU_WEIGHT = 400  # the default is 100
 _CONSUMERS = ("libvirtd.service", "virtqemud.service")

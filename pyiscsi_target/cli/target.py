@@ -2,8 +2,8 @@
 
 import click
 
-from .group import Group, add_actions
-from .lists import target_list
+from .common.group import Group, add_actions
+from .common.lists import target_list
 
 
 @click.group(cls=Group, commands=[target_list], add_more=add_actions)

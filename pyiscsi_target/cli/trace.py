@@ -19,9 +19,9 @@ from ..config.model import Config, is_pattern
 from ..log import KeyValueFormatter, iso_time
 from ..server.tracing.records import Source
 from ..util.errors import UsageError
-from . import completion
-from .config_file import config_argument
-from .output import echo
+from .common import completion
+from .common.config_file import config_argument
+from .common.output import echo
 
 RETRY_INTERVAL_S = 0.2
 _ISID_SUFFIX = re.compile(r",i,0x[0-9a-f]{12}\b", re.IGNORECASE)  # of an initiator port name

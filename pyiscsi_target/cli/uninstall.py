@@ -3,8 +3,8 @@
 import click
 
 from ..service.uninstaller import Uninstallation
-from .output import echo
-from .results import add_result, json_result
+from .common.output import echo
+from .common.results import add_result, json_result
 from .service.plans import dry_run_option, perform, windows
 
 

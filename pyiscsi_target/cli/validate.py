@@ -32,10 +32,16 @@ from ..validate.reports.html import as_html
 from ..validate.reports.json import as_json
 from ..validate.reports.text import print_report
 from ..validate.run import Progress
-from . import completion
-from .config_file import ConfigPath, config_option, default_config, given_config, names_config
-from .login_options import chap_file_option, credentials_of, target_url, timeout_option
-from .output import echo
+from .common import completion
+from .common.config_file import (
+    ConfigPath,
+    config_option,
+    default_config,
+    given_config,
+    names_config,
+)
+from .common.login_options import chap_file_option, credentials_of, target_url, timeout_option
+from .common.output import echo
 
 EXIT_READY, EXIT_NOT_READY, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
 

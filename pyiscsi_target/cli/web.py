@@ -26,8 +26,8 @@ from ..server.local_addresses import on_container_network
 from ..service.firewall import blocked_link
 from ..util.errors import ExpectedError
 from ..util.os_errors import reason
-from .config_file import config_argument
-from .output import echo, notice
+from .common.config_file import config_argument
+from .common.output import echo, notice
 
 SETUP_LINK_LIMITS = f"works once and expires in {SETUP_LINK_S // 60} minutes"
 

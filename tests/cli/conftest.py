@@ -14,4 +14,4 @@ if "mix_stderr" in signature(CliRunner).parameters:  # before click 8.2
 @pytest.fixture(autouse=True)
 def _in_a_terminal(monkeypatch):
     """Print the notices that only a terminal gets."""
-    monkeypatch.setattr("pyiscsi_target.cli.output._is_watched", lambda: True)
+    monkeypatch.setattr("pyiscsi_target.cli.common.output._is_watched", lambda: True)

@@ -7,9 +7,9 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import load, main
-from pyiscsi_target.cli.config_file import CONFIG_VARIABLE
-from pyiscsi_target.cli.group import _RELATED
-from pyiscsi_target.cli.options import INITIATOR_NAME
+from pyiscsi_target.cli.common.config_file import CONFIG_VARIABLE
+from pyiscsi_target.cli.common.group import _RELATED
+from pyiscsi_target.cli.common.options import INITIATOR_NAME
 from tests.support.servers.live import config_of
 
 # A new command must have --config and --json, unless it is added here.

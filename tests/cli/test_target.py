@@ -136,7 +136,7 @@ async def test_secret_can_be_read_from_standard_input(tmp_path):
 
 
 async def test_a_terminal_is_prompted_twice_without_echo(tmp_path, monkeypatch):
-    monkeypatch.setattr("pyiscsi_target.cli.actions.on_terminal", lambda: True)
+    monkeypatch.setattr("pyiscsi_target.cli.common.actions.on_terminal", lambda: True)
     file, secret = tmp_path / "config.toml", "longer-than-windows-allows"
     config_of(tmp_path)
     done = await succeeds("target", "secret", file, "--stdin", stdin=f"{secret}\n{secret}\n")

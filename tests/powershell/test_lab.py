@@ -3,7 +3,7 @@
 import pytest
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.cli.config_file import CONFIG_VARIABLE
+from pyiscsi_target.cli.common.config_file import CONFIG_VARIABLE
 from pyiscsi_target.cli.powershell import MODULE_DIRECTORY
 from pyiscsi_target.client import Portal
 from tests.powershell.lab import SCRIPT, run_two_cycles

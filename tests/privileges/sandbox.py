@@ -39,7 +39,7 @@ PRIVATE = Path("/mnt/private")  # like /root, and the working directory of the c
 DRIVES = (HOME, Path("/srv"), Path("/mnt"))
 CHECKOUT = Path(__file__).parents[2]
 _TIMEOUT_S = 120
-_IMPORTED_ON_DEMAND = ("pyiscsi_target.cli.privileges", "rich.progress", "rich.table")
+_IMPORTED_ON_DEMAND = ("pyiscsi_target.cli.as_root.decision", "rich.progress", "rich.table")
 
 
 def in_sandbox(test):

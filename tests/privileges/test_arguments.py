@@ -15,9 +15,9 @@ import pytest
 
 from pyiscsi_target import cli
 from pyiscsi_target.admin.hosting import root_grants
-from pyiscsi_target.cli.named_paths import named_paths
-from pyiscsi_target.cli.options import ImagePath
-from pyiscsi_target.cli.privileges import drop_privileges
+from pyiscsi_target.cli.as_root.decision import drop_privileges
+from pyiscsi_target.cli.as_root.named_paths import named_paths
+from pyiscsi_target.cli.common.options import ImagePath
 from pyiscsi_target.linux.debian_service import CONFIG, NAME, services
 from pyiscsi_target.privileges import channel
 from pyiscsi_target.privileges.channel import Declined, ask_root

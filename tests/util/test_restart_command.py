@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from pyiscsi_target.cli.container import VOLUME
+from pyiscsi_target.cli.common.container import VOLUME
 from pyiscsi_target.util import restart_command
 
 ID = "0123456789ab" + "c" * 52

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 import click
 
 from ...admin.actions.disks.attach import Attach
-from ..actions import add_commands, command_of
-from ..group import Group
-from ..output import echo
+from ..common.actions import add_commands, command_of
+from ..common.group import Group
+from ..common.output import echo
 from .identity import new_identity
 from .images import check, compact, convert, create, info, merge, repair
 from .listing import disk_list

@@ -18,11 +18,11 @@ from ...storage.ceph.image import Login
 from ...storage.formats import format_of
 from ...storage.images.source import open_source
 from ...storage.schemes import image_path, is_in_ceph, without_filters
-from .. import completion
-from ..config_file import config_for_disks, image_config_argument
-from ..options import ImagePath
-from ..output import notice
-from ..results import add_result
+from ..common import completion
+from ..common.config_file import config_for_disks, image_config_argument
+from ..common.options import ImagePath
+from ..common.output import notice
+from ..common.results import add_result
 
 
 def image_argument(name: str) -> Callable[[Any], Any]:

@@ -23,10 +23,10 @@ from ...server.identity.clone_detection import has_moved
 from ...state.store import StateError, is_in_use
 from ...storage.schemes import image_path
 from ...util import shell
-from .. import completion
-from ..config_file import disk_config_argument
-from ..output import echo
-from ..results import add_result, json_result
+from ..common import completion
+from ..common.config_file import disk_config_argument
+from ..common.output import echo
+from ..common.results import add_result, json_result
 
 _NOTICE = (
     "Initiators will see these as new disks. Disconnect any that are still logged in first.",

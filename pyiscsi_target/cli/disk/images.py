@@ -41,9 +41,9 @@ from ...storage.vhd.check import FOOTER_MISSING
 from ...storage.vhd.disk import VhdDisk
 from ...storage.vhdx.journal.file import discard_journal
 from ...util.files import remove, require_closed
-from .. import completion
-from ..config_file import image_config_argument
-from ..options import (
+from ..common import completion
+from ..common.config_file import image_config_argument
+from ..common.options import (
     DISK_SIZE,
     KINDS,
     ImagePath,
@@ -56,8 +56,8 @@ from ..options import (
     sector_size_option,
     warn_of_name,
 )
-from ..output import echo, echo_json, json_option, progress_bar
-from ..results import add_result, json_result
+from ..common.output import echo, echo_json, json_option, progress_bar
+from ..common.results import add_result, json_result
 from .by_name import find_image, image_argument
 
 EXIT_DAMAGED = 1

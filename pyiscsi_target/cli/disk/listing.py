@@ -8,8 +8,8 @@ from ...admin.actions.list_filters import ListFilter
 from ...admin.control.command_line import command_line
 from ...admin.control.names import short_names
 from ...config.values import format_size
-from ..lists import FILTERS, NO_MATCH, Row, list_command, print_list, served_config
-from ..output import echo, echo_json, print_table
+from ..common.lists import FILTERS, NO_MATCH, Row, list_command, print_list, served_config
+from ..common.output import echo, echo_json, print_table
 
 
 @list_command("List disks with their sizes, LUNs and serial numbers.", *FILTERS)

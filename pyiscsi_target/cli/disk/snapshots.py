@@ -15,9 +15,9 @@ from ...storage.images.neighbors import Neighbors
 from ...storage.images.snapshot_tree import NOW, Parents, snapshot_parents
 from ...storage.images.snapshots import Snapshot, list_snapshots, mapped_errors, snapshot_sizes
 from ...util.printable import one_line
-from .. import completion
-from ..config_file import config_for_disks, image_config_argument
-from ..output import echo, echo_json, json_option, local_time, print_table
+from ..common import completion
+from ..common.config_file import config_for_disks, image_config_argument
+from ..common.output import echo, echo_json, json_option, local_time, print_table
 
 
 @click.command(short_help="List the snapshots of disks.")

@@ -23,10 +23,10 @@ from ...storage.file.durability import sync_file
 from ...storage.file.new_file import new_file
 from ...util.errors import ExpectedError
 from ...util.threads import run_in_thread
-from ..config_file import config_argument
-from ..options import ImagePath
-from ..output import echo
-from ..results import add_result, json_result
+from ..common.config_file import config_argument
+from ..common.options import ImagePath
+from ..common.output import echo
+from ..common.results import add_result, json_result
 from . import parts
 from .secrets import Cleaner
 

@@ -11,9 +11,9 @@ from ... import log
 from ...admin.control.config_detection import is_config
 from ...config.load import load_config
 from ...util.files import remove
-from ..config_file import ReadablePath, config_option, environment_config, given_config
-from ..container import record_state_dir, volume
-from ..options import DISK_SIZE, WEB, allow_option, portal_option
+from ..common.config_file import ReadablePath, config_option, environment_config, given_config
+from ..common.container import record_state_dir, volume
+from ..common.options import DISK_SIZE, WEB, allow_option, portal_option
 from .images import Options, config_for, default_or_empty_config, set_up_empty_volume
 from .server import ServerOptions, Supervisor, run_server
 

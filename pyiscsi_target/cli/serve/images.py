@@ -42,9 +42,9 @@ from ...state.store import is_in_use
 from ...storage.schemes import image_path
 from ...util import shell
 from ...util.os_errors import reason
-from ..config_file import DEFAULT_CONFIG, service_configs
-from ..container import volume
-from ..output import inform
+from ..common.config_file import DEFAULT_CONFIG, service_configs
+from ..common.container import volume
+from ..common.output import inform
 
 
 @dataclass(frozen=True, slots=True)

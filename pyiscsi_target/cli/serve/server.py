@@ -29,7 +29,7 @@ from ...util import shell
 from ...util.event_loop import PollingEventLoop
 from ...util.spare_space import keep_spare_space, using_spare_space
 from ...util.threads import run_in_thread
-from ..output import echo, echo_json, print_table
+from ..common.output import echo, echo_json, print_table
 from .create_missing import create_missing_images
 from .ready_file import ready_file, require_writable
 from .web_ui import (

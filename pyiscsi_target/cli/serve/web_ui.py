@@ -17,7 +17,7 @@ from ...log import LogFormat, log_event
 from ...util import shell
 from ...util.errors import ExpectedError
 from ...util.os_errors import reason
-from ..output import echo
+from ..common.output import echo
 from ..web import SETUP_LINK_LIMITS, address_notes
 
 WEB_RETRY_S = 1.0

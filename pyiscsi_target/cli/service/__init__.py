@@ -12,10 +12,10 @@ from ...service.firewall import portal_ports, rule_name
 from ...service.program import PRODUCT
 from ...util.errors import UsageError
 from ..check import check_host
-from ..config_file import config_argument
-from ..group import Group
-from ..output import echo
-from ..results import add_result, json_result
+from ..common.config_file import config_argument
+from ..common.group import Group
+from ..common.output import echo
+from ..common.results import add_result, json_result
 from .plans import NOT_WINDOWS, check_name, dry_run_option, perform, windows
 
 _name_option = click.option(

@@ -8,8 +8,8 @@ import click
 from ...service.steps import Plan
 from ...service.system import System
 from ...util.errors import UsageError
-from ..output import echo
-from ..results import add_result
+from ..common.output import echo
+from ..common.results import add_result
 
 NOT_WINDOWS = "this command is for Windows; on Linux, use: pyiscsi-target systemd CONFIG"
 

@@ -17,7 +17,7 @@ from ...service.log_file import LogFile
 from ...util.errors import ExpectedError
 from ...windows.api import kernel32
 from ...windows.service_command import State, log_of
-from ..output import prepare_output
+from ..common.output import prepare_output
 from ..serve.server import EXIT_START, ServerOptions, Supervisor, run_server
 
 assert sys.platform == "win32"  # for mypy

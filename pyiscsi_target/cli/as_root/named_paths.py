@@ -11,14 +11,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..config.settings import entries_of
-from ..linux.accounts import Account
-from ..linux.walk import descriptor_path, opened
-from ..privileges.scopes import Scope, Use, resolve, scope_of
-from ..storage.schemes import image_path
-from ..storage.snapshot_names import image_or_snapshot_pattern
-from ..util.errors import ExpectedError
-from .config_file import is_file
+from ...config.settings import entries_of
+from ...linux.accounts import Account
+from ...linux.walk import descriptor_path, opened
+from ...privileges.scopes import Scope, Use, resolve, scope_of
+from ...storage.schemes import image_path
+from ...storage.snapshot_names import image_or_snapshot_pattern
+from ...util.errors import ExpectedError
+from ..common.config_file import is_file
 
 Values = Mapping[str, Sequence[str]]
 """The words of a command line by the name of their parameter. A flag that is set has one."""

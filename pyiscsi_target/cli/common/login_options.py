@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from ..client import Credentials, TargetUrl, parse_url, read_chap_file
+from ...client import Credentials, TargetUrl, parse_url, read_chap_file
 
 chap_file_option = click.option(
     "--chap-file",

@@ -19,18 +19,19 @@ from pathlib import Path
 
 import click
 
-from ..admin.control.config_detection import CONFIG_SUFFIXES
-from ..admin.hosting.root_grants import RootGrants
-from ..linux.accounts import Account
-from ..linux.debian_service import Service, service_of
-from ..linux.walk import belongs_to
-from ..privileges.file_calls import forward_denied_calls
-from ..privileges.process import continue_as, working_directory
-from ..privileges.root_files import RootFiles
-from ..privileges.scopes import Scope, Use, resolve
-from ..storage.file.new_file import TEMPORARY_PREFIX
-from ..storage.schemes import is_in_ceph
-from . import config_file, root_advice
+from ...admin.control.config_detection import CONFIG_SUFFIXES
+from ...admin.hosting.root_grants import RootGrants
+from ...linux.accounts import Account
+from ...linux.debian_service import Service, service_of
+from ...linux.walk import belongs_to
+from ...privileges.file_calls import forward_denied_calls
+from ...privileges.process import continue_as, working_directory
+from ...privileges.root_files import RootFiles
+from ...privileges.scopes import Scope, Use, resolve
+from ...storage.file.new_file import TEMPORARY_PREFIX
+from ...storage.schemes import is_in_ceph
+from ..common import config_file
+from . import advice as root_advice
 from .named_paths import Named, Values, disks_or_files, named_paths
 
 _COMPLETION_VARIABLE = "_PYISCSI_TARGET_COMPLETE"
@@ -143,7 +144,7 @@ def _continue_as(service: Service, command: str, values: Values) -> None:
         grants = RootGrants(grantable, scopes, account)
         operations.update(grants.operations())
     if command == "report":
-        from .report.parts import journal
+        from ..report.parts import journal
 
         operations["journal"] = journal
 

@@ -6,7 +6,7 @@ import stat
 
 import pytest
 
-from pyiscsi_target.cli import container
+from pyiscsi_target.cli.common import container
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.util.os_errors import VOLUME, reason
 from tests.support.frontends.commands import fails, succeeds

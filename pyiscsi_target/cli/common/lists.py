@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from ..admin.actions.inventory import (
+from ...admin.actions.inventory import (
     AccessRuleInfo,
     InitiatorInfo,
     TargetInfo,
@@ -20,15 +20,15 @@ from ..admin.actions.inventory import (
     list_portals,
     list_targets,
 )
-from ..admin.actions.list_filters import ListFilter
-from ..admin.control import Json
-from ..admin.control.applied_config import PendingEditsCheck, running_config
-from ..admin.control.command_line import command_line
-from ..admin.control.names import short_names
-from ..admin.control.schema import StatusReport
-from ..config.load import load_config
-from ..config.model import Config
-from ..config.values import Endpoint
+from ...admin.actions.list_filters import ListFilter
+from ...admin.control import Json
+from ...admin.control.applied_config import PendingEditsCheck, running_config
+from ...admin.control.command_line import command_line
+from ...admin.control.names import short_names
+from ...admin.control.schema import StatusReport
+from ...config.load import load_config
+from ...config.model import Config
+from ...config.values import Endpoint
 from . import completion
 from .config_file import config_argument
 from .options import INITIATOR_NAME

@@ -22,22 +22,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
-from ..admin.actions.configs import listed
-from ..admin.control.config_detection import (
+from ...admin.actions.configs import listed
+from ...admin.control.config_detection import (
     CONFIG_SUFFIXES,
     configs_with,
     is_config,
     server_configs,
 )
-from ..config.iscsi_names import PREFIXES
-from ..config.load import ConfigError, load_config
-from ..linux import debian_service
-from ..privileges.channel import has_root_parent
-from ..storage.base import StorageError
-from ..storage.text_file import IMAGE_SUFFIXES
-from ..util.errors import ExpectedError
-from ..util.files import open_file
-from ..util.os_errors import reason
+from ...config.iscsi_names import PREFIXES
+from ...config.load import ConfigError, load_config
+from ...linux import debian_service
+from ...privileges.channel import has_root_parent
+from ...storage.base import StorageError
+from ...storage.text_file import IMAGE_SUFFIXES
+from ...util.errors import ExpectedError
+from ...util.files import open_file
+from ...util.os_errors import reason
 from .output import HINT, notice
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ def service_configs() -> dict[Path, str]:
     """Return the names of the installed services by their configs."""
     if sys.platform != "win32":
         return {debian_service.CONFIG: debian_service.NAME} if debian_service.is_installed() else {}
-    from ..windows import services
+    from ...windows import services
 
     return {service.config: service.name for service in services.installed_services()}
 
@@ -188,7 +188,7 @@ def _default_disks() -> Collection[str]:
 
 
 def _has_snapshots(file: str) -> bool:
-    from ..storage.images.snapshots import list_snapshots  # imports the image formats
+    from ...storage.images.snapshots import list_snapshots  # imports the image formats
 
     try:
         suffixes = {one.path.suffix for one in list_snapshots(Path(file))}

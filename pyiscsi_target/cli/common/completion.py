@@ -11,14 +11,14 @@ from pathlib import Path
 import click
 from click.shell_completion import CompletionItem
 
-from ..admin.actions.inventory import named_initiators
-from ..admin.control.config_detection import CONFIG_SUFFIXES
-from ..admin.control.names import short_names
-from ..config.load import load_config
-from ..config.model import Config
-from ..storage.schemes import image_path
-from ..storage.text_file import IMAGE_SUFFIXES
-from ..util.errors import ExpectedError
+from ...admin.actions.inventory import named_initiators
+from ...admin.control.config_detection import CONFIG_SUFFIXES
+from ...admin.control.names import short_names
+from ...config.load import load_config
+from ...config.model import Config
+from ...storage.schemes import image_path
+from ...storage.text_file import IMAGE_SUFFIXES
+from ...util.errors import ExpectedError
 from .config_file import find_config, given_config
 
 Completer = Callable[[click.Context, click.Parameter, str], list[CompletionItem]]
@@ -80,7 +80,7 @@ def snapshots(
     context: click.Context, param: click.Parameter, incomplete: str
 ) -> list[CompletionItem]:
     """Complete the snapshots of DISK if it has been typed already, and otherwise of all disks."""
-    from ..storage.images.snapshots import list_snapshots  # imports the image formats
+    from ...storage.images.snapshots import list_snapshots  # imports the image formats
 
     config, directory = _config(context)
     typed = next((word for word in context.args if word in config.disks), None)

@@ -7,16 +7,16 @@ from typing import Any, Generic, TypeVar, cast
 import click
 from click.shell_completion import CompletionItem
 
-from ..admin.control.names import expand_initiator, initiator_name
-from ..config.edit import EnteredSize, size_warning
-from ..config.fields import WEB_PORT
-from ..config.iscsi_names import copied_names
-from ..config.model import DEFAULT_PORTALS
-from ..config.values import parse_disk_size, parse_endpoint
-from ..iscsi.constants import ISCSI_PORT
-from ..storage.base import ImageKind
-from ..storage.formats import FORMATS, ImageFormat, format_of
-from ..storage.schemes import is_in_ceph
+from ...admin.control.names import expand_initiator, initiator_name
+from ...config.edit import EnteredSize, size_warning
+from ...config.fields import WEB_PORT
+from ...config.iscsi_names import copied_names
+from ...config.model import DEFAULT_PORTALS
+from ...config.values import parse_disk_size, parse_endpoint
+from ...iscsi.constants import ISCSI_PORT
+from ...storage.base import ImageKind
+from ...storage.formats import FORMATS, ImageFormat, format_of
+from ...storage.schemes import is_in_ceph
 from . import completion
 from .output import echo
 

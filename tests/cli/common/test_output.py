@@ -6,7 +6,7 @@ import sys
 import pytest
 from rich.console import Console
 
-from pyiscsi_target.cli.output import print_table
+from pyiscsi_target.cli.common.output import print_table
 from tests.support.servers.server import PROGRAM
 from tests.support.storage.images import MIB
 from tests.support.system.process import run_tool
@@ -63,7 +63,7 @@ def test_image_never_gets_the_descriptor_of_a_closed_stream(tmp_path):
     """Output from libraries would corrupt it. A service may start without standard streams."""
     code = """
 import sys
-from pyiscsi_target.cli.output import prepare_output
+from pyiscsi_target.cli.common.output import prepare_output
 
 prepare_output()
 print("lost", file=sys.stderr)

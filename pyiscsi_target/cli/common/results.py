@@ -14,8 +14,8 @@ from typing import Any
 
 import click
 
-from ..storage.file_names import why_unusable
-from ..util.errors import ErrorKind, ExpectedError, kind_of
+from ...storage.file_names import why_unusable
+from ...util.errors import ErrorKind, ExpectedError, kind_of
 from .output import echo_json, recorded_warnings
 
 _facts: ContextVar[dict[str, object] | None] = ContextVar("facts", default=None)

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ..util.errors import ExpectedError
-from ..util.printable import one_line
-from ..util.times import local_datetime
+from ...util.errors import ExpectedError
+from ...util.printable import one_line
+from ...util.times import local_datetime
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -136,7 +136,7 @@ def inform(level: int, line: object) -> None:
     """Print INFO messages to stdout and others to stderr, or log them if the log is JSON."""
     import logging
 
-    from .. import log
+    from ... import log
 
     if log.writes_json():
         log.log_event(logging.getLogger(__name__), level, "message", message=line)

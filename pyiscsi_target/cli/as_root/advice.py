@@ -15,18 +15,18 @@ from pathlib import Path
 
 import click
 
-from ..linux.access_remedies import describe_user, has_owners, why_mount_is_private
-from ..linux.accounts import Account, has_own_access
-from ..linux.walk import UntrustedLink
-from ..privileges.scopes import Scope, Use, resolve
-from ..storage.base import StorageError
-from ..storage.formats import ImageFormat, format_of
-from ..storage.snapshot_names import snapshot_path
-from ..util import os_errors
-from ..util.errors import ErrorKind, ExpectedError
-from .config_file import is_file
+from ...linux.access_remedies import describe_user, has_owners, why_mount_is_private
+from ...linux.accounts import Account, has_own_access
+from ...linux.walk import UntrustedLink
+from ...privileges.scopes import Scope, Use, resolve
+from ...storage.base import StorageError
+from ...storage.formats import ImageFormat, format_of
+from ...storage.snapshot_names import snapshot_path
+from ...util import os_errors
+from ...util.errors import ErrorKind, ExpectedError
+from ..common.config_file import is_file
+from ..common.output import inform
 from .named_paths import Values, disks_or_files, named_paths
-from .output import inform
 
 # They need the status of open files, which a private FUSE mount denies even if root opens them.
 _STORAGE_COMMANDS = ("backup", "backups", "disk", "restore", "schedule")
@@ -158,7 +158,7 @@ def _owner_of_successor(image: Path, command: RootCommand) -> int | None:
     if command.name in ("disk convert", "disk create") and command.values.get("force"):
         return _owner_of_new_files(image.parent, command)
     if command.name == "disk delete-snapshot":
-        from ..storage.images.orphans import parent_of  # imports the image formats
+        from ...storage.images.orphans import parent_of  # imports the image formats
 
         snapshot = _named_snapshot(image, command)
         if parent_of(image) == snapshot:  # it absorbs the image, and then takes its name

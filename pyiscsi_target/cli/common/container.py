@@ -10,8 +10,8 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from ..util.files import remove
-from ..util.os_errors import VOLUME
+from ...util.files import remove
+from ...util.os_errors import VOLUME
 
 MOUNT_POINT_MODE = 0o515  # as in the Dockerfile; no user chooses this mode for a directory
 SHARED_MEMORY = Path("/dev/shm")  # writable even in a read-only container

@@ -11,7 +11,7 @@ import click
 from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
-from ..admin.actions.action import (
+from ...admin.actions.action import (
     FROM_CLI,
     INITIATOR,
     Action,
@@ -23,20 +23,20 @@ from ..admin.actions.action import (
     has_config_option,
     option_of,
 )
-from ..admin.actions.all import ACTIONS
-from ..admin.actions.context import ActionContext, Outcome
-from ..admin.actions.disk_inventory import list_disks
-from ..admin.actions.disks.image_files import ImageFiles
-from ..admin.actions.disks.snapshot_selection import disks_to_snapshot, disks_with_snapshot
-from ..admin.actions.disks.snapshots import RevertToSnapshot, TakeSnapshot
-from ..admin.actions.inventory import current_status, list_targets
-from ..admin.control import ControlError, Json
-from ..admin.control.config_detection import configs_with
-from ..admin.control.validation import describe_error
-from ..config.load import ConfigError, load_config
-from ..config.values import MAX_SECRET_FILE_BYTES
-from ..util.errors import ExpectedError
-from ..util.user_text import TextFileError, decode_text, nonblank_lines
+from ...admin.actions.all import ACTIONS
+from ...admin.actions.context import ActionContext, Outcome
+from ...admin.actions.disk_inventory import list_disks
+from ...admin.actions.disks.image_files import ImageFiles
+from ...admin.actions.disks.snapshot_selection import disks_to_snapshot, disks_with_snapshot
+from ...admin.actions.disks.snapshots import RevertToSnapshot, TakeSnapshot
+from ...admin.actions.inventory import current_status, list_targets
+from ...admin.control import ControlError, Json
+from ...admin.control.config_detection import configs_with
+from ...admin.control.validation import describe_error
+from ...config.load import ConfigError, load_config
+from ...config.values import MAX_SECRET_FILE_BYTES
+from ...util.errors import ExpectedError
+from ...util.user_text import TextFileError, decode_text, nonblank_lines
 from . import completion
 from .config_file import (
     config_argument,

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.cli import config_file, main
-from pyiscsi_target.cli.group import _SUGGESTIONS
+from pyiscsi_target.cli import main
+from pyiscsi_target.cli.common import config_file
+from pyiscsi_target.cli.common.group import _SUGGESTIONS
 from pyiscsi_target.config.load import load_config
 from tests.support.servers.live import MIB, config_of
 from tests.support.servers.server import TARGET

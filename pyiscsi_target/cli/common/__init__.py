@@ -1,0 +1,1 @@
+"""What the commands share: finding the config, options, output, and commands made from actions."""
