@@ -11,7 +11,7 @@ import click
 
 from ..admin.hosting.certificate_check import inspect_certificate
 from ..admin.hosting.file_advice import host_warnings
-from ..admin.hosting.grants import services_of
+from ..admin.hosting.grants.plan import services_of
 from ..admin.hosting.preflight import host_problems
 from ..admin.hosting.state_advice import changed_identities, lost_registrations, unknown_images
 from ..admin.monitoring.alerts.microsoft_target import port_conflicts

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from ..admin.control import ControlError, Json, NotRunning, ask_for_change
-from ..admin.hosting.grants import awaits_grants, for_change, granted
+from ..admin.hosting.grants.plan import awaits_grants, for_change, granted
 from ..config.load import ConfigError, Problem, load_config
 from .check import check_host
 from .common.actions import print_changes

@@ -9,7 +9,7 @@ import click
 
 from ..admin.control import ControlError, NotRunning, ask
 from ..admin.control.events import report_event
-from ..admin.hosting.grants import services_of
+from ..admin.hosting.grants.plan import services_of
 from ..admin.hosting.web_process import (
     ADMIN_TOKEN_FILE,
     TOKEN_FILE,

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ..admin.control import ControlError, Json, ask
-from ..admin.hosting import grants
+from ..admin.hosting.grants import plan as grants
 from ..admin.monitoring.alerts.microsoft_target import port_conflicts
 from ..config.model import Config
 from ..util.errors import ExpectedError

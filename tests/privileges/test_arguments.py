@@ -14,7 +14,7 @@ import click
 import pytest
 
 from pyiscsi_target import cli
-from pyiscsi_target.admin.hosting import root_grants
+from pyiscsi_target.admin.hosting.grants import root as root_grants
 from pyiscsi_target.cli.as_root.decision import drop_privileges
 from pyiscsi_target.cli.as_root.named_paths import named_paths
 from pyiscsi_target.cli.common.options import ImagePath

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.admin.hosting import backup_grants
+from pyiscsi_target.admin.hosting.grants import backups as backup_grants
 from pyiscsi_target.linux.accounts import Account
 from pyiscsi_target.linux.debian_service import NAME
 from tests.privileges.sandbox import PRIVATE, SERVICE, in_sandbox

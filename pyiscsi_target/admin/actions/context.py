@@ -20,8 +20,8 @@ from ..control.dispatcher import NOTICE_DELAY_S
 from ..control.messages import without_override
 from ..handlers.offline import MAX_WAIT_S, change_disks
 from ..handlers.reload import why_force
-from ..hosting.grantable import resolved
-from ..hosting.grants import Grant, Needs, awaits_grants, for_change, granted
+from ..hosting.grants.grantable import resolved
+from ..hosting.grants.plan import Grant, Needs, awaits_grants, for_change, granted
 from ..hosting.next_start import next_start_findings
 from .locks import Lock, holding_locks
 from .result_lines import NextStep, Routine

@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Literal
 
 from ..control import ControlError
-from ..hosting.grants import granted
+from ..hosting.grants.plan import granted
 from .action import Action, Button, Force
 from .context import ActionContext, Outcome
 

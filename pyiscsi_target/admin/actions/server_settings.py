@@ -11,7 +11,7 @@ from pydantic import Field, SecretStr
 from ...config.edit import set_nested_key
 from ...config.fields import Effect
 from ...config.model import ServerConfig
-from ..hosting.grants import directory_needs
+from ..hosting.grants.plan import directory_needs
 from .action import Action, Button, Force, FormField, FromStdin, Text
 from .context import ActionContext, Outcome
 from .settings import (

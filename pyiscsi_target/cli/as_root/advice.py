@@ -93,7 +93,7 @@ def prepare(command: RootCommand, findings: Findings) -> None:
 
 def _warn_of_private_program(account: Account) -> None:
     """Python imports some modules on demand, which fails for a copy of the program in /root."""
-    package = Path(__file__).parents[1]
+    package = Path(__file__).parents[2]
     libraries = Path(click.__file__).parents[1]
     standard_library = Path(os.__file__).parent
     for directory in (package, libraries, standard_library):

@@ -20,7 +20,7 @@ from pathlib import Path
 import click
 
 from ...admin.control.config_detection import CONFIG_SUFFIXES
-from ...admin.hosting.root_grants import RootGrants
+from ...admin.hosting.grants.root import RootGrants
 from ...linux.accounts import Account
 from ...linux.debian_service import Service, service_of
 from ...linux.walk import belongs_to

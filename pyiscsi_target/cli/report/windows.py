@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from ...admin.control import Json
-from ...admin.hosting.grants import services_of
+from ...admin.hosting.grants.plan import services_of
 from ...admin.hosting.requirements import writable_directories
 from ...config.model import Config
 from ...config.pipe import base_dir_of

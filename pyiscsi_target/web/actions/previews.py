@@ -17,7 +17,7 @@ from typing import TypeVar
 from ...admin.actions.action import Action
 from ...admin.actions.context import ActionContext, Outcome
 from ...admin.control import ControlError
-from ...admin.hosting.grants import GrantRequired
+from ...admin.hosting.grants.plan import GrantRequired
 from ...util.errors import ExpectedError, RequiresShell
 from ...util.files import read_file
 from ...util.os_errors import reason

@@ -64,7 +64,7 @@ def _machine(key: str, default):
 def add_drives() -> None:
     """Let a directory whose name starts with "drive-" count as the root of a drive."""
     if MACHINE in os.environ:
-        from pyiscsi_target.admin.hosting import grantable
+        from pyiscsi_target.admin.hosting.grants import grantable
 
         grantable.is_root = lambda path: path == path.parent or path.name.startswith("drive-")
 

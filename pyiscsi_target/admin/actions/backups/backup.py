@@ -58,7 +58,7 @@ from ....util.errors import ExpectedError, UsageError
 from ....util.permissions import give_to_owner, make_private_directory
 from ....util.remedy import Remedy
 from ...control.requests import describe_disks
-from ...hosting.grants import show_backups
+from ...hosting.grants.plan import show_backups
 from ...jobs.backup_client import ServerStarting, create_state_dir, point_in_time_of
 from ...jobs.backup_report import describe_new_backup, kept_backups, known_destinations
 from ...jobs.destination import default_format

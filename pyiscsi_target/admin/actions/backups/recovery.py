@@ -46,7 +46,7 @@ from ....util.errors import ExpectedError
 from ....util.files import LONG_RETRY_S, discard, rename
 from ...control import Json
 from ...hosting.file_advice import space_limit_warnings
-from ...hosting.grants import Needs
+from ...hosting.grants.plan import Needs
 from ...jobs.backup_client import server_reserves
 from ..configs import listed, relative_path
 from ..context import ActionContext, Outcome

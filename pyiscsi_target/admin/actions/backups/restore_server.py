@@ -31,7 +31,7 @@ from ....util.errors import ErrorKind, UsageError
 from ...control import Json
 from ...control.command_line import command_line
 from ...hosting import requirements
-from ...hosting.grants import image_needs
+from ...hosting.grants.plan import image_needs
 from ..action import Action, Button, FormField, Text
 from ..configs import listed
 from ..context import ActionContext, Outcome

@@ -40,7 +40,7 @@ from ....storage.images.snapshots import require_schedulable
 from ....util.errors import ExpectedError, UsageError
 from ...control import ControlError, Json, NotRunning, ask, require_support
 from ...control.command_line import command_line
-from ...hosting.grants import directory_needs
+from ...hosting.grants.plan import directory_needs
 from ...jobs.backup_report import current_seeds, known_destinations
 from ...jobs.destination import check_destination
 from ...jobs.history import server_time_zone

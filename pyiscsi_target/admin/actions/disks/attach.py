@@ -35,7 +35,7 @@ from ....util.errors import ErrorKind, UsageError
 from ....util.remedy import Remedy
 from ...control import ControlError, NotRunning, require_support
 from ...control.messages import OutdatedServer
-from ...hosting.grants import Needs, image_needs
+from ...hosting.grants.plan import Needs, image_needs
 from ..action import SIZE, Action, Button, Description, FormField, Text, Value, requested_size
 from ..configs import disk_path, find_disk, listed, relative_path
 from ..context import ActionContext, Outcome

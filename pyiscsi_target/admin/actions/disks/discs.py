@@ -18,7 +18,7 @@ from ....storage.schemes import NO_DISC, resolve_path, split
 from ....util.errors import UsageError
 from ....util.files import open_file
 from ...control import NotRunning, require_support
-from ...hosting.grants import Needs, disc_needs
+from ...hosting.grants.plan import Needs, disc_needs
 from ..action import Action, Button, Disk, FormField, Text
 from ..configs import find_disk, listed, relative_path, require_disk
 from ..context import ActionContext, Outcome, change

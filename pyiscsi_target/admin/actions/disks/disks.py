@@ -15,7 +15,7 @@ from ....server.reload.change import Difference, Subject
 from ....state.store import is_in_use
 from ....storage.formats import FORMATS
 from ....storage.schemes import is_volatile
-from ...hosting.grants import image_needs
+from ...hosting.grants.plan import image_needs
 from ..action import SIZE, Action, Button, Description, Disk, Force, FormField, Text, requested_size
 from ..configs import disk_path, no_such_disk, relative_path, require_disk
 from ..context import ActionContext, Outcome, change

@@ -42,7 +42,7 @@ from ....util.errors import ErrorKind, UsageError
 from ....util.similar_names import SimilarNames
 from ...control.command_line import command_line
 from ...control.config_detection import configs_with
-from ...hosting.grants import Needs
+from ...hosting.grants.plan import Needs
 from ...jobs.backup_client import create_state_dir
 from ..configs import relative_path
 from ..context import ActionContext, Inform

@@ -12,13 +12,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from ...backup.destination import LOCK, REMOVED, UNFINISHED, VERIFY_LOCK, has_backup_name
-from ...backup.manifest import MANIFESTS
-from ...linux.access_remedies import has_owners
-from ...linux.accounts import Account
-from ...linux.walk import descriptor_path, hand_over, may_replace, opened, walk
-from ...windows.sddl import Access
-from .debian_grants import Step
+from ....backup.destination import LOCK, REMOVED, UNFINISHED, VERIFY_LOCK, has_backup_name
+from ....backup.manifest import MANIFESTS
+from ....linux.access_remedies import has_owners
+from ....linux.accounts import Account
+from ....linux.walk import descriptor_path, hand_over, may_replace, opened, walk
+from ....windows.sddl import Access
+from .debian import Step
 
 _File = tuple[int, Path, bool]
 """A descriptor, its path, and whether the file may be handed over."""

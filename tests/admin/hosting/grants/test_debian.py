@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.admin.hosting import debian_grants
-from pyiscsi_target.admin.hosting.debian_grants import Step
-from pyiscsi_target.admin.hosting.grants import directory_needs, disc_needs, image_needs
+from pyiscsi_target.admin.hosting.grants import debian as debian_grants
+from pyiscsi_target.admin.hosting.grants.debian import Step
+from pyiscsi_target.admin.hosting.grants.plan import directory_needs, disc_needs, image_needs
 from pyiscsi_target.linux import access_remedies, debian_service, mount_table, posix_acl
 from pyiscsi_target.linux.access_remedies import advice
 from pyiscsi_target.linux.accounts import Account

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyiscsi_target.admin.hosting import grants
+from pyiscsi_target.admin.hosting.grants import plan as grants
 from pyiscsi_target.backup.manifest import DISKS, STATE
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.windows.sddl import REPLACE, Access, Descriptor, service_sid

@@ -10,9 +10,9 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from ...util.permissions import is_on_share
-from ...windows.sddl import Access
-from ...windows.system_directories import SystemDirectories, has_programs
+from ....util.permissions import is_on_share
+from ....windows.sddl import Access
+from ....windows.system_directories import SystemDirectories, has_programs
 
 
 def why_unfit(path: Path, access: Access, *, is_named: bool) -> str | None:
@@ -44,7 +44,7 @@ def _entries(directory: Path) -> list[str]:
 
 @cache
 def _system() -> SystemDirectories:
-    libraries = (os.path.dirname(os.__file__), str(Path(__file__).parents[1]))
+    libraries = (os.path.dirname(os.__file__), str(Path(__file__).parents[2]))
     programs = (sys.prefix, sys.base_prefix, os.path.dirname(sys.executable))
     return SystemDirectories.find(os.environ, resolved, libraries=libraries, programs=programs)
 

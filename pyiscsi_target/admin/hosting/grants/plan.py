@@ -17,23 +17,26 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...backup.destination import directories_in
-from ...config.create import secret_file
-from ...config.model import Config
-from ...linux import debian_service
-from ...storage.schemes import image_path
-from ...util.errors import ErrorKind, ExpectedError
-from ...util.files import is_link, remove_if_empty
-from ...util.permissions import descriptor_of, is_on_share, make_private_directory
-from ...windows.sddl import GROUPS_OF_A_SERVICE, WRITE, Access, Descriptor, service_sid
-from ..control import Json
-from ..control.applied_config import running_config
-from ..control.command_line import command_line
-from . import debian_grants, grantable, requirements, root_grants
+from ....backup.destination import directories_in
+from ....config.create import secret_file
+from ....config.model import Config
+from ....linux import debian_service
+from ....storage.schemes import image_path
+from ....util.errors import ErrorKind, ExpectedError
+from ....util.files import is_link, remove_if_empty
+from ....util.permissions import descriptor_of, is_on_share, make_private_directory
+from ....windows.sddl import GROUPS_OF_A_SERVICE, WRITE, Access, Descriptor, service_sid
+from ...control import Json
+from ...control.applied_config import running_config
+from ...control.command_line import command_line
+from .. import requirements
+from . import debian as debian_grants
+from . import grantable
+from . import root as root_grants
 from .grantable import is_device, is_local, resolved, why_unfit
 
 if TYPE_CHECKING or sys.platform == "win32":
-    from ...windows import security, services
+    from ....windows import security, services
 
 Needs = Mapping[Path, Access]
 _READ, _MODIFY = Access.READ_AND_EXECUTE, Access.MODIFY

@@ -23,8 +23,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from ...linux import posix_acl
-from ...linux.access_remedies import (
+from ....linux import posix_acl
+from ....linux.access_remedies import (
     describe_user,
     group_name,
     has_owners,
@@ -34,8 +34,8 @@ from ...linux.access_remedies import (
     to_reach,
     user_name,
 )
-from ...linux.accounts import Account
-from ...linux.debian_service import (
+from ....linux.accounts import Account
+from ....linux.debian_service import (
     DEDICATED,
     NAME,
     is_home,
@@ -44,11 +44,11 @@ from ...linux.debian_service import (
     snapshots_of,
     why_unfit,
 )
-from ...linux.mount_table import why_unmounted
-from ...linux.walk import UntrustedLink, descriptor_path, hand_over, opened, require_one_name, walk
-from ...util.errors import ErrorKind, ExpectedError
-from ...util.files import discard, remove_if_empty
-from ...windows.sddl import Access
+from ....linux.mount_table import why_unmounted
+from ....linux.walk import UntrustedLink, descriptor_path, hand_over, opened, require_one_name, walk
+from ....util.errors import ErrorKind, ExpectedError
+from ....util.files import discard, remove_if_empty
+from ....windows.sddl import Access
 from .grantable import resolved
 
 OPTIONAL_WRITE = Access.CREATE

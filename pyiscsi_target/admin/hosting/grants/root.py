@@ -10,14 +10,15 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from ...linux import debian_service
-from ...linux.accounts import Account
-from ...privileges.channel import Declined, Operations, ask_root, has_root_parent
-from ...privileges.scopes import Scope, Use
-from ...util.errors import ErrorKind, ExpectedError
-from ...windows.sddl import Access
-from . import backup_grants, debian_grants
-from .debian_grants import Step
+from ....linux import debian_service
+from ....linux.accounts import Account
+from ....privileges.channel import Declined, Operations, ask_root, has_root_parent
+from ....privileges.scopes import Scope, Use
+from ....util.errors import ErrorKind, ExpectedError
+from ....windows.sddl import Access
+from . import backups as backup_grants
+from . import debian as debian_grants
+from .debian import Step
 from .grantable import resolved
 
 _Needs = Mapping[Path, Access]

@@ -1,0 +1,1 @@
+"""Gives an installed service, on Windows or Debian, access to the paths that a command names."""
