@@ -28,12 +28,12 @@ from ..admin.handlers.validator_access import allow_validator, announce_validati
 from ..admin.hosting.web_process import web_listeners
 from ..admin.jobs.operations import LongOperations
 from ..admin.jobs.scheduler import Scheduler
-from ..admin.monitoring.active_alerts import Problems
+from ..admin.monitoring.active_alerts import ActiveAlerts
 from ..admin.monitoring.alerts import microsoft_target
-from ..admin.monitoring.alerts import server as network_problems
-from ..admin.monitoring.alerts.certificate import CertificateProblems
+from ..admin.monitoring.alerts import server as server_alerts
+from ..admin.monitoring.alerts.certificate import CertificateAlerts
 from ..admin.monitoring.alerts.destination_watch import DestinationWatch
-from ..admin.monitoring.alerts.hosts import HostProblems
+from ..admin.monitoring.alerts.hosts import HostAlerts
 from ..admin.monitoring.alerts.last_backups import LastBackups
 from ..admin.monitoring.alerts.lost_writes import LostWrites
 from ..admin.monitoring.alerts.redundancy import Redundancy
@@ -116,7 +116,7 @@ class Application:
             base_dir,
         )
         self._events = RecentEvents()
-        self.alerts = Problems(self.running, self._disks, file)
+        self.alerts = ActiveAlerts(self.running, self._disks, file)
         notifier = self.alerts.notifier
         self._redundancy = Redundancy(self.running, self._ownership.is_active)
         self._history = History(
@@ -245,25 +245,25 @@ class Application:
         """Set up the status, the alerts and the metrics."""
         failover = self._ownership.failover
         gateway = None if failover is None else failover.gateway
-        initiators = HostProblems(
+        initiators = HostAlerts(
             self.running, self.connections, self._lost_writes, self.alerts.config_file
         )
-        certificate = CertificateProblems(self.running.config.server)
+        certificate = CertificateAlerts(self.running.config.server)
         self._background.start(certificate.run())
         self._background.start(self.alerts.secrets.run())
         self._background.start(self.alerts.lost_disks.run())
         self.alerts.add(
             lambda _: certificate.find(),
-            lambda _: network_problems.of_ceph(self._ownership.why_waiting()),
-            partial(network_problems.of_portals, self._portals),
-            lambda file: network_problems.of_deferred_keys(self.running.config, file),
+            lambda _: server_alerts.of_ceph(self._ownership.why_waiting()),
+            partial(server_alerts.of_portals, self._portals),
+            lambda file: server_alerts.of_deferred_keys(self.running.config, file),
             lambda _: microsoft_target.find(self.running.config),
-            partial(network_problems.of_gateways, gateway),
+            partial(server_alerts.of_gateways, gateway),
             lambda _: initiators.find(),
             self._redundancy.find,
-            self._history.problems,
-            self._schedule.problems,
-            self._destinations.problems,
+            self._history.alerts,
+            self._schedule.alerts,
+            self._destinations.alerts,
         )
         self.status = ServerStatus(
             self.running,
@@ -272,7 +272,7 @@ class Application:
             self._events,
             self.faults,
             history=self._history,
-            problems=self.alerts,
+            alerts=self.alerts,
             initiators=initiators,
             redundancy=self._redundancy,
             gateway=gateway,

@@ -136,7 +136,7 @@ class _Main(Group):
         except ModuleNotFoundError as error:
             from ..privileges.channel import has_root_parent
 
-            if not has_root_parent():  # otherwise `root_advice` has printed the cause
+            if not has_root_parent():  # otherwise `as_root.advice` has printed the cause
                 raise
             inform(ERROR, f"cannot import {error.name}")
             sys.exit(ExpectedError.exit_status)

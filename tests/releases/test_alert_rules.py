@@ -9,7 +9,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.admin.monitoring.alerts.alert import Problem
+from pyiscsi_target.admin.monitoring.alerts.alert import Alert
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.web.metrics import metrics_text
 from tests.support.frontends.commands import succeeds
@@ -52,7 +52,7 @@ async def healthy_and_failing(directory, monkeypatch):
         first, second = await live.log_in(), await live.log_in(initiator=OTHER)
         await first.command(RESERVE_6)
         # No rule may fire for these.
-        advisories = [Problem(kind, "", "") for kind in ("redundancy_lost", "unclean_stop")]
+        advisories = [Alert(kind, "", "") for kind in ("redundancy_lost", "unclean_stop")]
         live.app.alerts.add(lambda _: advisories)
         healthy = await scrape(live, config.server.state_dir)
 
@@ -63,7 +63,7 @@ async def healthy_and_failing(directory, monkeypatch):
             await live.log_in(initiator=f"{INITIATOR}y")
         (directory / "disk.img").unlink()
         live.app._units["disk"].statistics.read_errors += 1
-        failed = Problem("notification_failed", "", "")
+        failed = Alert("notification_failed", "", "")
         live.app.alerts.add(lambda _: [failed])
         for _ in range(100):
             live.app._metric_sources.loop_lag.add(0.5)

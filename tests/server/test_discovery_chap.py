@@ -48,8 +48,8 @@ async def denial(live, *arguments, **more):
     """Return the status and the alert of a discovery that is denied."""
     with pytest.raises(LoginRefused) as refused:
         await found(live, *arguments, **more)
-    (problem,) = live.app.status.problems.find()
-    return refused.value.status, problem
+    (alert,) = live.app.status.alerts.find()
+    return refused.value.status, alert
 
 
 async def test_credentials_of_any_visible_target_show_what_open_discovery_shows(tmp_path):
@@ -61,23 +61,23 @@ async def test_credentials_of_any_visible_target_show_what_open_discovery_shows(
 async def test_other_credentials_are_denied_and_the_alert_names_a_valid_secret(tmp_path):
     async with lab(tmp_path) as live:
         for user in "overridden", "disabled", "foreign", "unknown":
-            status, problem = await denial(live, user)
+            status, alert = await denial(live, user)
             assert status == LoginStatus.AUTHENTICATION_FAILURE
-            assert str(tmp_path / "one") in problem.remedy
+            assert str(tmp_path / "one") in alert.remedy
         assert live.events("login_denied")
 
 
 async def test_alert_offers_to_allow_an_unknown_initiator(tmp_path):
     async with lab(tmp_path) as live:
-        status, problem = await denial(live, "one", name=STRANGER)
+        status, alert = await denial(live, "one", name=STRANGER)
         assert status == LoginStatus.AUTHORIZATION_FAILURE
-        assert "allow" in str(problem.command)
+        assert "allow" in str(alert.command)
 
 
 async def test_alert_advises_against_chap_if_no_target_has_it(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
-        _, problem = await denial(live, "one")
-        assert "CHAP for discovery" in problem.remedy
+        _, alert = await denial(live, "one")
+        assert "CHAP for discovery" in alert.remedy
 
 
 async def test_discovery_secret_excludes_the_secrets_of_targets(tmp_path):
@@ -92,5 +92,5 @@ async def test_alert_for_missing_mutual_chap_does_not_blame_the_secret(tmp_path,
     targets = {ONE: {"initiators": [INITIATOR], "chap": chap(tmp_path, "one")}}
     server = {"discovery": {"chap": chap(tmp_path, user)}} if user == "finder" else {}
     async with serving(config_of(tmp_path, targets=targets, server=server), tmp_path) as live:
-        _, problem = await denial(live, user, "m1")
-        assert problem.remedy.startswith("Turn off mutual CHAP for discovery")
+        _, alert = await denial(live, user, "m1")
+        assert alert.remedy.startswith("Turn off mutual CHAP for discovery")

@@ -11,7 +11,7 @@ import pytest
 
 from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.admin.handlers import snapshots
-from pyiscsi_target.admin.monitoring.active_alerts import Problems
+from pyiscsi_target.admin.monitoring.active_alerts import ActiveAlerts
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.disks import served as served_disks
 from pyiscsi_target.disks import watch as disk_watch
@@ -285,8 +285,8 @@ async def test_hung_disk_is_logged_and_raises_an_alert(tmp_path, monkeypatch):
             tag = await begin_write(peer, store, b"o" * BLOCK)
             await live.until(lambda: bool(live.events("disk_hangs")))
             assert [event["disk"] for event in live.events("disk_hangs")] == ["hanging"]
-            problems = Problems(live.app.running, live.app._disks, None).find()
-            assert [(one.kind, one.disk) for one in problems] == [("disk_hangs", "hanging")]
+            alerts = ActiveAlerts(live.app.running, live.app._disks, None).find()
+            assert [(one.kind, one.disk) for one in alerts] == [("disk_hangs", "hanging")]
             await live.until(lambda: checked == {"working"})
             checked.clear()
             await live.until(lambda: checked == {"working"})

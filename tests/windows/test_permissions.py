@@ -1,6 +1,6 @@
 """Grants and drive roots with Windows' own paths and calls.
 
-Wine does not store ACLs. `tests/admin/hosting/grants/test_plan.py` checks who has access afterwards.
+Wine does not store ACLs. `tests/admin/hosting/grants` checks who has access afterwards.
 """
 
 import json

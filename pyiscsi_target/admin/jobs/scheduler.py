@@ -22,7 +22,7 @@ from ...util.threads import run_in_thread
 from ...util.times import time_zone_problem
 from ..control import ControlError, Json
 from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport
-from ..monitoring.alerts.alert import Problem
+from ..monitoring.alerts.alert import Alert
 from ..monitoring.alerts.last_backups import Job, LastBackups
 from .destination import check_in_thread
 from .history import (
@@ -324,7 +324,7 @@ class Scheduler:
             if isinstance(job, SnapshotJobConfig)
         ]
 
-    def problems(self, config_file: str) -> Iterable[Problem]:
+    def alerts(self, config_file: str) -> Iterable[Alert]:
         """Return the alerts about backups and jobs. A standby gateway runs none, so it has none."""
         if not self._is_active():
             return ()
@@ -334,7 +334,7 @@ class Scheduler:
             for name, job in self._config().backup_jobs.items()
         }
         failed = (
-            Problem(
+            Alert(
                 "snapshot_job_failed",
                 f'Snapshot job "{name}" failed: {history.snapshot_error}.',
                 "Correct the cause, then run the job again.",
@@ -344,12 +344,12 @@ class Scheduler:
             for name, history in self._histories.items()
             if history.snapshot_error is not None
         )
-        found = [*self._results.problems(config_file, time.time(), jobs), *failed]
+        found = [*self._results.alerts(config_file, time.time(), jobs), *failed]
         if self._histories and (problem := time_zone_problem()):
             remedy = (
                 'Set it to a name such as "Europe/Berlin" or remove it, and restart the server.'
             )
-            found.append(Problem("time_zone_unknown", f"{problem}, so jobs run in UTC.", remedy))
+            found.append(Alert("time_zone_unknown", f"{problem}, so jobs run in UTC.", remedy))
         return found
 
 

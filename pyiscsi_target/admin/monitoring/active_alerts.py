@@ -6,13 +6,13 @@ from pathlib import Path
 from ...disks.disk import ServedDisk
 from ...disks.served import ServedDisks
 from ...server.running_config import RunningConfig
-from .alerts.alert import KINDS, Problem
-from .alerts.disks import DiskProblems
+from .alerts.alert import KINDS, Alert
+from .alerts.disks import DiskAlerts
 from .alerts.lost_disks import LostDisks
-from .alerts.secrets import SecretProblems
+from .alerts.secrets import SecretAlerts
 from .notifier import Notifier
 
-Source = Callable[[str], Iterable[Problem]]
+Source = Callable[[str], Iterable[Alert]]
 """Returns current alerts, given the config file for the commands that they suggest.
 
 It is called on the event loop at least once per second, so it must not block.
@@ -21,7 +21,7 @@ It is called on the event loop at least once per second, so it must not block.
 _ORDER = {kind: index for index, kind in enumerate(KINDS)}
 
 
-class Problems:
+class ActiveAlerts:
     """Detects the server's alerts."""
 
     def __init__(
@@ -29,23 +29,23 @@ class Problems:
     ) -> None:
         self._disks = disks
         self.config_file = str(config_file.absolute()) if config_file else "CONFIG"
-        self._of_disks = DiskProblems(running, self.config_file)
+        self._of_disks = DiskAlerts(running, self.config_file)
         self.notifier = Notifier(lambda: running.config)
-        self.secrets = SecretProblems(lambda: running.config)
+        self.secrets = SecretAlerts(lambda: running.config)
         self.lost_disks = LostDisks(lambda: running.config, disks)
-        self._sources: list[Source] = [self.notifier.problems, self.secrets.find]
-        self.add(self.lost_disks.problems)
+        self._sources: list[Source] = [self.notifier.alerts, self.secrets.find]
+        self.add(self.lost_disks.alerts)
 
     def add(self, *sources: Source) -> None:
         """Add sources of alerts. Each kind that they yield needs a row in `KINDS`."""
         self._sources += sources
 
-    def find(self) -> list[Problem]:
+    def find(self) -> list[Alert]:
         """Return the current alerts, in the order of `KINDS`."""
         found = [one for disk in self._disks.by_name.values() for one in self._of_disks.of(disk)]
         found = self.lost_disks.with_backups(found, self.config_file)
         found += [one for source in self._sources for one in source(self.config_file)]
-        return sorted(found, key=lambda problem: _ORDER[problem.kind])
+        return sorted(found, key=lambda alert: _ORDER[alert.kind])
 
     def harm(self, disk: ServedDisk) -> str | None:
         """Return why a disk is unusable or its data is at risk, or None if it is healthy."""

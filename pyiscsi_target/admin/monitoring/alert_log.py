@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from ...log import log_event
-from .alerts.alert import KINDS, Problem
+from .alerts.alert import KINDS, Alert
 
 NO_NODE = "no node is connected"
 
@@ -16,42 +16,40 @@ _Key = tuple[str, str | None, str | None, str | None]  # kind, disk, initiator, 
 
 @dataclass(slots=True)
 class _Seen:
-    problem: Problem
+    alert: Alert
     began_s: float
     last_s: float
     is_logged: bool = False
 
 
-class ProblemLog:
+class AlertLog:
     """Tracks the active alerts, so that none is logged twice.
 
     An alert clears only after it has been absent for the `settles_s` of its kind.
     """
 
-    def __init__(self, is_off: Callable[[Problem], bool] = lambda alert: False) -> None:
+    def __init__(self, is_off: Callable[[Alert], bool] = lambda alert: False) -> None:
         """`is_off` returns whether an alert has ended only because its cluster is off."""
         self._is_off = is_off
         self._seen: dict[_Key, _Seen] = {}
 
-    def update(
-        self, problems: Iterable[Problem], now_s: float
-    ) -> tuple[list[Problem], list[Problem]]:
+    def update(self, alerts: Iterable[Alert], now_s: float) -> tuple[list[Alert], list[Alert]]:
         """Take all current alerts, and return those that were raised and those that cleared."""
         begun, ended = [], []
-        for problem in problems:
+        for alert in alerts:
             # The cause of a disk's alert may change while the alert lasts.
-            cause = None if problem.disk else problem.cause
-            key = problem.kind, problem.disk, problem.initiator, cause
-            seen = self._seen.setdefault(key, _Seen(problem, now_s, now_s))
+            cause = None if alert.disk else alert.cause
+            key = alert.kind, alert.disk, alert.initiator, cause
+            seen = self._seen.setdefault(key, _Seen(alert, now_s, now_s))
             seen.last_s = now_s
-            kind = KINDS[problem.kind]
-            is_news = not seen.is_logged or problem.extent > seen.problem.extent
-            if is_news and now_s - seen.began_s >= max(kind.settles_s, problem.settles_s):
+            kind = KINDS[alert.kind]
+            is_news = not seen.is_logged or alert.extent > seen.alert.extent
+            if is_news and now_s - seen.began_s >= max(kind.settles_s, alert.settles_s):
                 seen.is_logged = True
-                seen.problem = problem
-                begun.append(problem)
+                seen.alert = alert
+                begun.append(alert)
                 if not kind.begins:
-                    _log_beginning(problem)
+                    _log_beginning(alert)
         for key, seen in list(self._seen.items()):
             name, disk, initiator, cause = key
             kind, absent_s = KINDS[name], now_s - seen.last_s
@@ -59,9 +57,9 @@ class ProblemLog:
                 continue
             del self._seen[key]
             has_worsened = (kind.worsens_to, disk, initiator, cause) in self._seen
-            why = NO_NODE if self._is_off(seen.problem) else None
+            why = NO_NODE if self._is_off(seen.alert) else None
             if seen.is_logged and not has_worsened:
-                ended.append(replace(seen.problem, ended_because=why))
+                ended.append(replace(seen.alert, ended_because=why))
             if seen.is_logged and not kind.ends:
                 log_event(
                     _log,
@@ -75,14 +73,14 @@ class ProblemLog:
         return begun, ended
 
 
-def _log_beginning(problem: Problem) -> None:
+def _log_beginning(alert: Alert) -> None:
     log_event(
         _log,
         logging.WARNING,
         "problem",
-        kind=problem.kind,
-        disk=problem.disk,
-        initiator=problem.initiator,
-        reason=problem.text,
-        hint=" ".join(filter(None, (problem.remedy, str(problem.command or "")))),
+        kind=alert.kind,
+        disk=alert.disk,
+        initiator=alert.initiator,
+        reason=alert.text,
+        hint=" ".join(filter(None, (alert.remedy, str(alert.command or "")))),
     )

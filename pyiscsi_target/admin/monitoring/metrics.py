@@ -24,7 +24,7 @@ from ...util.tasks import periodically
 from ..control import Json
 from ..control.requests import MetricsRequest
 from ..handlers.faults import ActiveFaults
-from .active_alerts import Problems
+from .active_alerts import ActiveAlerts
 from .alerts.alert import KINDS
 
 LAG_INTERVAL_S = 1.0
@@ -38,7 +38,7 @@ class Sources:
     connections: Connections
     disks: ServedDisks
     faults: ActiveFaults
-    problems: Problems
+    alerts: ActiveAlerts
     loop_lag: Durations
 
 
@@ -115,7 +115,7 @@ def _logins(sources: Sources) -> Iterable[Sample]:
 
 
 def _problems(sources: Sources) -> Iterable[Sample]:
-    found = Counter(problem.kind for problem in sources.problems.find())
+    found = Counter(alert.kind for alert in sources.alerts.find())
     return [
         (label, found[name])
         for name, kind in KINDS.items()
@@ -126,7 +126,7 @@ def _problems(sources: Sources) -> Iterable[Sample]:
 
 def _alerts(sources: Sources) -> Iterable[Sample]:
     found = Counter({(name, kind.level): 0 for name, kind in KINDS.items()})
-    found.update((problem.kind, problem.level) for problem in sources.problems.find())
+    found.update((alert.kind, alert.level) for alert in sources.alerts.find())
     return [(name, level, count) for (name, level), count in found.items()]
 
 
@@ -138,7 +138,7 @@ def _parent_bytes(disk: ServedDisk) -> int | None:
 
 def _disks_with_problems(sources: Sources) -> Iterator[Sample]:
     for disk in sources.disks.by_name.values():
-        yield disk.name, sources.problems.harm(disk) is not None
+        yield disk.name, sources.alerts.harm(disk) is not None
 
 
 def _of_luns(read: Callable[[LogicalUnit], Iterable[Sample]]) -> Read:

@@ -25,7 +25,7 @@ from ..control import ControlError, Json
 from ..control.command_line import command_line
 from ..control.requests import NotificationRequest, NotifyRequest
 from ..control.schema import Event, NotificationReport
-from .alerts.alert import CRITICAL, KINDS, Problem, summary
+from .alerts.alert import CRITICAL, KINDS, Alert, summary
 from .delivery import ALL, ENTRIES_MAX, TEST, Delivery, Entry, Severity, digest_of, reason_of
 from .history.last_run import LastRun
 from .short_names import shorten
@@ -60,8 +60,8 @@ class _Backlog:
 class _Queue:
     """What has happened since the last notification."""
 
-    begun: list[Problem] = field(default_factory=list)
-    ended: list[Problem] = field(default_factory=list)
+    begun: list[Alert] = field(default_factory=list)
+    ended: list[Alert] = field(default_factory=list)
     takeovers: dict[tuple[str, str], list[str]] = field(default_factory=dict)  # by old, new owner
     unclean_stop: str | None = None
 
@@ -88,7 +88,7 @@ class _Queue:
         return entries + [_entry_of_ended(alert, names) for alert in ended]
 
 
-def _entry_of(alert: Problem, names: Mapping[str, str]) -> Entry:
+def _entry_of(alert: Alert, names: Mapping[str, str]) -> Entry:
     text = one_line(shorten(f"{alert.level.capitalize()}: {alert.text} {alert.remedy}", names))
     if alert.command:
         text += f"\n  {one_line(str(alert.command))}"
@@ -98,7 +98,7 @@ def _entry_of(alert: Problem, names: Mapping[str, str]) -> Entry:
     return Entry(text, Severity.FAILURE)
 
 
-def _entry_of_ended(alert: Problem, names: Mapping[str, str]) -> Entry:
+def _entry_of_ended(alert: Alert, names: Mapping[str, str]) -> Entry:
     text = one_line(shorten(alert.text, names))
     if alert.ended_because is None:
         return Entry(f"Resolved: {text}", Severity.SUCCESS)
@@ -124,9 +124,7 @@ class Notifier:
         self._backoff_s: float | None = None
         self._notifications = config().notifications  # to which `last_deliveries` refer
 
-    def add(
-        self, begun: Iterable[Problem], ended: Iterable[Problem], events: Iterable[Event]
-    ) -> None:
+    def add(self, begun: Iterable[Alert], ended: Iterable[Alert], events: Iterable[Event]) -> None:
         """Queue alerts that began or ended, and the failovers among the new log `events`."""
         self._follow_config()
         begun = [alert for alert in begun if self._is_news(alert)]
@@ -136,8 +134,8 @@ class Notifier:
             return
         queue, last_run = self._queue, self.last_run
         begun = [one for one in begun if not (last_run and last_run.is_repeat(one.kind))]
-        for queued, problems in ((queue.begun, begun), (queue.ended, ended)):
-            queued.extend(one for one in problems if one.kind != _FAILED or names - {one.cause})
+        for queued, alerts in ((queue.begun, begun), (queue.ended, ended)):
+            queued.extend(one for one in alerts if one.kind != _FAILED or names - {one.cause})
             del queued[KEPT_MAX:]
         for event in events:
             if event["event"] == "takeover":
@@ -149,7 +147,7 @@ class Notifier:
         if queue != _Queue() or (last_run and last_run.is_report_due()):
             self._pending.set()
 
-    def _is_news(self, alert: Problem) -> bool:
+    def _is_news(self, alert: Alert) -> bool:
         if (alert.kind, alert.subject) in self.dismissed:
             return False
         return alert.kind != "unclean_stop"  # `last_run` decides when to report that
@@ -173,7 +171,7 @@ class Notifier:
         for name in self.last_deliveries.keys() - now.keys():
             del self.last_deliveries[name]
 
-    def problems(self, config_file: str) -> Iterator[Problem]:
+    def alerts(self, config_file: str) -> Iterator[Alert]:
         """Yield an alert for each recipient to which notifications cannot be delivered."""
         for name in sorted(self._backlogs.keys() & self.recipients()):
             failure = self._backlogs[name].failure.removesuffix(".")
@@ -182,7 +180,7 @@ class Notifier:
             else:
                 text = f'Notification "{name}" cannot be delivered'
                 remedy = "Check the service and the settings"
-            yield Problem(
+            yield Alert(
                 _FAILED,
                 f"{text}: {failure}.",
                 f"The server keeps retrying. {remedy}, then test it:",

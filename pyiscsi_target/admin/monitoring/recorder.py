@@ -22,7 +22,7 @@ from ...util.tasks import periodically
 from ...util.threads import run_in_thread
 from ..control.requests import CRASH
 from ..control.schema import Event
-from .alerts.alert import Problem
+from .alerts.alert import Alert
 from .alerts.redundancy import Redundancy, parse_losses
 from .history.files import DAMAGE, read_records, write_records
 from .history.last_run import ADVICE, LastRun
@@ -197,11 +197,11 @@ class History:
                         run_in_thread(self._last_run.end), *(file.save() for file in files)
                     )
 
-    def problems(self, config_file: str) -> Iterator[Problem]:
+    def alerts(self, config_file: str) -> Iterator[Alert]:
         """Yield an alert for the crashes that have not been dismissed."""
         if (text := self._last_run.alert_text()) is not None:
             dismiss = Remedy("Dismiss", "dismiss-alert", {"alert": CRASH}, config_file)
-            yield Problem("unclean_stop", text, ADVICE, others=[dismiss])
+            yield Alert("unclean_stop", text, ADVICE, others=[dismiss])
 
     async def dismiss_crashes(self) -> None:
         await run_in_thread(self._last_run.dismiss)

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from ...storage.schemes import is_volatile
 from ..control.schema import DiskReport, GatewayReport, RestartReport
-from .alerts.alert import Problem
+from .alerts.alert import Alert
 
 # With these alerts, data that initiators are using would not be available after a restart.
 _LOST_BY_STOP = ("disk_file_lost", "image_harmed")
@@ -14,12 +14,12 @@ def if_stopped(
     hosts: Iterable[str],
     disks: Sequence[DiskReport],
     gateways: Sequence[GatewayReport],
-    problems: Iterable[Problem],
+    alerts: Iterable[Alert],
 ) -> RestartReport:
     """Return the effects of a stop, given the connected initiators and all current alerts."""
     return {
         "lines": [*_hosts(sorted(hosts), disks, gateways), *_reservations(disks), *_memory(disks)],
-        "harmful": [f"{one.text} {one.remedy}" for one in problems if one.kind in _LOST_BY_STOP],
+        "harmful": [f"{one.text} {one.remedy}" for one in alerts if one.kind in _LOST_BY_STOP],
     }
 
 

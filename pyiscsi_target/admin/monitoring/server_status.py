@@ -43,11 +43,11 @@ from ..control.schema import (
 from ..handlers.disks import report_of
 from ..handlers.faults import ActiveFaults
 from ..handlers.snapshots import unknown_disk
-from .active_alerts import Problems
-from .alert_log import ProblemLog
-from .alerts.alert import KINDS, Problem, critical_first, summary
-from .alerts.hosts import HostProblems
-from .alerts.logged import LoggedProblems
+from .active_alerts import ActiveAlerts
+from .alert_log import AlertLog
+from .alerts.alert import KINDS, Alert, critical_first, summary
+from .alerts.hosts import HostAlerts
+from .alerts.logged import LoggedAlerts
 from .alerts.redundancy import Redundancy
 from .decoding import describe_failed_command, describe_rejected_pdu
 from .rates import Counters, Rates, disk_counters
@@ -75,8 +75,8 @@ class ServerStatus:
         faults: ActiveFaults,
         *,
         history: History,
-        problems: Problems,
-        initiators: HostProblems,
+        alerts: ActiveAlerts,
+        initiators: HostAlerts,
         redundancy: Redundancy,
         gateway: Gateway | None,
         last_backup: Callable[[], str | None],
@@ -90,15 +90,15 @@ class ServerStatus:
         self._events = events
         self._faults = faults
         self._history = history
-        self.problems = problems
+        self.alerts = alerts
         self._initiators = initiators
         self._gateway = gateway
         self._last_backup = last_backup
         self._backup_jobs = backup_jobs
         self._snapshot_jobs = snapshot_jobs
-        self._logged = LoggedProblems()
-        problems.add(self._logged.find)
-        self._problem_log = ProblemLog(self._is_off)
+        self._logged = LoggedAlerts()
+        alerts.add(self._logged.find)
+        self._alert_log = AlertLog(self._is_off)
         self._redundancy = redundancy
         self._aliases: dict[str, str] = {}  # including those of disconnected initiators
         self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start
@@ -116,8 +116,8 @@ class ServerStatus:
         initiators.update([], self._loop.time())  # a session may drop before `measure`
         self.loop_lag = Durations(FINE_DURATIONS_S)
         self.samples = history.samples
-        problems.notifier.delivery.web_url = lambda: self.web
-        problems.notifier.short_names = lambda more: short_names_in(
+        alerts.notifier.delivery.web_url = lambda: self.web
+        alerts.notifier.short_names = lambda more: short_names_in(
             self.report(), running.config, more
         )
         self._rates = Rates(self._counters, self._loop.time())
@@ -136,12 +136,12 @@ class ServerStatus:
         if events:
             self._last_event = int(str(events[-1]["number"]))
         self._logged.update(events)
-        found = self.problems.find()
+        found = self.alerts.find()
         self._redundancy.update(found, now_s)
-        begun, ended = self._problem_log.update(found, now_s)
-        self.problems.notifier.add(begun, ended, events)
+        begun, ended = self._alert_log.update(found, now_s)
+        self.alerts.notifier.add(begun, ended, events)
 
-    def _is_off(self, alert: Problem) -> bool:
+    def _is_off(self, alert: Alert) -> bool:
         """Return whether an alert that has ended is only withheld because no node is connected."""
         if alert.kind == "redundancy_lost":
             return self._redundancy.is_off(str(alert.initiator))
@@ -182,7 +182,7 @@ class ServerStatus:
     # The report
 
     async def answer(self, request: Request) -> Json:
-        await self.problems.lost_disks.wait_briefly()
+        await self.alerts.lost_disks.wait_briefly()
         return {**self.report()}
 
     async def answer_live(self, request: LiveRequest) -> Json:
@@ -206,7 +206,7 @@ class ServerStatus:
         now_s = self._loop.time()
         sessions = self._host_sessions()
         self._redundancy.paths.update(sessions)
-        found = self.problems.find()
+        found = self.alerts.find()
         alerts = critical_first(summary(found))
         problems = [alert for alert in found if not KINDS[alert.kind].is_advisory]
         gateways = self._gateways()
@@ -227,8 +227,8 @@ class ServerStatus:
             },
             "health": alerts[0].level if alerts else "healthy",
             "alerts": [alert.report() for alert in alerts],
-            "problems": [problem.report() for problem in problems],
-            "summary": [problem.report() for problem in summary(problems)],
+            "problems": [alert.report() for alert in problems],
+            "summary": [alert.report() for alert in summary(problems)],
             "if_stopped": if_stopped(connected, disks, gateways, problems),
             "gateways": gateways,
             "targets": [
@@ -251,7 +251,7 @@ class ServerStatus:
             "last_backup": self._last_backup(),
             "backup_jobs": self._backup_jobs(),
             "snapshot_jobs": self._snapshot_jobs(),
-            "notifications": self.problems.notifier.report(),
+            "notifications": self.alerts.notifier.report(),
             "faults": self._faults.report(),
             "allows_faults": self.allows_faults,
             "events": self._events.last(EVENTS),
@@ -279,7 +279,7 @@ class ServerStatus:
             "path": str(disk.path or disk.config.path),
             "read_only": unit.read_only,
             "size_bytes": unit.store.size_bytes,
-            "problem": self.problems.harm(disk),
+            "problem": self.alerts.harm(disk),
             "ready": disk.why_not_ready is None and not (unit.reservations.lost or is_restoring),
             "restoring": is_restoring,
             "has_disc": unit.why_not_ready() is None if disk.config.cdrom else None,

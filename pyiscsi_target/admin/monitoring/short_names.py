@@ -30,7 +30,7 @@ def short_names_in(
     names: set[str | None] = {name for name in rules if name and not is_pattern(name)}
     names.update(config.targets, report["missing"], more)
     names.update(session["initiator"] for session in report["sessions"])
-    names.update(problem.get("initiator") for problem in report["alerts"])
+    names.update(alert.get("initiator") for alert in report["alerts"])
     for failover in report["failovers"]:
         names.update((failover["from"], failover["to"]))
     for disk in report["disks"]:

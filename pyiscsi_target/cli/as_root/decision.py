@@ -1,7 +1,7 @@
 """Decides, before a root command opens any file, whether it runs as a service's user.
 
 It does if its config is the service's. A command without a config does if one of its paths is. A
-config that no service can change stays root's business. `util/privileges` has the mechanism.
+config that no service can change stays root's business. `privileges/` has the mechanism.
 
 click's own parsing reads configs and images, so this module only sorts the words by parameter.
 """
@@ -31,7 +31,7 @@ from ...privileges.scopes import Scope, Use, resolve
 from ...storage.file.new_file import TEMPORARY_PREFIX
 from ...storage.schemes import is_in_ceph
 from ..common import config_file
-from . import advice as root_advice
+from . import advice
 from .named_paths import Named, Values, disks_or_files, named_paths
 
 _COMPLETION_VARIABLE = "_PYISCSI_TARGET_COMPLETE"
@@ -150,15 +150,15 @@ def _continue_as(service: Service, command: str, values: Values) -> None:
 
     has_public_directory = any(scope.is_public for scope in scopes)
     asks_first = bool(pipes) or has_public_directory
-    root_command = root_advice.RootCommand(
+    root_command = advice.RootCommand(
         command, values, account, service.is_packaged, scopes, root_creates_files=asks_first
     )
-    findings = root_advice.inspect(root_command)
+    findings = advice.inspect(root_command)
 
     continue_as(account, operations)
     forward_denied_calls(directory, asks_first=asks_first)
     if values:  # tab completion must print nothing else
-        root_advice.prepare(root_command, findings)
+        advice.prepare(root_command, findings)
 
 
 def _account(service: Service) -> Account:

@@ -62,7 +62,7 @@ _fixed: _FixedCandidates | None = None
 
 
 def fix_candidates(local: Sequence[Path], *, with_services: bool) -> None:
-    """Limit the search to the configs for which `privileges` has chosen the user."""
+    """Limit the search to the configs for which `as_root` has chosen the user."""
     global _fixed
     _fixed = _FixedCandidates(local, with_services)
 

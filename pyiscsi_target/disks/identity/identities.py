@@ -4,7 +4,7 @@ The serial number and designators of a disk are derived from a random seed. The 
 the disk's name, so its file can be moved, resized or converted. `vendor`, `product` and `serial` in
 the config override the stored values.
 
-`identity_record` describes the stored form.
+`document` describes the stored form.
 """
 
 import secrets

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.admin.monitoring import notifier
-from pyiscsi_target.admin.monitoring.alerts.alert import Problem
+from pyiscsi_target.admin.monitoring.alerts.alert import Alert
 from pyiscsi_target.admin.monitoring.delivery import why_invalid
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report.secrets import Cleaner
@@ -134,7 +134,7 @@ async def test_failed_delivery_is_retried_only_for_its_recipient(tmp_path, monke
                     tmp_path, "notification add", name, url=f"http://127.0.0.1:{one.port}/"
                 )
                 assert done.exit_code == 0, done.output
-            live.app.alerts.notifier.add([Problem("disk_full", "No space.", "Free some.")], [], [])
+            live.app.alerts.notifier.add([Alert("disk_full", "No space.", "Free some.")], [], [])
             while "cannot be delivered" not in str(good.messages):  # noqa: ASYNC110 - a thread adds them
                 await asyncio.sleep(0.1)
             assert [one.cause for one in live.app.alerts.find()] == ["bad"]
@@ -184,7 +184,7 @@ async def test_a_retry_goes_only_to_the_mailbox_that_failed(tmp_path, monkeypatc
         mail.dead_mailboxes.add("dead@lab.example")
         url = f"mailto://127.0.0.1:{mail.port}?from=i@lab.example&to=dead@lab.example,a@lab.example"
         async with serving(config_with(tmp_path, url), tmp_path) as live:
-            live.app.alerts.notifier.add([Problem("disk_full", "No space.", "Free some.")], [], [])
+            live.app.alerts.notifier.add([Alert("disk_full", "No space.", "Free some.")], [], [])
             await live.until(lambda: bool(live.app.alerts.find()))
             assert "dead@lab.example" in live.app.alerts.find()[0].text
             mail.dead_mailboxes.clear()

@@ -7,7 +7,7 @@ import pytest
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.disks import served
-from pyiscsi_target.disks.identity import document as identity_record
+from pyiscsi_target.disks.identity import document
 from pyiscsi_target.disks.identity.document import load_records
 from pyiscsi_target.state.store import StateError, StateReader, StateStore
 from pyiscsi_target.storage.file.file_mark import file_mark
@@ -43,7 +43,7 @@ async def test_work_for_each_disk_does_not_grow_with_the_number_of_disks(tmp_pat
         function = getattr(module, name)
         monkeypatch.setattr(module, name, counted)
 
-    count_calls(identity_record, "parse_record")
+    count_calls(document, "parse_record")
     count_calls(orphans, "parent_of")
     work = {}
     for count in (2, 6):
@@ -63,7 +63,7 @@ async def test_work_for_each_disk_does_not_grow_with_the_number_of_disks(tmp_pat
 async def test_smaller_size_is_stored_before_the_next_disk_is_restored(tmp_path, monkeypatch):
     config = config_with(tmp_path, 2, ".img")
     saved = []
-    save = identity_record.save_records
+    save = document.save_records
 
     def note_sizes(state, records):
         saved.append((records["d0"].size_bytes, (tmp_path / "d1.img").stat().st_size))
@@ -73,7 +73,7 @@ async def test_smaller_size_is_stored_before_the_next_disk_is_restored(tmp_path,
         await change_all(config, "snapshot")
         for disk in live.app._disks.by_name.values():
             await disk.resize(2 * MIB)
-        monkeypatch.setattr(identity_record, "save_records", note_sizes)
+        monkeypatch.setattr(document, "save_records", note_sizes)
         await change_all(config, "restore")
     assert saved[0] == (MIB, 2 * MIB)
 

@@ -110,7 +110,7 @@ class Server:
             await self._tick()
 
     def alerts(self):
-        return [*self.scheduler.problems("config.toml")]
+        return [*self.scheduler.alerts("config.toml")]
 
     def report(self, name, **change):
         """Report a result for a destination, as the `backup` command does."""

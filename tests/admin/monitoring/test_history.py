@@ -10,7 +10,7 @@ import time
 import pytest
 
 from pyiscsi_target.admin.monitoring import notifier, recorder
-from pyiscsi_target.admin.monitoring.alerts.alert import Problem
+from pyiscsi_target.admin.monitoring.alerts.alert import Alert
 from pyiscsi_target.admin.monitoring.history import files, last_run
 from pyiscsi_target.admin.monitoring.history.last_run import LastRun
 from pyiscsi_target.admin.monitoring.recent_events import EVENTS_MAX, RecentEvents
@@ -83,14 +83,14 @@ async def test_failover_of_an_earlier_release_keeps_its_record_and_has_no_durati
 
 
 async def test_a_crash_loop_is_reported_once_and_displaces_nothing(tmp_path):
-    mail, full = tmp_path / "mail", Problem("disk_full", "No space.", "Free some.")
+    mail, full = tmp_path / "mail", Alert("disk_full", "No space.", "Free some.")
     config = config_of(tmp_path, server={"on_problem": ["sh", "-c", f"cat >> {mail}"]})
     async with serving(config, tmp_path):
         pass
     LastRun(config.server.state_dir).begin(0.0, has_recipients=True)  # and it never ends
     for number in range(3):
         async with serving(config, tmp_path) as live:
-            other = Problem(
+            other = Alert(
                 ("two_writers", "disk_hangs", "disk_errors")[number], f"Run {number}.", ""
             )
             live.app.alerts.notifier.add([full, other], [], [])

@@ -9,7 +9,7 @@ import pytest
 
 from pyiscsi_target import __version__
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.admin.monitoring.alerts.alert import Problem
+from pyiscsi_target.admin.monitoring.alerts.alert import Alert
 from pyiscsi_target.admin.monitoring.metrics import sample_loop_lag
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import read_16, write_16
@@ -136,7 +136,7 @@ async def test_a_snapshot_moves_the_allocated_space_to_the_parent(live, tmp_path
 
 
 async def test_a_renamed_kind_of_alert_is_counted_under_both_names(live, monkeypatch):
-    monkeypatch.setattr(live.app.status.problems, "find", lambda: [Problem("local_writer", "", "")])
+    monkeypatch.setattr(live.app.status.alerts, "find", lambda: [Alert("local_writer", "", "")])
     lines = (await scrape(live)).splitlines()
     assert 'pyiscsi_problems{kind="local_writer"} 1.0' in lines
     assert 'pyiscsi_problems{kind="used_here"} 1.0' in lines

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from pyiscsi_target.admin.control.requests import NotifyRequest
 from pyiscsi_target.admin.monitoring import delivery, notifier
-from pyiscsi_target.admin.monitoring.alerts.alert import Problem
+from pyiscsi_target.admin.monitoring.alerts.alert import Alert
 from pyiscsi_target.admin.monitoring.notifier import Notifier
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report.secrets import Cleaner
@@ -45,16 +45,16 @@ async def send_test(program):
 
 
 def gone(disk):
-    return Problem("holder_gone", f"{HOST} holds {disk}.\nIt is gone ü.", "Start it.", disk=disk)
+    return Alert("holder_gone", f"{HOST} holds {disk}.\nIt is gone ü.", "Start it.", disk=disk)
 
 
 async def test_alerts_with_the_same_cause_are_merged_into_one_entry(tmp_path):
     """Shell syntax in an initiator name is not interpreted."""
     program = [sys.executable, "-c", PROGRAM, str(tmp_path)]
     failover: Any = {"event": "takeover", "from": "a", "to": "b", "disk": "data"}
-    full = Problem("disk_full", "No space.", "Free some.", disk="data")
+    full = Alert("disk_full", "No space.", "Free some.", disk="data")
     async with serving(config_of(tmp_path, server={"on_problem": program}), tmp_path) as live:
-        sender = live.app.status.problems.notifier
+        sender = live.app.status.alerts.notifier
         sender.add([gone("one"), gone("two")], [full], [failover])
         await live.until(lambda: (tmp_path / "mail").exists() and not sender.delivery._processes)
     mail: Any = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=default)
@@ -97,12 +97,12 @@ async def test_the_program_runs_whatever_the_host_name_is(tmp_path, monkeypatch,
 async def test_an_unexpected_exception_is_a_failed_delivery(tmp_path, monkeypatch):
     monkeypatch.setattr(delivery, "_mail", lambda subject, text: 1 / 0)
     async with serving(config_of(tmp_path, server={"on_problem": ["true"]}), tmp_path) as live:
-        problems = live.app.status.problems
-        problems.notifier.add([Problem("disk_full", "No space.", "Free some.")], [], [])
-        await live.until(lambda: bool(problems.find()))
-        (problem,) = problems.find()
-    assert problem.kind == "notification_failed"
-    assert "ZeroDivisionError" in problem.text
+        alerts = live.app.status.alerts
+        alerts.notifier.add([Alert("disk_full", "No space.", "Free some.")], [], [])
+        await live.until(lambda: bool(alerts.find()))
+        (alert,) = alerts.find()
+    assert alert.kind == "notification_failed"
+    assert "ZeroDivisionError" in alert.text
 
 
 async def test_a_program_that_hangs_is_killed(monkeypatch):
@@ -143,12 +143,12 @@ async def test_a_failed_notification_is_an_alert_and_is_retried(tmp_path, monkey
     script.chmod(0o755)
     config = config_of(tmp_path, server={"on_problem": ["./notify"]})
     async with serving(config, tmp_path) as live:
-        problems = live.app.status.problems
-        problems.notifier.add([Problem("disk_full", "No space.", "Free some.")], [], [])
+        alerts = live.app.status.alerts
+        alerts.notifier.add([Alert("disk_full", "No space.", "Free some.")], [], [])
         await live.until(lambda: len(live.events("not_told")) > 1)
-        assert [one.kind for one in problems.find()] == ["notification_failed"]
+        assert [one.kind for one in alerts.find()] == ["notification_failed"]
         (tmp_path / "up").touch()
-        await live.until(lambda: not problems.find())
+        await live.until(lambda: not alerts.find())
     body = mail.read_text().partition("\n\n")[2]
     assert body.startswith("Delayed since ")
     assert body.count("No space.") == 1

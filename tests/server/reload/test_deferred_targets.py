@@ -30,7 +30,7 @@ async def test_only_logins_to_ceph_targets_wait_for_the_cluster(ceph, tmp_path):
         portal = Portal(*live.address())
         async with Session.connect(portal, FILES) as session:
             await session.ready(0)
-        assert [one.kind for one in live.app.status.problems.find()] == ["ceph_silent"]
+        assert [one.kind for one in live.app.status.alerts.find()] == ["ceph_silent"]
         waiting = asyncio.create_task(Session.connect(portal, TARGET)._session.reconnect())
         await live.until(lambda: bool(live.app.connections._held_logins._waiting))
         conf.write_text(ceph.conf.read_text("utf-8"), encoding="utf-8")
@@ -38,7 +38,7 @@ async def test_only_logins_to_ceph_targets_wait_for_the_cluster(ceph, tmp_path):
         async with Session.connect(portal, TARGET) as session:
             await session.ready(0)
             await session.write(0, 0, b"here" * 128)
-        assert live.app.status.problems.find() == []
+        assert live.app.status.alerts.find() == []
         await live.drain()
 
 
@@ -60,7 +60,7 @@ async def test_missing_pool_does_not_block_other_disks(ceph, tmp_path):
             async with Session.connect(portal, gone, timeout_s=60) as other:
                 await other.ready(0)
             await session.ready(0)  # the session is still up
-        assert live.app.status.problems.find() == []
+        assert live.app.status.alerts.find() == []
 
 
 async def test_osd_that_hangs_at_startup_blocks_only_its_disks(ceph, tmp_path, monkeypatch):

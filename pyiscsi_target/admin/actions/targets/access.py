@@ -193,11 +193,11 @@ def warn_of_reservations(context: ActionContext, config: Config) -> None:
     mapped = {disk for target in config.targets.values() for disk in target.disks}
     for disk in (one for one in read_reservations(config)[0] if one["disk"] in mapped):
         holders = {one["initiator"] for one in disk["registrations"] if one["holder"]}
-        problem = held_by_denied(holders, disk["disk"], targets, str(context.file))
-        if problem is not None:
-            registrations = f"the registrations of {problem.initiator}"
+        alert = held_by_denied(holders, disk["disk"], targets, str(context.file))
+        if alert is not None:
+            registrations = f"the registrations of {alert.initiator}"
             web = f"An alert will offer to remove {registrations}."
-            cli = f'To release disk "{problem.disk}", remove {registrations}:\n  {problem.command}'
+            cli = f'To release disk "{alert.disk}", remove {registrations}:\n  {alert.command}'
             for line in context.wording(cli=cli, web=web).splitlines():
                 context.inform(logging.WARNING, line)
 

@@ -6,7 +6,7 @@ grants the paths in its arguments, and only `service install` and `reload` grant
 The web UI never does, because it runs as the service. Nothing is revoked when a path leaves the
 config, so that a detached disk can be attached again.
 
-This module has the rules for Windows, and `debian_grants` those for the Debian package.
+This module has the rules for Windows, and `debian` those for the Debian package.
 """
 
 import os

@@ -1,7 +1,7 @@
 """Lets a command that runs as the Debian package's user ask its root parent for grants.
 
-The parent plans and performs them with `debian_grants`, but only for the paths in its own command
-line. See `util/privileges`.
+The parent plans and performs them with `debian`, but only for the paths in its own command
+line. See the package `privileges`.
 """
 
 import os
@@ -33,13 +33,13 @@ def applies_to(file: Path) -> bool:
 
 
 def lacking(named: _Needs, needs: _Needs) -> list[Step]:
-    """See `debian_grants.lacking`."""
+    """See `debian.lacking`."""
     steps = ask_root("plan_grants", _as_json(named), _as_json(needs))
     return [Step(Path(path), Access(access), note) for path, access, note in steps]
 
 
 def perform(step: Step, undo: ExitStack) -> None:
-    """See `debian_grants.perform`."""
+    """See `debian.perform`."""
     undo.callback(ask_root, "revert_grant", str(step.path))
     ask_root("grant", str(step.path), step.access)
 

@@ -1,7 +1,7 @@
-"""The alert record (`Problem`), and the table of alert kinds.
+"""The `Alert` record, and the table of alert kinds.
 
 A new kind needs a row in `KINDS`, and a function that detects it, which is passed to
-`Problems.add`. `status`, the web UI, the metrics and the notifications all show every kind.
+`ActiveAlerts.add`. `status`, the web UI, the metrics and the notifications all show every kind.
 """
 
 from collections.abc import Iterable, Sequence
@@ -61,7 +61,7 @@ KINDS: dict[str, Kind] = {
     "gateway_cut_off":   Kind(CRITICAL),
     "disk_full":         Kind(CRITICAL, spreads=True),
     "disk_nearly_full":  Kind(WARNING, settles_s=TRANSIENT_S, spreads=True, worsens_to="disk_full"),
-    "state_not_saved":   Kind(CRITICAL, begins=True),  # see `logged_problems`
+    "state_not_saved":   Kind(CRITICAL, begins=True),  # see `logged`
     "control_unavailable": Kind(WARNING, begins=True),  # no_control_socket
     "disk_recreated":    Kind(WARNING, is_advisory=True),
     "redundancy_lost":   Kind(WARNING, is_advisory=True),
@@ -88,7 +88,7 @@ KINDS: dict[str, Kind] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
+class Alert:
     """An alert: a condition that needs the operator's attention, and its remedy."""
 
     kind: str
@@ -139,14 +139,14 @@ class Problem:
         }
 
 
-def critical_first(problems: Iterable[Problem]) -> list[Problem]:
-    return sorted(problems, key=lambda problem: problem.level != CRITICAL)
+def critical_first(alerts: Iterable[Alert]) -> list[Alert]:
+    return sorted(alerts, key=lambda alert: alert.level != CRITICAL)
 
 
-def summary(problems: Iterable[Problem]) -> list[Problem]:
+def summary(alerts: Iterable[Alert]) -> list[Alert]:
     """Merge alerts that have the same cause and remedy into one entry each."""
-    entries: dict[object, list[Problem]] = {}
-    for one in problems:
+    entries: dict[object, list[Alert]] = {}
+    for one in alerts:
         key: object = id(one)
         if one.kind == "initiator_refused":  # discovery and logins, over any number of paths
             key = one.kind, one.initiator
@@ -157,7 +157,7 @@ def summary(problems: Iterable[Problem]) -> list[Problem]:
     return [_merged(same) for same in entries.values()]
 
 
-def _merged(same: list[Problem]) -> Problem:
+def _merged(same: list[Alert]) -> Alert:
     first, *others = same
     if not others:
         return first

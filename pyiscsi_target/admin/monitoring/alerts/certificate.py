@@ -6,14 +6,14 @@ from ....config.model import ServerConfig
 from ....util.tasks import periodically
 from ....util.threads import run_in_thread
 from ...hosting.certificate_check import Finding, inspect_certificate
-from .alert import Problem
+from .alert import Alert
 
 CHECK_S = 60.0
 
 _REMEDY = "Replace its files. The web UI reads them again within a minute."
 
 
-class CertificateProblems:
+class CertificateAlerts:
     """Checks the certificate periodically, because a web UI without visitors checks nothing."""
 
     def __init__(self, server: ServerConfig) -> None:
@@ -28,10 +28,10 @@ class CertificateProblems:
     async def _check(self) -> None:
         self._finding = await run_in_thread(lambda: inspect_certificate(self._server))
 
-    def find(self) -> Iterator[Problem]:
+    def find(self) -> Iterator[Alert]:
         if self._finding is None:
             return
         text, is_usable = self._finding
         kind = "certificate_expiring" if is_usable else "certificate_invalid"
         state = "must be renewed" if is_usable else "cannot be used"
-        yield Problem(kind, f"The web UI's certificate {state}: {text}.", _REMEDY)
+        yield Alert(kind, f"The web UI's certificate {state}: {text}.", _REMEDY)

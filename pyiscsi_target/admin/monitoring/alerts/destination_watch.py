@@ -21,7 +21,7 @@ from ....util.threads import run_in_thread
 from ...control import Json
 from ...control.dispatcher import Handler
 from ...control.requests import Request
-from .alert import Problem
+from .alert import Alert
 from .last_backups import LastBackups
 from .lost_disks import LostDisks
 
@@ -76,10 +76,10 @@ class DestinationWatch:
         folders = _folders_to_read(self._config())
         return {folder: why for folder in folders if (why := _why_denied(folder))}
 
-    def problems(self, config_file: str) -> Iterator[Problem]:
+    def alerts(self, config_file: str) -> Iterator[Alert]:
         """Yield an alert for each unreadable destination."""
         for folder, why in self._denied.items():
-            yield Problem(
+            yield Alert(
                 "backup_denied",
                 f"The backups in {folder} cannot be read: {why.removesuffix('.')}.",
                 "Give the server's user access to that directory and everything in it.",

@@ -18,7 +18,7 @@ from ....util.remedy import Remedy
 from ....util.restart_command import restart_command
 from ....util.shell import quote
 from ...control.command_line import command_line
-from .alert import Problem
+from .alert import Alert
 
 FULL_BYTES = 1 << 20  # with less free space than this, writes fail
 LOW_SPACE = 0.05  # as a fraction of the disk size; configs/alerts.yml uses the same value
@@ -35,7 +35,7 @@ class _Shortage:
     free_bytes: int  # the least that has been seen
 
 
-class DiskProblems:
+class DiskAlerts:
     """Detects the alerts about disks. `config_file` appears in suggested commands."""
 
     def __init__(self, running: RunningConfig, config_file: str) -> None:
@@ -46,7 +46,7 @@ class DiskProblems:
     def _remedy(self, label: str, action: str, **arguments: object) -> Remedy:
         return Remedy(label, action, arguments, self._config_file)
 
-    def of(self, disk: ServedDisk) -> Iterator[Problem]:
+    def of(self, disk: ServedDisk) -> Iterator[Alert]:
         """Yield the alerts of one disk, the most severe first."""
         yield from self._readiness(disk)
         yield from self._local_writers(disk)
@@ -57,7 +57,7 @@ class DiskProblems:
         yield from self._left_registrations(disk)
         yield from self._absent_holder(disk)
 
-    def _readiness(self, disk: ServedDisk) -> Iterator[Problem]:
+    def _readiness(self, disk: ServedDisk) -> Iterator[Alert]:
         name = disk.name
         if disk.why_not_ready is not None:
             advice = "If you change the config, reload it"
@@ -65,7 +65,7 @@ class DiskProblems:
             if disk.config.cdrom:
                 advice = "To use another ISO file"
                 action = self._remedy("Change disc", "change-disc", disk=name, image=None)
-            yield Problem(
+            yield Alert(
                 "disk_not_ready",
                 f'Disk "{name}" is not ready: {disk.why_not_ready.removesuffix(".")}.',
                 f"It will come online as soon as it can be opened. {advice}:",
@@ -76,7 +76,7 @@ class DiskProblems:
                 cause=_without_file_name(disk.why_not_ready, disk),
             )
         if disk.hangs:
-            yield Problem(
+            yield Alert(
                 "disk_hangs",
                 f'Disk "{name}" is not responding.',
                 f"Its commands are waiting for {_storage_of(disk)}. Disks on other storage are not"
@@ -85,7 +85,7 @@ class DiskProblems:
                 harm="it is not responding",
             )
         if disk.unit.reservations.lost:
-            yield Problem(
+            yield Alert(
                 "reservations_lost",
                 f'The reservations of disk "{name}" are lost, so all access to it is blocked.',
                 "Shut down all of its nodes but one, then bring it online without reservations:",
@@ -97,7 +97,7 @@ class DiskProblems:
             yield self._disconnected(disk)
         elif disk.why_not_ready is None and disk.is_file_lost and not disk.has_failed:
             remedy, command = _rescue(disk, self._config_file)
-            yield Problem(
+            yield Alert(
                 "disk_file_lost",
                 f'The file of disk "{name}" was moved, replaced or deleted, and initiators are'
                 " still writing to the old file.",
@@ -109,7 +109,7 @@ class DiskProblems:
 
         harm = getattr(disk.backend, "harm", None)
         if disk.why_not_ready is None and harm is not None:
-            yield Problem(
+            yield Alert(
                 "image_harmed",
                 f'Disk "{name}" is online, but cannot be reopened: {harm.removesuffix(".")}.',
                 "Fix this before the server restarts.",
@@ -117,14 +117,14 @@ class DiskProblems:
                 harm=harm,
             )
 
-    def _disconnected(self, disk: ServedDisk) -> Problem:
+    def _disconnected(self, disk: ServedDisk) -> Alert:
         text = f'The drive of disk "{disk.name}" was disconnected or unmounted.'
         if not disk.unit.read_only:
             text += " Writes that were not flushed may be lost."
         remedy = f"It is available again. {_REOPEN}"
         if not disk.is_replaced:
             remedy = f"Mount it again (XFS only after the disk has been reopened). {_REOPEN}"
-        return Problem(
+        return Alert(
             "disk_file_lost",
             text,
             remedy,
@@ -133,7 +133,7 @@ class DiskProblems:
             harm="its drive was disconnected or unmounted",
         )
 
-    def _io_errors(self, disk: ServedDisk, *, is_full: bool) -> Iterator[Problem]:
+    def _io_errors(self, disk: ServedDisk, *, is_full: bool) -> Iterator[Alert]:
         """Yield an alert for failed I/O, unless another alert already explains it."""
         if disk.unit.last_failure is None or disk.why_not_ready is not None or disk.is_disconnected:
             return
@@ -154,9 +154,7 @@ class DiskProblems:
             text = f'Disk "{disk.name}" had I/O errors in the last 10 minutes'
         else:
             return
-        yield Problem(
-            "disk_errors", f"{text}: {reason}.", remedy, action, disk=disk.name, harm=harm
-        )
+        yield Alert("disk_errors", f"{text}: {reason}.", remedy, action, disk=disk.name, harm=harm)
 
     def _failure_for_space(self, disk: ServedDisk) -> str | None:
         """Return the error of a recent write that lacked space, unless the disk has gained some.
@@ -179,7 +177,7 @@ class DiskProblems:
             return None
         return reason
 
-    def _space(self, disk: ServedDisk) -> Iterator[Problem]:
+    def _space(self, disk: ServedDisk) -> Iterator[Alert]:
         """Yield an alert if the disk has run out of space, or is about to."""
         if disk.why_not_ready is not None or disk.unit.read_only:
             return
@@ -190,7 +188,7 @@ class DiskProblems:
         # `summary` merges the images of a directory, except those that need their own button.
         remedy = f"Free up space {_space_source(disk)}."
         raises = self._remedy("Raise the limit", "change-disk", disk=disk.name, set=["space_limit"])
-        alert = partial(Problem, disk=disk.name)
+        alert = partial(Alert, disk=disk.name)
         if disk.config.space_limit:
             remedy = f"Raise its space_limit, and check the free space {_space_source(disk)}."
             alert = partial(alert, others=[raises], cause=disk.name)
@@ -207,12 +205,12 @@ class DiskProblems:
             )
             yield alert("disk_nearly_full", text, remedy)
 
-    def _local_writers(self, disk: ServedDisk) -> Iterator[Problem]:
+    def _local_writers(self, disk: ServedDisk) -> Iterator[Alert]:
         """Yield an alert if the server itself also uses the image, as with `mount -o loop`."""
         use = disk.local_writer
         if disk.why_not_ready is None and use is not None:
             advice = f" Then {use.advice}." if use.advice else ""
-            yield Problem(
+            yield Alert(
                 "local_writer",
                 f'Disk "{disk.name}" is also in use on the server: {use.text}.'
                 " Two writers corrupt most file systems.",
@@ -224,12 +222,12 @@ class DiskProblems:
 
     # Nodes
 
-    def _unreserved_writers(self, disk: ServedDisk) -> Iterator[Problem]:
+    def _unreserved_writers(self, disk: ServedDisk) -> Iterator[Alert]:
         unit = disk.unit
         hosts = unit.writing_hosts.together
         if not hosts or unit.settings.multi_writer:
             return
-        yield Problem(
+        yield Alert(
             "two_writers",
             f'{" and ".join(hosts)} have written alternately to disk "{disk.name}" without a'
             " reservation, and are still connected. This corrupts most file systems.",
@@ -243,7 +241,7 @@ class DiskProblems:
             harm="several hosts write to it without a reservation",
         )
 
-    def _left_registrations(self, disk: ServedDisk) -> Iterator[Problem]:
+    def _left_registrations(self, disk: ServedDisk) -> Iterator[Alert]:
         for port in left_registrations(disk.unit, self._running.validations):
             initiator: str | None = device_name(port)
             text = (
@@ -253,7 +251,7 @@ class DiskProblems:
             if _has_validator_isid(port):
                 text = _left_by_validator(disk, "registration")
                 initiator = None
-            yield Problem(
+            yield Alert(
                 "registration_left",
                 text,
                 "Remove the stale registration:",
@@ -263,7 +261,7 @@ class DiskProblems:
                 port=port,
             )
 
-    def _absent_holder(self, disk: ServedDisk) -> Iterator[Problem]:
+    def _absent_holder(self, disk: ServedDisk) -> Iterator[Alert]:
         """Yield an alert if the reservation holder is disconnected or no longer allowed."""
         unit, state = disk.unit, disk.unit.reservations
         if state.reservation is None or not unit.target_ports:  # it blocks no initiator
@@ -280,7 +278,7 @@ class DiskProblems:
             return
         holder = device_name(ports[0])
         if _has_validator_isid(ports[0]):  # it will not return, even if the cluster is only off
-            yield Problem(
+            yield Alert(
                 "holder_gone",
                 _left_by_validator(disk, "reservation"),
                 "Remove it:",
@@ -289,7 +287,7 @@ class DiskProblems:
                 port=ports[0],
             )
         elif not unit.is_off:
-            yield Problem(
+            yield Alert(
                 "holder_gone",
                 f'{holder} holds the reservation on disk "{disk.name}", but is not connected.'
                 " Other nodes may be unable to write.",
@@ -380,12 +378,12 @@ def _without_file_name(reason: str, disk: ServedDisk) -> str:
 
 def held_by_denied(
     holders: Collection[str], disk: str, targets: ConfiguredTargets, config_file: str
-) -> Problem | None:
+) -> Alert | None:
     """Return an alert if none of the reservation holders is allowed to use the disk any more."""
     if not holders or any(targets.may_use(holder, disk) for holder in holders):
         return None
     holder = min(holders)
-    return Problem(
+    return Alert(
         "holder_removed",
         f'{holder} is no longer allowed to use disk "{disk}", but still holds its reservation.'
         " Other nodes may be unable to write.",

@@ -16,7 +16,7 @@ from ....server.connections import Connections
 from ....server.running_config import RunningConfig
 from ....server.sessions import Session
 from ....util.remedy import Remedy
-from .alert import Problem
+from .alert import Alert
 from .duplicate_names import DuplicateNames
 from .flapping import FlappingPaths
 from .lost_writes import LostWrites
@@ -37,7 +37,7 @@ _MORE_SESSIONS = (
 _CORRECT_SETTINGS = "Correct this on the initiator, or change the settings of the server."
 
 
-class HostProblems:
+class HostAlerts:
     """Detects the alerts about initiators. `config_file` appears in suggested commands."""
 
     def __init__(
@@ -68,7 +68,7 @@ class HostProblems:
         if reason == CloseReason.REINSTATED:
             self.names.replaced(session)
 
-    def find(self) -> Iterator[Problem]:
+    def find(self) -> Iterator[Alert]:
         yield from self._lost_writes()
         yield from self._duplicate_names()
         yield from self._flapping_paths()
@@ -78,9 +78,9 @@ class HostProblems:
     def _remedy(self, label: str, action: str, **arguments: object) -> Remedy:
         return Remedy(label, action, arguments, self._config_file)
 
-    def _lost_writes(self) -> Iterator[Problem]:
+    def _lost_writes(self) -> Iterator[Alert]:
         for initiator in self.lost_writes:
-            yield Problem(
+            yield Alert(
                 "writes_lost",
                 f"{initiator} may have lost recent writes, because it was connected when the server"
                 " lost power or a drive failed.",
@@ -90,12 +90,12 @@ class HostProblems:
                 initiator=initiator,
             )
 
-    def _duplicate_names(self) -> Iterator[Problem]:
+    def _duplicate_names(self) -> Iterator[Alert]:
         for initiator, addresses in self.names.current().items():
             hosts = f"The hosts {' and '.join(addresses)}"
             if len(addresses) == 1:
                 hosts = f"Several hosts behind the address {addresses[0]}"
-            yield Problem(
+            yield Alert(
                 "name_shared",
                 f"{hosts} use the same initiator name, {initiator}."
                 " They disconnect each other, and reservations cannot fence one from the other."
@@ -104,7 +104,7 @@ class HostProblems:
                 initiator=initiator,
             )
 
-    def _flapping_paths(self) -> Iterator[Problem]:
+    def _flapping_paths(self) -> Iterator[Alert]:
         shared = self.names.current()  # these disconnect each other, and have their own alert
         for host in self.flapping:
             who = f"{host.initiator} at {host.address}"
@@ -121,7 +121,7 @@ class HostProblems:
                     remedy += " Test with full-size packets:"
             else:
                 continue
-            yield Problem(
+            yield Alert(
                 "host_unsteady",
                 text,
                 remedy,
@@ -131,7 +131,7 @@ class HostProblems:
                 cause=host.address,
             )
 
-    def _refused(self) -> Iterator[Problem]:
+    def _refused(self) -> Iterator[Alert]:
         """Yield the recently denied logins that would still be denied."""
         since, targets = iso_time(time.time() - REFUSED_S), self._running.config.targets
         for login in self._running.denied_logins:
@@ -141,7 +141,7 @@ class HostProblems:
             allows = action is not None and action.action == "admit"  # the others need input
             dismiss = self._remedy("Dismiss", "dismiss", initiator=login.initiator)
             if remedy is not None:
-                yield Problem(
+                yield Alert(
                     "initiator_refused",
                     f"Access denied for {login.initiator} at {login.address}: {login.reason}.",
                     remedy,
@@ -153,12 +153,12 @@ class HostProblems:
                     needs_password=login.reason == CHAP_REQUIRED,
                 )
 
-    def _refused_unnamed(self) -> Iterator[Problem]:
+    def _refused_unnamed(self) -> Iterator[Alert]:
         """Yield the recent denials of hosts that did not get as far as naming themselves."""
         since = iso_time(time.time() - REFUSED_S)
         for login in self._running.denied_logins.unnamed():
             if login.time >= since:
-                yield Problem(
+                yield Alert(
                     "initiator_refused",
                     f"Access denied for the host at {login.address}: {login.reason}.",
                     _CORRECT_SETTINGS,

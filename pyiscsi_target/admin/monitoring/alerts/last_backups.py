@@ -26,7 +26,7 @@ from ....util.times import local_datetime
 from ...control import ControlError, Json, ask, require_support
 from ...control.requests import BackupReportRequest
 from ...handlers.offline import wait_for_server
-from .alert import Problem
+from .alert import Alert
 
 INTERRUPTED = "it was interrupted before it finished"
 
@@ -219,21 +219,21 @@ class LastBackups:
         """Handle the report that a backup to a `folder` has begun."""
         return await self.answer({"folder": request.folder, "began": True})
 
-    def problems(
+    def alerts(
         self, config_file: str, now_s: float, jobs: Mapping[str, Job] | None = None
-    ) -> Iterator[Problem]:
+    ) -> Iterator[Alert]:
         """Yield the alerts about each destination. `jobs` is keyed by destination."""
         results, jobs = self._results, jobs or {}
         for folder in {**results, **jobs}:
             known, job = results.get(folder, Results()), jobs.get(folder)
-            of_job = job and _job_problem(
+            of_job = job and _job_alert(
                 config_file, folder, job, self.job_errors.get(folder), now_s
             )
-            if problem := of_job or _problem(config_file, folder, known, job, now_s):
-                yield problem
+            if alert := of_job or _alert(config_file, folder, known, job, now_s):
+                yield alert
             # A script may move each backup away. On a wrong drive, the previous one would be there.
             if known.is_changed and not (known.is_moved_away and job is None):
-                yield Problem(
+                yield Alert(
                     "backup_destination_changed",
                     f"The last backup to {folder} did not find the earlier backups there, so it may"
                     " have been written to the wrong drive.",
@@ -245,27 +245,27 @@ class LastBackups:
                 )
 
 
-def _job_problem(
+def _job_alert(
     config_file: str, folder: str, job: Job, error: str | None, now_s: float
-) -> Problem | None:
+) -> Alert | None:
     about = f'Backup job "{job.name}" (to {folder})'
     if job.began_s is not None and now_s - job.began_s > _DAY_S:
         text = f"{about} has been running for more than a day, and other jobs must wait."
         remedy = "Check whether the destination is responding."
         cancel = Remedy("Cancel run", "cancel-backup-job", {"name": job.name}, config_file)
-        return Problem("backup_late", text, remedy, cause=folder, others=[cancel])
+        return Alert("backup_late", text, remedy, cause=folder, others=[cancel])
     if error is None:
         return None
     text = f"{about} failed: {error.removesuffix('.')}."
     again = Remedy("Run now", "run-backup-job", {"name": job.name}, config_file)
-    return Problem(
+    return Alert(
         "backup_failed", text, "Fix the cause, and run the job again:", again, cause=folder
     )
 
 
-def _problem(
+def _alert(
     config_file: str, folder: str, results: Results, job: Job | None, now_s: float
-) -> Problem | None:
+) -> Alert | None:
     again = Remedy("Back up now", "backup", {"folder": folder}, config_file)
     if job is not None:
         again = Remedy("Run now", "run-backup-job", {"name": job.name}, config_file)
@@ -277,24 +277,22 @@ def _problem(
     if results.error:
         text = f"The last backup to {folder} failed: {results.error.removesuffix('.')}."
         remedy = f"{otherwise} fix the cause and back up again:"
-        return Problem(
-            "backup_failed", text + outdated, remedy, again, cause=folder, others=[forget]
-        )
+        return Alert("backup_failed", text + outdated, remedy, again, cause=folder, others=[forget])
     if results.damage:
         text = f"Backups in {folder} are damaged: {results.damage.removesuffix('.')}."
         remedy = "Check the drive. The next backup will not inherit the damage:"
-        return Problem("backup_failed", text + outdated, remedy, again, cause=folder)
+        return Alert("backup_failed", text + outdated, remedy, again, cause=folder)
     if outdated:
         remedy = (
             "The last backup is correct. Find out whether another program writes to the"
             " disk, or its drive is failing. The next backup clears this alert:"
         )
-        return Problem("backup_failed", outdated.lstrip(), remedy, again, cause=folder)
+        return Alert("backup_failed", outdated.lstrip(), remedy, again, cause=folder)
     if job is None and _is_late(results, now_s):  # which only guesses the schedule
         day = local_datetime(results.times_s[-1]).date()
         text = f"The last backup to {folder} was on {day}, and the next is overdue."
         remedy = f"{otherwise} check its schedule and back up now:"
-        return Problem("backup_late", text, remedy, again, cause=folder, others=[forget])
+        return Alert("backup_late", text, remedy, again, cause=folder, others=[forget])
     return None
 
 

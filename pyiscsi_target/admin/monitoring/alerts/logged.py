@@ -8,7 +8,7 @@ from math import inf
 from ....util.printable import one_line
 from ....util.restart_command import restart_command
 from ...control.schema import Event
-from .alert import Problem
+from .alert import Alert
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,7 @@ _ROWS = {
 }
 
 
-class LoggedProblems:
+class LoggedAlerts:
     """Derives alerts from the events in `_ROWS`."""
 
     def __init__(self) -> None:
@@ -97,9 +97,9 @@ class LoggedProblems:
                 count = count + 1 if now_s - last_s < row.lasts_s else 1
                 self._seen[row] = now_s, count, one_line(event.get("reason") or "see its log")
 
-    def find(self, config_file: str) -> Iterator[Problem]:
+    def find(self, config_file: str) -> Iterator[Alert]:
         for row, (last_s, count, reason) in self._seen.items():
             if count >= row.repeats and time.monotonic() - last_s < row.lasts_s:
                 text = f"{row.text}: {reason.removesuffix('.')}."
                 command = restart_command(config_file) if row.needs_restart else None
-                yield Problem(row.kind, text, row.remedy, command)
+                yield Alert(row.kind, text, row.remedy, command)

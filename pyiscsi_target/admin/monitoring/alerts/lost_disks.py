@@ -32,7 +32,7 @@ from ....util.threads import run_in_thread
 from ....util.times import time_in_message
 from ...control import ControlError
 from ...handlers.snapshots import unknown_disk
-from .alert import TRANSIENT_S, Problem
+from .alert import TRANSIENT_S, Alert
 from .last_backups import destinations_of, load_results
 
 CHECK_S = 60.0  # only while a disk is not ready, because backups come and go
@@ -129,22 +129,22 @@ class LostDisks:
         self._found = replace(self._found, earlier=others)
         self.search_again()
 
-    def with_backups(self, problems: Sequence[Problem], config_file: str) -> list[Problem]:
+    def with_backups(self, alerts: Sequence[Alert], config_file: str) -> list[Alert]:
         """Return all alerts of the disks, with a restore as the first remedy for a lost image."""
         self._follow_disks()
-        return [self._amended(problem, config_file) for problem in problems]
+        return [self._amended(alert, config_file) for alert in alerts]
 
-    def _amended(self, problem: Problem, config_file: str) -> Problem:
-        disk = problem.disk
-        if problem.kind != "disk_not_ready":
-            return problem
+    def _amended(self, alert: Alert, config_file: str) -> Alert:
+        disk = alert.disk
+        if alert.kind != "disk_not_ready":
+            return alert
         if disk not in self._found.not_ready:
-            return replace(problem, settles_s=TRANSIENT_S)
+            return replace(alert, settles_s=TRANSIENT_S)
         if disk is not None and disk in self._found.images:
-            return _with_backup(problem, self._found.images[disk], config_file)
-        return problem
+            return _with_backup(alert, self._found.images[disk], config_file)
+        return alert
 
-    def problems(self, config_file: str) -> Iterator[Problem]:
+    def alerts(self, config_file: str) -> Iterator[Alert]:
         """Yield an alert for each disk that has lost its identity, or has replaced a lost disk."""
         for disk, lost in self._found.identities.items():
             yield _lost_identity(disk, lost, config_file)
@@ -152,9 +152,9 @@ class LostDisks:
             yield _recreated(disk, copy, config_file)
 
 
-def _lost_identity(disk: str, lost: LostIdentity, config_file: str) -> Problem:
+def _lost_identity(disk: str, lost: LostIdentity, config_file: str) -> Alert:
     keep = Remedy("Keep current identity", "restore-identity", {"keep_current": True}, config_file)
-    return Problem(
+    return Alert(
         "identity_lost",
         f'Disk "{disk}" has a different serial number and WWN than in the backup {lost.backup}, so'
         " initiators no longer recognize it. The state directory was probably lost.",
@@ -166,10 +166,10 @@ def _lost_identity(disk: str, lost: LostIdentity, config_file: str) -> Problem:
     )
 
 
-def _recreated(disk: str, copy: Image, config_file: str) -> Problem:
+def _recreated(disk: str, copy: Image, config_file: str) -> Alert:
     restore = {"folder": str(copy.backup.path), "disk": disk}
     dismiss = {"alert": f"disk_recreated:{disk}"}
-    return Problem(
+    return Alert(
         "disk_recreated",
         f'Disk "{disk}" was created empty, but an earlier disk with this name and path has the'
         f" backup {copy.backup.path}, from {time_in_message(copy.manifest.time_s)}.",
@@ -181,10 +181,10 @@ def _recreated(disk: str, copy: Image, config_file: str) -> Problem:
     )
 
 
-def _with_backup(problem: Problem, loss: _Loss, config_file: str) -> Problem:
+def _with_backup(alert: Alert, loss: _Loss, config_file: str) -> Alert:
     backup = loss.copy.backup.path
-    arguments = {"folder": str(backup.parent), "disk": problem.disk}
-    others = [other for other in (problem.command, *problem.others) if isinstance(other, Remedy)]
+    arguments = {"folder": str(backup.parent), "disk": alert.disk}
+    others = [other for other in (alert.command, *alert.others) if isinstance(other, Remedy)]
     remedy = (
         "If the file was moved or its drive is disconnected, bring it back, because it has the"
         " newest data."
@@ -195,13 +195,13 @@ def _with_backup(problem: Problem, loss: _Loss, config_file: str) -> Problem:
             f" {time_in_message(loss.snapshot.taken_s)}, which is newer than the backup."
         )
     return replace(
-        problem,
-        text=f'Disk "{problem.disk}" is not ready: {loss.image}: no such file. Its newest backup is'
+        alert,
+        text=f'Disk "{alert.disk}" is not ready: {loss.image}: no such file. Its newest backup is'
         f" {backup}, from {time_in_message(loss.copy.manifest.time_s)}.",
         remedy=f"{remedy} Otherwise, restore the disk:",
         command=Remedy("Restore", "restore-disk", arguments, config_file),
         others=others,
-        extent=problem.extent + 1,  # in case a slow search has let the plain alert be reported
+        extent=alert.extent + 1,  # in case a slow search has let the plain alert be reported
     )
 
 

@@ -4,20 +4,20 @@ import sys
 from collections.abc import Iterator
 
 from ....config.model import Config
-from .alert import Problem
+from .alert import Alert
 
 SERVICE = "WinTarget"
 _PORT = 3260
 
 
-def find(config: Config) -> Iterator[Problem]:
+def find(config: Config) -> Iterator[Alert]:
     """Yield the alert, if it applies. Reads one registry value."""
     if sys.platform != "win32" or all(portal.port != _PORT for portal in config.server.portals):
         return
     from ....windows import services
 
     if services.starts_at_boot(SERVICE):
-        yield Problem(
+        yield Alert(
             "port_contested",
             f"Microsoft's iSCSI Target Server (service {SERVICE}) starts with Windows, and may take"
             f" port {_PORT} at the next boot.",

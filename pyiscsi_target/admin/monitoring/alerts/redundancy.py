@@ -15,7 +15,7 @@ from typing import Any
 from ....config.values import Endpoint
 from ....server.running_config import RunningConfig
 from ....util.remedy import Remedy
-from .alert import Problem
+from .alert import Alert
 from .lost_paths import Loss, LostPaths, NetworkPath
 
 GRACE_S = 60.0
@@ -33,7 +33,7 @@ class Redundancy:
         self._is_active = is_active
         self.paths = LostPaths()
 
-    def update(self, alerts: Sequence[Problem], now_s: float) -> None:
+    def update(self, alerts: Sequence[Alert], now_s: float) -> None:
         """Raise and clear alerts, given all current ones. Called every second."""
         overdue = set()
         for path, loss in self.paths.losses.items():
@@ -106,7 +106,7 @@ class Redundancy:
     def _alerted(self) -> dict[NetworkPath, Loss]:
         return {path: loss for path, loss in self.paths.losses.items() if loss.has_alert}
 
-    def find(self, config_file: str) -> Iterator[Problem]:
+    def find(self, config_file: str) -> Iterator[Alert]:
         """Yield one alert for each initiator."""
         alerted = [
             path for path, loss in self._alerted().items() if self._is_cluster_running(path, loss)
@@ -122,7 +122,7 @@ class Redundancy:
                 text = f"{initiator} lost its connection and has not returned."
                 remedy = "It cannot use or take over its disks. Check that host and its network."
             dismiss = Remedy("Dismiss", "dismiss-alert", {"alert": initiator}, config_file)
-            yield Problem(
+            yield Alert(
                 "redundancy_lost",
                 text,
                 remedy,
@@ -175,7 +175,7 @@ def _covers(configured: Endpoint, actual: Endpoint) -> bool:
     return configured.host in (actual.host, *_WILDCARDS) and configured.port in (actual.port, 0)
 
 
-def _explains(alert: Problem, path: NetworkPath) -> bool:
+def _explains(alert: Alert, path: NetworkPath) -> bool:
     """Return whether an alert already reports the loss of a path, or its cause."""
     if alert.kind == "ceph_silent":  # logins are on hold
         return True

@@ -9,12 +9,12 @@ from ....config.values import MIN_SECRET_BYTES, SecretFileError, read_secret
 from ....util.remedy import Remedy
 from ....util.tasks import periodically
 from ....util.threads import run_in_thread
-from .alert import Problem
+from .alert import Alert
 
 CHECK_S = 60.0
 
 
-class SecretProblems:
+class SecretAlerts:
     """Detects the alerts about the secrets of the running config."""
 
     def __init__(self, config: Callable[[], Config]) -> None:
@@ -31,14 +31,14 @@ class SecretProblems:
         unusable = await run_in_thread(lambda: [*_unusable_now(config)])
         self._searched, self._unusable = config, unusable
 
-    def find(self, config_file: str) -> Iterator[Problem]:
+    def find(self, config_file: str) -> Iterator[Alert]:
         config = self._config()
         if config is not self._searched:
             self._searched = config
             self._unusable = unusable_secrets(config)
         for use in self._unusable:
             text = use.describe_problem()
-            yield Problem(
+            yield Alert(
                 "secret_unavailable",
                 f"{text[0].upper()}{text[1:]}.",
                 "Restore the file and reload the config, or replace the secret:",

@@ -145,7 +145,7 @@ async def test_killed_backup_raises_an_alert_and_leaves_no_partial_backup(tmp_pa
         assert not await alerts(live)
         killed.kill()
         await killed.wait()
-        await live.until(lambda: any(live.app._backups.problems("", 0)))
+        await live.until(lambda: any(live.app._backups.alerts("", 0)))
         assert "interrupted" in (await alerts(live))[0]
         assert not directories_in(backups)
         held.gate.set()

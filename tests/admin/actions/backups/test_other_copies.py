@@ -11,7 +11,7 @@ import pytest
 
 from pyiscsi_target.admin.actions.backups.restore import RestoreDisk
 from pyiscsi_target.admin.actions.context import ActionContext
-from pyiscsi_target.admin.monitoring.alert_log import ProblemLog
+from pyiscsi_target.admin.monitoring.alert_log import AlertLog
 from pyiscsi_target.admin.monitoring.alerts import lost_disks
 from pyiscsi_target.backup import catalog
 from pyiscsi_target.config.load import load_config
@@ -122,7 +122,7 @@ async def test_lost_image_is_first_reported_with_its_backup(lab, monkeypatch):
     monkeypatch.setattr(lost_disks, "_find", lambda *args: may_search.wait() and find(*args))
     async with serving(load_config(lab.config), lab.directory) as live:
         live.allowed_error = "disk_not_ready"
-        log = ProblemLog()
+        log = AlertLog()
         assert log.update(live.app.alerts.find(), 0) == ([], [])
         status = asyncio.create_task(live.app.status.answer(None))
         await asyncio.sleep(0)

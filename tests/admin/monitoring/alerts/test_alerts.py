@@ -12,8 +12,8 @@ from click.testing import CliRunner
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.control.requests import ConnectRequest
-from pyiscsi_target.admin.monitoring.alert_log import ProblemLog
-from pyiscsi_target.admin.monitoring.alerts.alert import KINDS, TRANSIENT_S, Problem
+from pyiscsi_target.admin.monitoring.alert_log import AlertLog
+from pyiscsi_target.admin.monitoring.alerts.alert import KINDS, TRANSIENT_S, Alert
 from pyiscsi_target.admin.monitoring.alerts.disks import FULL_BYTES
 from pyiscsi_target.admin.monitoring.alerts.server import of_gateways
 from pyiscsi_target.admin.monitoring.delivery import Severity
@@ -44,7 +44,7 @@ async def live(tmp_path):
         yield live
 
 
-async def problems(live):
+async def alerts(live):
     return (await report(live))["problems"]
 
 
@@ -57,9 +57,9 @@ async def metrics(live):
     return metrics_text(answer).decode().splitlines()
 
 
-async def run(problem):
+async def run(alert):
     """Run the command that an alert suggests."""
-    program, *words = shlex.split(problem["command"])
+    program, *words = shlex.split(alert["command"])
     assert program == "pyiscsi-target"
     done = await asyncio.to_thread(CliRunner().invoke, main, words)
     assert done.exit_code == 0, done.output
@@ -68,7 +68,7 @@ async def run(problem):
 
 async def test_healthy_server_has_no_alerts(live):
     await live.log_in()
-    assert await problems(live) == []
+    assert await alerts(live) == []
     lines = await metrics(live)
     for name, kind in KINDS.items():
         assert f'pyiscsi_alerts{{kind="{name}",level="{kind.level}"}} 0.0' in lines
@@ -76,11 +76,11 @@ async def test_healthy_server_has_no_alerts(live):
 
 
 async def test_health_is_the_highest_level_and_leads_the_notification(live, tmp_path):
-    alerts: list[Problem] = []
+    alerts: list[Alert] = []
     live.app.alerts.add(lambda _: alerts)
     assert (await report(live))["health"] == "healthy"
     for kind, level in (("restart_required", "warning"), ("holder_gone", "critical")):
-        alerts.append(Problem(kind, f"{kind}.", "Fix it."))
+        alerts.append(Alert(kind, f"{kind}.", "Fix it."))
         status = await report(live)
         assert (status["health"], status["alerts"][0]["kind"]) == (level, kind)
         line = f"{level.capitalize()}: {kind}. Fix it."
@@ -101,9 +101,9 @@ async def test_full_file_system_raises_an_alert_until_space_is_freed(tmp_path):
             fill_up(mounted)
             await asyncio.to_thread(disk.check_file)
             found = await report(live)
-            (problem,) = found["problems"]
-            assert (problem["kind"], problem["disk"]) == ("disk_full", "data")
-            assert str(mounted) in problem["remedy"]
+            (alert,) = found["problems"]
+            assert (alert["kind"], alert["disk"]) == ("disk_full", "data")
+            assert str(mounted) in alert["remedy"]
             assert found["disks"][0]["problem"] == "no space is left, so writes fail"
             assert found["disks"][0]["ready"]
             lines = await metrics(live)
@@ -114,26 +114,26 @@ async def test_full_file_system_raises_an_alert_until_space_is_freed(tmp_path):
             assert (event["kind"], event["disk"]) == ("disk_full", "data")
             (mounted / "filler").unlink()
             await asyncio.to_thread(disk.check_file)
-            assert await problems(live) == []
+            assert await alerts(live) == []
 
 
 async def test_low_space_raises_an_alert_unless_the_file_is_fully_allocated(live):
     disk = live.app._disks.by_name["disk"]
     await live.until(lambda: disk.available_bytes is not None)  # the next probe is in 10 s
     disk.available_bytes, disk.own_bytes = FULL_BYTES, MIB
-    (problem,) = await problems(live)
-    assert problem["kind"] == "disk_nearly_full"
-    assert "can grow by only 1 MiB" in problem["text"]
+    (alert,) = await alerts(live)
+    assert alert["kind"] == "disk_nearly_full"
+    assert "can grow by only 1 MiB" in alert["text"]
     disk.own_bytes = 64 * MIB
-    assert await problems(live) == []
+    assert await alerts(live) == []
 
 
 async def test_low_space_alert_is_raised_when_hosts_are_warned(tmp_path):
     disks = {"disk": {"path": "disk.img", "size": 64 * MIB, "space_warning": "1000 TiB"}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         await live.until(lambda: bool(live.events("disk_space_low")))
-        (problem,) = await problems(live)
-        assert problem["kind"] == "disk_nearly_full"
+        (alert,) = await alerts(live)
+        assert alert["kind"] == "disk_nearly_full"
 
 
 async def test_missing_disk_raises_an_alert(tmp_path):
@@ -141,9 +141,9 @@ async def test_missing_disk_raises_an_alert(tmp_path):
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         live.allowed_error = "disk_not_ready"
         found = await report(live)
-        (problem,) = found["problems"]
-        assert problem["kind"] == "disk_not_ready"
-        assert "missing.img" in problem["text"]
+        (alert,) = found["problems"]
+        assert alert["kind"] == "disk_not_ready"
+        assert "missing.img" in alert["text"]
         assert not found["disks"][0]["ready"]
 
 
@@ -154,14 +154,14 @@ async def test_disconnected_reservation_holder_raises_an_alert(live):
     await reserve_out(peer, RESERVE, 1)
     second = await live.log_in(isid=bytes.fromhex("400001370009"))
     await peer.log_out()
-    assert "holder_gone" not in [problem["kind"] for problem in await problems(live)]
+    assert "holder_gone" not in [alert["kind"] for alert in await alerts(live)]
     await second.log_out()
-    assert await problems(live) == []  # the cluster is off
+    assert await alerts(live) == []  # the cluster is off
     await live.log_in(initiator=OTHER)
-    (problem,) = await problems(live)
-    assert (problem["kind"], problem["initiator"]) == ("holder_gone", INITIATOR)
-    assert "Removed 1 registration of" in await run(problem)
-    assert await problems(live) == []
+    (alert,) = await alerts(live)
+    assert (alert["kind"], alert["initiator"]) == ("holder_gone", INITIATOR)
+    assert "Removed 1 registration of" in await run(alert)
+    assert await alerts(live) == []
 
 
 async def test_alerts_for_the_disks_of_one_host_are_summarized(tmp_path):
@@ -182,21 +182,21 @@ async def test_alerts_for_the_disks_of_one_host_are_summarized(tmp_path):
         assert (entry["initiator"], entry["disk"]) == (INITIATOR, None)
         assert '"disk1", "disk2", "disk3", "disk4", "disk5", and 2 more.' in entry["text"]
         await run(entry)
-        assert await problems(live) == []
+        assert await alerts(live) == []
 
 
 async def test_two_writers_raise_an_alert_until_one_disconnects(live):
     first, second = await live.log_in(), await live.log_in(initiator=OTHER, isid=ISID)
     for peer in (first, second, first):
         assert not (await peer.command(write_16(0, 1), data=bytes(512))).status
-    (problem,) = await problems(live)
-    assert (problem["kind"], problem["disk"]) == ("two_writers", "disk")
-    assert f"{INITIATOR} and {OTHER}" in problem["text"]
+    (alert,) = await alerts(live)
+    assert (alert["kind"], alert["disk"]) == ("two_writers", "disk")
+    assert f"{INITIATOR} and {OTHER}" in alert["text"]
     live.app.status.measure(0)
     assert len(live.events("two_writers")) == 1
     assert not live.events("problem")
     await second.log_out()
-    assert await problems(live) == []
+    assert await alerts(live) == []
 
 
 async def test_stale_registration_raises_an_alert_with_a_purge_command(live):
@@ -205,11 +205,11 @@ async def test_stale_registration_raises_an_alert_with_a_purge_command(live):
     await reserve_out(peer, RESERVE, 1)
     await live.log_in(isid=bytes.fromhex("400001370009"))
     await peer.log_out()
-    (problem,) = await problems(live)
-    assert problem["kind"] == "registration_left"
-    assert problem["initiator_port"] == f"{INITIATOR},i,0x{ISID.hex()}"
-    await run(problem)
-    assert await problems(live) == []
+    (alert,) = await alerts(live)
+    assert alert["kind"] == "registration_left"
+    assert alert["initiator_port"] == f"{INITIATOR},i,0x{ISID.hex()}"
+    await run(alert)
+    assert await alerts(live) == []
 
 
 async def test_denied_initiator_raises_an_alert_until_it_is_allowed(tmp_path):
@@ -217,13 +217,13 @@ async def test_denied_initiator_raises_an_alert_until_it_is_allowed(tmp_path):
     async with serving(config, tmp_path) as live:
         with pytest.raises(LoginRefused):
             await live.log_in(initiator=OTHER)
-        (problem,) = await problems(live)
-        assert (problem["kind"], problem["initiator"]) == ("initiator_refused", OTHER)
-        assert "127.0.0.1" in problem["text"]
-        assert (problem["address"], problem["target"]) == ("127.0.0.1", TARGET)
-        assert not problem["needs_password"]
-        await run(problem)
-        assert await problems(live) == []
+        (alert,) = await alerts(live)
+        assert (alert["kind"], alert["initiator"]) == ("initiator_refused", OTHER)
+        assert "127.0.0.1" in alert["text"]
+        assert (alert["address"], alert["target"]) == ("127.0.0.1", TARGET)
+        assert not alert["needs_password"]
+        await run(alert)
+        assert await alerts(live) == []
 
 
 async def test_session_limit_raises_an_alert_until_a_session_closes(tmp_path):
@@ -232,12 +232,12 @@ async def test_session_limit_raises_an_alert_until_a_session_closes(tmp_path):
         peer = await live.log_in()
         with pytest.raises(LoginRefused):
             await live.log_in(initiator=OTHER)
-        (problem,) = await problems(live)
-        assert (problem["kind"], problem["initiator"]) == ("initiator_refused", OTHER)
-        assert "raise max_sessions in the limits of the target, which is 1" in problem["text"]
-        assert problem["command"] is None  # `allow` would not help
+        (alert,) = await alerts(live)
+        assert (alert["kind"], alert["initiator"]) == ("initiator_refused", OTHER)
+        assert "raise max_sessions in the limits of the target, which is 1" in alert["text"]
+        assert alert["command"] is None  # `allow` would not help
         await peer.log_out()
-        assert await problems(live) == []
+        assert await alerts(live) == []
 
 
 async def test_invalid_initiator_name_gets_no_allow_command(tmp_path):
@@ -246,8 +246,8 @@ async def test_invalid_initiator_name_gets_no_allow_command(tmp_path):
     async with serving(config, tmp_path) as live:
         with pytest.raises(LoginRefused):
             await live.log_in(initiator="*")
-        (problem,) = await problems(live)
-        assert problem["command"] is None
+        (alert,) = await alerts(live)
+        assert alert["command"] is None
 
 
 async def test_missing_chap_secret_raises_an_alert_until_chap_is_disabled(tmp_path):
@@ -256,14 +256,14 @@ async def test_missing_chap_secret_raises_an_alert_until_chap_is_disabled(tmp_pa
     async with serving(config_of(tmp_path, targets={TARGET: {"chap": chap}}), tmp_path) as live:
         with pytest.raises(LoginRefused):
             await live.log_in()
-        (problem,) = await problems(live)
-        assert (problem["needs_password"], problem["target"]) == (True, TARGET)
-        assert f'"host" and the secret from {tmp_path / "secret"}' in problem["remedy"]
+        (alert,) = await alerts(live)
+        assert (alert["needs_password"], alert["target"]) == (True, TARGET)
+        assert f'"host" and the secret from {tmp_path / "secret"}' in alert["remedy"]
         config = live.app.running.config
         open_target = config.targets[TARGET].model_copy(update={"chap": ()})
         live.app.running.config = config.model_copy(update={"targets": {TARGET: open_target}})
         live.app.running.targets = ConfiguredTargets(live.app.running.config)
-        assert await problems(live) == []
+        assert await alerts(live) == []
 
 
 async def test_wrong_chap_secret_raises_an_alert_without_a_command(tmp_path):
@@ -273,22 +273,22 @@ async def test_wrong_chap_secret_raises_an_alert_without_a_command(tmp_path):
         initiator = Initiator(credentials=Credentials("host", b"another-secret"))
         with pytest.raises(LoginRefused):
             await Session(Portal(*live.address()), TARGET, initiator).reconnect()
-        (problem,) = await problems(live)
-        assert str(tmp_path / "secret") in problem["remedy"]
-        assert problem["command"] is None
-        assert not problem["needs_password"]
+        (alert,) = await alerts(live)
+        assert str(tmp_path / "secret") in alert["remedy"]
+        assert alert["command"] is None
+        assert not alert["needs_password"]
 
 
 def logged(change):
     """Return the events that `change` logs, each with the kind of its alert."""
     with recording() as records:
-        change(ProblemLog())
+        change(AlertLog())
     fields = [(record.getMessage(), getattr(record, "event_fields", {})) for record in records]
     return [(event, values["kind"]) for event, values in fields]
 
 
 def test_alert_is_logged_once_when_raised_and_once_when_cleared():
-    full = Problem("disk_full", "No space.", "Free some.", disk="data")
+    full = Alert("disk_full", "No space.", "Free some.", disk="data")
 
     def change(log):
         for now_s in (0, 1, 2):
@@ -300,7 +300,7 @@ def test_alert_is_logged_once_when_raised_and_once_when_cleared():
 
 
 def test_fluctuating_free_space_is_logged_once():
-    low = Problem("disk_nearly_full", "Little space.", "Free some.", disk="data")
+    low = Alert("disk_nearly_full", "Little space.", "Free some.", disk="data")
 
     def change(log):
         for begin_s in (0, 100):
@@ -315,7 +315,7 @@ def test_fluctuating_free_space_is_logged_once():
 
 
 def test_a_host_that_restarts_is_not_logged():
-    gone = Problem("holder_gone", "It is gone.", "Start it.", disk="data", initiator=OTHER)
+    gone = Alert("holder_gone", "It is gone.", "Start it.", disk="data", initiator=OTHER)
 
     def restart(log):
         log.update([gone], 0)
@@ -329,7 +329,7 @@ def test_a_host_that_restarts_is_not_logged():
 
 
 def test_alert_with_a_dedicated_event_is_not_logged_again():
-    missing = Problem("disk_not_ready", "It is missing.", "Bring it.", disk="data")
+    missing = Alert("disk_not_ready", "It is missing.", "Bring it.", disk="data")
 
     def change(log):
         log.update([missing], 0)
@@ -366,11 +366,11 @@ async def test_suggested_command_recovers_a_deleted_image(live, tmp_path):
     await live.until(lambda: disk.available_bytes is not None)  # the first probe must not race
     (tmp_path / "disk.img").unlink()
     await asyncio.to_thread(disk.check_file)
-    (problem,) = await problems(live)
-    copy, reload = problem["command"].split(" && ")
+    (alert,) = await alerts(live)
+    copy, reload = alert["command"].split(" && ")
     await asyncio.to_thread(subprocess.run, shlex.split(copy), check=True)
     await run({"command": reload})
-    assert await problems(live) == []
+    assert await alerts(live) == []
     assert (await (await live.log_in()).command(read_16(7, 1), read_bytes=512)).data == b"z" * 512
 
 
@@ -399,19 +399,19 @@ async def test_image_that_cannot_be_reopened_raises_an_alert(live):
     damaged_backend: Any = SimpleNamespace(harm="it was cut short; make it longer")
     disk = live.app._disks.by_name["disk"]
     before, disk.backend = disk.backend, damaged_backend
-    (problem,) = live.app.status.problems.find()
+    (alert,) = live.app.status.alerts.find()
     disk.backend = before
-    assert (problem.kind, problem.disk) == ("image_harmed", "disk")
-    assert "it was cut short; make it longer" in problem.text
+    assert (alert.kind, alert.disk) == ("image_harmed", "disk")
+    assert "it was cut short; make it longer" in alert.text
 
 
 async def test_unavailable_portal_raises_an_alert_and_is_not_advertised(tmp_path):
     """The connection commands and discovery list only the other portals."""
     portals = ["192.0.2.1:3260", "127.0.0.1:0"]
     async with serving(config_of(tmp_path, server={"portals": portals}), tmp_path) as live:
-        (problem,) = await problems(live)
-        assert problem["kind"] == "portal_missing"
-        assert "192.0.2.1:3260" in problem["text"]
+        (alert,) = await alerts(live)
+        assert alert["kind"] == "portal_missing"
+        assert "192.0.2.1:3260" in alert["text"]
         assert 'pyiscsi_problems{kind="portal_missing"} 1.0' in await metrics(live)
         (portal,) = (await report(live))["server"]["portals"]
         peer = await (await live.connect()).log_in(None)
@@ -439,9 +439,9 @@ async def test_image_that_is_mounted_while_served_raises_an_alert(live, tmp_path
     await live.until(lambda: disk.available_bytes is not None)  # the first probe must not race
     with loop_device(tmp_path, image=tmp_path / "disk.img") as loop:
         await asyncio.to_thread(live.app._disks.by_name["disk"].check_file)
-        (problem,) = await problems(live)
-        assert (problem["kind"], problem["disk"]) == ("local_writer", "disk")
-        assert f"{loop} can write to it" in problem["text"]
-        assert problem["command"] == f"losetup --detach {loop}"
+        (alert,) = await alerts(live)
+        assert (alert["kind"], alert["disk"]) == ("local_writer", "disk")
+        assert f"{loop} can write to it" in alert["text"]
+        assert alert["command"] == f"losetup --detach {loop}"
     await asyncio.to_thread(live.app._disks.by_name["disk"].check_file)
-    assert await problems(live) == []
+    assert await alerts(live) == []

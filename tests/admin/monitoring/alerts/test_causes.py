@@ -7,9 +7,9 @@ import os
 import pytest
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.admin.monitoring.alert_log import ProblemLog
-from pyiscsi_target.admin.monitoring.alerts import disks as disk_problems
-from pyiscsi_target.admin.monitoring.alerts.alert import TRANSIENT_S, Problem
+from pyiscsi_target.admin.monitoring.alert_log import AlertLog
+from pyiscsi_target.admin.monitoring.alerts import disks as disk_alerts
+from pyiscsi_target.admin.monitoring.alerts.alert import TRANSIENT_S, Alert
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.config.iscsi_names import PLACEHOLDERS
@@ -30,7 +30,7 @@ async def request(live, name, **arguments):
 
 
 async def test_failing_flushes_are_an_alert_that_does_not_expire(tmp_path, monkeypatch):
-    monkeypatch.setattr(disk_problems, "ERRORS_S", 0)
+    monkeypatch.setattr(disk_alerts, "ERRORS_S", 0)
     async with serving(config_of(tmp_path), tmp_path) as live:
         live.allowed_error = "disk_"
         peer = await live.log_in()
@@ -50,9 +50,9 @@ async def test_io_errors_are_an_alert_for_a_while(tmp_path, monkeypatch):
         unit = live.app._units["disk"]
         live.allowed_error = "disk_error"
         unit.storage_failure(StorageError(StorageFault.MEDIUM, "bad sector"), writing=False)
-        (problem,) = (await request(live, "status"))["problems"]
-        assert "bad sector" in problem["text"]
-        monkeypatch.setattr(disk_problems, "ERRORS_S", 0)
+        (alert,) = (await request(live, "status"))["problems"]
+        assert "bad sector" in alert["text"]
+        monkeypatch.setattr(disk_alerts, "ERRORS_S", 0)
         assert (await request(live, "status"))["problems"] == []
 
 
@@ -66,7 +66,7 @@ async def test_reaching_the_space_limit_is_one_alert_until_it_is_raised(tmp_path
             await peer.command(write_16(block * 8192, 1), data=b"x" * 512)
         served = live.app._disks.by_name["disk"]
         await asyncio.to_thread(served.check_file)
-        assert served.available_bytes > disk_problems.FULL_BYTES
+        assert served.available_bytes > disk_alerts.FULL_BYTES
         (alert,) = live.app.alerts.find()
         assert (alert.kind, alert.others[0].action) == ("disk_full", "change-disk")
         file = tmp_path / "config.toml"
@@ -91,8 +91,8 @@ async def test_freeing_space_leaves_no_alert_about_the_failed_writes(tmp_path, m
 
 
 def test_low_space_is_not_resolved_by_running_out():
-    log = ProblemLog()
-    low, full = (Problem(kind, "", "", disk="data") for kind in ("disk_nearly_full", "disk_full"))
+    log = AlertLog()
+    low, full = (Alert(kind, "", "", disk="data") for kind in ("disk_nearly_full", "disk_full"))
     log.update([low], 0)
     assert log.update([low], TRANSIENT_S) == ([low], [])
     assert log.update([full], 2 * TRANSIENT_S) == ([full], [])
@@ -104,7 +104,7 @@ async def test_each_missing_portal_is_notified(tmp_path):
         for port in (1, 2):
             live.app._portals.missing[Endpoint("127.0.0.1", port)] = "no link"
             live.app.status.measure(0)
-        queued = live.app.status.problems.notifier._queue.begun
+        queued = live.app.status.alerts.notifier._queue.begun
         assert [one.cause for one in queued] == ["127.0.0.1:1", "127.0.0.1:2"]
 
 

@@ -41,7 +41,7 @@ class Host:
             peer=old.peer, tcp_state=old.tcp_state
         )
 
-    def problems(self):
+    def alerts(self):
         return [host.ping for host in self.hosts]
 
 
@@ -49,24 +49,24 @@ def test_host_that_sends_but_receives_no_data_raises_an_alert():
     host = Host("fe80::2", "fe80::1%eth1")
     for timeouts in range(5):
         host.update(timeouts=timeouts, received=100)
-    assert not host.problems(), "it may have lost its power"
+    assert not host.alerts(), "it may have lost its power"
     host.update(timeouts=5, received=148)
-    assert not host.problems(), "it was frozen, and TCP has not tried again since"
+    assert not host.alerts(), "it was frozen, and TCP has not tried again since"
     host.update(timeouts=6, received=148)
-    assert host.problems() == ["ping -M do -s 8952 fe80::2%eth1"]
+    assert host.alerts() == ["ping -M do -s 8952 fe80::2%eth1"]
     host.update(sent=5000, received=200)  # its next login
-    assert host.problems()
+    assert host.alerts()
     host.update(sent=2 << 20, received=300)
-    assert not host.problems(), "it gets its data now"
+    assert not host.alerts(), "it gets its data now"
 
 
 def test_host_that_receives_only_the_last_packet_raises_an_alert():
     """That packet is smaller than the others."""
     host = Host()
     for timeouts in (1, 2, 3):
-        assert not host.problems()
+        assert not host.alerts()
         host.update(timeouts=timeouts, overtaken=1, received=100)
-    assert host.problems()
+    assert host.alerts()
 
 
 @pytest.mark.parametrize(
@@ -75,14 +75,14 @@ def test_host_that_receives_only_the_last_packet_raises_an_alert():
 def test_host_that_repeatedly_loses_its_connection_raises_an_alert(reason):
     host = Host()
     for _ in range(3):
-        assert not host.problems()
+        assert not host.alerts()
         for _ in range(6):
             host.update(received=100)
         host.lose(reason)
-    assert host.problems() == ["ping -M do -s 8972 192.0.2.2"]
+    assert host.alerts() == ["ping -M do -s 8972 192.0.2.2"]
     host.now_s += WINDOW_S
     host.update()
-    assert not host.problems()
+    assert not host.alerts()
 
 
 def test_network_boots_raise_no_alert():
@@ -91,7 +91,7 @@ def test_network_boots_raise_no_alert():
     for _ in range(5):
         host.update(received=100)
         host.lose("no answer to a ping")
-    assert not host.problems()
+    assert not host.alerts()
 
 
 @pytest.mark.parametrize("reason", ["closed by the initiator", "dropped on purpose", "reinstated"])
@@ -101,7 +101,7 @@ def test_closed_connections_raise_no_alert(reason):
     for number in range(20):
         host.update(received=number)
         host.lose(reason)
-    assert not host.problems()
+    assert not host.alerts()
 
 
 @pytest.mark.slow
@@ -110,15 +110,15 @@ async def test_repeated_ping_timeouts_raise_an_alert(tmp_path):
     pings = {"ping_interval_s": 0.1, "ping_timeout_s": 0.1}
     async with serving(config_of(tmp_path, server=pings), tmp_path) as live:
         for is_cut in (True, False, False, False):
-            assert not live.app.status.problems.find()
+            assert not live.app.status.alerts.find()
             peer = await live.log_in()
             plug_in = live.app.connections.freeze(INITIATOR) if is_cut else lambda: None
             await live.until(lambda: not live.app.connections.sessions.by_tsih)
             plug_in()
             await peer.wait_closed()
-        (problem,) = live.app.status.problems.find()
-        assert (problem.kind, problem.initiator) == ("host_unsteady", INITIATOR)
-        assert "3 times" in problem.text
+        (alert,) = live.app.status.alerts.find()
+        assert (alert.kind, alert.initiator) == ("host_unsteady", INITIATOR)
+        assert "3 times" in alert.text
 
 
 # With a real network
@@ -162,15 +162,15 @@ async def test_mtu_mismatch_raises_an_alert_with_a_ping_command(tmp_path, narrow
         enter(host)
         peer = await live.log_in()
         enter(server)
-        assert not live.app.status.problems.find()
+        assert not live.app.status.alerts.find()
         await peer.send(peer.scsi(cdbs.read_16(0, 128), read_bytes=65536)[1])
-        problem = await _problem(live, peer)
-        assert (problem.kind, problem.command) == ("host_unsteady", command)
+        alert = await _alert(live, peer)
+        assert (alert.kind, alert.command) == ("host_unsteady", command)
 
 
-async def _problem(live, peer):
+async def _alert(live, peer):
     """Wait for an alert while the host keeps sending."""
-    while not (found := live.app.status.problems.find()):
+    while not (found := live.app.status.alerts.find()):
         await peer.send(peer.nop_out()[1])
         await asyncio.sleep(0.1)  # the kernel retransmits the lost packets
     return found[0]

@@ -17,7 +17,7 @@ def store(tmp_path):
 
 def kinds(store, now_s):
     """Return the kinds of alerts that a newly started server would report."""
-    return [one.kind for one in LastBackups(store).problems("lab.toml", now_s)]
+    return [one.kind for one in LastBackups(store).alerts("lab.toml", now_s)]
 
 
 def note(backups, folder, error, now_s):
@@ -28,9 +28,9 @@ def test_a_success_elsewhere_does_not_hide_a_failure(store):
     backups = LastBackups(store)
     note(backups, "/srv/my backups", "no space left.", 0)
     note(backups, "/srv/other", None, 1)
-    (problem,) = backups.problems("lab.toml", 1)
-    assert problem.text == "The last backup to /srv/my backups failed: no space left."
-    assert str(problem.command) == "pyiscsi-target backup lab.toml '/srv/my backups'"
+    (alert,) = backups.alerts("lab.toml", 1)
+    assert alert.text == "The last backup to /srv/my backups failed: no space left."
+    assert str(alert.command) == "pyiscsi-target backup lab.toml '/srv/my backups'"
     note(backups, "/srv/my backups", None, 2)
     assert not kinds(store, 3)
 

@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from pyiscsi_target.admin.hosting.web_secrets import certificate as certificates
-from pyiscsi_target.admin.monitoring.alerts import certificate as certificate_problems
-from pyiscsi_target.admin.monitoring.alerts import logged as logged_problems
+from pyiscsi_target.admin.monitoring.alerts import certificate as certificate_alerts
+from pyiscsi_target.admin.monitoring.alerts import logged as logged_alerts
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.serve import web_ui
 from pyiscsi_target.web import https
@@ -43,7 +43,7 @@ def kinds(live):
 
 
 async def test_certificate_alert_follows_its_file(tmp_path, monkeypatch):
-    monkeypatch.setattr(certificate_problems, "CHECK_S", 0.02)
+    monkeypatch.setattr(certificate_alerts, "CHECK_S", 0.02)
     write_certificate(tmp_path, -90, -1)
     async with serving(config_of(tmp_path, server=HTTPS), tmp_path) as live:
         await live.until(lambda: kinds(live) == ["certificate_invalid"])
@@ -100,7 +100,7 @@ async def test_copied_state_directory_raises_an_alert(tmp_path):
 
 
 def test_web_process_raises_an_alert_only_while_it_keeps_exiting(monkeypatch):
-    logged = logged_problems.LoggedProblems()
+    logged = logged_alerts.LoggedAlerts()
     for _ in range(3):
         assert not [*logged.find("config.toml")]
         logged.update([{"event": "web_ended", "reason": "exit status 1"}])
@@ -108,5 +108,5 @@ def test_web_process_raises_an_alert_only_while_it_keeps_exiting(monkeypatch):
         "The web UI keeps exiting: exit status 1."
     ]
     later_s = time.monotonic() + 600
-    monkeypatch.setattr(logged_problems, "time", SimpleNamespace(monotonic=lambda: later_s))
+    monkeypatch.setattr(logged_alerts, "time", SimpleNamespace(monotonic=lambda: later_s))
     assert not [*logged.find("config.toml")]

@@ -15,7 +15,7 @@ from pyiscsi_target.admin.monitoring.alerts import lost_writes
 from pyiscsi_target.admin.monitoring.alerts.lost_writes import DOCUMENT, REPORTED_S
 from pyiscsi_target.cli import main
 from pyiscsi_target.state.store import StateReader, StateStore
-from tests.admin.monitoring.alerts.test_alerts import problems, run
+from tests.admin.monitoring.alerts.test_alerts import alerts, run
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, Live, config_of, serving
@@ -58,20 +58,20 @@ async def test_host_that_reconnects_after_a_power_failure_raises_an_alert(start)
         await connect(live)
     async with start("second") as live:
         live.app.status.measure(0)
-        assert await problems(live) == []
+        assert await alerts(live) == []
         await connect(live)
-        (problem,) = await problems(live)
-        assert (problem["kind"], problem["initiator"]) == ("writes_lost", INITIATOR)
+        (alert,) = await alerts(live)
+        assert (alert["kind"], alert["initiator"]) == ("writes_lost", INITIATOR)
         assert [event["kind"] for event in live.events("problem")] == ["writes_lost"]
     async with start("third") as live:  # after a clean shutdown
         await connect(live)
-        (problem,) = await problems(live)
-        (remedy,) = problem["actions"]
+        (alert,) = await alerts(live)
+        (remedy,) = alert["actions"]
         action = action_of({"action": remedy["action"], **remedy["arguments"]})
         context = ActionContext(live.app._file, dry_run=True, from_web_ui=True)
         assert (await asyncio.to_thread(action.run, context)).changes
-        assert "Cleared the lost-writes alert" in await run(problem)
-        assert await problems(live) == []
+        assert "Cleared the lost-writes alert" in await run(alert)
+        assert await alerts(live) == []
         live.app.status.measure(0)
 
 
@@ -84,7 +84,7 @@ async def test_the_alert_is_cleared_by_any_form_of_the_name(start, tmp_path, nam
         words = ["reservations", str(tmp_path / "config.toml"), "--clear-lost", name, "--json"]
         result = await asyncio.to_thread(CliRunner().invoke, main, words)
         assert json.loads(result.stdout) == {"cleared": INITIATOR}
-        assert await problems(live) == []
+        assert await alerts(live) == []
 
 
 async def test_alert_expires_after_a_day(start, monkeypatch):
@@ -92,11 +92,11 @@ async def test_alert_expires_after_a_day(start, monkeypatch):
         await connect(live)
     async with start("second") as live:
         await connect(live)
-        assert await problems(live)
+        assert await alerts(live)
         tomorrow = time.time() + REPORTED_S
         monkeypatch.setattr(lost_writes.time, "time", lambda: tomorrow)
         live.app.status.measure(0)
-        assert await problems(live) == []
+        assert await alerts(live) == []
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ async def test_no_alert_is_raised_if_no_write_can_have_been_lost(
         await connect(live)
     async with start(boot_id, write_cache=write_cache) as live:
         await connect(live)
-        assert await problems(live) == []
+        assert await alerts(live) == []
 
 
 async def test_writes_that_a_journal_has_lost_raise_the_alert_once(start, tmp_path):
@@ -124,11 +124,11 @@ async def test_writes_that_a_journal_has_lost_raise_the_alert_once(start, tmp_pa
         live.app.status.measure(0)
     async with start("same", path=child.name) as live:
         await connect(live)
-        (problem,) = await problems(live)
-        assert (problem["kind"], problem["initiator"]) == ("writes_lost", INITIATOR)
+        (alert,) = await alerts(live)
+        assert (alert["kind"], alert["initiator"]) == ("writes_lost", INITIATOR)
         await live.until(lambda: not (tmp_path / "child.vhdx.journal").exists())
         dismiss = "status", tmp_path / "config.toml", "--dismiss"
         assert f"writes_lost:{INITIATOR}" in await fails(*dismiss, INITIATOR, status=1)
         await succeeds(*dismiss, f"writes_lost:{INITIATOR}")
         live.app.status.measure(0)
-        assert await problems(live) == []
+        assert await alerts(live) == []

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from pyiscsi_target.admin.monitoring.alerts import lost_paths, redundancy
-from pyiscsi_target.admin.monitoring.alerts.alert import Problem
+from pyiscsi_target.admin.monitoring.alerts.alert import Alert
 from pyiscsi_target.admin.monitoring.alerts.flapping import IPXE_ISID
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from pyiscsi_target.client.initiator import random_isid
@@ -163,7 +163,7 @@ async def test_vanished_owner_has_one_alert_before_and_after_the_failover(cluste
 
 async def test_missing_portal_explains_its_lost_paths(cluster):
     app = cluster.live.app
-    missing = Problem("portal_missing", "", "", cause=str(app.running.portals[1].endpoint))
+    missing = Alert("portal_missing", "", "", cause=str(app.running.portals[1].endpoint))
     app.alerts.add(lambda _: [missing])
     await cluster.connect(A, 0)
     await cluster.end(await cluster.connect(A, 1))
