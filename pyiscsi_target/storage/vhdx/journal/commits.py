@@ -88,8 +88,11 @@ class Committer:
         """Count a write that has started."""
         self._was_used = True
         self._load += load
-        if self._load >= DUE_SHARE * self._load_limit or journal.used_bytes >= _DUE_BYTES:
+        if self._needs_commit(journal):
             self._is_due.set()
+
+    def _needs_commit(self, journal: JournalWriter) -> bool:
+        return self._load >= DUE_SHARE * self._load_limit or journal.used_bytes >= _DUE_BYTES
 
     def begin_write(self) -> None:
         """Keep the journal open until `end_writes`."""
@@ -135,6 +138,8 @@ class Committer:
             self._adapt_limit(load, monotonic() - started_s)
         if journal is not None:
             journal.end_commit()
+            if not self._needs_commit(journal):  # the limit may have grown since a write reached it
+                self._is_due.clear()
         self._changed.set()
 
     async def _log_marks(self, marks: list[tuple[PendingBlock, int]]) -> None:

@@ -192,6 +192,20 @@ async def test_commit_starts_at_three_quarters_of_a_limit(
     assert (disk.tables.pending.blocks == {}) == is_committed
 
 
+async def test_load_during_a_commit_is_measured_against_the_new_limit(
+    drive, disk, committer, monkeypatch
+):
+    monkeypatch.setattr(commits, "monotonic", lambda: 0.0)
+    may_sync = hold_next_sync(drive.image)
+    committer.add_load(committer.accepting, LOAD_INITIAL)
+    await run_ready_tasks()
+    await write(disk, PAGE, DATA)
+    committer.add_load(committer.accepting, LOAD_INITIAL)
+    may_sync.set()
+    await run_ready_tasks()
+    assert (committer._started, committer._completed) == (1, 1)
+
+
 async def test_write_at_the_load_limit_waits_for_a_commit(disk, committer):
     committer._load = LOAD_INITIAL
     assert not disk.write_now(PAGE, [DATA])
