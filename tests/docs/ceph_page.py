@@ -1,4 +1,4 @@
-"""Run the commands in the manual's section "Ceph RBD disks" against a real cluster.
+"""Run the commands in the manual's section "Serving RBD images" against a real cluster.
 
 `python -m tests.docs.ceph_page`, as root, needs `unshare --mount --net`: the page uses `/etc/ceph`
 and the default port.
@@ -12,7 +12,7 @@ from tests.docs.test_examples import BLOCK, FILE_NAME, TEXTS, Reader
 from tests.support.ceph.cluster import running_ceph
 from tests.support.system.process import run_tool
 
-_SECTION = TEXTS["high-availability.md"].split("\n## Ceph RBD disks\n")[1].split("\n## ")[0]
+_SECTION = TEXTS["ceph.md"].split("\n## Serving RBD images\n")[1].split("\n## ")[0]
 BLOCKS = BLOCK.findall(_SECTION)
 
 

@@ -23,20 +23,30 @@ PAGES = MANUAL + [
 RELEASED_LINKS = {
     "backup.md#scheduling-backups": "schedule add",
     "configuration.md": "reference/configuration.md",
-    "high-availability.md": "[gateways.",
+    "high-availability.md": "ceph.md#two-ceph-gateways",
     "metrics.md": "reference/metrics.md",
     "migration.md": "uppercase",
     "troubleshooting.md#io-routes": "reference/io.md#io-routes",
-    "two-gateways.md": "high-availability.md#two-ceph-gateways",
+    "two-gateways.md": "ceph.md#two-ceph-gateways",
     "web.md": "Prometheus",
 }
-# The sections of installation.md that are now on other pages, and that bookmarks may point to.
-MOVED_INSTALLATION_ANCHORS = {
-    *("debian-and-ubuntu", "disks-in-other-directories", "upgrading-the-package", "uninstalling"),
-    *("linux", "firewall", "man-page-and-tab-completion", "creating-a-config", "systemd-service"),
-    *("docker", "using-a-directory-as-the-volume", "using-your-own-config", "service-priority"),
-    *("windows", "windows-firewall", "the-data-directory", "upgrading-on-windows"),
-    *("windows-service", "installing-with-pip", "differences-from-linux"),
+# The sections that are now on other pages, and that bookmarks may point to.
+MOVED_ANCHORS = {
+    "installation.md": {
+        *("debian-and-ubuntu", "disks-in-other-directories", "upgrading-the-package"),
+        *("linux", "firewall", "man-page-and-tab-completion", "creating-a-config"),
+        *("docker", "using-a-directory-as-the-volume", "using-your-own-config", "service-priority"),
+        *("windows", "windows-firewall", "the-data-directory", "upgrading-on-windows"),
+        *("windows-service", "installing-with-pip", "differences-from-linux"),
+        *("systemd-service", "uninstalling"),
+    },
+    "high-availability.md": {
+        *("ceph-rbd-disks", "existing-images", "rbd-snapshots", "two-ceph-gateways"),
+        *("planned-failover", "keeping-the-configs-in-sync", "initiators-without-multipath"),
+        *("drbd", "fencing", "fencing-with-a-quorum-device-and-a-watchdog"),
+        *("1-install-both-servers", "2-create-the-target", "3-start-the-cluster"),
+        *("4-test-failover", "manual-failover", "recovery-and-known-issues"),
+    },
 }
 POINTER = "This page has moved"
 SOURCES = [
@@ -103,9 +113,10 @@ def test_links_that_releases_print_lead_to_their_topic(link, term):
     assert term in read(DOCS / link.partition("#")[0])
 
 
-def test_old_links_to_the_installation_page_find_an_anchor():
-    explicit = set(re.findall(r'<a id="([\w-]+)">', read(DOCS / "installation.md")))
-    assert explicit == MOVED_INSTALLATION_ANCHORS
+@pytest.mark.parametrize("page", MOVED_ANCHORS)
+def test_old_links_to_a_page_that_was_split_find_an_anchor(page):
+    explicit = set(re.findall(r'<a id="([\w-]+)">', read(DOCS / page)))
+    assert explicit == MOVED_ANCHORS[page]
 
 
 def test_paths_in_the_architecture_exist():
