@@ -148,7 +148,7 @@ class DiskOwnership:
         """Fail over to the other gateway."""
         if self.failover is None:
             raise ControlError(
-                "this server is not part of a gateway pair; see docs/high-availability.md"
+                "this server is not part of a gateway pair; see docs/ceph.md#two-ceph-gateways"
             )
         try:
             return self.failover.move(force=request.force)

@@ -72,7 +72,7 @@ class DiskConfig(Section):
     path: Saved[Reopens[DiskPath]] = Field(
         examples=["disks/data.img"],
         description="A file, a block device, `rbd:POOL/IMAGE` for a [Ceph image]"
-        "(high-availability.md), or `ram:` for a RAM disk that is lost when the server stops. A"
+        "(ceph.md), or `ram:` for a RAM disk that is lost when the server stops. A"
         " file is a raw image unless its name ends in `.vhd` or `.vhdx`.",
     )
     description: Annotated[

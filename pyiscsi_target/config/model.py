@@ -103,13 +103,13 @@ class ServerConfig(Section):
     moves: Saved[bool] = Field(
         default=False,
         description="Set this if the directory fails over between two servers, as with"
-        " [DRBD](high-availability.md). `write_cache` then defaults to `false`, so that a failover"
+        " [DRBD](drbd.md). `write_cache` then defaults to `false`, so that a failover"
         " loses no acknowledged write. Reservations also survive the failover.",
     )
     ceph_conf: Local[Restarts[ConfigPath | None]] = Field(
         default=None,
         examples=["/etc/ceph/ceph.conf"],
-        description="The Ceph configuration file for [`rbd:` disks](high-availability.md). Default:"
+        description="The Ceph configuration file for [`rbd:` disks](ceph.md). Default:"
         " the file that the `rbd` command uses.",
     )
     ceph_user: Local[Restarts[CephUser]] = Field(

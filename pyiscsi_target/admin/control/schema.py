@@ -468,7 +468,7 @@ class StatusReport(TypedDict):
     disks"""
     if_stopped: RestartReport
     gateways: list[GatewayReport]
-    """both gateways, if this server is part of a [pair](high-availability.md)"""
+    """both gateways, if this server is part of a [pair](ceph.md#two-ceph-gateways)"""
     targets: list[TargetReport]
     disks: list[DiskReport]
     sessions: list[SessionReport]
