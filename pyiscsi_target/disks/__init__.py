@@ -1,1 +1,14 @@
-"""The disks that a server serves, independent of their storage backend."""
+"""The disks that a server serves, independent of their storage backend.
+
+  served          all disks of a server, from opening to closing
+  disk            the life cycle of one disk and its logical unit
+  backend         what a backend provides; `file`, `memory`, `ceph` and `drive` implement it
+  changes         what a reload does to the disks
+  watch           the periodic probe of files and free space
+  identity        the stored identities, and how each disk was last served
+  reservations    the stored reservations
+  change_tracker  what has changed since the last backup
+
+A DVD drive is a disk with a dedicated backend and command table. Changing its disc is a reload that
+keeps the sessions.
+"""

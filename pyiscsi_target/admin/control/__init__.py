@@ -5,6 +5,12 @@ the response. `requests` lists the requests, `dispatcher` runs them, and `admin.
 most of them. `server`, `dispatcher` and `streams` run in the server, `client` in its clients, and
 the other modules in both.
 
+A client first sends `hello`, which reports the server's requests and features. The row of each
+request declares the locks that it needs: some disks, the config, or nothing. A reload locks the
+config and only the disks that it changes. The locks end with the request.
+
+The config file can be ahead of the server, so lists are made from `applied_config`.
+
 Released container health checks import `ask` from here.
 """
 

@@ -1,4 +1,9 @@
-"""The status report, alerts, metrics, history and recent events. Runs in the server.
+"""The status report, alerts, metrics, notifications, history and traces.
 
-Commands only reuse the text of some alerts.
+The server collects all of these. `active_alerts` lists what the modules in `alerts` detect,
+`server_status` and `metrics` report it, and `notifier` sends it through `delivery`.
+
+Other processes use some modules too. A backup records its result with `alerts.last_backups`, an
+action tests a notification with `delivery`, and commands reuse the checks and texts of some alerts.
+`apprise_process` is a separate process.
 """

@@ -15,6 +15,17 @@ that are listed after it.
   flushes            shared syncs, dirty data, and the permanence of a failed sync
   in_flight          what the file has in flight, and how long that has been taking
   blocking           the blocking operations themselves
+
+Start with `file_io` for the three forms of an operation, and with `request_queue` for the routes.
+An aligned FUA write on ext4 or XFS is a direct write with RWF_DSYNC, unless the disk is slow or
+well cached. Other FUA writes use group commit or a range sync. Without AIO, and on a remote file,
+each request is a blocking call in one of the file's threads.
+
+Submitted write data is copied and read data is returned as `bytes`, so the kernel never owns a
+connection's buffers. `page_cache` keeps direct and buffered writes out of the same folio.
+`device_queue` keeps the event loop away from a device whose queue may be full, and `file.freeze`
+from a frozen file system. docs/development/design-decisions.md#hung-storage lists the waits that
+remain.
 """
 
 from .file_io import FileIo
