@@ -1,7 +1,7 @@
 """The configuration file: its model, validation, error messages, warnings and editing.
 
-`model` and `disk` define the keys with the types in `fields`, `load` validates a file, `advice`
-warns about a valid one, and `edit` changes one.
+`model`, `server`, `disk` and `target` define the keys with the types in `fields`, `load` validates
+a file, `advice` warns about a valid one, and `edit` changes one.
 
 Each key declares its properties on its field. To add a disk setting:
 

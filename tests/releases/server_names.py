@@ -70,8 +70,9 @@ def server_names(source):
 
 def _names_in(folder, source):
     config = folder / "config.toml"
-    model = source / "pyiscsi_target/config/model.py"
-    keys = model.read_text() if model.exists() else " metrics: "  # 1aff784 had no `web`
+    models = [source / f"pyiscsi_target/config/{name}.py" for name in ("model", "server")]
+    keys = "".join(model.read_text() for model in models if model.exists())
+    keys = keys or " metrics: "  # 1aff784 had no `web`
     pages = [key for key in ("web", "metrics") if f" {key}: " in keys]
     server_table = {**SERVER, **dict.fromkeys(pages, "127.0.0.1:0")}
     tables: dict[str, Mapping[str, Any]] = {"server": server_table}
