@@ -77,7 +77,7 @@ class Backend(ABC):
         self.changed = changed
 
     def configure(self, config: DiskConfig, full_config: Config) -> None:
-        """Use new settings for this disk, and the server-wide settings in `whole`."""
+        """Use new settings for this disk, and the server-wide settings in `full_config`."""
         self.config = config
         self.full_config = full_config
 
