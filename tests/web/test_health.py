@@ -27,7 +27,8 @@ SETUP = Setup({"data": {"path": "ram:", "size": "1 MiB"}}, server={"web": "127.0
 AMBER = "rgb(251, 191, 36)"
 WITHOUT_DELAYS = """
 import sys
-from pyiscsi_target.admin.monitoring import notifier, redundancy
+from pyiscsi_target.admin.monitoring import notifier
+from pyiscsi_target.admin.monitoring.alerts import redundancy
 from pyiscsi_target.cli import main
 notifier.COLLECT_S = notifier.INTERVAL_S = redundancy.GRACE_S = 0
 main(sys.argv[sys.argv.index("serve"):])
@@ -61,8 +62,15 @@ async def test_cut_standby_turns_the_header_amber_and_notifies_once_each_way(tmp
         await owner.reservations.reserve(owner.key, TYPE)
         async with open_page(browser, f"http://{server.web()}/") as page:
             health, picture = page.locator(".health"), page.locator(".cluster")
+            forms_requests = asyncio.Queue()
+            await page.route("**/api/forms", forms_requests.put)
+            await page.reload()
             await expect(health).to_have_text("Healthy")
             position = await picture.bounding_box()
+
+            await (await forms_requests.get()).continue_()
+            await expect(page.get_by_role("button", name="Setup checklist")).to_be_visible()
+            assert await picture.bounding_box() == position
 
             standby.session.drop()
             await expect(health).to_have_text("1 warning")
