@@ -72,3 +72,9 @@ def test_only_preallocation_is_rejected_in_advance_where_data_may_be_compressed(
         plan.require(1000 * MIB)
         with pytest.raises(StorageError):
             plan.require(1000 * MIB, is_data=False)
+
+
+def test_data_is_rejected_in_advance_on_a_local_drive_with_a_fuse_driver(tmp_path):
+    with small_file_system(tmp_path, "exfat") as drive:
+        with pytest.raises(StorageError, match="it needs 1000 MiB"):
+            plan_with(drive, 0).require(1000 * MIB)

@@ -132,7 +132,10 @@ def may_compress(directory: Path) -> bool:
     except OSError:
         return False
     try:
-        return file_system_type(fd) in (BTRFS, BCACHEFS, F2FS, ZFS, *_REMOTE)
+        kind = file_system_type(fd)
+        if kind == FUSE and os.major(os.fstat(fd).st_dev):
+            return False  # a block device with exFAT or NTFS, not a share
+        return kind in (BTRFS, BCACHEFS, F2FS, ZFS, *_REMOTE)
     finally:
         os.close(fd)
 

@@ -173,7 +173,17 @@ def _require_copyable(image: Path, snapshot: Path, is_served: bool, reserves: Re
             " stop the server first, or convert the image to VHDX with `disk convert`"
         )
         raise StorageError(StorageFault.INVALID, message)
-    SpacePlan(snapshot, "the snapshot", reserves).require(data_bytes)
+    _require_space_for_copy(SpacePlan(snapshot, "the snapshot", reserves), image)
+
+
+def _require_space_for_copy(plan: SpacePlan, source: Path) -> None:
+    """Raise StorageError unless a copy fits next to `source`, because `copy_file` does not check.
+
+    On a file system that compresses data, the copy takes as much space as the source does.
+    """
+    with mapped_errors(source):
+        stored_bytes = space_used(source, source.stat())
+    plan.require(min(new_file.allocated_bytes(source), stored_bytes), is_data=False)
 
 
 def _has_reflinks(image: Path) -> bool:
@@ -335,7 +345,7 @@ def require_restorable(image: Path, name: str, reserves: Reserves | None = None)
                 plan.reserves = {}  # this frees space immediately, so it is a way out
             plan.require(_CHILD_BYTES, is_data=False)
         elif not (supports_differencing(image) or _has_reflinks(image)):
-            plan.require(new_file.allocated_bytes(snapshot))
+            _require_space_for_copy(plan, snapshot)
     return snapshot
 
 

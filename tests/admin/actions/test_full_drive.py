@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 from pyiscsi_target.config.edit import edit_config
+from pyiscsi_target.storage import space
 from pyiscsi_target.util.spare_space import SPARE_BYTES, keep_spare_space
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.servers.live import config_of
@@ -63,3 +64,27 @@ async def test_restore_and_clone_report_a_lack_of_space_in_their_dry_runs(tmp_pa
         preview = await succeeds("disk", "clone", "data", "copy", *config, "--dry-run")
         assert "the clone may need up to" in preview.output
         assert "not enough space" in await fails("disk", "clone", "data", "copy", *config, status=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["exfat", "ext4"])
+async def test_copies_of_a_raw_file_are_rejected_in_advance_even_where_data_may_be_compressed(
+    tmp_path, monkeypatch, kind
+):
+    if kind == "ext4":
+        monkeypatch.setattr(space, "may_compress", lambda _: True)  # as on NFS, SMB and ZFS
+    with small_file_system(tmp_path, kind) as drive:
+        image = drive / "data.img"
+        image.write_bytes(b"old!" * MIB)
+        config_of(tmp_path, disks={"data": {"path": str(image)}})
+        disk = "data", "--config", tmp_path / "config.toml"
+        await succeeds("disk", "snapshot", "monday", *disk)
+        image.write_bytes(b"new!" * MIB)
+        (drive / "filler").write_bytes(bytes(shutil.disk_usage(drive).free - 2 * MIB))
+        for command in (["restore", "monday"], ["snapshot", "tuesday"]):
+            for options in ([], ["--dry-run"]):
+                error = await fails("disk", *command, *disk, *options, status=1)
+                assert image.read_bytes() == b"new!" * MIB
+                assert (drive / "data@monday.img").read_bytes() == b"old!" * MIB
+                assert not [*drive.glob(".*tmp*")]
+                assert f"not enough space for the {command[0]}: it needs 4" in error
