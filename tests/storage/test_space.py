@@ -76,5 +76,6 @@ def test_only_preallocation_is_rejected_in_advance_where_data_may_be_compressed(
 
 def test_data_is_rejected_in_advance_on_a_local_drive_with_a_fuse_driver(tmp_path):
     with small_file_system(tmp_path, "exfat") as drive:
+        plan = plan_with(drive, 0)
         with pytest.raises(StorageError, match="it needs 1000 MiB"):
-            plan_with(drive, 0).require(1000 * MIB)
+            plan.require(1000 * MIB)
