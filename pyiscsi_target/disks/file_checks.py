@@ -33,6 +33,7 @@ from ..storage.images.orphans import listed
 from ..storage.kept_layers import image_chain
 from ..storage.probe import require_format
 from ..storage.schemes import image_path
+from ..storage.space import SpacePlan
 from ..storage.vhd import resize as vhd_resize
 from ..storage.vhd.disk import VhdDisk
 from ..storage.vhd.fixed import FixedVhd
@@ -236,6 +237,9 @@ def _require_possible_size(
     image, problem = next(image_chain(store), None), ""
     if isinstance(image, VhdxDisk):
         vhdx_resize.require_size(str(path), size_bytes, image.metadata.logical_sector_bytes)
+        if image.metadata.leave_block_allocated:
+            allocated_bytes = len(image.tables.blocks) * image.block_bytes
+            SpacePlan(path, "a fixed image").require(size_bytes - allocated_bytes, is_data=False)
     elif isinstance(image, VhdDisk):
         vhd_resize.require_size(str(path), size_bytes, image.block_bytes)
     elif isinstance(image, FixedVhd):

@@ -88,3 +88,16 @@ async def test_copies_of_a_raw_file_are_rejected_in_advance_even_where_data_may_
                 assert (drive / "data@monday.img").read_bytes() == b"old!" * MIB
                 assert not [*drive.glob(".*tmp*")]
                 assert f"not enough space for the {command[0]}: it needs 4" in error
+
+
+@pytest.mark.slow
+async def test_expanding_a_fixed_vhdx_reports_a_lack_of_space_in_its_dry_run(tmp_path):
+    with small_file_system(tmp_path) as drive:
+        image = drive / "data.vhdx"
+        await succeeds("disk", "create", image, "--size", "4MiB", "--kind", "fixed")
+        config_of(tmp_path, disks={"data": {"path": str(image)}})
+        resize = "disk", "resize", "--config", tmp_path / "config.toml", "data"
+        for options in ([], ["--dry-run"]):
+            error = await fails(*resize, "1GiB", *options, status=1)
+            assert "not enough space for a fixed image" in error
+        await succeeds(*resize, "32MiB")  # its last block has room for that
