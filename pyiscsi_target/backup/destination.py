@@ -18,7 +18,7 @@ from ..disks.identity.document import DOCUMENT, Records, records_in, seeds_in
 from ..state.state_file import StateError, decode
 from ..storage.file.durability import sync_directory
 from ..storage.file.errors import open_error
-from ..storage.file.os_lock import try_lock
+from ..storage.file.os_lock import lock_with_retries
 from ..storage.file_names import why_invalid
 from ..storage.formats import ImageFormat
 from ..util.errors import ExpectedError, UsageError
@@ -329,10 +329,8 @@ def locked(directory: Path) -> Iterator[None]:
             make_private_directory(directory, exist_ok=True)
         with open(directory / LOCK, "ab", opener=open_lock_file) as file:
             with suppress(OSError):  # some file systems have no locks
-                if not try_lock(file.fileno(), shared=False):
-                    time.sleep(0.1)  # `is_locked` may have held it for a moment
-                    if not try_lock(file.fileno(), shared=False):
-                        raise _in_use(directory)
+                if not lock_with_retries(file.fileno()):
+                    raise _in_use(directory)
             for leftover in (UNFINISHED, REMOVED):
                 remove_tree(directory / leftover)
             yield

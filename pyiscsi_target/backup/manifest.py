@@ -16,10 +16,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, Field, ValidationError
 
-from ..storage.file.durability import sync_directory
+from ..storage.file.durability import replacing, synced_file
 from ..storage.formats import format_of
 from ..util.errors import ExpectedError
-from ..util.files import discard, replace
 from ..util.os_errors import reason
 from ..util.permissions import open_for_owner
 from ..util.regular_file import open_regular
@@ -223,12 +222,8 @@ def read_verification(backup: Path) -> Verification:
 def write_verification(backup: Path, verification: Verification) -> None:
     """Replace the record atomically and durably. Raises OSError."""
     temporary = backup / f"{VERIFICATION}.{os.getpid()}"
-    try:
-        write_private(temporary, verification.model_dump_json(indent=1).encode())
-        replace(temporary, backup / VERIFICATION)
-        sync_directory(backup)
-    finally:
-        discard(temporary)
+    with replacing(backup / VERIFICATION, temporary, open_for_owner) as file:
+        file.write(verification.model_dump_json(indent=1).encode())
 
 
 def read_small(path: Path) -> bytes:
@@ -246,7 +241,5 @@ def private(path: str, flags: int) -> int:
 
 def write_private(path: Path, content: bytes) -> None:
     """Write a file durably, for the owner of its directory only. Raises OSError."""
-    with open(path, "wb", opener=open_for_owner) as file:
+    with synced_file(path, "wb", open_for_owner) as file:
         file.write(content)
-        file.flush()
-        os.fsync(file.fileno())

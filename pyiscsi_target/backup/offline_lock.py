@@ -12,7 +12,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 from ..state.store import is_in_use
-from ..storage.file.os_lock import try_lock
+from ..storage.file.os_lock import lock_with_retries, try_lock
 from ..util.permissions import open_lock_file
 
 HANDOVER_TIMEOUT_S = 30.0
@@ -65,8 +65,5 @@ def holding(path: Path) -> Iterator[None]:
     with ExitStack() as stack:
         with suppress(OSError):
             file = stack.enter_context(open(path, "ab", opener=open_lock_file))
-            for _ in range(5):  # `is_locked` may hold it for a moment
-                if try_lock(file.fileno(), shared=False):
-                    break
-                time.sleep(_POLL_S)
+            lock_with_retries(file.fileno())
         yield

@@ -13,6 +13,7 @@ from pathlib import Path
 import tomlkit
 from tomlkit import TOMLDocument
 
+from ..storage.file.durability import synced_file
 from ..storage.file.new_file import new_file
 from ..storage.text_file import IMAGE_SUFFIXES
 from ..util.files import remove, remove_if_empty
@@ -186,10 +187,8 @@ def _new_text(path: Path, text: str | bytes) -> Iterator[Path]:
     """Write a temporary owner-only file, and move it to `path` when the block ends."""
     require_unused(path)
     with new_file(path) as temporary:
-        with open(temporary, "wb") as file:
+        with synced_file(temporary, "wb", None) as file:
             file.write(text.replace("\n", os.linesep).encode() if isinstance(text, str) else text)
-            file.flush()
-            os.fsync(file.fileno())
         yield temporary
 
 

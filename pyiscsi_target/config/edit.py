@@ -16,7 +16,7 @@ import tomlkit
 from tomlkit import TOMLDocument
 from tomlkit.items import AoT, InlineTable
 
-from ..storage.file.durability import sync_directory
+from ..storage.file.durability import sync_directory, synced_file
 from ..storage.file_names import why_unfit_for_backups, why_unusable
 from ..util.files import discard, locked_directory, open_private, read_file, remove, replace
 from ..util.os_errors import reason
@@ -92,11 +92,9 @@ def _sibling(path: Path, suffix: str, content: bytes) -> Iterator[Path]:
     temporary = path.with_name(f".{path.name}{suffix}")
     try:
         remove(temporary, missing_ok=True)  # it may be a link, or open in another user's process
-        with open(temporary, "xb", opener=open_private) as file:
+        with synced_file(temporary, "xb", open_private) as file:
             copy_permissions(path, temporary)
             file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
         yield temporary
     finally:
         discard(temporary)

@@ -17,7 +17,7 @@ from typing import Any
 from ..state.state_file import DamagedState
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.content import first_data
-from ..storage.file.durability import sync_directory
+from ..storage.file.durability import sync_directory, synced_file
 from ..storage.file.errors import open_error
 from ..storage.file.file_mark import file_mark
 from ..util.files import remove
@@ -174,10 +174,8 @@ def _read(file: Path) -> dict[str, Any]:
 
 
 def _write(file: Path, content: dict[str, Any]) -> None:
-    with open(file, "wb", opener=open_for_owner) as stream:
+    with synced_file(file, "wb", open_for_owner) as stream:
         stream.write(json.dumps(content).encode())
-        stream.flush()
-        os.fsync(stream.fileno())
     sync_directory(file.parent)
 
 

@@ -25,6 +25,7 @@ from itertools import count
 from pathlib import Path
 from typing import Self
 
+from ..storage.file.durability import replacing
 from ..util.errors import ExpectedError
 from ..util.files import (
     LONG_RETRY_S,
@@ -34,7 +35,6 @@ from ..util.files import (
     remove,
     remove_if_empty,
     rename,
-    replace,
     require_closed,
 )
 
@@ -262,12 +262,8 @@ def stable_module_directory() -> Path | None:
 
 
 def write_atomically(file: Path, content: bytes) -> None:
-    temporary = _temporary(file)
-    try:
-        _write(temporary, content)
-        replace(temporary, file)
-    finally:
-        discard(temporary)
+    with replacing(file, _temporary(file), open_file, syncs_directory=False) as stream:
+        stream.write(content)
 
 
 def _temporary(file: Path) -> Path:

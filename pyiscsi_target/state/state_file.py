@@ -11,14 +11,13 @@ import hashlib
 import json
 import os
 from dataclasses import dataclass
-from io import FileIO
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from ..storage.file.allocation import overwrite_in_place
-from ..storage.file.durability import sync_directory, sync_file
+from ..storage.file.durability import replacing, sync_file
 from ..util.errors import ExpectedError
-from ..util.files import discard, open_file, read_file, remove, replace
+from ..util.files import open_file, read_file
 from ..util.os_errors import reason
 from ..util.permissions import open_for_owner
 
@@ -129,21 +128,12 @@ def _replace(path: Path, content: bytes) -> None:
     size_bytes = SPACE_BYTES
     while size_bytes < len(content):
         size_bytes *= 2
-    temporary = path.with_name(f"{path.name}.new")
-    try:
-        remove(temporary, missing_ok=True)  # a leftover file may have other permissions
-        with open(temporary, "xb", 0, opener=open_for_owner) as file:
-            overwrite_in_place(file.fileno())
-            _write(file, content.ljust(size_bytes))
-            sync_file(file.fileno(), whole=True)
-        replace(temporary, path)
-        sync_directory(path.parent)
-    except OSError:
-        discard(temporary)
-        raise
+    with replacing(path, path.with_name(f"{path.name}.new"), open_for_owner) as file:
+        overwrite_in_place(file.fileno())
+        _write(file, content.ljust(size_bytes))
 
 
-def _write(file: FileIO, content: bytes) -> None:
+def _write(file: BinaryIO, content: bytes) -> None:
     rest = memoryview(content)
     while rest:
         rest = rest[file.write(rest) :]

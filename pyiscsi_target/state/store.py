@@ -13,7 +13,6 @@ import contextlib
 import logging
 import os
 import re
-import time
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +22,7 @@ from ..linux.mount_table import why_unmounted
 from ..log import log_event
 from ..storage.directories import may_create, require_writable
 from ..storage.file.durability import sync_directory
-from ..storage.file.os_lock import try_lock
+from ..storage.file.os_lock import lock_with_retries, try_lock
 from ..util.files import discard, read_file, remove
 from ..util.os_errors import reason
 from ..util.permissions import make_private_directory, open_lock_file
@@ -46,7 +45,6 @@ __all__ = [
 _NAME = re.compile(r"[a-z0-9][a-z0-9-]*")
 _LOCK = "lock"
 _CLOSE_TIMEOUT_S = 5.0  # for a save, whose file system may hang
-_LOCK_ATTEMPTS, _LOCK_RETRY_S = 5, 0.02  # `is_in_use` may hold the lock briefly
 
 _log = logging.getLogger(__name__)
 
@@ -289,10 +287,8 @@ class StateStore(StateReader):
     def _lock(self) -> None:
         self._lock_descriptor = open_lock_file(self.directory / _LOCK, os.O_RDWR | os.O_CREAT)
         try:
-            for _ in range(_LOCK_ATTEMPTS):
-                if try_lock(self._lock_descriptor, shared=False):
-                    return
-                time.sleep(_LOCK_RETRY_S)
+            if lock_with_retries(self._lock_descriptor):
+                return
             raise StateError(
                 f"state_dir {self.directory} is in use by another server; if it serves the same"
                 " config, apply changes with `pyiscsi-target reload`; if not, use another state_dir"

@@ -17,6 +17,7 @@ from pyiscsi_target.scsi.reservations import (
 )
 from pyiscsi_target.state import state_file
 from pyiscsi_target.state.store import StateError, StateStore
+from pyiscsi_target.storage.file import durability
 from tests.support.protocol.peer import PATIENCE_S
 
 ONE = ("iqn.2026-11.lab.example:one,i,0x400001370000", 1)
@@ -103,6 +104,7 @@ async def test_a_failed_save_keeps_the_old_reservations(store, monkeypatch):
             raise OSError(28, "No space left on device")
 
         patch.setattr(state_file, "sync_file", fail)
+        patch.setattr(durability, "sync_file", fail)
         with pytest.raises(ReservationsNotSaved, match="No space left"):
             await reservations.save(DISK, State({TWO: 2}))
     assert reservations.load(DISK) == State({ONE: 1})

@@ -20,6 +20,7 @@ from pyiscsi_target.state.store import (
     StateStore,
     is_in_use,
 )
+from pyiscsi_target.storage.file import durability
 from pyiscsi_target.storage.file import os_lock as lock
 from pyiscsi_target.storage.file.durability import sync_directory, sync_file
 from tests.support.system.small_file_system import fill_up, small_file_system
@@ -240,7 +241,8 @@ def count_steps(patch, last, error):
 
     patch.setattr(state_file, "_write", counted(state_file._write))
     patch.setattr(state_file, "sync_file", counted(sync_file))
-    patch.setattr(state_file, "sync_directory", counted(sync_directory))
+    patch.setattr(durability, "sync_file", counted(sync_file))
+    patch.setattr(durability, "sync_directory", counted(sync_directory))
     patch.setattr(Path, "replace", counted(Path.replace))
 
 
@@ -312,6 +314,8 @@ def test_a_failed_save_keeps_the_old_version(store, monkeypatch, file, before, l
     with monkeypatch.context() as patch:
         patch.setattr(state_file, "write_copy", noted)
         patch.setattr(state_file, call, fail)
+        if call == "sync_file":
+            patch.setattr(durability, call, fail)
         with pytest.raises(StateError, match=f"/{file}: Input/output error"):
             store.save("identities", new)
     expected = before[-1] if before else None

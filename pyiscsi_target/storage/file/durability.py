@@ -1,21 +1,57 @@
-"""Syncs files and directories on every platform."""
+"""Syncs files and directories on every platform, and writes small files durably."""
 
 import errno
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO, Literal
+
+from ...util.files import discard, remove, replace
 
 try:
     import fcntl
 except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
+_Opener = Callable[[str, int], int]
 
 # These errors mean that a kind of sync is not supported. They say nothing about the data.
 _UNSUPPORTED = frozenset(
     {errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL, errno.ENOSYS}
 )
+
+
+@contextmanager
+def synced_file(
+    path: Path, mode: Literal["wb", "xb"], opener: _Opener | None
+) -> Iterator[BinaryIO]:
+    """Open a file for writing, and sync it, but not its directory, if the block succeeds."""
+    with open(path, mode, opener=opener) as file:
+        yield file
+        file.flush()
+        sync_file(file.fileno(), whole=True)
+
+
+@contextmanager
+def replacing(
+    path: Path, temporary: Path, opener: _Opener, *, syncs_directory: bool = True
+) -> Iterator[BinaryIO]:
+    """Create `temporary`, and durably replace `path` with it if the block succeeds.
+
+    Without `syncs_directory`, a power failure may bring the old file back. Raises OSError.
+    """
+    try:
+        remove(temporary, missing_ok=True)  # a leftover may be a link, or have other permissions
+        with synced_file(temporary, "xb", opener) as file:
+            yield file
+        replace(temporary, path)
+    except BaseException:
+        discard(temporary)
+        raise
+    if syncs_directory:
+        sync_directory(path.parent)
 
 
 def sync_file(fd: int, *, whole: bool = False) -> None:

@@ -15,6 +15,7 @@ import logging
 import os
 import struct
 import sys
+import time
 
 from ..base import StorageError, StorageFault
 
@@ -29,6 +30,7 @@ DOES_NOT_SHARE_WRITING = 201
 _FLOCK = struct.Struct("@hhqqi4x")  # l_type, l_whence, l_start, l_len, l_pid
 _CONFLICT = frozenset({errno.EAGAIN, errno.EACCES, errno.EDEADLK})
 _UNSUPPORTED = frozenset({errno.EINVAL, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS})
+_LOCK_RETRIES, _LOCK_RETRY_S = 10, 0.02
 
 _log = logging.getLogger(__name__)
 
@@ -80,6 +82,15 @@ def try_lock(fd: int, *, shared: bool) -> bool:
             raise
         return False
     return True
+
+
+def lock_with_retries(fd: int) -> bool:
+    """Like an exclusive `try_lock`, but wait briefly for a process that only tests the lock."""
+    for _ in range(_LOCK_RETRIES):
+        if try_lock(fd, shared=False):
+            return True
+        time.sleep(_LOCK_RETRY_S)
+    return try_lock(fd, shared=False)
 
 
 def try_lock_byte(fd: int, offset: int, *, shared: bool) -> bool:

@@ -24,10 +24,10 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from ...util.files import discard, open_file, remove, replace
+from ...util.files import open_file, remove
 from ...util.permissions import give_to_owner
 from ..deletion_mark import deletion_mark
-from ..file.durability import sync_directory
+from ..file.durability import replacing, synced_file
 from ..file.modes import WRITABLE, keeps_modes
 from ..file.new_file import replacement_for
 from ..formats import ImageFormat, format_of
@@ -113,27 +113,21 @@ def read_label(snapshot: Path) -> Label:
 def write_label(snapshot: Path, label: Label, image: Path) -> None:
     """Label a snapshot that is about to be taken, replacing any leftover. Raises OSError."""
     remove(label_file(snapshot), missing_ok=True)
-    _write(label_file(snapshot), label._replace(taken_s=time.time()), image)
+    with synced_file(label_file(snapshot), "xb", open_file) as file:
+        file.write(_encode(label._replace(taken_s=time.time())))
+        give_to_owner(label_file(snapshot), image)
 
 
 def replace_label(snapshot: Path, label: Label) -> None:
     """Replace the label of an existing snapshot, atomically and durably. Raises OSError."""
     temporary = replacement_for(snapshot)  # which is removed with the snapshot's other leftovers
-    remove(temporary, missing_ok=True)
-    try:
-        _write(temporary, label, snapshot)
-        replace(temporary, label_file(snapshot))
-    finally:
-        discard(temporary)
-    sync_directory(snapshot.parent)
+    with replacing(label_file(snapshot), temporary, open_file) as file:
+        file.write(_encode(label))
+        give_to_owner(temporary, snapshot)
 
 
-def _write(path: Path, label: Label, owner: Path) -> None:
-    with open(path, "xb", opener=open_file) as file:
-        file.write(json.dumps(label._asdict()).encode())
-        file.flush()
-        os.fsync(file.fileno())
-    give_to_owner(path, owner)
+def _encode(label: Label) -> bytes:
+    return json.dumps(label._asdict()).encode()
 
 
 def is_same_file(image: Path, snapshot: Path) -> bool:

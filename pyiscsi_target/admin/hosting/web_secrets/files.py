@@ -1,12 +1,11 @@
 """The private directory of the web UI, and how its files are replaced."""
 
-import os
-import tempfile
 from pathlib import Path
+from secrets import token_hex
 
-from ....storage.file.durability import sync_directory
-from ....util.files import discard, remove, replace
-from ....util.permissions import give_to_owner
+from ....storage.file.durability import replacing, sync_directory
+from ....util.files import remove
+from ....util.permissions import open_for_owner
 from ...control.private_folder import private_folder_of
 
 DIRECTORY = "web"
@@ -19,17 +18,9 @@ def secrets_directory(state_dir: Path) -> Path:
 
 def write_secret(path: Path, content: bytes) -> None:
     """Replace a file atomically and durably. Only the owner can read it. Raises OSError."""
-    fd, name = tempfile.mkstemp(".tmp", f".{path.name}.", path.parent)
-    try:
-        with open(fd, "wb") as file:
-            give_to_owner(Path(name), path.parent)
-            file.write(content)
-            file.flush()
-            os.fsync(fd)
-        replace(Path(name), path)
-    finally:
-        discard(Path(name))
-    sync_directory(path.parent)
+    temporary = path.with_name(f".{path.name}.{token_hex(8)}.tmp")  # several processes may write
+    with replacing(path, temporary, open_for_owner) as file:
+        file.write(content)
 
 
 def remove_secret(path: Path) -> bool:

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from ....storage.file.durability import sync_file
-from ....util.files import discard, remove, replace
+from ....storage.file.durability import replacing
+from ....util.files import remove
 from ....util.permissions import open_for_owner
 from ....util.regular_file import open_regular
 from ....util.spare_space import has_plenty_of_space
@@ -44,15 +44,8 @@ def write_records(path: Path, records: Iterable[object]) -> None:
 def write_new(path: Path, content: bytes) -> None:
     """Replace a file, unless the disks or the config may need the space. Raises OSError."""
     temporary = path.with_name(f"{path.name}.new")
-    remove(temporary, missing_ok=True)
+    remove(temporary, missing_ok=True)  # first, because that frees space
     if not has_plenty_of_space(path.parent, len(content)):
         raise OSError(errno.ENOSPC, "the file system is almost full")
-    try:
-        with open(temporary, "xb", opener=open_for_owner) as file:
-            file.write(content)
-            file.flush()
-            sync_file(file.fileno())  # or a power failure could leave an empty file
-        replace(temporary, path)
-    except OSError:
-        discard(temporary)
-        raise
+    with replacing(path, temporary, open_for_owner, syncs_directory=False) as file:
+        file.write(content)
