@@ -115,7 +115,7 @@ def image_directories(config: Config, file: Path, named: Iterable[Path] = ()) ->
     return [*dict.fromkeys(directory.resolve() for directory in directories)]
 
 
-def create_state_dir(config: Config, file: Path) -> None:
+def recreate_state_dir(config: Config, file: Path) -> None:
     """Create a lost state directory, so that the next server finds what a restore has stored."""
     state_dir = config.server.state_dir
     if not state_dir.is_dir():
@@ -395,7 +395,7 @@ class Recovery:
         if self._context.dry_run:
             return self._inspector.read(staged.copy, progress)
         if staged.directory not in self._locked:
-            create_state_dir(self._config, self._context.file)
+            recreate_state_dir(self._config, self._context.file)
             staging.enter_context(self._staging(staged.directory).locked())
             self._locked.add(staged.directory)
         inform, owner = self._context.inform, staged.file.parent
@@ -408,7 +408,7 @@ class Recovery:
 
     def _commit(self, context: ActionContext, plan: Plan, staged: Mapping[str, _Staged]) -> Outcome:
         if not context.dry_run:
-            create_state_dir(self._config, context.file)
+            recreate_state_dir(self._config, context.file)
         with ExitStack() as undo, ExitStack() as files, context.edit() as edit:
             left_out = dict(plan.saved.left_out)
             additions = Additions(context, edit, plan, files, left_out, staged, self._leftovers)

@@ -57,7 +57,7 @@ from ..locks import Lock, disk_lock
 from .backups import Folder, existing_backups
 from .identity_match import IdentityMatch
 from .other_copies import other_copies, where_else
-from .recovery import create_state_dir, source_lock, warn_of_space_limits
+from .recovery import recreate_state_dir, source_lock, warn_of_space_limits
 from .recovery_sources import newer_data
 from .restore_new_disk import restore_copy, restore_deleted
 from .web_backups import is_permitted, require_permitted_backup
@@ -495,7 +495,7 @@ class RestoreDisk(Action):
     ) -> None:
         request = self._request(chosen.image)
         with suppress(StateError):  # no server would start with this directory either
-            create_state_dir(config, context.file)  # for the marker of an interrupted restore
+            recreate_state_dir(config, context.file)  # for the marker of an interrupted restore
         with context.progress("restoring") as progress, ExitStack() as stack:
             # This block locks the config, so it ends before the transfer.
             with sizes_in_config(context.file, config, {self.disk: size_bytes}):
@@ -582,7 +582,7 @@ class RestoreDisk(Action):
         identity = SavedConfig.of(image.backup).identities.get(image.disk)
         if identity is None:
             raise ExpectedError(f'{image.backup.path}: the WWN of disk "{image.disk}" is not valid')
-        create_state_dir(config, context.file)
+        recreate_state_dir(config, context.file)
         # Any connected initiators have been accepted, or have never found the disk ready.
         context.ask(config, "restore_identity", identities={self.disk: identity}, force=True)
         text = f'Disk "{self.disk}" has {match.describe_former_identity()}.'
