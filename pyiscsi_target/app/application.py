@@ -47,6 +47,7 @@ from ..backup.offline_lock import preempting_offline_backup
 from ..config.iscsi_names import normalise
 from ..config.load import ConfigError, check_restart
 from ..config.model import Config
+from ..disks.backend import load_backends
 from ..disks.operation_locks import EVERYTHING
 from ..disks.served import ServedDisks
 from ..disks.state_router import StateRouter
@@ -73,6 +74,8 @@ _DAMAGED_HINT = (
 )
 
 _log = logging.getLogger(__name__)
+
+load_backends()
 
 
 class StartError(Exception):

@@ -17,7 +17,7 @@ from ..storage.devices.uses import Use
 from ..storage.file.drives import Drive
 from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers
-from ..storage.schemes import DRIVE, kind_of
+from ..storage.schemes import DRIVE, FILE, KINDS, Kind, kind_of
 from .identity.records import DiskRecords
 
 
@@ -139,6 +139,16 @@ class Backend(ABC):
 
 def backend_of(config: DiskConfig) -> type[Backend]:
     """Return the backend class for a disk, importing its module on first use."""
-    module, _, name = (DRIVE if config.cdrom else kind_of(config.path)).backend.partition(":")
+    return _load(DRIVE if config.cdrom else kind_of(config.path))
+
+
+def load_backends() -> None:
+    """Import all backends now, because an upgrade may replace their files while we are running."""
+    for kind in (FILE, *KINDS.values()):
+        _load(kind)
+
+
+def _load(kind: Kind) -> type[Backend]:
+    module, _, name = kind.backend.partition(":")
     found: type[Backend] = getattr(import_module(f".{module}", __package__), name)
     return found

@@ -14,6 +14,7 @@ from ..state.store import StateError
 from ..util.errors import ExpectedError
 from ..util.tasks import BackgroundTasks
 from .gateway import Gateway
+from .takeover_notice import notify_replaced
 
 _log = logging.getLogger(__name__)
 
@@ -100,9 +101,6 @@ class FailoverController:
         )
         tasks = BackgroundTasks()
         if silent is not None:
-            # Imported late because it loads the initiator, which most servers never need.
-            from .takeover_notice import notify_replaced
-
             tasks.start(notify_replaced(silent, gateway))
         try:
             await gateway.watch(server.responding_initiators)

@@ -23,6 +23,8 @@ from ..admin.control.schema import StatusReport
 from ..admin.control.validation import describe_error, first_error
 from ..admin.handlers.faults import FaultOptions
 from ..admin.hosting.web_secrets.password import PasswordStore
+from ..admin.monitoring.alerts import disks  # noqa: F401  `deny` would import it after an upgrade
+from ..disks.backend import load_backends
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError
 from ..util.printable import one_line
@@ -34,6 +36,8 @@ from .feed import Feed
 from .inventory import inventory_routes
 from .metrics import CONTENT_TYPE
 from .sign_in import sign_in_routes
+
+load_backends()
 
 STATIC = Path(__file__).parent / "static"
 PAGE = {"/", *(f"/{file.relative_to(STATIC).as_posix()}" for file in STATIC.rglob("*.*"))}
