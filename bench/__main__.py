@@ -72,7 +72,7 @@ PUBLISHED = (
     *("log", "checkpoint", "oltp", "miss-q32", "busy-log"),
     *("threads-read", "threads-write", "threads-log", "threads-oltp"),
     *("xfs-log", "xfs-checkpoint", "xfs-oltp", "xfs-scattered-q32", "xfs-scattered-q1"),
-    "xfs-threads-scattered-q32",
+    *("xfs-flushed-scattered-q32", "xfs-threads-scattered-q32"),
     *("btrfs-log", "btrfs-checkpoint", "btrfs-oltp", "btrfs-scattered-q32", "btrfs-scattered-q1"),
     *("cost-checkpoint", "cost-oltp", "cost-scattered-q32"),
     *("ceph-log", "ceph-oltp", "ceph-read-1m"),

@@ -167,6 +167,13 @@ _THREADS = (
 )
 _BOTH_HAVE_SNAPSHOTS = (
     *(load.variant("xfs", storage=XFS) for load in _AFTER_SNAPSHOT),
+    # Unlike the other scattered writes, these make both servers write their data back.
+    _SCATTERED.variant(
+        "xfs-flushed",
+        "a flush after 5,000",
+        storage=XFS,
+        arguments=f"{_SCATTERED.arguments} -F 5000",
+    ),
     _SCATTERED.variant(
         "xfs-threads", "thread route", storage=XFS, formats=(VHDX,), route=Route.THREADS
     ),

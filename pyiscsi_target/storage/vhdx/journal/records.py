@@ -11,7 +11,7 @@ higher epoch. A record is little-endian, and has these fields:
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from struct import Struct, iter_unpack
+from struct import Struct, iter_unpack, pack
 from typing import NamedTuple
 from uuid import UUID
 
@@ -37,15 +37,14 @@ _PAYLOAD_BYTES = {WRITTEN: _CHECKSUM.size, REWRITING: PAGE_BYTES}  # per page
 
 def written(offset_bytes: int, file_offset: int, data: Sequence[Buffer]) -> bytes:
     """Return the extent and payload of a WRITTEN record."""
-    checksums = bytearray()
+    checksums = []
     for buffer in data:
         view = memoryview(buffer)
         if len(view) % PAGE_BYTES and len(data) > 1:  # a page spans two buffers
             return written(offset_bytes, file_offset, (b"".join(data),))
-        for at in range(0, len(view), PAGE_BYTES):
-            checksums += _CHECKSUM.pack(crc32c(view[at : at + PAGE_BYTES]))
-    pages = len(checksums) // _CHECKSUM.size
-    return _EXTENT.pack(WRITTEN, pages, offset_bytes, file_offset) + checksums
+        checksums += [crc32c(view[at : at + PAGE_BYTES]) for at in range(0, len(view), PAGE_BYTES)]
+    pages = len(checksums)
+    return _EXTENT.pack(WRITTEN, pages, offset_bytes, file_offset) + pack(f"<{pages}I", *checksums)
 
 
 def rewriting(offset_bytes: int, file_offset: int, data: Buffer) -> bytes:
