@@ -11,7 +11,7 @@ from docs import benchmark_results
 from scripts.deletion import mount_points_in
 from tests.support.servers.server import ROOT
 from tests.support.storage.images import MIB
-from tests.support.system.process import child, run_tool
+from tests.support.system.process import Child, child, run_tool
 
 SHORT = ["--quick", "--seconds=0.05"]
 
@@ -55,6 +55,8 @@ def test_partial_runs_reach_the_manual_although_a_measurement_fails(
     tmp_path, monkeypatch, capsys, name
 ):
     output = tmp_path / "RESULTS.md"
+    # `main` kills all children at its end, which would include the Ceph cluster of other tests.
+    monkeypatch.setattr(Child, "alive", set())
     monkeypatch.setattr(workloads, "SMALL", workloads.Storage(8 * MIB))
     monkeypatch.setattr(bench, "run_on_cached_images", lambda *_: 1 / 0)
     monkeypatch.setattr(benchmark_results, "RESULTS", output)

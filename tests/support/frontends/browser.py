@@ -45,9 +45,9 @@ async def open_page(browser: Browser, url: str, **options: Any) -> AsyncIterator
     context.on("request", lambda request: asked.append(request.url))
     page.on("pageerror", lambda error: errors.append(str(error)))
     page.on("console", lambda message: errors.append(message.text))
-    await page.goto(url)
-    yield page
-    await context.close()
+    async with context:  # an open page would keep the processors busy until the last test
+        await page.goto(url)
+        yield page
     elsewhere = [one for one in asked if not one.startswith((url.partition("#")[0], "blob:"))]
     assert not elsewhere, elsewhere
     errors = [error for error in errors if not error.startswith("Failed to load resource")]
