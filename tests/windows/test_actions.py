@@ -38,7 +38,7 @@ def arguments_of(command):
 def with_stable_creation_times(windows, directory):
     """Return a Python for which a write does not change a file's creation time, as on Windows.
 
-    Wine 8 reports the modification time instead, so a recovery could not recognize an image that
+    Wine 8 reports the modification time instead, so the server could not recognize an image that
     was written to. Only the inode number then distinguishes files, which Linux reuses.
     """
     if os.name == "nt":
@@ -81,7 +81,7 @@ class WindowsLab(Lab):
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name != "devices"])
 def test_previews_change_nothing_and_actions_take_effect(windows, tmp_path, scenario):
-    if scenario == "recovery":
+    if scenario in ("disks", "recovery"):
         windows = with_stable_creation_times(windows, tmp_path)
     directory = tmp_path / DIRECTORY
     directory.mkdir()

@@ -219,7 +219,6 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         do("accept-device", Effect.REJECTED, disk="raw"),
         do("rename", Effect.REJECTED, disk="raw", name="other"),  # needs a stopped server
         *(do("detach", disk=disk, force=True) for disk in (*IMAGES, "new")),
-        # Not a disk with data: in Wine, a write changes the creation time that identifies a file.
         do("delete-image", name="new", confirm="new"),
     ],
     "drives": [
