@@ -27,18 +27,19 @@ export function alertsOf(status) {
 export const isCritical = (alert) => alert.level !== "warning";
 
 // Return `targets`, `disks` and `initiators`, each a Map by name. While `isIncomplete`, they lack what
-// only the config has, so an empty one proves nothing.
+// only the config has, so an empty one proves nothing. Unless it `isLoading`, the inventory has then failed.
 export function buildModel(report) {
   // The validator borrows the names of real nodes, so no view may show its sessions as theirs.
   const status = { ...report, sessions: report.sessions.filter((session) => !session.validator) };
   setServerZone(status.server.time_zone);
   // The inventory also reports which connected initiators match each access rule.
   const version = `${configVersion(status)} ${status.sessions.length}`;
-  const inventory = status.server.config ? resource("api/inventory", version).value : null;
+  const { value: inventory, error } = status.server.config ? resource("api/inventory", version) : { value: null };
   const targets = targetsOf(status, inventory);
   const disks = disksOf(status, inventory, targets);
   const initiators = initiatorsOf(status, targets, disks);
-  return { status, targets, disks, initiators, inventory, isIncomplete: Boolean(status.server.config) && !inventory };
+  const isIncomplete = Boolean(status.server.config) && !inventory;
+  return { status, targets, disks, initiators, inventory, isIncomplete, isLoading: isIncomplete && !error };
 }
 
 function targetsOf(status, inventory) {

@@ -69,8 +69,8 @@ function render() {
     h("button", { onclick: () => { failure = null; redraw(); } }, "Close")));
   if (isGated) return drawGate();
   if (!status) return draw(main, h("h1", state), outage && outageBanner());
-  loadForms(status.server.config);
   const model = buildModel(status);
+  loadForms(status.server.config, model);
   learn(status);
   updateDialog(model);
   const content = [

@@ -106,6 +106,24 @@ async def test_preview_and_result_warn_of_the_next_login(tmp_path, browser):
             await expect(dialog).to_contain_text(warning)
 
 
+async def test_target_can_be_edited_once_the_inventory_has_loaded_or_failed(tmp_path, browser):
+    with served(tmp_path) as (_, url):
+        async with open_page(browser, url) as page:
+            await go_to(page, "Targets", "disks")
+            inventory_requests = asyncio.Queue()
+            await page.route("**/api/inventory", inventory_requests.put)
+            async with page.expect_event("requestfinished", lambda one: one.url.endswith("forms")):
+                await page.reload()
+            await go_to(page, "Targets", "disks")
+            await expect(page.get_by_role("button", name="Edit")).to_have_count(0)
+
+            await (await inventory_requests.get()).abort()
+            await press(page, "Edit")
+            await apply(page, {"Queue depth": "16"})
+    target = load_config(tmp_path / "config.toml").targets[TARGET]
+    assert (target.limits.queue_depth, target.alias) == (16, None)
+
+
 @pytest.mark.exhaustive
 async def test_forms_reset_settings_and_report_restarts_and_limits(tmp_path, browser):
     file = tmp_path / "config.toml"

@@ -5,8 +5,10 @@ import { resource } from "../resources.js";
 let forms = [];
 
 // `config`: the config file, which is null in the demo, or if the config came from a pipe.
-export function loadForms(config) {
-  forms = (config && resource("api/forms", null, Infinity).value) || [];
+// While the inventory `isLoading`, no action is offered, because its form would lack the current values.
+export function loadForms(config, { isLoading }) {
+  const offered = config && resource("api/forms", null, Infinity).value;
+  forms = offered && !isLoading ? offered : [];
 }
 
 export function allForms() {

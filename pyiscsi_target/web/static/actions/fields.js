@@ -52,7 +52,8 @@ const CHOICES = {
 
   "unmapped disks": ({ otherDisks }) => ({ options: otherDisks.map((name) => [name, name]) }),
 
-  "display name": ({ display_name: value }) => ({ value, required: true }),
+  // The name is unknown if the inventory has failed, or does not have a new target yet.
+  "display name": ({ display_name: value }) => ({ value, required: value !== undefined }),
 
   "iqn": ({ name }) => ({ value: name, required: true, hint: "If you change it, initiators must discover the target again." }),
 
