@@ -149,6 +149,7 @@ def backups():
 def images():
     """Return the images in the directory, and whether each is writable."""
     found = (path for path in Path().iterdir() if "data" in path.name or "raw" in path.name)
+    found = (path for path in found if path.suffix != ".json")  # the label of a snapshot
     return {path.name: bool(path.stat().st_mode & stat.S_IWRITE) for path in found}
 
 

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 from contextlib import contextmanager
+from dataclasses import replace
 
 from tests.support.servers.server import ROOT
 
@@ -48,3 +49,17 @@ def run_inside(windows, *arguments):
         encoding="utf-8",
         check=False,
     )
+
+
+def with_stable_creation_times(windows, directory):
+    """Return a Python for which a write does not change a file's creation time, as on Windows.
+
+    Wine 8 reports the modification time instead, so the server could not recognize an image or a
+    state directory that was written to. Only the inode number then distinguishes files, which Linux
+    reuses.
+    """
+    if os.name == "nt":
+        return windows
+    (directory / "usercustomize.py").write_text("import os; os.stat_result.st_birthtime_ns = 1")
+    search_path = f"{windows.environment['PYTHONPATH']};{windows.path(directory)}"
+    return replace(windows, environment={**windows.environment, "PYTHONPATH": search_path})

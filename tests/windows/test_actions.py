@@ -1,10 +1,8 @@
 """Every action is previewed and applied on Windows, through the web UI's API and the CLI."""
 
 import asyncio
-import os
 import re
 from contextlib import ExitStack
-from dataclasses import replace
 from http import HTTPStatus
 
 import pytest
@@ -16,7 +14,7 @@ from tests.support.frontends.https import WebClient
 from tests.support.servers.live import config_of
 from tests.support.system.process import child
 from tests.windows.server import DIRECTORY, START_S, json_in, serving
-from tests.windows.shell import commands
+from tests.windows.shell import commands, with_stable_creation_times
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -33,19 +31,6 @@ def arguments_of(command):
     """Split a command that the web UI shows, as PowerShell does."""
     words = re.findall(r'"((?:`.|[^"])*)"|(\S+)', command)
     return [re.sub("`(.)", r"\1", quoted) or bare for quoted, bare in words[1:]]
-
-
-def with_stable_creation_times(windows, directory):
-    """Return a Python for which a write does not change a file's creation time, as on Windows.
-
-    Wine 8 reports the modification time instead, so the server could not recognize an image that
-    was written to. Only the inode number then distinguishes files, which Linux reuses.
-    """
-    if os.name == "nt":
-        return windows
-    (directory / "usercustomize.py").write_text("import os; os.stat_result.st_birthtime_ns = 1")
-    search_path = f"{windows.environment['PYTHONPATH']};{windows.path(directory)}"
-    return replace(windows, environment={**windows.environment, "PYTHONPATH": search_path})
 
 
 class WindowsLab(Lab):

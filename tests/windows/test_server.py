@@ -125,6 +125,7 @@ def test_image_commands_keep_the_data_and_reject_invalid_names(windows, run, tmp
     assert sorted(os.listdir(tmp_path)) == ["a.img", "a.vhdx", "b.img"]
 
     run("disk", "snapshot", "old", at("b.img"))
+    (tmp_path / ".b@old.img.json").unlink()  # without a label, the file's time counts
     os.utime(tmp_path / "b@old.img", (-86400, -86400))
     assert "1969-12-3" in run("disk", "snapshots", at("b.img"))
 

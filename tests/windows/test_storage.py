@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.windows.shell import run_inside
+from tests.windows.shell import run_inside, with_stable_creation_times
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -49,7 +49,7 @@ def test_a_thin_image_with_concurrent_io_and_known_free_space(windows, tmp_path)
 @pytest.mark.exhaustive
 def test_commands_cope_with_files_that_other_programs_have_open(windows, tmp_path):
     done = run_inside(
-        windows,
+        with_stable_creation_times(windows, tmp_path),
         *("-m", "pytest", "--noconftest", "-p", "no:cacheprovider"),
         *("--basetemp", windows.path(tmp_path / "inside"), "tests/windows/files_in_use.py"),
     )
