@@ -29,9 +29,9 @@ from .debian_service import (
     NAME,
     UNIT,
     account,
+    files_of,
     is_general_purpose,
     is_home,
-    snapshots_of,
     why_unfit,
 )
 from .mount_table import MountEntry, fstab, mount_at, why_unmounted
@@ -118,8 +118,7 @@ def to_own(image: Path) -> str:
     """Return the remedy that makes the package's service the owner of an image."""
     if remedy := _of_file_system(image):
         return remedy
-    files = [image, *snapshots_of(image)]
-    return to_take_over(files, [], NAME)
+    return to_take_over(files_of(image), [], NAME)
 
 
 def to_reach(path: Path, blocked: Path, *, writes: bool) -> str:
@@ -141,7 +140,7 @@ def to_move(images: Sequence[Path]) -> str:
     """Return the remedy for images in a directory to which the package's service cannot write."""
     files: list[Path] = []
     for image in images:
-        for file in (image, *snapshots_of(image)):
+        for file in files_of(image):
             if file not in files:
                 files.append(file)
 

@@ -259,7 +259,21 @@ def is_general_purpose(directory: Path) -> bool:
 
 
 def snapshots_of(image: Path) -> list[Path]:
-    """Return the files that the service must own together with an image. Blocking."""
+    """Return the files that are named like snapshots of an image. Blocking."""
     pattern = f"{glob.escape(image.stem)}@*{glob.escape(image.suffix)}"
     matches = sorted(image.parent.glob(pattern))
-    return [file for file in matches if file.is_file() and not file.is_symlink()]
+    return list(filter(_is_regular, matches))
+
+
+def files_of(image: Path) -> list[Path]:
+    """Return an image and the files that must change their owner or move with it. Blocking."""
+    snapshots = snapshots_of(image)
+    names = [f"{image.name}.journal"]
+    for snapshot in snapshots:
+        names += [f".{snapshot.name}.json", f"{snapshot.name}.deleting", f"{snapshot.name}.journal"]
+    records = [image.with_name(name) for name in names]
+    return [image, *snapshots, *filter(_is_regular, records)]
+
+
+def _is_regular(file: Path) -> bool:
+    return os.path.isfile(file) and not os.path.islink(file)

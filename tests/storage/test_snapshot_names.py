@@ -5,7 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.linux.debian_service import snapshots_of
+from pyiscsi_target.linux.debian_service import files_of, snapshots_of
+from pyiscsi_target.storage.deletion_mark import deletion_mark
+from pyiscsi_target.storage.images.snapshot_marks import label_file
 from pyiscsi_target.storage.snapshot_names import (
     image_or_snapshot_pattern,
     image_stem,
@@ -13,6 +15,7 @@ from pyiscsi_target.storage.snapshot_names import (
     snapshot_name,
     snapshot_path,
 )
+from pyiscsi_target.storage.vhdx.journal.file import journal_path
 
 
 @pytest.mark.parametrize("file_name", ["data.vhdx", "sql@lab.vhdx", "a.b [1].img"])
@@ -25,7 +28,17 @@ def test_every_reader_recognizes_the_path_of_a_snapshot(tmp_path, file_name, nam
     assert snapshot_name(image, path.name) == name
     assert image_stem(path.name) == image.stem
     assert re.fullmatch(image_or_snapshot_pattern(image), path.name)
-    assert snapshots_of(image) == [path]  # `util` cannot import from `storage`
+    assert snapshots_of(image) == [path]  # `linux` cannot import from `storage`
+
+
+def test_a_service_gets_every_file_of_an_image_but_no_link(tmp_path):
+    image = tmp_path / "data.vhdx"
+    snapshot, linked = snapshot_path(image, "a"), snapshot_path(image, "b")
+    records = [label_file(snapshot), deletion_mark(snapshot), *map(journal_path, (image, snapshot))]
+    for file in (image, snapshot, linked, *records, tmp_path / "other.vhdx.journal"):
+        file.touch()
+    label_file(linked).symlink_to(image)
+    assert set(files_of(image)) == {image, snapshot, linked, *records}
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,9 @@
 The service is asked first, and nothing changes if it has the access. Otherwise:
 
 - A file that it only reads gets an ACL entry. Without ACLs, a file of root gets its group.
-- An image that it writes to becomes its own, with the snapshots, because only the owner can make
-  a file a read-only snapshot. The previous owner keeps access through an ACL entry.
+- An image that it writes to becomes its own, with the snapshots, their labels and the journal,
+  because only the owner can make a file a read-only snapshot, or delete it from a sticky directory.
+  The previous owner keeps access through an ACL entry.
 - A new directory becomes its own. So does an empty one of root, unless it is top-level like /srv.
 - Any other directory of root gets its group and the sticky bit, so that it can add files, but
   cannot rename or delete what is already there.
@@ -38,6 +39,7 @@ from ....linux.accounts import Account
 from ....linux.debian_service import (
     DEDICATED,
     NAME,
+    files_of,
     is_home,
     is_whole_home,
     packaged,
@@ -175,13 +177,9 @@ def _is_usable_read_only(directory: Path, access: Access, contents: list[Path]) 
     return access == OPTIONAL_WRITE and _passes("drx", directory)
 
 
-def _with_snapshots(image: Path) -> list[Path]:
-    return [image, *snapshots_of(image)]
-
-
 def _plan_reading(image: Path) -> list[Step]:
     steps = []
-    for file in _with_snapshots(image):
+    for file in (image, *snapshots_of(image)):
         if _passes("r", file):
             continue
         if not (_can_add_reader(file) and _can_change(file)):
@@ -192,7 +190,7 @@ def _plan_reading(image: Path) -> list[Step]:
 
 def _plan_for_usable_image(image: Path) -> list[Step]:
     """Return what its snapshots still need. That is no reason to take it from a user."""
-    not_owned = [file for file in _with_snapshots(image) if not _passes("O", file)]
+    not_owned = [file for file in files_of(image) if not _passes("O", file)]
     if not not_owned:
         return []
     if not has_owners(image) or why_unfit(image, writes=True):
@@ -208,7 +206,7 @@ def _plan_for_usable_image(image: Path) -> list[Step]:
 
 def _plan_ownership(image: Path) -> list[Step]:
     steps = []
-    for file in _with_snapshots(image):
+    for file in files_of(image):
         owner = file.lstat().st_uid
         if owner == _account().user:
             continue
@@ -259,7 +257,7 @@ def _plan_directory(directory: Path, access: Access, contents: list[Path]) -> St
 
     others = set(entries)
     for image in contents:
-        others.difference_update(_with_snapshots(image))
+        others.difference_update(files_of(image))
     if contents and not _passes("x", directory):
         exposes_others = any(_is_public(entry) for entry in others)
         if exposes_others:
