@@ -27,7 +27,7 @@ export function alertsOf(status) {
 export const isCritical = (alert) => alert.level !== "warning";
 
 // Return `targets`, `disks` and `initiators`, each a Map by name. While `isIncomplete`, they lack what
-// only the config has, so an empty one proves nothing. Unless it `isLoading`, the inventory has then failed.
+// only the config has, so an empty one proves nothing. `isLoading` ends when the inventory arrives or fails.
 export function buildModel(report) {
   // The validator borrows the names of real nodes, so no view may show its sessions as theirs.
   const status = { ...report, sessions: report.sessions.filter((session) => !session.validator) };
