@@ -8,9 +8,8 @@ import stat
 import pytest
 
 from pyiscsi_target.storage.deletion_mark import deletion_mark
-from pyiscsi_target.storage.open import open_image
-from tests.support.storage.images import KIB
-from tests.support.storage.vhdx_disks import fill, kill_after_writes, read
+from tests.support.storage.images import KIB, content_of
+from tests.support.storage.vhdx_disks import fill, kill_after_writes
 from tests.support.system.process import run_tool, tool
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.external, pytest.mark.timeout(1800)]
@@ -128,10 +127,10 @@ def test_nobody_loses_an_image_silently(server):
     follow_and_repeat(server, "disk add d 8MiB --directory /mnt/acl/hers")
 
 
-def test_an_interrupted_disk_is_granted_and_moved_with_all_its_files(server):
+def test_a_journaled_write_survives_a_grant_and_the_printed_chown_and_mv(server):
     written = fill(1, 4 * KIB)
 
-    def interrupted(directory):
+    def crashed_disk(directory):
         """Return a disk with a write in its journal, and a partly deleted snapshot."""
         server.run(
             f"mkdir {directory}; cd {directory}; yes | head -c 8M >full.img;"
@@ -143,17 +142,13 @@ def test_an_interrupted_disk_is_granted_and_moved_with_all_its_files(server):
         deletion_mark(image.with_stem("a@one")).touch()
         return f"{directory}/a.vhdx"
 
-    async def first_page(image):
-        async with open_image(server.root / image[1:], read_only=True) as disk:
-            return await read(disk, 0, len(written))
-
-    granted = interrupted("/mnt/old")
+    granted = crashed_disk("/mnt/old")
     server.run("useradd alice; mkdir /mnt/plain; mount -t ramfs none /mnt/plain")  # without ACLs
     server.run("cp -a /mnt/old/. /mnt/plain; chown alice: /mnt/plain/* /mnt/plain/.a@*")
     server.run(f"pyiscsi-target disk attach {granted} --name granted")
     follow_and_repeat(server, "disk attach /mnt/plain/a.vhdx --name taken")
 
-    error = server.run(f"pyiscsi-target disk attach {interrupted('/root/old')}", succeeds=False)
+    error = server.run(f"pyiscsi-target disk attach {crashed_disk('/root/old')}", succeeds=False)
     follow(server, error)
     assert server.run("ls -A /root/old") == ""
     moved = re.search("specify (.*) instead", error)[1]
@@ -164,7 +159,7 @@ def test_an_interrupted_disk_is_granted_and_moved_with_all_its_files(server):
     server.run("systemctl stop pyiscsi-target; cp -a /mnt/plain /mnt/taken")
     for image in (granted, "/mnt/taken/a.vhdx", moved):
         assert server.run(f"ls -A $(dirname {image})") == "a.vhdx"
-        assert asyncio.run(first_page(image)) == written
+        assert content_of(server.root / image[1:])[: len(written)] == written
 
 
 def test_no_disk_is_created_below_a_missing_mount(server):
