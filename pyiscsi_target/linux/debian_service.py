@@ -271,8 +271,8 @@ def files_of(image: Path) -> list[Path]:
     names = [f"{image.name}.journal"]
     for snapshot in snapshots:
         names += [f".{snapshot.name}.json", f"{snapshot.name}.deleting", f"{snapshot.name}.journal"]
-    records = [image.with_name(name) for name in names]
-    return [image, *snapshots, *filter(_is_regular, records)]
+    sidecars = [image.with_name(name) for name in names]
+    return [image, *snapshots, *filter(_is_regular, sidecars)]
 
 
 def _is_regular(file: Path) -> bool:

@@ -34,11 +34,15 @@ def test_every_reader_recognizes_the_path_of_a_snapshot(tmp_path, file_name, nam
 def test_a_service_gets_every_file_of_an_image_but_no_link(tmp_path):
     image = tmp_path / "data.vhdx"
     snapshot, linked = snapshot_path(image, "a"), snapshot_path(image, "b")
-    records = [label_file(snapshot), deletion_mark(snapshot), *map(journal_path, (image, snapshot))]
-    for file in (image, snapshot, linked, *records, tmp_path / "other.vhdx.journal"):
+    sidecars = [
+        label_file(snapshot),
+        deletion_mark(snapshot),
+        *map(journal_path, (image, snapshot)),
+    ]
+    for file in (image, snapshot, linked, *sidecars, tmp_path / "other.vhdx.journal"):
         file.touch()
     label_file(linked).symlink_to(image)
-    assert set(files_of(image)) == {image, snapshot, linked, *records}
+    assert set(files_of(image)) == {image, snapshot, linked, *sidecars}
 
 
 @pytest.mark.parametrize(
