@@ -15,7 +15,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "eb8296e2"
+PREVIOUS = "df433d95"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -81,9 +81,13 @@ COMMANDS = {
         "settings change config.toml --set memory_limit=512MiB",
         f"target change config.toml {TARGET} --set queue_depth=64",
     ],
-    PREVIOUS: [
+    "eb8296e2": [
         "disk change config.toml raw --set io_route=threads",
         "settings list config.toml --disk raw --json",
+    ],
+    PREVIOUS: [
+        "disk snapshot four vhdx raw --config config.toml",
+        "disk restore four vhdx raw --with-reservations --force --config config.toml",
     ],
 }
 # One process runs them all, because starting each release's program takes seconds.
@@ -178,10 +182,11 @@ def test_new_commands_ask_to_restart_the_first_release(tmp_path, folder):
         assert server.stop() == 0
 
 
-def test_older_server_refuses_to_restore_reservations(previous, folder):
+def test_older_server_refuses_to_restore_reservations(tmp_path, folder):
+    older = source_of("eb8296e2", tmp_path / "source")
     command = [sys.executable, "-m", "pyiscsi_target", "serve", "config.toml"]
     config = "--config", folder / "config.toml"
-    with child(command, cwd=folder, env={"PYTHONPATH": str(previous)}) as server:
+    with child(command, cwd=folder, env={"PYTHONPATH": str(older)}) as server:
         server.wait_for_line(r"event=ready\b", timeout_s=120)
         run("disk", "snapshot", "old", "raw", *config)
         restore = "disk", "restore", "old", "raw", "--with-reservations", *config
@@ -193,7 +198,7 @@ def test_older_server_refuses_to_restore_reservations(previous, folder):
     # The older release reads a new label, and drops the record when it rewrites that.
     run("disk", "snapshot", "new", "raw", "--description", "kept", *config)
     run("disk", "restore", "new", "raw", "--with-reservations", *config)
-    run_commands(previous, folder, ["disk change-snapshot new raw --keep --config config.toml"])
+    run_commands(older, folder, ["disk change-snapshot new raw --keep --config config.toml"])
     assert "kept" in run("disk", "snapshots", "raw", *config)
     restore = "disk", "restore", "new", "raw", "--with-reservations", *config
     assert "no readable record" in run(*restore, status=1)

@@ -10,7 +10,7 @@ import pytest
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
 from pyiscsi_target.storage.images.snapshots import list_snapshots
-from tests.releases.served import look
+from tests.releases.served import NODES, look
 from tests.support.servers.live import serving
 from tests.support.storage.backups import run
 from tests.support.system.archives import unpack
@@ -43,6 +43,22 @@ async def test_hosts_see_the_same_disks(release, tmp_path):
     assert [it.name for it in list_snapshots(tmp_path / "disks/dynamic.vhdx")] == ["before"]
     await asyncio.to_thread(delete_snapshot, tmp_path / "disks/dynamic.vhdx", "before")
     await _assert_same_disks(release, tmp_path)
+
+
+@pytest.mark.slow
+async def test_snapshot_of_a_release_restores_its_reservations(tmp_path):
+    release = Path(__file__).parent / "df433d95"  # the first whose snapshots record them
+    unpack(release / "served.tar.xz", tmp_path)
+    config = tmp_path / "config.toml"
+    async with serving(load_config(config), tmp_path):
+        await asyncio.to_thread(run, "reservations", config, "--purge", NODES[1])
+    restore = "disk", "restore", "before", "vhdx", "--with-reservations", "--config", config
+    await asyncio.to_thread(run, *restore)
+    async with serving(load_config(config), tmp_path) as live:
+        now = await look(_portals(live))
+    seen = json.loads((release / "seen.json").read_text())
+    assert now["vhdx"] == seen["vhdx"]
+    assert now["vhd"]["reservation"] is None
 
 
 @pytest.mark.slow

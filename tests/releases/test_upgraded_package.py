@@ -41,7 +41,7 @@ MAY_BE_LATE = (
 
 
 # 756d7015 starts its job worker from a module that has moved since.
-@pytest.mark.parametrize("release", ["756d7015", PREVIOUS])
+@pytest.mark.parametrize("release", ["756d7015", "eb8296e2", PREVIOUS])
 def test_job_and_web_ui_work_after_the_package_is_replaced(tmp_path, release):
     installed, config = tmp_path / "installed", tmp_path / "config.toml"
     installed.symlink_to(source_of(release, tmp_path / "source"))
@@ -54,7 +54,7 @@ def test_job_and_web_ui_work_after_the_package_is_replaced(tmp_path, release):
         web.json("/api/status")
         installed.unlink()
         installed.symlink_to(ROOT)
-        if release == PREVIOUS:  # its web process imports a module for this action
+        if release != "756d7015":  # the web process of eb8296e2 imports a module for this action
             deny = {"action": "deny", "initiator": NODE}
             web.json(f"/api/actions/{web.json('/api/actions', deny)['id']}", {})
             assert NODE not in config.read_text()
