@@ -10,6 +10,7 @@ from ...admin.actions.disks.image_files import ImageFiles
 from ...admin.actions.disks.snapshots import images_with_snapshots
 from ...admin.control import Json
 from ...config.values import format_size
+from ...disks.reservations import decode_record
 from ...log import iso_time
 from ...storage.images.neighbors import Neighbors
 from ...storage.images.snapshot_tree import NOW, Parents, snapshot_parents
@@ -97,6 +98,7 @@ def _describe(snapshot: Snapshot, size_bytes: int | None, parents: Parents) -> J
         "description": snapshot.label.description,
         "job": snapshot.label.taken_by,
         "exempt": bool(snapshot.label.exempt_from),
+        "has_reservations": decode_record(snapshot.label.reservations) is not None,
         "parent": parents[snapshot.name],
         "current": snapshot.name == parents[NOW],
     }
