@@ -1,7 +1,8 @@
 """The `Alert` record, and the table of alert kinds.
 
-A new kind needs a row in `KINDS`, and a function that detects it, which is passed to
-`ActiveAlerts.add`. `status`, the web UI, the metrics and the notifications all show every kind.
+A new kind needs a row in `KINDS`, a sentence in docs/reference/alerts.md, and a function that
+detects it, which is passed to `ActiveAlerts.add`. `status`, the web UI, the metrics and the
+notifications all show every kind.
 """
 
 from collections.abc import Iterable, Sequence
