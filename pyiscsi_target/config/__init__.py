@@ -6,7 +6,8 @@ a file, `advice` warns about a valid one, and `edit` changes one.
 Each key declares its properties on its field. To add a disk setting:
 
 1. Add a field to `disk.DiskConfig`, with a `fields.Reach` and, if needed, an `Effect` and `Trait`s.
-   Reloads, backups, restores, clones and `hello` derive their lists of keys from these.
+   Reloads, backups, restores, clones and `hello` derive their lists of keys from these. Every new
+   key needs `Trait.ANNOUNCED`, so that commands ask for a restart if the running server is too old.
 2. Give it a `display.Display`, with its label, group, unit and help. `settings` then makes it
    available to `disk change` and its form.
 3. If SCSI commands need the value, add it to `scsi.settings.DiskSettings`, which
