@@ -12,7 +12,6 @@ import asyncio
 import os
 import secrets
 import socket
-import struct
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import Any, cast
@@ -33,6 +32,7 @@ from ..iscsi.initiator.events import (
     TextFinished,
 )
 from ..iscsi.initiator.login import InitiatorSettings
+from ..util.sockets import reset_on_close
 from .address import Portal
 from .errors import ConnectionLost, LoginRefused, ProtocolViolated, TimedOut
 from .errors import RequestRejected as Rejected
@@ -43,8 +43,6 @@ ResponseEvent = (
     CommandFinished | PingReturned | TextFinished | TaskManagementFinished | LogoutFinished
 )
 
-# SO_LINGER with time 0: closing sends RST and drops unsent data (socket(7)).
-_NO_LINGER = struct.pack("hh" if os.name == "nt" else "ii", 1, 0)
 _ANNOUNCED = {
     AsyncEvent.CONNECTION_DROPPED: "the target dropped the connection after announcing it",
     AsyncEvent.SESSION_DROPPED: "the target dropped the session after announcing it",
@@ -134,8 +132,7 @@ class Connection(asyncio.BufferedProtocol):
     def cut(self, reason: str) -> None:
         """Close as in a power failure: send RST and discard unsent data."""
         if self._transport is not None and not self._transport.is_closing():
-            own = cast(socket.socket, self._transport.get_extra_info("socket"))
-            own.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+            reset_on_close(cast(socket.socket, self._transport.get_extra_info("socket")))
         self.end(reason)
 
     def _end(self, error: ConnectionLost) -> None:

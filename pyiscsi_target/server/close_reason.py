@@ -37,6 +37,10 @@ PATH_FAILURES = frozenset(
         CloseReason.DATA_MISSING,
     }
 )
+# The reasons after which the initiator will read nothing more. Such a connection is reset, because
+# a socket that is closed normally lingers for minutes while its data is unacknowledged. Meanwhile
+# it swallows the packets of a virtual machine that resumes, which then does not log in again.
+ABANDONED = PATH_FAILURES | {CloseReason.REINSTATED}
 _BY_ERRNO = {
     errno.ECONNRESET: CloseReason.RESET,
     errno.ETIMEDOUT: CloseReason.TIMED_OUT,

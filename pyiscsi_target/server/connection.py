@@ -22,20 +22,10 @@ from ..config.model import ServerConfig
 from ..iscsi.constants import RESERVED_TAG, LogoutReason
 from ..iscsi.constants import TaskManagementResponse as ResponseCode
 from ..iscsi.framing import BufferPool
+from ..iscsi.target import events
 from ..iscsi.target.connection import TargetConnection
 from ..iscsi.target.data_out import Command
-from ..iscsi.target.events import (
-    ConnectionFailed,
-    Event,
-    LoginFailed,
-    LoginHeld,
-    LogoutRequested,
-    PingAnswered,
-    SessionRequested,
-    TaskManagementRequested,
-    TransferFailed,
-    TransferRequested,
-)
+from ..iscsi.target.events import Event
 from ..iscsi.target.login import LoginError
 from ..iscsi.target.session_queue import Request
 from ..log import log_event
@@ -43,11 +33,12 @@ from ..scsi.task import Nexus
 from ..scsi.task_management import TaskManagementFunction as Function
 from ..scsi.task_management import TaskManagementResponse as Response
 from ..util.event_loop import running_reactor
-from .close_reason import CloseReason, reason_for
+from ..util.sockets import reset_on_close
+from .close_reason import ABANDONED, CloseReason, reason_for
 from .commands import Commands
 from .connection_group import ConnectionGroup
 from .connection_owner import ConnectionOwner, OpenSession
-from .limits.backlog import Backlog, can_wait, command_of, disk_of, length_of
+from .limits.backlog import Backlog, can_wait, command_of, disk_in_use, disk_of, length_of
 from .limits.connection_memory import ConnectionMemory
 from .limits.memory_budget import OWN_LENGTH, MemoryBudget
 from .limits.stalls import StallWatch
@@ -106,7 +97,6 @@ class Connection:
         self._ending: asyncio.Task[None] | None = None
         self.opened_at_s = self.received_at_s = self._slice_began_s = self._loop.time()
         self._liveness = PathLiveness(self.opened_at_s)
-        self._pinged_at_s: float | None = None
         self._stalls = StallWatch(self.opened_at_s)
         running_reactor().add_reader(accepted.fileno(), self._queue_read)
 
@@ -188,12 +178,12 @@ class Connection:
         log_event(_log, logging.ERROR, "internal_error", peer=self.peer, exc=error)
         self.close(CloseReason.INTERNAL_ERROR)
 
-    def _handle(self, events: Iterable[Event]) -> None:
+    def _handle(self, batch: Iterable[Event]) -> None:
         """Handle events in order. Those for which there is no memory or time go to the backlog."""
         backlog, memory = self._backlog, self._memory
         room = -1 if backlog or self.closed else memory.share.room
         is_over = False
-        for event in events:
+        for event in batch:
             if (  # the common case: a command that can start immediately
                 event.__class__ is Command
                 and (unsent_length := memory.unsent_length) <= FLUSH_LENGTH
@@ -226,11 +216,7 @@ class Connection:
         return True
 
     def _disk_in_use(self) -> object:
-        """Return the disk of the oldest command that is outstanding or partly received."""
-        commands, cid = self._engine.session.commands.values(), self._engine.cid
-        oldest = next((command for command in commands if command.cid == cid), None)
-        lun = oldest.lun if oldest is not None else self._engine.unfinished_lun()
-        return disk_of(self._nexus, lun)
+        return disk_in_use(self._nexus, self._engine)
 
     def _advance(self) -> None:
         """Send the responses, resume the backlog, and decide whether to keep reading."""
@@ -302,8 +288,7 @@ class Connection:
         """Read again. The pause does not count as silence of the initiator."""
         self._reading = True
         self.received_at_s = self._loop.time()
-        if self._pinged_at_s is not None:
-            self._pinged_at_s = self.received_at_s
+        self._liveness.extend_timeout(self.received_at_s)
         on_readable = self._queue_read if self._session is None else self._receive
         running_reactor().add_reader(self._socket.fileno(), on_readable)
         self._check_liveness(self.received_at_s)
@@ -385,15 +370,15 @@ class Connection:
         if not finished.cancelled() and (error := finished.exception()) is not None:
             self._fail(error)
 
-    def _on_transfer_requested(self, event: TransferRequested) -> None:
+    def _on_transfer_requested(self, event: events.TransferRequested) -> None:
         assert self._commands is not None
         self._commands.request_data(event.command)
 
-    def _on_transfer_failed(self, event: TransferFailed) -> None:
+    def _on_transfer_failed(self, event: events.TransferFailed) -> None:
         assert self._commands is not None
         self._commands.drop_task(event.command)
 
-    def _on_task_management(self, event: TaskManagementRequested) -> None:
+    def _on_task_management(self, event: events.TaskManagementRequested) -> None:
         """Handle a request ahead of the backlog, because it may abort what blocks the backlog."""
         commands = self._commands
         assert commands is not None
@@ -418,7 +403,7 @@ class Connection:
 
     # The session
 
-    def _on_login_held(self, event: LoginHeld) -> None:
+    def _on_login_held(self, event: events.LoginHeld) -> None:
         self._owner.login_held(event, self)
 
     def continue_login(self, denial: LoginError | None = None) -> None:
@@ -434,7 +419,7 @@ class Connection:
         except Exception as error:
             self._fail(error)
 
-    def _on_session_requested(self, event: SessionRequested) -> None:
+    def _on_session_requested(self, event: events.SessionRequested) -> None:
         login_result = event.login_result
         try:
             session = self._owner.open_session(login_result, self)
@@ -467,11 +452,11 @@ class Connection:
             chap=login_result.chap_user,
         )
 
-    def _on_login_failed(self, event: LoginFailed) -> None:
+    def _on_login_failed(self, event: events.LoginFailed) -> None:
         self._owner.login_refused(event, self.peer)
         self._close_when_sent()
 
-    def _on_logout_requested(self, event: LogoutRequested) -> None:
+    def _on_logout_requested(self, event: events.LogoutRequested) -> None:
         """Confirm a logout. Running commands get no response (RFC 7143 section 11.14)."""
         self._log(logging.INFO, "logout", reason=event.reason.name.lower())
         if event.reason is LogoutReason.CLOSE_SESSION:
@@ -485,12 +470,11 @@ class Connection:
         self._engine.accept_logout(event)
         self._close_when_sent()
 
-    def _on_ping_answered(self, event: PingAnswered) -> None:
-        self._pinged_at_s = None
+    def _on_ping_answered(self, event: events.PingAnswered) -> None:
         self._liveness.answered()
         self._check_liveness(self._loop.time())
 
-    def _on_failed(self, event: ConnectionFailed) -> None:
+    def _on_failed(self, event: events.ConnectionFailed) -> None:
         self._log(logging.WARNING, "protocol_error", reason=event.error)
         self._close_when_sent()
 
@@ -590,6 +574,7 @@ class Connection:
         self._check_liveness(now_s)
         if self.closed or not (self._reading or self._writing or self.closing):
             return  # silence means nothing while the server is not reading
+        self._liveness.watch_reading(now_s, self.received_at_s, self._socket)
         if self._session is None and self._nexus is None:
             if now_s - self.opened_at_s > server.login_timeout_s:
                 log_event(_log, logging.WARNING, "login_timeout", peer=self.peer)
@@ -597,14 +582,14 @@ class Connection:
         elif self.closing:
             if silent_s > server.ping_timeout_s:
                 self.close(CloseReason.RESPONSES_UNREAD)
-        elif self._pinged_at_s is not None and now_s - self._pinged_at_s > server.ping_timeout_s:
+        elif self._liveness.has_timed_out(now_s, server.ping_timeout_s):
             self.close(CloseReason.PING_TIMEOUT)
         elif (reason := self._stalled(now_s, stall_timeout_s)) is not None:
             self.close(reason)
         elif silent_s > server.ping_interval_s and self._nexus is None:
             self.close(CloseReason.IDLE_DISCOVERY)  # initiators ignore pings in such sessions
-        elif silent_s > server.ping_interval_s and self._pinged_at_s is None:
-            self._pinged_at_s = now_s
+        elif silent_s > server.ping_interval_s and self._liveness.timeout_began_s is None:
+            self._liveness.timeout_began_s = now_s
             self.probe()
 
     def _stalled(self, now_s: float, timeout_s: float) -> CloseReason | None:
@@ -618,8 +603,9 @@ class Connection:
         """Ping the initiator, unless it already owes a reply. This starts no timeout."""
         if not (self.closed or self.closing):
             self._liveness.asked(self._loop.time(), self.received_at_s)
-            self._engine.ping()
-            self.schedule_slice()
+            # Topping up a full socket would prevent `_on_writable`, a slow reader's sign of life.
+            if self._engine.ping() and not self._writing:
+                self.schedule_slice()
 
     def _check_liveness(self, now_s: float) -> None:
         """Ping the initiator, and put the nexus in doubt if it may have abandoned this path."""
@@ -651,6 +637,8 @@ class Connection:
         """
         if self.closed:
             return
+        if reason in ABANDONED or not self.is_responding:
+            reset_on_close(self._socket)
         self.closed = True
         self._stop_reading()
         if self._writing:
@@ -687,13 +675,13 @@ class Connection:
 
 
 _HANDLERS: Mapping[type, Callable[[Connection, Any], None]] = {
-    SessionRequested: Connection._on_session_requested,
-    LoginHeld: Connection._on_login_held,
-    LoginFailed: Connection._on_login_failed,
-    TransferRequested: Connection._on_transfer_requested,
-    TransferFailed: Connection._on_transfer_failed,
-    TaskManagementRequested: Connection._on_task_management,
-    LogoutRequested: Connection._on_logout_requested,
-    PingAnswered: Connection._on_ping_answered,
-    ConnectionFailed: Connection._on_failed,
+    events.SessionRequested: Connection._on_session_requested,
+    events.LoginHeld: Connection._on_login_held,
+    events.LoginFailed: Connection._on_login_failed,
+    events.TransferRequested: Connection._on_transfer_requested,
+    events.TransferFailed: Connection._on_transfer_failed,
+    events.TaskManagementRequested: Connection._on_task_management,
+    events.LogoutRequested: Connection._on_logout_requested,
+    events.PingAnswered: Connection._on_ping_answered,
+    events.ConnectionFailed: Connection._on_failed,
 }

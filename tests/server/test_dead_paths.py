@@ -199,3 +199,56 @@ async def test_new_connection_clears_the_doubt_about_a_path(tmp_path):
         session.device.set_in_doubt(session.nexus, True)
         new = await (await live.connect()).log_in(tsih=old.tsih)
         assert await write(new, 0, b"n") == Status.GOOD
+
+
+async def test_pings_do_not_top_up_the_socket_of_a_slow_reader(tmp_path):
+    """Otherwise it never becomes writable, which without TCP_INFO is the only sign of life."""
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        peer = await (await live.connect(receive_buffer=8192)).log_in()
+        await peer.ready()
+        (connection,) = live.app.connections.open
+        connection._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        tag, pdu = peer.scsi(read_16(0, 256), read_bytes=256 * BLOCK)
+        await peer.send(pdu)
+        await live.until(lambda: connection._writing and connection._next_slice is None)
+        connection.probe()
+        assert connection._next_slice is None
+        await peer.finish(tag)
+        assert await peer.receive_one() == peer.pings[0]
+
+
+async def is_reset(peer):
+    """Read until the connection ends, and return whether it ended with RST."""
+    try:
+        while await asyncio.get_running_loop().sock_recv(peer.socket, 4096):
+            pass
+    except ConnectionResetError:
+        return True
+    return False
+
+
+async def test_only_abandoned_connections_are_reset(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        now_s = asyncio.get_running_loop().time()
+        server = live.app.running.config.server
+
+        timed_out = await live.log_in()
+        (connection,) = live.app.connections.open
+        connection.check(now_s + 100, server, 60.0)
+        connection.check(now_s + 200, server, 60.0)
+        assert await is_reset(timed_out)
+
+        replaced, logged_out = await live.log_in(), await live.log_in()
+        assert await is_reset(replaced)
+        tag, pdu = logged_out.logout_request()
+        await logged_out.send(pdu)
+        await logged_out.finish(tag)
+        assert not await is_reset(logged_out)
+
+        silent, responding = await live.log_in(), await live.log_in(isid=OTHER_ISID)
+        connection = live.app.connections.sessions.by_tsih[silent.tsih].connection
+        connection.received_at_s = now_s - 20
+        connection._liveness.asked(now_s - 10, connection.received_at_s)
+        live.app.connections.close("an administrator's command")
+        assert await is_reset(silent)
+        assert not await is_reset(responding)

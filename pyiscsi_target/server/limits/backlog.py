@@ -2,6 +2,7 @@
 
 from collections import deque
 
+from ...iscsi.target.connection import TargetConnection
 from ...iscsi.target.data_out import Command
 from ...iscsi.target.events import Event, PingAnswered, TaskManagementRequested, TransferRequested
 from ...scsi.limits import MAXIMUM_TRANSFER_LENGTH_BYTES
@@ -37,6 +38,14 @@ def length_of(command: Command | None) -> int:
 def disk_of(nexus: Nexus | None, lun: int) -> LogicalUnit | None:
     """Return the logical unit at the LUN of a command."""
     return unit_at(nexus, lun) if nexus is not None else None
+
+
+def disk_in_use(nexus: Nexus | None, engine: TargetConnection) -> LogicalUnit | None:
+    """Return the disk of a connection's oldest command that is outstanding or partly received."""
+    for command in engine.session.commands.values():
+        if command.cid == engine.cid:
+            return disk_of(nexus, command.lun)
+    return disk_of(nexus, engine.unfinished_lun())
 
 
 class Backlog(deque[Event]):

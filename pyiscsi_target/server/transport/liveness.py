@@ -13,12 +13,20 @@ be kept for a dead one.
 
 The TCP acknowledgement of the ping would arrive sooner, but it only proves that the host's kernel
 is running, not that the initiator still wants its commands.
+
+A ping waits behind the responses that were sent before it, which can take long on a slow link. An
+initiator that is still reading those is neither reported as not responding nor timed out.
 """
+
+import socket
+
+from .tcp_info import tcp_state
 
 PING_S = 1.0  # of uncertainty, after which the server pings
 PATH_TIMEOUT_S = 5.0  # the shortest path timeout of a multipath initiator
 DOUBT_S = PATH_TIMEOUT_S - 1.0  # because the server checks each connection once a second
 NO_RESPONSE_S = 3.0  # after a ping; the initiator is then reported as not responding
+READING_BYTES = 4096  # far more than the pings that the kernel of a hung initiator acknowledges
 
 
 class PathLiveness:
@@ -28,12 +36,22 @@ class PathLiveness:
     it has outstanding commands.
     """
 
-    __slots__ = ("_asked_at_s", "_pinged_at_s", "_stopped_at_s", "_unread_since_s", "checked_at_s")
+    __slots__ = (
+        "_acknowledged_bytes",
+        "_asked_at_s",
+        "_pinged_at_s",
+        "_stopped_at_s",
+        "_unread_since_s",
+        "checked_at_s",
+        "timeout_began_s",
+    )
 
     def __init__(self, now_s: float) -> None:
         self.checked_at_s = now_s
         self._pinged_at_s = self._stopped_at_s = float("-inf")
         self._asked_at_s = float("-inf")  # the first ping of any kind during the last silence
+        self.timeout_began_s: float | None = None  # None unless the ping timeout is running
+        self._acknowledged_bytes: int | None = None  # by TCP; None unless a reply is owed
         # The data that is read next may be this old. None means that it is fresh.
         self._unread_since_s: float | None = None
 
@@ -65,6 +83,7 @@ class PathLiveness:
 
     def answered(self) -> None:
         """Record the reply to the last ping. Everything that follows was sent after it."""
+        self.timeout_began_s = None
         if self._stopped_at_s <= self._pinged_at_s:
             self._unread_since_s = None
         elif self._unread_since_s is not None:  # a response fence may have sent a later ping
@@ -74,6 +93,32 @@ class PathLiveness:
         """Record that the initiator owes a reply to a ping, for `is_responding`."""
         if self._asked_at_s <= received_at_s:
             self._asked_at_s = now_s
+
+    def extend_timeout(self, now_s: float) -> None:
+        """Restart the ping timeout if it is running, because the initiator could not reply yet."""
+        if self.timeout_began_s is not None:
+            self.timeout_began_s = now_s
+
+    def has_timed_out(self, now_s: float, timeout_s: float) -> bool:
+        return self.timeout_began_s is not None and now_s - self.timeout_began_s > timeout_s
+
+    def watch_reading(self, now_s: float, received_at_s: float, connection: socket.socket) -> None:
+        """Give an initiator that owes a reply more time if it is reading earlier responses.
+
+        Without TCP_INFO, the only sign of that is a full socket that becomes writable.
+        """
+        if self._asked_at_s <= received_at_s and self.timeout_began_s is None:
+            self._acknowledged_bytes = None
+            return
+        state = tcp_state(connection)
+        if state is None:
+            return
+        if self._acknowledged_bytes is None:
+            self._acknowledged_bytes = state.acknowledged_bytes
+        elif state.acknowledged_bytes - self._acknowledged_bytes >= READING_BYTES:
+            self._acknowledged_bytes = state.acknowledged_bytes
+            self._asked_at_s = now_s
+            self.extend_timeout(now_s)
 
     def is_responding(self, now_s: float, received_at_s: float) -> bool:
         """Return False if the initiator has sent nothing for `NO_RESPONSE_S` since a ping."""
