@@ -80,7 +80,6 @@ def test_every_round_of_a_failover_begins_with_the_same_owner_and_data(tmp_path)
                         guest.stop()
                     wait_for_preview(restore, lambda reasons: "silent" in reasons[0])
                     if number == 0:  # the server closes the sessions of nodes that stay saved
-                        wait_for_preview(restore, lambda reasons: not reasons)
-            wait_for_preview(restore, lambda reasons: not reasons)
+                        assert f"reserved by {OWNER}" in run(*restore)
             assert f"reserved by {OWNER}" in run(*restore)
         assert len(server.process.matches(r"event=failover\b")) == ROUNDS

@@ -214,6 +214,10 @@ class ChangeSnapshotRequest(Request):
         return Scope.of(self.disks)  # so that the job is not about to delete it
 
 
+class PingSessionsRequest(Request):
+    disks: list[str]
+
+
 # Backups
 
 
@@ -405,6 +409,7 @@ REQUESTS: Mapping[str, RequestRow] = {
     "reservations": RequestRow(Request, _ACTIVE),
     "purge": RequestRow(InitiatorChangeRequest, _CHANGES_DISKS),
     "clear_lost": RequestRow(ClearLostRequest, _CHANGES_DISKS),
+    "ping_sessions": RequestRow(PingSessionsRequest, _ACTIVE),
     "resize": RequestRow(ResizeRequest, _CHANGES_DISKS, "resizing {disks}"),
     "accept_device": RequestRow(
         AcceptDeviceRequest, _CHANGES_DISKS, "replacing the device of {disks}"

@@ -81,8 +81,8 @@ class SnapshotDisks(Protocol):
     def users(self, disk: str) -> list[str]:
         """Return the initiators that have a session with the disk."""
 
-    def why_in_use(self, disk: str) -> str | None:
-        """Return why replacing the disk's content needs `force`, if it does."""
+    def why_in_use(self, disks: Collection[str]) -> list[str]:
+        """Return the reasons why replacing the disks' content needs `force`."""
 
     async def read(self, disk: str, call: Callable[[], T]) -> T:
         """Make a blocking call that changes nothing. Raises ExpectedError."""
@@ -127,7 +127,7 @@ async def change_snapshots(
 
     def harmful() -> list[str]:
         needs_force = change is RESTORE and not request.force
-        return [*filter(None, map(disks.why_in_use, images))] if needs_force else []
+        return disks.why_in_use(images) if needs_force else []
 
     def report() -> Json:
         reports = {disk: restore.report() for disk, restore in reservations.items()}

@@ -22,7 +22,7 @@ from ...disks.served import ServedDisks
 from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
 from ...scsi.scheduling.task_set import IO_IN_PROGRESS, QUIESCE_TIMEOUT_S, quiesce_together
-from ...scsi.task import shortest_silence_s
+from ...scsi.task import Nexus, shortest_silence_s
 from ...scsi.transport_ids import device_name
 from ...server.identity.port_numbers import number_ports, portal_tags
 from ...state.store import DryRunStore
@@ -40,7 +40,12 @@ from ...util.memory import trim_heap
 from ...util.threads import run_in_thread, shielded
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
-from ..control.requests import ChangeSnapshotRequest, SnapshotRequest
+from ..control.requests import (
+    ChangeSnapshotRequest,
+    PingSessionsRequest,
+    SnapshotRequest,
+    describe_disks,
+)
 from .live_deletion import LiveDeletion
 from .snapshot_request import CHANGES, Children, change_labels, change_snapshots
 
@@ -48,6 +53,8 @@ T = TypeVar("T")
 
 SILENT_S = 6.0  # Linux pings an idle target every 5 s, and Windows polls a cluster disk every 3 s
 _TIMER_DELAY_S = 2  # both the ping and its timeout wait for a check that runs once a second
+PING_WAIT_S = 1.0  # a running host responds within milliseconds
+_PING_POLL_S = 0.01
 
 _EVENTS = {
     "snapshot": "snapshot_taken",
@@ -77,7 +84,69 @@ def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Ha
         return await change_labels(_ServedImages(disks, others), request)
 
     handlers = {name: partial(handle, _EVENTS[name], change) for name, change in CHANGES.items()}
-    return {**handlers, "change-snapshot": relabel}
+    return {**handlers, "change-snapshot": relabel, "ping_sessions": partial(_ping_sessions, disks)}
+
+
+async def _ping_sessions(disks: ServedDisks, request: PingSessionsRequest) -> Json:
+    """Ping the sessions of the disks, and report whether one has responded and when they close."""
+    for name in request.disks:
+        if name not in disks.by_name:
+            raise unknown_disk(name, disks.by_name)
+    has_responded = await _ping(disks, request.disks)
+    response: Json = {"initiators": [], "has_responded": has_responded}
+    if nexuses := _nexuses_of(disks, request.disks):
+        response["initiators"] = sorted({nexus.initiator_name for nexus in nexuses})
+        response["silent_s"] = silent_s = shortest_silence_s(nexuses)
+        response["closes_in_s"] = _closes_in_s(disks, silent_s)
+    return response
+
+
+async def _ping(disks: ServedDisks, names: Sequence[str]) -> bool:
+    """Ping the sessions of the disks, and return whether anything arrives on one of them."""
+    loop = asyncio.get_running_loop()
+    pinged_at_s = loop.time()
+    for nexus in _nexuses_of(disks, names):
+        if nexus.transport is not None:
+            nexus.transport.probe()
+    while _may_respond(_nexuses_of(disks, names)):
+        await asyncio.sleep(_PING_POLL_S)
+        nexuses = _nexuses_of(disks, names)
+        silent_s = shortest_silence_s(nexuses)
+        waited_s = loop.time() - pinged_at_s
+        if nexuses and silent_s <= waited_s:
+            return True
+        if waited_s > PING_WAIT_S:
+            break
+    return False
+
+
+def _nexuses_of(disks: ServedDisks, names: Iterable[str]) -> set[Nexus]:
+    units = [disks.units[name] for name in names if name in disks.units]
+    return {nexus for unit in units for nexus in unit.attentions.nexuses}
+
+
+def _may_respond(nexuses: Iterable[Nexus]) -> bool:
+    """Return False if each of the sessions has left a ping unanswered for several seconds."""
+    return any(nexus.transport is None or nexus.transport.is_responding for nexus in nexuses)
+
+
+def _closes_in_s(disks: ServedDisks, silent_s: float) -> int:
+    """Return the time until the server has closed a session that stays silent."""
+    server = next(iter(disks.by_name.values())).full_config.server
+    left_s = ceil(server.ping_interval_s + server.ping_timeout_s - silent_s)
+    return max(0, left_s) + _TIMER_DELAY_S
+
+
+def _silence_advice(disks: ServedDisks, names: Sequence[str]) -> str | None:
+    """Return when the disks' sessions will close, if all are silent like a saved node's."""
+    nexuses = _nexuses_of(disks, names)
+    silent_s = shortest_silence_s(nexuses)
+    if silent_s < SILENT_S and _may_respond(nexuses):
+        return None
+    return (
+        f"all sessions have been silent for {silent_s:.0f} s, and unless they respond, the server"
+        f" will close them within {_closes_in_s(disks, silent_s)} s; try again then"
+    )
 
 
 class _ServedImages:
@@ -130,27 +199,28 @@ class _ServedImages:
     def users(self, disk: str) -> list[str]:
         return initiators_of(self._disks.units[disk])
 
-    def why_in_use(self, disk: str) -> str | None:
-        if initiators := self.users(disk):
-            owners = [host for host in initiators if host in reserved_by(self._disks.units[disk])]
-            who = f"{owners[0]}, which has reserved it" if owners else " and ".join(initiators)
-            advice = self._silence_advice(disk) or "disconnect it first"
-            return f'disk "{disk}" is in use by {who}; {advice}{OR_FORCE}'
-        if self._disks.by_name[disk].tracker.is_being_copied:
-            return f'disk "{disk}" is being backed up, and the backup would fail; wait{OR_FORCE}'
-        return None
+    def why_in_use(self, disks: Collection[str]) -> list[str]:
+        reasons = []
+        if used := [disk for disk in disks if self.users(disk)]:
+            reasons.append(self._describe_use(used))
+        for disk in disks:
+            if disk not in used and self._disks.by_name[disk].tracker.is_being_copied:
+                reason = f'disk "{disk}" is being backed up, and the backup would fail'
+                reasons.append(f"{reason}; wait{OR_FORCE}")
+        return reasons
 
-    def _silence_advice(self, disk: str) -> str | None:
-        """Return when the disk's sessions will close, if all are silent like a saved node's."""
-        server = self._disks.by_name[disk].full_config.server
-        silent_s = shortest_silence_s(self.unit(disk).attentions.nexuses)
-        if silent_s < SILENT_S:
-            return None
-        left_s = max(0, ceil(server.ping_interval_s + server.ping_timeout_s - silent_s))
-        return (
-            f"all of its sessions have been silent for {silent_s:.0f} s, and unless they respond,"
-            f" the server will close them within {left_s + _TIMER_DELAY_S} s; try again then"
-        )
+    def _describe_use(self, disks: Sequence[str]) -> str:
+        """Return who is connected to the disks, and what to do about it."""
+        initiators = sorted({host for disk in disks for host in self.users(disk)})
+        owners = [host for host in initiators if host in reserved_by(self.unit(disks[0]))]
+        who, advice = " and ".join(initiators), "disconnect it first"
+        if len(disks) == 1 and owners:
+            who = f"{owners[0]}, which has reserved it"
+        elif len(disks) > 1 and len(initiators) > 1:
+            advice = "disconnect them first"
+        advice = _silence_advice(self._disks, disks) or advice
+        verb = "is" if len(disks) == 1 else "are"
+        return f"{describe_disks(disks)} {verb} in use by {who}; {advice}{OR_FORCE}"
 
     async def read(self, disk: str, call: Callable[[], T]) -> T:
         try:

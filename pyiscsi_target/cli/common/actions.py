@@ -46,7 +46,7 @@ from .config_file import (
     image_config_argument,
 )
 from .options import INITIATOR_NAME, Parsed, parent_folders_option
-from .output import echo, inform, on_terminal, print_table, progress_bar
+from .output import echo, inform, notice, on_terminal, print_table, progress_bar
 from .results import add_result, json_result, wants_json
 
 EXIT_REFUSED = 1
@@ -266,7 +266,10 @@ def run_action(action: Action, context: ActionContext) -> None:
     Raises ExpectedError if nothing was changed, and ControlError if the server applied the change
     but part of it then failed.
     """
-    outcome = action.run(context)
+    if isinstance(action, RevertToSnapshot):
+        outcome = action.run_after_silent_sessions(context, notice)
+    else:
+        outcome = action.run(context)
     if wants_json() and not (context.dry_run or isinstance(context, ImageFiles)):
         with suppress(ExpectedError):  # the action has succeeded, whatever happens now
             _add_list_entries(outcome.result, context.file)

@@ -18,6 +18,7 @@ from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks import served
 from pyiscsi_target.disks.reservations import StoredReservations, decode_record
 from pyiscsi_target.scsi.reservations import NOTHING, ReservationsNotSaved
+from pyiscsi_target.server.transport import liveness
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.snapshot_marks import Label, label_file, read_label
@@ -46,6 +47,11 @@ RECORD = {
 }
 
 
+@pytest.fixture(autouse=True)
+def short_ping(monkeypatch):
+    monkeypatch.setattr(handlers, "PING_WAIT_S", 0)
+
+
 class Cluster:
     """A disk that OWNER had reserved in the snapshot "start", and that RIVAL has taken since."""
 
@@ -54,7 +60,8 @@ class Cluster:
         self.config = directory / "config.toml"
         self.label = label_file(directory / f"data@start{suffix}")
         disks = {"data": {"path": f"data{suffix}", "size": 4 * MIB}}
-        config_of(directory, disks=disks, server=server)
+        # The nodes do not respond to pings while they are idle, and no restore may wait for them.
+        config_of(directory, disks=disks, server={"ping_interval_s": 3000, **server})
 
     @asynccontextmanager
     async def serving(self):
@@ -149,7 +156,9 @@ async def test_plain_restore_keeps_the_reservations_and_suggests_the_option(tmp_
         await cluster.log_out()
         preview = await change(cluster.config, *RESET[:-1], "--dry-run")
         assert "will be kept, although they differ" in preview["warnings"][0]
-        (warning,) = (await change(cluster.config, *RESET[:-1]))["warnings"]
+        (warning,) = (await change(cluster.config, *RESET[:-1], "--force"))["warnings"]
+        assert "stop the nodes first" in warning
+        assert "--force" not in warning
         assert cluster.unit.reservations.holder_name == RIVAL
         await succeeds(*shlex.split(warning.partition("run: pyiscsi-target")[2]))
         assert cluster.unit.reservations.holder_name == OWNER
@@ -477,6 +486,7 @@ async def test_refusal_reports_when_silent_sessions_will_close(tmp_path, monkeyp
     cluster = Cluster(tmp_path, ping_interval_s=3000, ping_timeout_s=500)
     async with cluster.after_failover():
         monkeypatch.setattr(handlers, "SILENT_S", 1000)
+        monkeypatch.setattr(liveness, "NO_RESPONSE_S", 1000)
         first, second = cluster.live.app.connections.open
         first.received_at_s -= 1000
         (error,) = (await result_of(cluster.config, *RESET))["errors"]

@@ -122,8 +122,8 @@ class _Files:
     def users(self, disk: str) -> list[str]:
         return []
 
-    def why_in_use(self, disk: str) -> str | None:
-        return None
+    def why_in_use(self, disks: Collection[str]) -> list[str]:
+        return []
 
     async def read(self, disk: str, call: Callable[[], T]) -> T:
         return call()

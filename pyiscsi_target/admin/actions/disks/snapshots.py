@@ -2,7 +2,7 @@
 
 import logging
 from abc import abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
@@ -18,7 +18,7 @@ from ....storage.base import StorageError, StorageFault
 from ....storage.formats import ImageFormat
 from ....storage.images.snapshots import Snapshot, existing_snapshot, list_snapshots, snapshot_size
 from ....storage.schemes import image_path, is_in_ceph
-from ....util.errors import UsageError
+from ....util.errors import ErrorKind, UsageError, kind_of
 from ....util.times import time_in_message
 from ...control import ControlError, Json, OutdatedServer
 from ...control.messages import on_progress
@@ -27,6 +27,7 @@ from ..action import Action, Button, Description, Flags, Force, FormField, Posit
 from ..configs import reject_drive, require_disk
 from ..context import ActionContext, Outcome, change
 from .resize import check_sizes_in_config, sizes_in_config
+from .silent_sessions import find_silent_sessions, wait_for_silent_sessions
 from .snapshot_selection import warn_of_ambiguous_name, warn_of_omitted_disks
 
 _ONE_OR_MORE = BeforeValidator(
@@ -57,7 +58,7 @@ class _SnapshotAction(Action):
         config = context.load()
         images = self.remaining(images_with_snapshots(config, context.file, self.disks))
         sizes_bytes = self.new_sizes(config, images)
-        facts = {"snapshot": self.snapshot, "disks": [*images]}
+        facts: Json = {"snapshot": self.snapshot, "disks": [*images]}
         if not context.dry_run:
             if sizes_bytes:  # wait for a busy disk before the config is locked
                 with suppress(OutdatedServer):
@@ -76,6 +77,7 @@ class _SnapshotAction(Action):
         changes = tuple(
             self.preview(disk, config, _format_time(taken_s[disk]), response) for disk in images
         )
+        facts |= self.preview_facts(config, response)
         return Outcome(
             changes=changes, harmful=tuple(response["harmful"]), based_on=str(taken_s), result=facts
         )
@@ -90,6 +92,10 @@ class _SnapshotAction(Action):
 
     def warn(self, context: ActionContext, config: Config, response: Json) -> None:
         """Report the warnings, given the response to the request or to its dry run."""
+
+    def preview_facts(self, config: Config, response: Json) -> Json:
+        """Return further entries for `Outcome.result`, given the response to the dry run."""
+        return {}
 
     def outcome(self, response: Json) -> Outcome:
         """Return the result, given the response to the request."""
@@ -164,7 +170,9 @@ class RevertToSnapshot(_SnapshotAction):
     """Revert each DISK to the data and size that it had when SNAPSHOT was created.
 
     The current data is lost; the snapshot is kept. If initiators are connected, --force is
-    required: they are notified of the change, and must discard their cached data.
+    required: they are notified of the change, and must discard their cached data. If none of them
+    responds, as after they were turned off, the command waits up to 60 seconds for their sessions
+    to time out.
     """
 
     command = "disk restore"
@@ -187,6 +195,30 @@ class RevertToSnapshot(_SnapshotAction):
         ),
         FormField("Restore the reservations too", choices="preview switch"),
     ] = False
+
+    def run_after_silent_sessions(
+        self, context: ActionContext, announce: Callable[[str], None]
+    ) -> Outcome:
+        """Like `run`, but wait for the sessions of nodes that were saved or turned off."""
+        try:
+            return self.run(context)
+        except ControlError as error:
+            if self.force or context.dry_run or kind_of(error) is not ErrorKind.IN_USE:
+                raise
+        config = context.load()
+        disks = [*images_with_snapshots(config, context.file, self.disks)]
+        wait_for_silent_sessions(config.server.state_dir, disks, announce)
+        return self.run(context)
+
+    def preview_facts(self, config: Config, response: Json) -> Json:
+        """Report the `silent_sessions`, if the restore will need no `force` once they close."""
+        reports = response["reservations"].values() if self.with_reservations else ()
+        sessions = None
+        if response["harmful"] and all(report["is_recorded"] for report in reports):
+            sessions = find_silent_sessions(config.server.state_dir, response["disks"])
+        if sessions is None:
+            return {"silent_sessions": None}
+        return {"silent_sessions": {**sessions._asdict(), "waiting": sessions.waiting_message}}
 
     def _ask(
         self, context: ActionContext, config: Config, disks: list[str], **options: object
@@ -221,10 +253,12 @@ class RevertToSnapshot(_SnapshotAction):
         recorded = [disk for disk, report in reports.items() if report["is_recorded"]]
         if not (differing := [disk for disk in recorded if reports[disk]["differs"]]):
             return
-        # Only these disks, because --force would clear the reservations of the others.
-        complete = self.model_copy(update={"disks": tuple(recorded), "with_reservations": True})
+        # Only these disks, because the others have no record. Without --force, because the command
+        # reverts the data again, and the nodes may be running by then.
+        changes = {"disks": tuple(recorded), "with_reservations": True, "force": False}
+        command = self.model_copy(update=changes).command_line(context.file)
         advice = context.wording(
-            cli=f"To restore them too, run: {complete.command_line(context.file)}",
+            cli=f"To restore them too, stop the nodes first, then run: {command}",
             web='To restore them, turn on "Restore the reservations too".',
         )
         kept = "will be kept" if context.dry_run else "were kept"

@@ -1,0 +1,126 @@
+"""`disk restore` waits for the sessions of nodes that were saved or turned off."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from pyiscsi_target.admin.actions.disks import silent_sessions
+from pyiscsi_target.admin.handlers import snapshots as handlers
+from pyiscsi_target.cli.common import actions
+from tests.support.frontends.commands import change, result_of
+from tests.support.servers.live import MIB, config_of, serving
+
+NODE, OTHER = (f"iqn.2026-11.example.test:{name}" for name in ("node", "other"))
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch):
+    monkeypatch.setattr(handlers, "PING_WAIT_S", 0)
+    monkeypatch.setattr(silent_sessions, "_POLL_S", 0.01)
+
+
+class Lab:
+    """Two disks with the snapshot "start", and a node that responds only when the test reads."""
+
+    def __init__(self, directory, monkeypatch):
+        self.directory = directory
+        self.config = directory / "config.toml"
+        self.notices = asyncio.Queue()
+        loop = asyncio.get_running_loop()
+        monkeypatch.setattr(
+            actions, "notice", lambda text: loop.call_soon_threadsafe(self.notices.put_nowait, text)
+        )
+
+    @asynccontextmanager
+    async def serving(self, **server):
+        disks = {name: {"path": f"{name}.img", "size": MIB} for name in "ab"}
+        config = config_of(self.directory, disks=disks, server=server)
+        async with serving(config, self.directory) as self.live:
+            await change(self.config, "disk", "snapshot", "start", "a", "b")
+            self.node = await self.log_in(NODE)
+            yield
+
+    async def log_in(self, initiator):
+        return await (await self.live.connect()).log_in(initiator=initiator)
+
+    async def restore(self, *options):
+        return await result_of(self.config, "disk", "restore", "start", "a", "b", *options)
+
+    async def waiting_restore(self):
+        task = asyncio.create_task(self.restore())
+        assert NODE in await self.notices.get()
+        return task
+
+    def time_out(self):
+        for connection in [*self.live.app.connections.open]:
+            connection.close("timed out")
+
+
+@pytest.fixture
+async def lab(tmp_path, monkeypatch):
+    return Lab(tmp_path, monkeypatch)
+
+
+async def test_restore_runs_when_the_sessions_have_closed(lab):
+    async with lab.serving():
+        restore = await lab.waiting_restore()
+        lab.time_out()
+        result = await restore
+    assert (result["ok"], result["warnings"]) == (True, [])
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+async def test_restore_outlasts_the_real_timeout(lab):
+    async with lab.serving(ping_interval_s=1, ping_timeout_s=1):
+        assert (await lab.restore())["ok"]
+        assert len(lab.live.events("connection_lost")) == 1
+
+
+async def test_waiting_restore_holds_no_lock_and_repeats_its_checks(lab):
+    async with lab.serving():
+        restore = await lab.waiting_restore()
+        await change(lab.config, "disk", "delete-snapshot", "start", "b")
+        lab.time_out()
+        assert not (await restore)["ok"]
+        assert not lab.live.events("snapshot_restored")
+
+
+@pytest.mark.parametrize("sign_of_life", ["response", "login"])
+async def test_wait_ends_with_a_refusal_if_a_host_is_running(lab, sign_of_life):
+    async with lab.serving():
+        restore = await lab.waiting_restore()
+        if sign_of_life == "response":
+            await lab.node.receive_one()
+        else:
+            await lab.log_in(OTHER)
+        result = await restore
+    assert result["error_kind"] == "in_use"
+    assert result["errors"][0].startswith(f'disks "a", "b" are in use by {NODE}')
+
+
+async def test_restore_does_not_wait_if_a_host_responds_to_the_ping(lab, monkeypatch):
+    monkeypatch.setattr(handlers, "PING_WAIT_S", 60)
+    async with lab.serving():
+        await lab.log_in(OTHER)
+        result, _ = await asyncio.gather(lab.restore(), lab.node.receive_one())
+    assert result["error_kind"] == "in_use"
+    assert lab.notices.empty()
+
+
+async def test_restore_does_not_wait_for_a_long_timeout(lab):
+    async with lab.serving(ping_interval_s=3000):
+        assert (await lab.restore())["error_kind"] == "in_use"
+    assert lab.notices.empty()
+
+
+async def test_dry_run_force_and_older_server_do_not_wait(lab):
+    async with lab.serving():
+        preview = await lab.restore("--dry-run")
+        assert len(preview["harmful"]) == 1
+        assert preview["silent_sessions"]["initiators"] == [NODE]
+        assert (await lab.restore("--force"))["ok"]
+        del lab.live.app.handlers["ping_sessions"]
+        assert (await lab.restore())["error_kind"] == "in_use"
+    assert lab.notices.empty()
