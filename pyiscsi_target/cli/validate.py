@@ -135,6 +135,9 @@ def validate(
     Simulated nodes log in, query the disk, register, reserve it and preempt each other. They remove
     their registrations at the end, even after Ctrl-C.
 
+    One disk is tested in full. If another disk of the target is not ready, the validation fails, or
+    only warns if you specified a LUN.
+
     Nothing is written without --allow-writes. A disk that contains data is reserved only with
     --idle, and a disk on which other initiators are registered is never reserved.
 

@@ -51,7 +51,7 @@ async def disk(cluster: Cluster) -> None:
     await first_node(cluster)
     if cluster.found_disk is not None:
         return
-    cluster.disks = cluster.disks or await _disks(cluster.first)
+    cluster.disks = cluster.disks or await disk_luns(cluster.first, _DISKS_MAXIMUM)
     chosen = cluster.options.url.lun
     if chosen is not None and chosen not in cluster.disks:
         found = ", ".join(map(str, cluster.disks)) or "none"
@@ -67,14 +67,14 @@ async def disk(cluster: Cluster) -> None:
     )
 
 
-async def _disks(nexus: Nexus) -> list[int]:
-    """Return the LUNs that INQUIRY reports as disks."""
+async def disk_luns(nexus: Nexus, maximum: int | None = None) -> list[int]:
+    """Return the LUNs that INQUIRY reports as disks, up to `maximum` of them."""
     found: list[int] = []
     for lun in decode_luns((await nexus.good(requests.report_luns(), lun=0)).data):
         answer = await nexus.send(requests.inquiry(), lun=lun)
         if answer.good and answer.data[:1] == bytes([_DISK_TYPE]):
             found.append(lun)
-        if len(found) == _DISKS_MAXIMUM:
+        if len(found) == maximum:
             break
     return sorted(found)
 

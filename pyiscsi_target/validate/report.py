@@ -120,7 +120,15 @@ class Report:
 
     @property
     def headline(self) -> str:
-        """The conclusion in one line."""
+        """The conclusion in one line. If the target has several disks, it names the tested one."""
+        lun = self.target.lun
+        if lun is None or len(self.target.disks) < 2:
+            return self._summary()
+        if self.doubts or self.interrupted:
+            return f"{self._summary()}; LUN {lun} was tested in part"
+        return f"{self._summary()}; LUN {lun} was tested in full"
+
+    def _summary(self) -> str:
         if self.refused:
             return f"NOT READY for a cluster: {self.refused}"
         counts = self.counts

@@ -77,3 +77,9 @@ def test_every_verdict_is_counted():
         Verdict.WARN: 1,
         Verdict.SKIP: 0,
     }
+
+
+def test_headline_names_the_tested_one_of_several_disks():
+    target = replace(report().target, lun=3, disks=(0, 3))
+    assert replace(report(PASSED), target=target).headline.endswith("LUN 3 was tested in full")
+    assert replace(report(PREVENTED), target=target).headline.endswith("LUN 3 was tested in part")

@@ -1,12 +1,13 @@
 """Checks of the commands that the Windows disk driver sends first, and of their responses."""
 
-from ...client import Result
+from ...client import Result, Status
 from ...client.answers import decode_luns, inquiry_length, lun_list_length
 from ...scsi.commands.inquiry import PERIPHERAL_DISK
+from ...scsi.sense import Asc, SenseKey
 from .. import mode_pages, requests
 from ..check import Area, Importance, WindowsTest
 from ..cluster import Cluster
-from ..gates import disk, first_node, no_attentions
+from ..gates import disk, disk_luns, first_node, no_attentions
 from ..mode_pages import read_mode_data, read_mode_page
 from ..nodes import Nexus
 from ..outcome import Failed, Skipped
@@ -32,6 +33,12 @@ _ISCSI_VERSION_DESCRIPTOR = 0x0960
 _BLOCK_LIMITS_MINIMUM = 0x24  # Windows ignores the UNMAP limits in a shorter page
 _CHARACTERISTICS_LENGTH = 0x3C
 _BLOCK_SIZES = (512, 4096)
+# With these codes, NOT READY describes the path. The disk may be ready on another one.
+_PORT_STATES = (
+    Asc.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION.value,
+    Asc.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE.value,
+    Asc.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_UNAVAILABLE_STATE.value,
+)
 
 
 @area.check("SPC-5, REPORT LUNS command", first_node, windows=WindowsTest.ALL_DISKS)
@@ -102,6 +109,51 @@ async def luns(cluster: Cluster) -> str:
     if len(set(listed)) != len(listed):
         raise Failed(f"LUNs {text}", "each LUN once")
     return f"LUNs {text}; disks {', '.join(map(str, cluster.disks))}"
+
+
+@area.check(
+    "SPC-5, TEST UNIT READY command",
+    disk,
+    windows=WindowsTest.CLUSTER_DISKS,
+    fix="find out on the target why the disk is unavailable; for pyiscsi-target, run `status`",
+)
+async def other_disks(cluster: Cluster) -> str:
+    """The target's other disks are ready.
+
+    The remaining checks test only one disk, but a cluster needs all of them. If you specified a
+    LUN, another disk that is not ready is only a warning.
+    """
+    others = [lun for lun in await disk_luns(cluster.first) if lun != cluster.first.lun]
+    if not others:
+        raise Skipped("the target has only one disk")
+    problems: list[str] = []
+    is_any_not_ready = False
+    for lun in others:
+        result = await _readiness_problem(cluster.first, lun)
+        if result is None:
+            continue
+        problems.append(f"LUN {lun}: {result}")
+        if result.sense is not None and result.sense.key == SenseKey.NOT_READY:
+            is_any_not_ready = True
+    if problems:
+        warns = cluster.options.url.lun is not None or not is_any_not_ready
+        raise Failed("; ".join(problems), "GOOD for TEST UNIT READY", warns=warns)
+    return f"no problem reported by LUN {', '.join(map(str, others))}"
+
+
+async def _readiness_problem(nexus: Nexus, lun: int) -> Result | None:
+    """Send TEST UNIT READY, and return the result if it shows a problem of the disk itself."""
+    try:
+        result = await nexus.send(requests.TEST_UNIT_READY, lun=lun)
+    except Failed:
+        if not nexus.connected:
+            raise
+        return None  # every retry has met another unit attention
+    if result.good or result.status == Status.RESERVATION_CONFLICT:
+        return None
+    if result.sense is not None and result.sense.code in _PORT_STATES:
+        return None
+    return result
 
 
 @area.check("SPC-5, INQUIRY command", disk)

@@ -1,14 +1,18 @@
 """The checks of the device. Each fails on a target that is broken in one way."""
 
+import re
 import struct
 
 from pyiscsi_target.client import Result as Answered
+from pyiscsi_target.scsi.sense import Asc, ScsiError, SenseKey, Status, encode_sense
 from pyiscsi_target.scsi.task import Result
 from pyiscsi_target.validate import Verdict
 from tests.support.frontends.validation import Breakage, judge
-from tests.support.servers.broken_target import illegal_request, with_bytes
+from tests.support.servers.broken_target import Breaker, illegal_request, with_bytes
+from tests.support.servers.live import config_of, serving
 
 INQUIRY, MODE_SENSE_6, READ_CAPACITY_10, REPORT_LUNS = 0x12, 0x1A, 0x25, 0xA0
+TEST_UNIT_READY = 0x00
 
 
 def standard(**at):
@@ -36,6 +40,24 @@ def luns(*numbers, length=None):
         return Result(data=whole[: int.from_bytes(task.cdb[6:10], "big")])
 
     return lambda b: b.answer(REPORT_LUNS, answer)
+
+
+def sense(key, asc):
+    error = ScsiError(key, asc)
+    return Result(Status.CHECK_CONDITION, sense=encode_sense(error, descriptor=False))
+
+
+def readiness(lun, result):
+    """Replace the result of TEST UNIT READY for one LUN."""
+    return lambda b: b.answer(
+        TEST_UNIT_READY, lambda *_: result, when=lambda task: task.lun == lun << 48
+    )
+
+
+NOT_READY = sense(SenseKey.NOT_READY, Asc.MEDIUM_NOT_PRESENT)
+STANDBY = sense(SenseKey.NOT_READY, Asc.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE)
+ATTENTION = sense(SenseKey.UNIT_ATTENTION, Asc.INQUIRY_DATA_HAS_CHANGED)
+OTHER_ERROR = sense(SenseKey.DATA_PROTECT, Asc.PERSISTENT_RESERVATION_INFORMATION_LOST)
 
 
 def lun_0_rejects_inquiry(breaker):
@@ -105,6 +127,7 @@ BROKEN: list[Breakage] = [
     ("one-lun", hidden_before_report_luns),
     ("luns", luns(0, 1, 1)),
     ("luns", luns(0, 1, length=17)),
+    ("other-disks", readiness(1, NOT_READY)),
     ("inquiry", standard(_2=3)),
     ("inquiry", standard(_3=1)),
     ("inquiry", standard(_4=200)),
@@ -167,3 +190,22 @@ async def test_unusual_block_size_is_a_warning(live, breaker):
 async def test_unlisted_page_check_is_skipped_if_every_page_is_listed(live, breaker):
     breaker.page(0x00, lambda *_: bytes(range(256)))
     assert (await judge(live, "vpd-unlisted")).verdict is Verdict.SKIP
+
+
+async def test_only_the_problems_of_other_disks_themselves_count(tmp_path, monkeypatch):
+    conflict = Result(Status.RESERVATION_CONFLICT)
+    results = {1: STANDBY, 2: ATTENTION, 3: conflict, 4: NOT_READY, 5: OTHER_ERROR}
+    disks = {f"disk{lun}": {"path": "ram:", "size": "1 MiB"} for lun in range(6)}
+    disks["dvd"] = {"path": "empty:", "cdrom": True}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        breaker = Breaker(monkeypatch, live)
+        for lun, result in results.items():
+            readiness(lun, result)(breaker)
+        for named, verdict in ((None, Verdict.FAIL), (0, Verdict.WARN)):
+            found = await judge(live, "other-disks", lun=named)
+            assert (found.verdict, re.findall(r"LUN (\d)", found.seen)) == (verdict, ["4", "5"])
+
+
+async def test_another_error_of_another_disk_is_a_warning(live, breaker):
+    readiness(1, OTHER_ERROR)(breaker)
+    assert (await judge(live, "other-disks")).verdict is Verdict.WARN

@@ -70,7 +70,11 @@ const CHOICES = {
 
   "confirmation": ({ name }) => ({ required: true, hint: `All data on disk "${name}" will be lost. This cannot be undone.` }),
 
-  "luns": ({ luns }) => luns.length > 1 && { options: luns.map(({ lun, disk }) => [String(lun), `LUN ${lun}: ${disk}`]) },
+  // The default names no LUN, because other disks that are not ready would then be only a warning.
+  "luns": ({ luns }) => luns.length > 1 && {
+    options: [["", "The first disk"], ...luns.map(({ lun, disk }) => [String(lun), `LUN ${lun}: ${disk}`])],
+    hint: "This disk is tested in full. The others are only asked whether they are ready.",
+  },
 
   "snapshots": (_, { snapshots }) => ({
     options: snapshots.map(({ name, taken }) => [name, `${name}, ${dateTime(taken)}`]),
