@@ -1,7 +1,9 @@
 """`target add`, `remove` and `secret`."""
 
 import asyncio
+import os
 import re
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -10,7 +12,7 @@ from pyiscsi_target.admin.actions.all import action_of
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import Credentials, Initiator, LoginRefused, Portal, Session
 from pyiscsi_target.config.load import load_config
-from tests.support.frontends.commands import fails, listed, succeeds
+from tests.support.frontends.commands import change, fails, listed, succeeds
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 
@@ -46,6 +48,7 @@ async def test_secret_is_unchanged_if_the_server_rejects_the_reload(tmp_path):
             refused = await asyncio.to_thread(target, "secret", config, *options)
             assert "server.poll_us: cannot change" in refused.stderr
     assert file.read_text() == "an-old-secret-16"
+    assert [*tmp_path.glob("*secret*")] == [file]
 
 
 async def test_a_secret_is_changed_while_hosts_use_the_old_one(tmp_path):
@@ -172,3 +175,42 @@ async def test_a_disabled_target_keeps_its_settings(tmp_path):
         await succeeds("target", "enable", file, "disks")
         async with Session.connect(portal, TARGET, Initiator()):
             assert file.read_text() == before
+
+
+async def test_replaced_secrets_are_saved_until_their_target_turns_chap_off(tmp_path):
+    config = tmp_path / "config.toml"
+    config_of(tmp_path, targets={TARGET: {}, OTHER: {}})
+
+    async def secret(name, *options, stdin=None):
+        return await change(config, "target", "secret", "--target", name, *options, stdin=stdin)
+
+    def stored():
+        return {file.read_text() for file in tmp_path.glob("*secret*")}
+
+    file = tmp_path / (await secret(TARGET))["secret_file"]
+    await secret(OTHER, "--stdin", stdin="overwritten-secret")
+    await secret(OTHER, "--stdin", stdin="the-other-secret")
+    await secret(OTHER, "--dry-run")
+    assert len([*tmp_path.glob("*secret*")]) == 2
+    await secret(OTHER)
+    of_other, copies = stored() - {file.read_text()}, {}
+    for _ in range(2):
+        old, result = file.read_text(), await secret(TARGET)
+        copies[Path(result["old_secret_file"])] = old
+        assert result["old_secret_file"] in result["messages"][-1]
+        assert old not in str(result)
+    assert [copy.read_text() for copy in copies] == [*copies.values()]
+    assert [copy.stat().st_mode & 0o777 for copy in copies] == [0o600, 0o600]
+    await secret(TARGET, "--remove")
+    assert stored() == of_other
+    assert "the-other-secret" in of_other
+
+
+async def test_secret_of_a_read_only_config_is_replaced_with_a_warning(tmp_path, monkeypatch):
+    config = tmp_path / "config.toml"
+    config_of(tmp_path)
+    await change(config, "target", "secret")
+    monkeypatch.setattr(os, "access", lambda path, mode: (path, mode) != (tmp_path, os.W_OK))
+    result = await change(config, "target", "secret")
+    assert "old_secret_file" not in result
+    assert "not writable" in result["warnings"][0]

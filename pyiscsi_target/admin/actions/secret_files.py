@@ -1,20 +1,33 @@
 """Handles secret files that a config no longer refers to.
 
 Another config, anywhere on the server, may share such a file. It is therefore deleted only on
-explicit request, and otherwise reported as unused.
+explicit request, and otherwise reported as unused. The copies of the secrets that a file held
+earlier are named after it, and are deleted or reported together with it.
 """
 
 import os
 import re
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
+from ...config.create import new_secret_file, secret_file
 from ...config.model import Config
 from ...config.secret_uses import secret_uses
+from ...config.values import Secret
 from ...storage.file.durability import sync_directory
 from ...util.files import remove
 from .result_lines import NextStep, Routine
+
+
+def saved_copy(file: Path, secret: Secret, *, dry_run: bool) -> AbstractContextManager[Path]:
+    """Copy a secret of the config `file` before it is overwritten. See `new_secret_file`."""
+    use = _use_of_copies(secret.path, file)
+    return new_secret_file(file, secret.reveal(), use=use, dry_run=dry_run)
+
+
+def _use_of_copies(secret: Path, file: Path) -> str:
+    return f"{secret.name.removeprefix(f'{file.stem}.')}.old"
 
 
 def release_unused(file: Path, before: Config, after: Config, *, delete: bool) -> Iterator[str]:
@@ -23,7 +36,7 @@ def release_unused(file: Path, before: Config, after: Config, *, delete: bool) -
     With `delete`, delete the files that were generated for this config, unless another config in
     the same directory mentions them.
     """
-    for secret in sorted(_secret_files(before) - _secret_files(after)):
+    for secret in sorted(_unused_files(file, before, after)):
         if not os.path.lexists(secret):
             continue
         if delete and _is_generated(secret, file) and not _is_mentioned(secret.name, file):
@@ -37,12 +50,26 @@ def release_unused(file: Path, before: Config, after: Config, *, delete: bool) -
         )
 
 
+def _unused_files(file: Path, before: Config, after: Config) -> set[Path]:
+    """Return the secret files that only `before` uses, and their copies."""
+    used = _secret_files(after)
+    unused = _secret_files(before) - used
+    # Files with the same name in different directories share the names of their copies.
+    uses = {_use_of_copies(secret, file) for secret in unused}
+    uses -= {_use_of_copies(secret, file) for secret in used}
+    for use in uses:
+        first = secret_file(file.absolute(), f"{file.stem}.{use}-secret")
+        pattern = re.compile(rf"{re.escape(first.name)}(-\d+)?")
+        unused.update(copy for copy in first.parent.glob("*") if pattern.fullmatch(copy.name))
+    return unused - used
+
+
 def _secret_files(config: Config) -> set[Path]:
     return {use.secret.path for use in secret_uses(config)}
 
 
 def _is_generated(secret: Path, file: Path) -> bool:
-    pattern = rf"{re.escape(file.stem)}\.(chap|mutual|notification)-secret(-\d+)?"
+    pattern = rf"{re.escape(file.stem)}\.(chap|mutual|notification|.+\.old)-secret(-\d+)?"
     directories = (file.absolute().parent.name, f"{file.stem}.secrets")
     return bool(re.fullmatch(pattern, secret.name)) and secret.parent.name in directories
 

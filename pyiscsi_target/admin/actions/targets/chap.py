@@ -1,6 +1,7 @@
 """Sets, rotates and removes a target's CHAP secret."""
 
 import logging
+import os
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -23,6 +24,8 @@ from ..action import Action, Button, Flags, FormField, FromStdin, Target, Text
 from ..configs import listed, relative_path, require_target
 from ..context import ActionContext, Outcome, Password, change
 from ..inventory import address_of, current_status
+from ..result_lines import NextStep
+from ..secret_files import saved_copy
 
 MAX_SECRET_BYTES = 255
 Switch = Literal["on", "off"] | None
@@ -31,6 +34,10 @@ _DEFAULT_USERS = {"chap": "initiator", "mutual_chap": "target"}
 
 class SetChapSecret(Action):
     """Set a target's CHAP secret. It is generated randomly unless you use --stdin.
+
+    This command replaces the current secret. To look that up instead, read the file that the
+    target's `secret_file` key specifies in the config, or click Show secret in the web UI. If a
+    random secret replaces it, a copy is saved, whose content you can enter again with --stdin.
 
     Open sessions are not affected, but initiators keep the old secret (open-iscsi until it logs
     out) and cannot reconnect with it after an interruption. To rotate a secret without downtime:
@@ -58,7 +65,7 @@ class SetChapSecret(Action):
             {
                 "kept": ("--keep-old", "Add a secret, and keep the existing ones valid."),
                 "dropped": ("--drop-old", "Invalidate all secrets except the newest."),
-                "removed": ("--remove", "Turn CHAP off, and delete generated secret files."),
+                "removed": ("--remove", "Turn CHAP off, and delete generated secrets and copies."),
             }
         ),
         FormField("Existing secret", choices="passwords"),
@@ -121,6 +128,8 @@ class SetChapSecret(Action):
         if keeps_user and chaps[0].secret.is_available:
             if context.dry_run:
                 _warn_of_lockout(context, config, target)
+            if self.secret is None:
+                return _overwrite_keeping_copy(context, target, chaps[0], secret)
             return _overwrite_secret(context, target, chaps[0], secret)
         user = users[0] if keeps_user else self.user or _unused_user(users)
         new_file = new_secret_file(context.file, secret, dry_run=context.dry_run)
@@ -232,6 +241,26 @@ def _reject_mutual_secret(secret: str, config: Config) -> None:
 
 def _describe_secret(target: str, password: Password) -> str:
     return f'Set the CHAP secret of user "{password.user}" on {target}. It is in {password.file}.'
+
+
+def _overwrite_keeping_copy(
+    context: ActionContext, target: str, chap: ChapConfig, secret: str
+) -> Outcome:
+    """Like `_overwrite_secret`, but save the old secret first. The user may have no other copy."""
+    directory = context.file.absolute().parent
+    if not os.access(directory, os.W_OK):  # a read-only config does not prevent a rotation
+        warning = f"No copy of the old secret can be saved, because {directory} is not writable."
+        context.inform(logging.WARNING, warning)
+        return _overwrite_secret(context, target, chap, secret)
+    with saved_copy(context.file, chap.secret, dry_run=context.dry_run) as file:
+        outcome = _overwrite_secret(context, target, chap, secret)
+    copy = file.absolute()
+    if context.dry_run:
+        context.explain(f"The old secret will be saved as {copy}.")
+        return outcome
+    how = context.wording(cli="with --stdin", web="as the new secret")
+    saved = NextStep(f"The old secret was saved as {copy}. To put it back, enter it {how}.")
+    return replace(outcome, lines=(*outcome.lines, saved)).with_result(old_secret_file=str(copy))
 
 
 def _overwrite_secret(
