@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
-from ....config.edit import ConfigEdit, EnteredSize, edit_config, set_size
+from ....config.edit import ConfigEdit, EnteredSize, edit_config, exact_size, set_size
 from ....config.load import ConfigError, config_error
 from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of
@@ -26,6 +26,7 @@ from ....storage.schemes import image_path, is_volatile
 from ....storage.vhdx.metadata import read_header_and_metadata
 from ....util.errors import ExpectedError
 from ...control import ControlError, NotRunning, OutdatedServer, ask
+from ...control.command_line import command_line
 from ...handlers.offline import MAX_WAIT_S, change_disks
 from ..action import SIZE, Action, Button, Disk, FormField, Text, requested_size
 from ..configs import reject_drive, require_disk
@@ -33,15 +34,17 @@ from ..context import ActionContext, Outcome, change
 from ..disk_inventory import list_disks
 from ..inventory import current_status
 from ..result_lines import NextStep
+from .image_files import ImageFiles
 from .mappings import rescan_advice
 
 
 class Resize(Action):
     """Change the size of DISK, an image file or a disk in the config, to SIZE.
 
-    A disk can shrink only if it holds no data beyond the new size. Differencing images that use
-    DISK as their parent become unusable. A disk in the config stays online: initiators are
-    notified of the new size, and the config is updated.
+    A disk can shrink only if it holds no data beyond the new size, so a GPT disk cannot. Partitions
+    are not checked, and must be shrunk first. Differencing images that use DISK as their parent
+    become unusable. A disk in the config stays online: initiators are notified of the new size,
+    and the config is updated.
     """
 
     command = "disk resize"
@@ -75,6 +78,7 @@ class Resize(Action):
             check_sizes_in_config(context.file, config, {self.disk: size})
             self._warn_of_parent(context, config, checked["before_bytes"], size)
             preview = self._preview(context, checked["before_bytes"], size, checked["initiators"])
+            self._warn_of_shrinking(context, checked["before_bytes"], size)
             return preview.with_result(**facts, before_bytes=checked["before_bytes"])
         checked = {"initiators": []}
         with suppress(OutdatedServer):  # check first, or a bad size is reported as a config error
@@ -82,10 +86,28 @@ class Resize(Action):
         with sizes_in_config(context.file, config, {self.disk: size}):
             response = request()
         self._warn_of_parent(context, config, response["before_bytes"], size)
+        self._warn_of_shrinking(context, response["before_bytes"], size)
         lines = [f'Resized disk "{self.disk}" to {format_size(size)}.']
         if checked["initiators"] and size > response["before_bytes"]:
             lines.append(NextStep(_next_steps(checked["initiators"])))
         return Outcome(tuple(lines)).with_result(**facts, before_bytes=response["before_bytes"])
+
+    def _warn_of_shrinking(self, context: ActionContext, old_bytes: int, new_bytes: int) -> None:
+        """Warn of every shrink, because the zeroes that it removes may belong to a partition."""
+        if new_bytes >= old_bytes:
+            return
+        undo = ["disk", "resize", self.disk, str(exact_size(old_bytes)).replace(" ", "")]
+        if not isinstance(context, ImageFiles):
+            undo += ["--config", str(context.file)]
+        for folder in context.parent_folders:
+            undo += ["--parent-folder", str(folder)]
+        verb = "will shrink" if context.dry_run else "has shrunk"
+        context.inform(
+            logging.WARNING,
+            f'Disk "{self.disk}" {verb} by {format_size(old_bytes - new_bytes)}. A partition or'
+            " file system that extends beyond the new end is unusable until you undo this with:"
+            f" {command_line(*undo)}",
+        )
 
     def _warn_of_parent(
         self, context: ActionContext, config: Config, old_bytes: int, new_bytes: int
