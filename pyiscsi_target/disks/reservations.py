@@ -13,8 +13,9 @@ clears the condition.
 import hashlib
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..log import log_event
 from ..scsi.reservations import (
@@ -55,6 +56,11 @@ def is_per_disk(document: str) -> bool:
     return document.startswith(_PREFIX)
 
 
+class _Loaded(NamedTuple):
+    kept: State
+    dropped: State = NOTHING  # by a reboot
+
+
 class KnownReservations:
     """Reads the stored reservations of disks."""
 
@@ -67,10 +73,13 @@ class KnownReservations:
 
         Raises StateError if the files may be intact, but cannot be read now.
         """
+        return self._load(disk).kept
+
+    def _load(self, disk: str) -> _Loaded:
         try:
             document = self._documents.load(document_name(disk))
             if document is None:
-                return NOTHING
+                return _Loaded(NOTHING)
             state = _decode(document)
             same_boot = document["boot_id"] == self._boot_id
         except (DamagedState, KeyError, TypeError, ValueError) as error:
@@ -83,13 +92,13 @@ class KnownReservations:
                 hint="commands are rejected until an initiator sends REPLACE LOST RESERVATION, or"
                 " you run: pyiscsi-target reservations CONFIG --clear-lost DISK",
             )
-            return State(lost=True)
+            return _Loaded(State(lost=True))
         if same_boot:
-            return state
+            return _Loaded(state)
         if not state.aptpl:
-            return NOTHING
+            return _Loaded(NOTHING, dropped=state)
         # PRGENERATION restarts at zero after a power loss (SPC-5 clause 6.16.2)
-        return State(state.registrations, state.reservation, 0, state.aptpl)
+        return _Loaded(State(state.registrations, state.reservation, 0, state.aptpl))
 
 
 class StoredReservations(KnownReservations):
@@ -101,10 +110,27 @@ class StoredReservations(KnownReservations):
         # Dedicated threads, so that a hung disk cannot keep another node from taking over.
         self._workers = Workers("reservations")
 
-    def open(self, disk: str) -> State:
-        """Like `load`, but also create the files, so that later changes need no free space."""
-        self._store.create(document_name(disk), self._document(disk, NOTHING))
-        return self.load(disk)
+    def open(self, disk: str, *, is_server: bool = False) -> State:
+        """Like `load`, but also create the files, so that later changes need no free space.
+
+        A server also logs the reservations that a reboot has dropped. A command leaves that to it.
+        """
+        empty = self._document(disk, NOTHING)
+        self._store.create(document_name(disk), empty)
+        kept, dropped = self._load(disk)
+        if is_server and dropped.registrations:
+            log_event(
+                _log,
+                logging.WARNING,
+                "reservations_dropped",
+                disk=disk,
+                registrations=len(dropped.registrations),
+                hint="the server has rebooted, and the initiators had not set APTPL; any of them"
+                " can write until the disk is reserved again",
+            )
+            with suppress(StateError):  # then the next start logs it again
+                self._store.save(document_name(disk), empty)
+        return kept
 
     async def save(self, disk: str, state: State) -> None:
         """See `ReservationStore.save`."""

@@ -208,18 +208,22 @@ class ServedDisks:
     async def make_all(
         self, names: Sequence[str], config: Config, identities: Mapping[str, Identity]
     ) -> list[ServedDisk]:
-        """Create the named disks in order, without opening them. Raises StateError."""
+        """Create the named disks of a server in order, without opening them. Raises StateError."""
         made: dict[str, ServedDisk] = {}
 
         async def make(name: str) -> None:
-            made[name] = await run_in_thread(partial(self.make, name, config, identities[name]))
+            make_one = partial(self.make, name, config, identities[name], is_server=True)
+            made[name] = await run_in_thread(make_one)
 
         await for_each(names, make)
         return [made[name] for name in names]
 
-    def make(self, name: str, config: Config, identity: Identity) -> ServedDisk:
+    def make(
+        self, name: str, config: Config, identity: Identity, *, is_server: bool = False
+    ) -> ServedDisk:
         """Create a disk without opening it. Blocking. Raises StateError."""
-        reserved = self._reservations.open(name)  # before a new image can use up the free space
+        # This comes before a new image can use up the free space.
+        reserved = self._reservations.open(name, is_server=is_server)
         disk = config.disks[name]
         store = AbsentStore(f"{disk.path}: is being opened")
         settings = settings_of(disk, store)

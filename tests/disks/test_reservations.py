@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from pyiscsi_target.disks.reservations import StoredReservations, document_name, read_boot_id
+from pyiscsi_target.log import fields_of
 from pyiscsi_target.scsi.reservations import (
     NOTHING,
     Reservation,
@@ -85,6 +86,21 @@ async def test_reservations_cleared_by_a_reboot_do_not_return(store):
     assert second.load(DISK) == NOTHING
     await second.save(DISK, State({ONE: 1}, generation=1))
     assert StoredReservations(store, "second").load(DISK) == State({ONE: 1}, generation=1)
+
+
+async def test_server_logs_once_which_reservations_a_reboot_has_dropped(store, caplog):
+    disks = {"dropped": State(KEYS), "kept": State(KEYS, aptpl=True), "unused": State(generation=2)}
+    for name, state in disks.items():
+        await StoredReservations(store, "first").save(name, state)
+    StoredReservations(store, "first").open("dropped", is_server=True)
+    StoredReservations(store, "second").open("dropped")  # a command before the server starts
+    assert not caplog.messages
+    for _ in range(2):
+        second = StoredReservations(store, "second")
+        opened = [second.open(name, is_server=True) for name in disks]
+        assert opened == [NOTHING, disks["kept"], NOTHING]
+    assert caplog.messages == ["reservations_dropped"]
+    assert fields_of(caplog.records[0])["disk"] == "dropped"
 
 
 async def test_each_disk_has_its_own_reservations(store):
