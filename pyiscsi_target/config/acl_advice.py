@@ -18,6 +18,7 @@ from .values import Endpoint, Network
 # `.*` after the date or a partial domain is a normal glob. Further right, it looks like a regex.
 _LIKE_REGEX = re.compile(r"(iqn\.[0-9-]+(\.[^.:]+){2,}|.*:.*)\.\*")
 _PLAIN = InitiatorRule(name="*")
+_LOOPBACK = {ipaddress.ip_network("127.0.0.0/8"), ipaddress.ip_network("::1/128")}
 _SUBNET_BITS = {4: 8, 6: 64}  # the low bits that are zero in most network addresses
 
 
@@ -29,12 +30,15 @@ def advise_acl(
         yield path, Unfinished("allows no initiators; add initiators = ['iqn...']")
     wide: list[InitiatorRule] = []  # patterns and networks, which may shadow later rules
     special: list[InitiatorRule] = []  # those among them with their own LUNs, CHAP or limits
+    # By default, `serve IMAGE` allows the private networks of both IP versions, so that the list
+    # still works after a change of --portal. Such a list has both loopback networks.
+    is_dual_stack = _LOOPBACK.issubset(rule.address for rule in target.initiators)
     for index, rule in enumerate(target.initiators):
         where = (*path, "initiators", index)
         if rule.name is not None and (warning := _name_warning(rule.name)) is not None:
             yield where, warning
         if rule.address is not None:
-            warning = _address_warning(rule.address, portals)
+            warning = _address_warning(rule.address, portals, is_dual_stack=is_dual_stack)
             if warning is not None:
                 yield where, warning
         is_special = not _grants_same(rule, _PLAIN)
@@ -71,7 +75,9 @@ def _name_warning(name: str) -> str | None:
     return None
 
 
-def _address_warning(network: Network, portals: Sequence[Endpoint]) -> str | None:
+def _address_warning(
+    network: Network, portals: Sequence[Endpoint], *, is_dual_stack: bool
+) -> str | None:
     first, is_one = network.network_address, network.num_addresses == 1
     if is_one and first.is_unspecified:
         return f"matches no initiator; to allow every address, write '{first}/0'"
@@ -81,6 +87,8 @@ def _address_warning(network: Network, portals: Sequence[Endpoint]) -> str | Non
     if is_one and int(first) % (1 << bits) == 0:
         length = first.max_prefixlen - bits
         return f"looks like a network address; to allow the network, write '{first}/{length}'"
+    if is_dual_stack and (network.is_loopback or (network.is_private and not is_one)):
+        return None
     if all(ipaddress.ip_address(portal.host).version != first.version for portal in portals):
         return f"matches no initiator, because no portal uses IPv{first.version}"
     return None

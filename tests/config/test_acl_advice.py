@@ -133,3 +133,10 @@ def test_a_pattern_made_from_a_name_can_match(name, data):
         for length in (cuts[1] - cuts[0], cuts[3] - cuts[2])
     )
     assert can_match(name[: cuts[0]] + first + name[cuts[1] : cuts[2]] + second + name[cuts[3] :])
+
+
+def test_default_networks_of_serve_may_have_another_ip_version_than_the_portals(tmp_path):
+    default = ["127.0.0.0/8", "::1/128", "10.1.2.0/24", "fd00::/64"]
+    assert warnings(tmp_path, default) == []
+    assert len(warnings(tmp_path, [*default, "fd01::7"])) == 1
+    assert len(warnings(tmp_path, default[1:])) == 2
