@@ -132,6 +132,8 @@ class _Main(Group):
                 inform(ERROR, line)
             if HINT in ctx.meta:
                 inform(ERROR, ctx.meta[HINT])
+            elif ctx.invoked_subcommand in ("check", "serve"):
+                _suggest_init(error)
             sys.exit(error.exit_status)
         except ModuleNotFoundError as error:
             from ..privileges.channel import has_root_parent
@@ -154,6 +156,15 @@ class _Main(Group):
         finally:
             current_origin.reset(origin)
             on_delay.reset(token)
+
+
+def _suggest_init(error: ExpectedError) -> None:
+    """Mention `init` after several errors in a config, which was probably written from memory."""
+    from ..config.load import ConfigError
+
+    # A subclass reports the problems of this machine with a valid config.
+    if type(error) is ConfigError and len(error.problems) > 1:
+        inform(ERROR, "To start from a valid config, run: pyiscsi-target init example.toml")
 
 
 def load(name: str) -> click.Command:

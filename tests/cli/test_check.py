@@ -68,6 +68,7 @@ def test_config_errors_exit_with_status_2(tmp_path, command):
     assert result.stderr.splitlines() == [
         f"{path}:2: server.port: is not a known key; did you mean 'portals'?",
         f"{path}:3: disk: is not a known key; did you mean 'disks'?",
+        "To start from a valid config, run: pyiscsi-target init example.toml",
     ]
     assert [file.name for file in tmp_path.iterdir()] == ["config.toml"]
 
@@ -316,3 +317,8 @@ def test_web_ui_on_the_port_of_a_portal_is_reported(tmp_path):
         address = f"127.0.0.1:{reserved.getsockname()[1]}"
         config_of(tmp_path, server={"portals": [address], "web": address})
         assert "in use" in problems(tmp_path)["server.web"]
+
+
+def test_init_is_not_suggested_after_a_single_error(tmp_path):
+    result = CliRunner().invoke(main, ["check", write(tmp_path, VALID + "port = 1\n")])
+    assert (result.exit_code, len(result.stderr.splitlines())) == (2, 1)
