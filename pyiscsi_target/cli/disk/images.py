@@ -3,7 +3,7 @@
 import asyncio
 import shutil
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,10 +13,12 @@ from ...admin.actions.configs import disk_path
 from ...admin.actions.disk_inventory import list_disks
 from ...admin.actions.disks.resize import in_whole_blocks, sector_bytes_of
 from ...admin.actions.inventory import current_status
+from ...admin.control.config_detection import configs_with, disks_by_file
 from ...admin.jobs.backup_client import server_reserves
 from ...config.load import load_config
 from ...config.values import format_size
 from ...storage.base import BackingStore, Finding, ImageKind, Remedy, StorageError, StorageFault
+from ...storage.block_sizes import partitioned_block_size
 from ...storage.ceph.disk import CephDisk
 from ...storage.ceph.image import Login
 from ...storage.ceph.image_name import ImageName
@@ -34,6 +36,7 @@ from ...storage.images.merge import merge_image
 from ...storage.images.orphans import require_no_orphans
 from ...storage.images.snapshots import mapped_errors
 from ...storage.images.truncated import accept_truncation, find_truncation
+from ...storage.raw import RawStore
 from ...storage.schemes import is_in_ceph
 from ...storage.space import SpacePlan
 from ...storage.truncation import why_incomplete
@@ -58,7 +61,7 @@ from ..common.options import (
 )
 from ..common.output import echo, echo_json, json_option, progress_bar
 from ..common.results import add_result, json_result
-from .by_name import find_image, image_argument
+from .by_name import Image, find_image, image_argument
 
 EXIT_DAMAGED = 1
 
@@ -173,6 +176,7 @@ def _warn_of_folder(path: Path, parent: Path) -> None:
 
 _STANDALONE_KINDS = [name for name, kind in KINDS.items() if kind is not ImageKind.DIFFERENCING]
 _SOURCE_FORMAT = "--source-format"
+_LARGE_SECTOR_BYTES = 4096
 
 
 @click.command(short_help="Convert a disk to another format or allocation type.")
@@ -218,7 +222,7 @@ def convert(
     SOURCE is an image file or a disk in CONFIG. The copy of a differencing disk is a standalone
     image without parents. If the command fails or is interrupted, TARGET is not created. SOURCE and
     TARGET may be Ceph images (rbd:POOL/IMAGE), and SOURCE may be a Ceph snapshot
-    (rbd:POOL/IMAGE@SNAPSHOT).
+    (rbd:POOL/IMAGE@SNAPSHOT). A VHDX copy keeps the disk's sector size.
     """
     image = find_image(source, config, parent_folders, any_format=True, in_ceph=True)
     login = Login(ceph_conf, ceph_user)
@@ -231,9 +235,9 @@ def convert(
         asyncio.run(_convert_to_ceph(disk, name, login))
         add_result(path=str(target), format="rbd", kind=kind_name)
         echo(f"{target}: verified copy of {source}")
+        _warn_of_sector_size(target, None, _sector_bytes(image, disk))
         return
     image_format = FORMATS[format_name] if format_name else format_of(target)
-    wanted = NewImage(image_format, KINDS[kind_name], 0, block_size, sector_size)
     require_mounted(target)
     if force:
         require_no_orphans(target)
@@ -242,11 +246,43 @@ def convert(
     disk = image.open(source_format, _SOURCE_FORMAT, login)
     if isinstance(disk, VhdDisk) and disk.may_be_incomplete:
         echo(f"{source}: warning: {FOOTER_MISSING}", err=True)
+    source_sector_bytes, sector_bytes = _sector_bytes(image, disk), sector_size
+    if not sector_size:
+        sector_bytes = source_sector_bytes if image_format is ImageFormat.VHDX else SECTOR_BYTES
+    wanted = NewImage(image_format, KINDS[kind_name], 0, block_size, sector_bytes)
     with ExitStack() as finish:  # this may wait for the file system, so it follows the event loop
         asyncio.run(_convert(disk, wanted, space, force, finish))
     add_result(path=target, format=image_format.name.lower(), kind=kind_name)
     echo(f"{target}: {kind_name} {image_format.name.lower()}, verified copy of {source}")
     warn_of_name(target, image_format)
+    if not sector_size and image_format is not ImageFormat.VHDX:
+        _warn_of_sector_size(target, image_format, source_sector_bytes)
+
+
+def _sector_bytes(image: Image, disk: BackingStore) -> int:
+    """Return the sector size that initiators see. A raw image does not record it."""
+    sizes = [disk.capabilities.logical_block_bytes, image.block_size]
+    if image.disk is None:
+        for _, config in configs_with([image.path]):
+            sizes.append(config.disks[disks_by_file(config)[image.path.resolve()]].block_size)
+        if isinstance(disk, RawStore):
+            with suppress(OSError):  # copying it reports the error
+                sizes.append(partitioned_block_size(image.path))
+    return _LARGE_SECTOR_BYTES if _LARGE_SECTOR_BYTES in sizes else SECTOR_BYTES
+
+
+def _warn_of_sector_size(copy: Path, image_format: ImageFormat | None, sector_bytes: int) -> None:
+    """Warn that a copy does not record the disk's sector size. A Ceph image has no format."""
+    if sector_bytes == SECTOR_BYTES:
+        return
+    remedy = f"serve it with block_size = {sector_bytes}"
+    if image_format is ImageFormat.VHD:
+        remedy = "convert the disk to a .vhdx file instead"
+    echo(
+        f"{copy}: warning: this format cannot record the disk's sector size of {sector_bytes}"
+        f" bytes, without which initiators cannot read its partitions; {remedy}",
+        err=True,
+    )
 
 
 async def _convert(
@@ -268,9 +304,6 @@ async def _convert_to_ceph(disk: BackingStore, target: ImageName, login: Login) 
 def _sized(wanted: NewImage, disk: BackingStore) -> NewImage:
     """Return `wanted` with the size of `disk`, rounded up to whole sectors."""
     sector = wanted.sector_bytes
-    if not sector:
-        can_choose = wanted.format is ImageFormat.VHDX
-        sector = disk.capabilities.logical_block_bytes if can_choose else 512
     if sector <= 0:
         raise StorageError(StorageFault.INVALID, "the sector size must be greater than 0")
     size = -(-disk.size_bytes // sector) * sector

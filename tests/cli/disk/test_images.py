@@ -15,6 +15,7 @@ from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhdx import replay as vhdx_replay
 from tests.support.frontends.disk_commands import disk, done, image_info, names, refused
+from tests.support.servers.live import config_of
 from tests.support.storage.images import random_image
 from tests.support.storage.vhdx_disks import lose_power
 from tests.support.system.process import run_tool
@@ -542,3 +543,16 @@ def test_misleading_extension_is_reported_with_the_real_format(
     if name != "set.vhds":
         own = {"data.vhdx.bak": "vhdx"}.get(name, "raw")
         done(command, path, "--format", own)
+
+
+def test_convert_keeps_4096_byte_sectors_or_warns(tmp_path):
+    (tmp_path / "4k.img").write_bytes(bytes(MIB))
+    (tmp_path / "gpt.img").write_bytes((bytes(4096) + b"EFI PART").ljust(MIB, b"\0"))
+    config_of(tmp_path, disks={"data": {"path": "4k.img", "block_size": 4096}})
+    by_name = ("--config", tmp_path / "config.toml", "data")
+    for number, source in enumerate((by_name, [tmp_path / "4k.img"], [tmp_path / "gpt.img"])):
+        copy = tmp_path / f"{number}.vhdx"
+        assert "warning" not in disk("convert", *source, copy).stderr
+        assert image_info(copy)["sector_bytes"] == 4096
+    assert "block_size = 4096" in disk("convert", copy, tmp_path / "copy.img").stderr
+    assert ".vhdx" in disk("convert", *by_name, tmp_path / "copy.vhd").stderr
