@@ -29,7 +29,7 @@ def create_missing_images(config: Config, base_dir: Path) -> None:
 
     An image is skipped if a file with a similar name exists, because the path is then probably
     misspelled. The server reports why that disk is unavailable. It also creates the images of new
-    disks itself, and records that they began empty.
+    disks itself, unless they are read-only, and records that they began empty.
     """
     records = load_records(StateReader(config.server.state_dir))
     created = []
@@ -41,7 +41,9 @@ def create_missing_images(config: Config, base_dir: Path) -> None:
         is_new = disk.size_bytes is not None or disk.differencing_of is not None
         if path is None or path.exists() or not is_new or path.is_relative_to("/dev"):
             continue
-        if name not in records or not records[name].was_served:
+        was_served = name in records and records[name].was_served
+        server_can_create = not disk.read_only or disk.differencing_of is not None
+        if server_can_create and not was_served:
             continue
         if any(os.path.realpath(one) not in own for one in similar.of(path)):
             continue
