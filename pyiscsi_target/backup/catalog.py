@@ -2,7 +2,10 @@
 
 A copy is a disk's *own* if it has the disk's identity. Without its state directory, a server
 generates new identities, so its backups then have identities that it has never heard of. Such a
-copy is of an *earlier* disk if it was made from the same file, or has the same name and path.
+copy is a *lookalike* if it was made from the same file, or has the same name and path.
+
+If a disk began empty, a lookalike is of an *earlier* disk only if it is older than that beginning.
+A later one is of a blank disk that was served while the real disk's drive was not mounted.
 
 Nothing selects an earlier disk's copy or identity automatically, because a cloned server has the
 same paths, and its disks must not get the WWNs of the originals.
@@ -16,6 +19,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from pathlib import Path
 from threading import Event, Thread
 
@@ -26,11 +30,20 @@ from ..scsi.identifiers import Identity
 from ..state.store import StateError
 from ..util.errors import ExpectedError
 from ..util.times import time_in_message
-from .destination import Backup, Image, backups_in, is_backup, with_subdirectories
+from .destination import (
+    Backup,
+    Image,
+    backups_in,
+    is_backup,
+    is_named_after_its_time,
+    with_subdirectories,
+)
 from .verification import Inform
 
 RESPONSE_S = 20.0  # enough for a drive to spin up
 _EARLIER_DISKS_SHOWN = 3  # a script may have rebuilt the lab many times
+_OLDEST_PLAUSIBLE_S = 1_704_067_200  # 2024; a clock that has been reset starts before that
+_CLOCK_SLACK_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,9 +51,25 @@ class Copies:
     """The copies of one disk. Each list is ordered newest first."""
 
     own: list[Image] = field(default_factory=list)
-    earlier: list[Image] = field(default_factory=list)
+    lookalikes: list[Image] = field(default_factory=list)
     namesakes: list[Image] = field(default_factory=list)
-    """The `earlier` copies, and those of another identity that have only the disk's name."""
+    """The `lookalikes`, and the copies of another identity that have only the disk's name."""
+
+
+class Order(Enum):
+    """When the disk of a lookalike was in use, compared with the disk that began empty."""
+
+    EARLIER = auto()
+    LATER = auto()
+    UNKNOWN = auto()  # a time is missing or implausible, or the disks have taken turns
+
+
+@dataclass(frozen=True, slots=True)
+class EarlierDisk:
+    """The newest good copy of a disk that may have been replaced with an empty one."""
+
+    copy: Image
+    is_certain: bool  # otherwise, nothing may suggest overwriting the current disk with it
 
 
 class Catalog:
@@ -72,7 +101,7 @@ class Catalog:
             copies.namesakes.append(image)
             has_same_path = os.path.normcase(image.entry.was) == os.path.normcase(path)
             if has_same_path or image in self._same_file:
-                copies.earlier.append(image)
+                copies.lookalikes.append(image)
         return copies
 
     def newest_elsewhere(self, disk: str, destination: Path) -> Image | None:
@@ -80,34 +109,87 @@ class Catalog:
         identified = (copy for copy in self.copies(disk, "").own if copy.seed is not None)
         return first_good(copy for copy in identified if copy.backup.path.parent != destination)
 
+    def orders(self, disk: str, path: str, record: IdentityRecord) -> dict[str | None, Order]:
+        """Return the order of each lookalike's identity, if the `record` of a disk began empty."""
+        if not record.began_empty:
+            return {}
+        copies = self.copies(disk, path)
+        began_s = _plausible_beginning(record, copies.own)
+        by_seed = defaultdict(list)
+        for copy in copies.lookalikes:
+            by_seed[copy.seed].append(copy)
+        return {seed: _order_of(its_copies, began_s) for seed, its_copies in by_seed.items()}
+
+    def earlier_disks(self, disk: str, path: str, record: IdentityRecord) -> list[EarlierDisk]:
+        """Return the disks that one which began empty may have replaced, the newest one first."""
+        orders = self.orders(disk, path, record)
+        found: dict[str | None, EarlierDisk] = {}
+        for copy in self.copies(disk, path).lookalikes:
+            order = orders.get(copy.seed, Order.LATER)
+            if copy.is_good and order is not Order.LATER:
+                found.setdefault(copy.seed, EarlierDisk(copy, is_certain=order is Order.EARLIER))
+        return [*found.values()]
+
     def alternatives(self, copy: Image, current: Records) -> Iterator[str]:
-        """Yield warnings about the copies that the user may want instead. See `earlier_disks`."""
+        """Yield warnings about the copies that the user may want instead. See `replaced_disks`."""
         newest = self.newest_elsewhere(copy.disk, copy.backup.path.parent)
         if newest is not None and newest.manifest.time_s > copy.manifest.time_s:
             yield newer_copy(copy.disk, newest)
-        yield from self.earlier_disks(copy, current)
+        yield from self.replaced_disks(copy, current)
 
-    def earlier_disks(self, copy: Image, current: Records) -> Iterator[str]:
+    def replaced_disks(self, copy: Image, current: Records) -> Iterator[str]:
         """Yield warnings if the disk of a copy that is being restored may have replaced a lost one.
 
         This catalog must have the records of a backup. The `current` ones know of a dismissal.
         """
         disk = self._by_seed.get(copy.seed or "?")
-        if disk is None or not self.records[disk].began_empty:
+        if disk is None:
             return
-        if any(record.seed == copy.seed and not record.began_empty for record in current.values()):
-            return
-        newest: dict[str | None, Image] = {}
-        for earlier in self.copies(disk, copy.entry.was).earlier:
-            if earlier.is_good and earlier.manifest.time_s < copy.manifest.time_s:
-                newest.setdefault(earlier.seed, earlier)
-        for earlier in [*newest.values()][:_EARLIER_DISKS_SHOWN]:
+        same_disk = (record for record in current.values() if record.seed == copy.seed)
+        record = next(same_disk, self.records[disk])
+        for earlier in self.earlier_disks(disk, copy.entry.was, record)[:_EARLIER_DISKS_SHOWN]:
+            which, advice = "An earlier disk", "To use that, restore from its directory."
+            if not earlier.is_certain:
+                which, advice = "Another disk", "To check that, restore it as a separate disk."
             yield (
-                f'Disk "{disk}" was created empty before this backup. An earlier disk with its name'
-                f" and path has the backup {earlier.backup.path}, from"
-                f" {time_in_message(earlier.manifest.time_s)}. To use that, restore from its"
-                " directory."
+                f'Disk "{disk}" was created empty before this backup. {which} with its name and'
+                f" path has the backup {earlier.copy.backup.path}, from"
+                f" {time_in_message(earlier.copy.manifest.time_s)}. {advice}"
             )
+
+
+def _plausible_beginning(record: IdentityRecord, own: Iterable[Image]) -> float | None:
+    """Return when a disk began empty, unless the clock or its own backups contradict that."""
+    if record.began_s is None or not _is_plausible(record.began_s):
+        return None
+    for copy in own:
+        is_too_early = copy.manifest.time_s < record.began_s - _CLOCK_SLACK_S
+        if copy.seed == record.seed and (is_too_early or not _has_plausible_time(copy)):
+            return None
+    return record.began_s
+
+
+def _order_of(copies: Sequence[Image], began_s: float | None) -> Order:
+    """Compare the known life of another disk, which has these copies, with a disk's beginning."""
+    if began_s is None or not all(map(_has_plausible_time, copies)):
+        return Order.UNKNOWN
+    times_s = [copy.manifest.time_s for copy in copies]
+    # Retention removes its oldest backups, but the others still record when it began.
+    if (other_began_s := copies[0].backup.records[copies[0].disk].began_s) is not None:
+        times_s.append(other_began_s)
+    if max(times_s) < began_s:
+        return Order.EARLIER
+    if min(times_s) > began_s:
+        return Order.LATER
+    return Order.UNKNOWN
+
+
+def _has_plausible_time(copy: Image) -> bool:
+    return _is_plausible(copy.manifest.time_s) and is_named_after_its_time(copy.backup)
+
+
+def _is_plausible(time_s: float) -> bool:
+    return _OLDEST_PLAUSIBLE_S <= time_s <= time.time() + _CLOCK_SLACK_S
 
 
 def _disk_of_file(image: Image, by_mark: Mapping[str | None, str]) -> str | None:
@@ -149,8 +231,15 @@ def all_backups(destinations: Collection[Path], roots: Iterable[Path | None]) ->
             real_path = os.path.realpath(folder)
             if real_path not in by_real_path and not is_backup(folder):
                 by_real_path[real_path] = [one for one in backups_in(folder) if one.manifest]
-    # Within a destination, the names give the order, even if the clock was wrong.
-    return [*heapq.merge(*by_real_path.values(), key=_time_of, reverse=True)]
+    return newest_first(by_real_path.values())
+
+
+def newest_first(destinations: Iterable[Iterable[Backup]]) -> list[Backup]:
+    """Merge the backups of several destinations.
+
+    Each destination keeps its own order, which the names give even if the clock was wrong.
+    """
+    return [*heapq.merge(*destinations, key=time_of, reverse=True)]
 
 
 def responsive_backups(
@@ -171,7 +260,8 @@ def job_destinations(backup: Backup) -> list[Path]:
     return [Path(path) for path in paths if isinstance(path, str) and os.path.isabs(path)]
 
 
-def _time_of(backup: Backup) -> float:
+def time_of(backup: Backup) -> float:
+    """Return when a backup that has a manifest was made."""
     assert backup.manifest is not None
     return backup.manifest.time_s
 
@@ -191,6 +281,31 @@ def _unresponsive(folders: Collection[Path]) -> list[Path]:
     return [folder for folder, done in probes.items() if not done.wait(end_s - time.monotonic())]
 
 
+# Absent destinations
+
+Absent = dict[Path, float | None]
+"""The destinations whose backups are out of reach, with the time of the last one if it is known."""
+
+
+def without_backups(folders: Iterable[Path], backups: Sequence[Backup]) -> list[Path]:
+    """Return the directories that contain none of these backups."""
+    seen = {backup.path.parent for backup in backups}
+    return [folder for folder in folders if not any(one.is_relative_to(folder) for one in seen)]
+
+
+def absent_warnings(absent: Absent, copy: Image | None) -> Iterator[str]:
+    """Yield a warning for each absent destination that may have a newer copy than this, or any."""
+    for folder, last_s in absent.items():
+        if last_s is None:
+            yield f"{folder} has no backups now. If its drive is absent, it may have newer ones."
+        elif copy is None or last_s > copy.manifest.time_s:
+            may_have = "a copy" if copy is None else "a newer copy"
+            yield (
+                f"The last backup to {folder}, from {time_in_message(last_s)}, is not available"
+                f" now, and may have {may_have}. To use it, connect its drive."
+            )
+
+
 # Lost identities
 
 
@@ -198,7 +313,7 @@ def _unresponsive(folders: Collection[Path]) -> list[Path]:
 class LostIdentity:
     """The identity that a disk has in a backup, and the one that it has now."""
 
-    backup: Path
+    backup: Backup
     entry: dict[str, str]  # the former identity in its stored form
     former: Identity
     current: Identity
@@ -221,14 +336,12 @@ def lost_identities(
     for name in sorted(catalog.records.keys() & disks):
         disk = config.disks[name]
         copies = catalog.copies(name, disk.path)
-        for copy in copies.namesakes if by_name else copies.earlier:
+        for copy in copies.namesakes if by_name else copies.lookalikes:
             record = copy.backup.records[copy.disk]
             with suppress(StateError):
                 former = identity_of(name, record, disk)
                 current = identity_of(name, catalog.records[name], disk)
                 if former != current:
-                    lost[name] = LostIdentity(
-                        copy.backup.path, record.identity_keys, former, current
-                    )
+                    lost[name] = LostIdentity(copy.backup, record.identity_keys, former, current)
                 break
     return lost

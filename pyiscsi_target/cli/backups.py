@@ -59,6 +59,9 @@ def _print_destination(destination: DestinationReport, *, is_named: bool) -> Non
         echo(f"{folder}: {destination['format']} backups")
     elif destination["backups"] or (error and not isinstance(error, FileNotFoundError)):
         echo(f"{folder}: the backups cannot be read")
+    elif destination["last_success"]:
+        last = local_time(destination["last_success"], _TIME_FORMAT)
+        echo(f"{folder}: no backups are available; the last one was made on {last}")
     else:
         echo(f"{folder}: no backups")
     statuses = [backup["status"] for backup in destination["backups"]]

@@ -6,6 +6,7 @@
 import logging
 import os
 import stat
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -315,7 +316,7 @@ class File(Backend):
             changes = IdentityRecord(created=is_created)
         is_wanted = served is None and take_new_disk_note(self.name, self.records.store.directory)
         if is_new and entry.unconfirmed and not is_wanted:
-            changes |= IdentityRecord(began_empty=True)
+            changes |= IdentityRecord(began_empty=True, began_s=time.time())
         return changes | IdentityRecord(detached=None) if entry.detached else changes
 
     def record_detachment(self) -> None:

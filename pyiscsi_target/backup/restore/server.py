@@ -24,7 +24,13 @@ from ...util.errors import ExpectedError, UsageError
 from ...util.files import LONG_RETRY_S, remove, remove_tree, rename
 from ...util.permissions import make_private_directory
 from ...util.user_text import read_text
-from ..catalog import Catalog, job_destinations, responsive_backups
+from ..catalog import (
+    Catalog,
+    absent_warnings,
+    job_destinations,
+    responsive_backups,
+    without_backups,
+)
 from ..destination import (
     UNFINISHED,
     Backup,
@@ -150,7 +156,9 @@ def _alternatives(candidate: Candidate, inform: Inform) -> Iterator[str]:
     """Without a config, the known destinations are those of the old server's jobs."""
     backup = candidate.backup
     destination = backup.path.parent
-    backups = responsive_backups([destination, *job_destinations(backup)], [destination], inform)
+    of_jobs = job_destinations(backup)
+    backups = responsive_backups([destination, *of_jobs], [destination], inform)
+    yield from absent_warnings(dict.fromkeys(without_backups(of_jobs, backups)), None)
     catalog = Catalog(backups, backup.records)
     for copy in candidate.images:
         yield from catalog.alternatives(copy, current={})

@@ -144,7 +144,7 @@ def regenerate_identities(
                 former = {**stored[name].former_seeds, stored[name].seed: time.time()}
                 stored[name] |= IdentityRecord(former_seeds=former)
             stored[name] |= IdentityRecord(seed=new.seed, serial=new.serial)
-            stored[name] = stored[name].without("unconfirmed", "began_empty")
+            stored[name] = stored[name].without("unconfirmed", "began_empty", "began_s")
             changed[name] = before, identity_of(name, stored[name], disks[name])
     return changed
 
@@ -164,7 +164,7 @@ def confirm_identities(
                     if stored[other].seed == record.seed:
                         raise StateError(f'disk "{other}" has the former identity of disk "{name}"')
                 stored[name] |= record.without("write_cache_off")
-            stored[name] = stored[name].without("unconfirmed", "began_empty")
+            stored[name] = stored[name].without("unconfirmed", "began_empty", "began_s")
         identities = {name: identity_of(name, stored[name], disk) for name, disk in disks.items()}
         _require_unique_wwns(disks, identities)
     return identities

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ....backup.catalog import Catalog, lost_identities, unconfirmed_disks
+from ....backup.catalog import Catalog, absent_warnings, lost_identities, unconfirmed_disks
 from ....disks.identity.document import load_records
 from ....server.reload.change import Subject
 from ....state.store import StateReader
@@ -14,7 +14,7 @@ from ...control.requests import describe_disks
 from ..action import Action, Button, Text
 from ..configs import require_disk
 from ..context import ActionContext, Outcome, change
-from .other_copies import backups_everywhere
+from .other_copies import absent_from, backups_everywhere
 
 
 class RestoreIdentity(Action):
@@ -43,14 +43,17 @@ class RestoreIdentity(Action):
         config = context.load()
         names = [require_disk(config, context.file, name) for name in self.disk]
         records = load_records(StateReader(config.server.state_dir))
-        catalog = Catalog(backups_everywhere(context, config), records)
+        backups = backups_everywhere(context, config)
+        catalog = Catalog(backups, records)
         disks = names or unconfirmed_disks(config, records)
         lost = lost_identities(config, catalog, disks, by_name=bool(names))
         if (missing := [name for name in names if name not in lost]) or not lost:
+            for text in absent_warnings(absent_from(config, backups), None):
+                context.inform(logging.WARNING, text)
             which = describe_disks(missing) if missing else "any disk"
             raise UsageError(
                 f"no backup in a known destination has a lost identity of {which}; if"
-                f" the backups are elsewhere, set backup_folder"
+                " the backups are elsewhere, connect their drive or set backup_folder"
             )
         identities = {name: {} if self.keep_current else one.entry for name, one in lost.items()}
         response = context.ask(
@@ -62,7 +65,7 @@ class RestoreIdentity(Action):
         )
         for name in lost:
             if records[name].began_empty and not self.keep_current:
-                text = f'Disk "{name}" was created empty. Restore its data before a host uses it.'
+                text = f'Disk "{name}" was created empty, so it lacks the data of that identity.'
                 context.inform(logging.WARNING, text)
         action, which = ("kept", "current") if self.keep_current else ("changed", "former")
         lines, changes = [], []

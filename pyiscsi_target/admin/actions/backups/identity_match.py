@@ -1,6 +1,8 @@
 """Decides whether a copy is of the disk that it will overwrite, and whose identity prevails."""
 
-from ....backup.catalog import Catalog
+from functools import cached_property
+
+from ....backup.catalog import Catalog, Order, all_backups
 from ....backup.destination import Image
 from ....backup.restore.selection import yields_identity
 from ....config.model import Config
@@ -25,13 +27,26 @@ class IdentityMatch:
         """Whether the copy has the identity that the disk had at the time."""
         return self._record.had_seed(self._copy.seed, self._copy.manifest.time_s)
 
+    @cached_property
+    def order(self) -> Order | None:
+        """How the copy's disk relates to this one, if this began empty and that is a lookalike."""
+        if not self._record.began_empty or self.is_own:
+            return None
+        backup = self._copy.backup
+        # The other backups in its destination may reveal a wrong clock.
+        others = [one for one in all_backups([backup.path.parent], []) if one.path != backup.path]
+        catalog = Catalog([backup, *others], self._records)
+        return catalog.orders(self._disk, self._settings.path, self._record).get(self._copy.seed)
+
     @property
     def is_of_earlier_disk(self) -> bool:
         """Whether the disk was created empty in place of the one that the copy is of."""
-        if not self._record.began_empty:
-            return False
-        copies = Catalog([self._copy.backup], self._records).copies(self._disk, self._settings.path)
-        return any(earlier.disk == self._copy.disk for earlier in copies.earlier)
+        return self.order is Order.EARLIER
+
+    @property
+    def may_be_of_later_disk(self) -> bool:
+        """Whether the copy may be of a blank disk that was served in place of this one."""
+        return self.order in (Order.LATER, Order.UNKNOWN)
 
     @property
     def yields_if_recreated(self) -> bool:

@@ -1,14 +1,24 @@
 """Tells a restore about the copies in the destinations that it does not use. Everything blocks."""
 
-from collections.abc import Collection, Iterator
+import logging
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
-from ....backup.catalog import Catalog, first_good, responsive_backups
+from ....backup.catalog import (
+    Absent,
+    Catalog,
+    absent_warnings,
+    first_good,
+    job_destinations,
+    responsive_backups,
+    without_backups,
+)
 from ....backup.destination import Backup, Image, is_backup
 from ....config.model import Config
-from ....disks.identity.document import load_records
+from ....disks.identity.document import load_records, seeds_in
 from ....state.store import StateReader
 from ...jobs.backup_report import known_destinations
+from ...monitoring.alerts.last_backups import absent_destinations
 from ..context import ActionContext
 
 
@@ -24,16 +34,33 @@ def backups_everywhere(
 
 
 def other_copies(context: ActionContext, config: Config, copy: Image) -> Iterator[str]:
-    """Return warnings about the copies that the user may want instead of this one."""
+    """Yield warnings about the copies that the user may want instead of this one."""
     backups = backups_everywhere(context, config, copy.backup.path)
     current = load_records(StateReader(config.server.state_dir))
-    return Catalog(backups, copy.backup.records).alternatives(copy, current)
+    yield from Catalog(backups, copy.backup.records).alternatives(copy, current)
+    known = known_destinations(config)
+    forgotten = []
+    if copy.seed not in seeds_in(current).values():  # the state does not know that disk's backups
+        forgotten = [folder for folder in job_destinations(copy.backup) if folder in known]
+    yield from absent_warnings(absent_from(config, backups, forgotten), copy)
+
+
+def absent_from(config: Config, backups: Sequence[Backup], used: Iterable[Path] = ()) -> Absent:
+    """Return the absent destinations: those that the state has recorded, and other `used` ones."""
+    known = known_destinations(config)
+    unrecorded = [folder for folder in used if folder not in known or not known[folder].times_s]
+    unknown: Absent = dict.fromkeys(without_backups(unrecorded, backups))
+    return unknown | absent_destinations(known, backups)
 
 
 def where_else(context: ActionContext, config: Config, named: Path, disk: str) -> str:
     """Return the clause that names a disk's newest copy, if there is one, for an error message."""
     records = load_records(StateReader(config.server.state_dir))
-    copies = Catalog(backups_everywhere(context, config, named), records).copies(disk, "")
-    if (copy := first_good([*copies.own, *copies.namesakes])) is None:
+    backups = backups_everywhere(context, config, named)
+    copies = Catalog(backups, records).copies(disk, "")
+    copy = first_good([*copies.own, *copies.namesakes])
+    for text in absent_warnings(absent_from(config, backups), copy):
+        context.inform(logging.WARNING, text)
+    if copy is None:
         return ""
-    return f'; the newest copy of disk "{disk}" is in {copy.backup.path.parent}'
+    return f'; the newest available copy of disk "{disk}" is in {copy.backup.path.parent}'

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from ....backup.catalog import Catalog, job_destinations, newer_copy
+from ....backup.catalog import Absent, Catalog, absent_warnings, job_destinations, newer_copy
 from ....backup.destination import Backup, Image, is_backup
 from ....backup.restore.decision import DiskFacts, Evidence, Survivor, Use, Verdict, decide
 from ....backup.restore.facts import Survey
@@ -28,7 +28,7 @@ from ..configs import listed
 from ..context import ActionContext
 from ..disks.new_disk import directories_for_new_images
 from . import recovery_messages as messages
-from .other_copies import backups_everywhere
+from .other_copies import absent_from, backups_everywhere
 from .recovery import Choice, Plan, choose_copy, image_directories, old_directory
 from .recovery_access import denied_files, require_access, require_readable
 from .web_backups import is_permitted
@@ -147,13 +147,25 @@ class ServerFacts:
         require_access(denied, [self._folder, *self._roots])
 
     @cached_property
-    def catalog(self) -> Catalog:
-        """The copies of the old server's disks, including those in its jobs' destinations."""
+    def _job_destinations(self) -> list[Path]:
         of_jobs = job_destinations(self.newest)
         if self._context.from_web_ui:
-            of_jobs = [folder for folder in of_jobs if is_permitted(self.config, folder)]
-        backups = backups_everywhere(self._context, self.config, self._folder, of_jobs)
-        return Catalog(backups, self.newest.records)
+            return [folder for folder in of_jobs if is_permitted(self.config, folder)]
+        return of_jobs
+
+    @cached_property
+    def _all_backups(self) -> list[Backup]:
+        return backups_everywhere(self._context, self.config, self._folder, self._job_destinations)
+
+    @cached_property
+    def catalog(self) -> Catalog:
+        """The copies of the old server's disks, including those in its jobs' destinations."""
+        return Catalog(self._all_backups, self.newest.records)
+
+    @cached_property
+    def absent(self) -> Absent:
+        """The old server's destinations that are out of reach."""
+        return absent_from(self.config, self._all_backups, self._job_destinations)
 
     def elsewhere(self, disk: str) -> Image | None:
         """Return the newest good copy of a disk in another destination, if that is a choice."""
@@ -229,9 +241,12 @@ class Planner:
                 _add_gap(plan, disk)
             if verdict.image is None and elsewhere is not None and facts.has_newer_copy:
                 plan.notes.append(newer_copy(disk, elsewhere))
+            if verdict.image is None:
+                warnings = absent_warnings(self._facts.absent, choice.copy)
+                plan.notes.extend([text for text in warnings if text not in plan.notes])
             if choice.copy is not None:
                 current = self._facts.state.records
-                plan.notes.extend(self._facts.catalog.earlier_disks(choice.copy, current))
+                plan.notes.extend(self._facts.catalog.replaced_disks(choice.copy, current))
             plan.notes.extend(messages.passed_over(disk, verdict))
             mentioned += _files_of(verdict)
         if others := self._facts.survey.other_images(mentioned):

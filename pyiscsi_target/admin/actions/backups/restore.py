@@ -76,7 +76,7 @@ class RestoreDisk(Action):
     then receive a unit attention. The disk keeps its serial number, WWN, reservations, image format
     and snapshots. If its image file is missing, it is recreated without a parent. If the state
     directory was lost too, the disk also gets back the serial number and WWN of the backup. A
-    warning reports a newer copy in another destination.
+    warning reports another destination that has a newer copy, or that is absent and may have one.
 
     If DISK has been deleted, it is added again with its format, settings, serial number and WWN,
     but without reservations. It is mapped to its old target if that still exists.
@@ -281,7 +281,14 @@ class RestoreDisk(Action):
         text = self._other_identity(config, image, seed)
         if text is None or self.force:
             return text
-        if IdentityMatch(config, self.disk, image).is_of_earlier_disk:
+        match = IdentityMatch(config, self.disk, image)
+        if match.may_be_of_later_disk:
+            raise ExpectedError(
+                f'{image.backup.path}: its disk "{image.disk}" has another WWN, and may be a blank'
+                " disk that was served while a drive was not mounted. To check it, restore it as a"
+                " separate disk, with --as-copy"
+            )
+        if match.is_of_earlier_disk:
             raise ExpectedError(
                 f'disk "{self.disk}" was created empty, and has no copy here, but an earlier disk'
                 f" with its name and path has. To restore that, specify {image.backup.path}"
@@ -325,6 +332,8 @@ class RestoreDisk(Action):
                 f" will get {match.describe_former_identity()}. Do not continue on a copy of a"
                 " server."
             )
+            lost = f'Whatever hosts have written to the new disk "{self.disk}" will be overwritten.'
+            context.inform(logging.WARNING, lost)
             for text in newer_data(context, config, self.disk, image):
                 context.inform(logging.WARNING, text)
 
@@ -462,6 +471,8 @@ class RestoreDisk(Action):
         if file is not None:
             self._explain_new_file(context, config, image, is_open=response["is_open"])
         if foreign := self._other_identity(config, image, seed):
+            if IdentityMatch(config, self.disk, image).may_be_of_later_disk:
+                self._check_identity(config, image, seed)  # instead of offering "Continue anyway"
             if not self.force:
                 reason = (
                     f"{foreign}. {_LOST_STATE}. To keep both disks, go back and enter a new name"

@@ -7,7 +7,7 @@ a job here too, because a job can also fail before its backup has begun or after
 
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import partial
@@ -16,6 +16,8 @@ from itertools import pairwise
 from pathlib import Path
 from threading import Lock, Thread
 
+from ....backup.catalog import Absent
+from ....backup.destination import Backup
 from ....backup.offline_lock import holding, is_locked, offline_backup
 from ....config.model import Config
 from ....log import iso_time
@@ -51,6 +53,10 @@ class Results:
     id: str | None = None  # see `Manifest.destination`
     expected_ids: list[str] = field(default_factory=list)  # the first, and those accepted since
     is_moved_away: bool = False  # each of the last two backups found another unexpected ID
+    # The end and the destination ID of the last backup that was written, even an incomplete one.
+    # `id` differs from this ID once the usual drive has returned.
+    written_s: float | None = None
+    written_id: str | None = None
 
     @property
     def is_changed(self) -> bool:
@@ -92,6 +98,30 @@ def destinations_of(config: Config, results: Mapping[str, Results]) -> dict[Path
     )
     known = {Path(folder): one for folder, one in results.items()}
     return dict(sorted({**dict.fromkeys(filter(None, configured), Results()), **known}.items()))
+
+
+def absent_destinations(results: Mapping[Path, Results], backups: Sequence[Backup]) -> Absent:
+    """Return the destinations whose last backup is on a drive that has none of these `backups`."""
+    absent: Absent = {}
+    for folder, known in results.items():
+        was_emptied = known.id is None and bool(known.expected_ids)  # by `backups delete`
+        last_s = known.written_s or next(reversed(known.times_s), None)
+        if last_s is None or was_emptied:
+            continue
+        if not any(_is_on_last_drive(backup, folder, known, last_s) for backup in backups):
+            absent[folder] = last_s
+    return absent
+
+
+def _is_on_last_drive(backup: Backup, folder: Path, known: Results, last_s: float) -> bool:
+    """Return whether a backup is on the drive that has received the last backup to `folder`."""
+    assert backup.manifest is not None
+    last_id = known.written_id or known.id
+    if backup.path.parent == folder:
+        return last_id in (None, backup.manifest.destination)
+    # The drive may be mounted elsewhere now, but an outdated mirror has its ID too.
+    previous_s = max((end_s for end_s in known.times_s if end_s < last_s), default=0)
+    return backup.manifest.destination == last_id and backup.manifest.time_s > previous_s
 
 
 def load_job_errors(state: StateReader) -> dict[str, str]:
@@ -172,6 +202,8 @@ class LastBackups:
             known = replace(known, **texts)
             if "id" in change:
                 known = known.with_id(change["id"], accept=bool(change.get("accept")))
+            if "mount_point" in change:
+                known = replace(known, written_s=now_s, written_id=known.id)
             if "error" in change:
                 times_s = [*known.times_s, now_s] if known.error is None else known.times_s
                 known = replace(known, running=False, times_s=times_s[-_KEPT_TIMES:])

@@ -1,21 +1,29 @@
 """The alerts that the catalog of backups explains: a lost image, identity or disk."""
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator, Sequence
+import os
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from ....backup.catalog import (
+    Absent,
     Catalog,
+    EarlierDisk,
     LostIdentity,
+    absent_warnings,
     all_backups,
     first_good,
     lost_identities,
+    newest_first,
+    time_of,
     unconfirmed_disks,
+    without_backups,
 )
-from ....backup.destination import Image, may_exist
+from ....backup.destination import LOCK, Backup, Image, may_exist
 from ....backup.restore.selection import yields_identity
 from ....config.model import Config
 from ....disks.identity.document import IdentityRecord, load_records
@@ -33,30 +41,50 @@ from ....util.times import time_in_message
 from ...control import ControlError
 from ...handlers.snapshots import unknown_disk
 from .alert import TRANSIENT_S, Alert
-from .last_backups import destinations_of, load_results
+from .last_backups import Results, absent_destinations, destinations_of, load_results
 
-CHECK_S = 60.0  # only while a disk is not ready, because backups come and go
+CHECK_S = 60.0  # only while a disk is not ready, or a destination that may matter has no backups
 WAIT_S = 2.0  # for which `status` waits for a search
 
 
 @dataclass(frozen=True, slots=True)
 class _Loss:
-    """A missing image, and the newest good copy of its disk."""
+    """A missing image, and the newest good copy of its disk that is available."""
 
     image: Path
-    copy: Image
+    copy: Image | None
     snapshot: Snapshot | None  # the newest one, if it is newer than the copy
+
+
+class _Basis(NamedTuple):
+    """The disks and destinations that a search has covered."""
+
+    unconfirmed: set[str]
+    began_empty: list[str]
+    destination_ids: dict[Path, str | None]
 
 
 @dataclass(frozen=True, slots=True)
 class _Findings:
     """The result of a search, by disk."""
 
-    basis: object = None  # the identities and destinations that it has covered
+    basis: _Basis | None = None
     not_ready: Collection[str] = ()
     images: dict[str, _Loss] = field(default_factory=dict)
     identities: dict[str, LostIdentity] = field(default_factory=dict)
-    earlier: dict[str, Image] = field(default_factory=dict)  # of the disks that began empty
+    earlier: dict[str, EarlierDisk] = field(default_factory=dict)  # of the disks that began empty
+    wrong_times: Collection[str] = ()  # the disks whose `began_s` cannot be trusted
+    absent: Absent = field(default_factory=dict)
+    awaited: Collection[Path] = ()  # the destinations without backups, whose drive may return
+    unplugged: Collection[Backup] = ()  # those that an alert had named before they became absent
+
+    @property
+    def backups(self) -> set[Backup]:
+        """The backups that the alerts rely on."""
+        copies = [one.copy for one in self.images.values() if one.copy is not None]
+        copies += [one.copy for one in self.earlier.values()]
+        of_identities = [one.backup for one in self.identities.values()]
+        return {*self.unplugged, *of_identities, *(copy.backup for copy in copies)}
 
 
 class LostDisks:
@@ -73,7 +101,7 @@ class LostDisks:
 
     def search_again(self, *, everything: bool = False) -> None:
         """Notice changed disks and destinations, or with `everything`, also changed backups."""
-        if everything:
+        if everything or self._found.identities or self._found.earlier:
             self._found = replace(self._found, basis=None)
         self._is_current.clear()
         self._wake.set()
@@ -88,7 +116,7 @@ class LostDisks:
         """Search until cancelled."""
         await periodically(
             self._search,
-            lambda: CHECK_S if self._not_ready else None,
+            lambda: CHECK_S if self._not_ready or self._found.awaited else None,
             immediately=True,
             wake=self._wake,
         )
@@ -100,7 +128,10 @@ class LostDisks:
         except StateError:  # a damaged state has its own alerts
             found = last
         if self._found is last:  # otherwise it is outdated, and another search follows
-            self._found = replace(found, not_ready=not_ready)
+            self._found = replace(found, not_ready=not_ready, wrong_times=())
+        for disk in found.wrong_times:  # or the warning would change once the clock is corrected
+            with suppress(ControlError):
+                await self._change_record(disk, IdentityRecord(began_s=None))
         if not self._wake.is_set():
             self._waits_until_s = None
             self._is_current.set()
@@ -118,16 +149,19 @@ class LostDisks:
 
     async def dismiss(self, disk: str) -> None:
         """Accept that a disk began empty. Raises ControlError."""
+        await self._change_record(disk, IdentityRecord(began_empty=False))
+        others = {name: one for name, one in self._found.earlier.items() if name != disk}
+        self._found = replace(self._found, earlier=others)
+        self.search_again()
+
+    async def _change_record(self, disk: str, changes: IdentityRecord) -> None:
         if disk not in self._disks.by_name:
             raise unknown_disk(disk, self._disks.by_name)
         records = self._disks.by_name[disk].backend.records
         try:
-            await run_in_thread(partial(records.change, disk, IdentityRecord(began_empty=False)))
+            await run_in_thread(partial(records.change, disk, changes))
         except StateError as error:
             raise ControlError(str(error)) from error
-        others = {name: copy for name, copy in self._found.earlier.items() if name != disk}
-        self._found = replace(self._found, earlier=others)
-        self.search_again()
 
     def with_backups(self, alerts: Sequence[Alert], config_file: str) -> list[Alert]:
         """Return all alerts of the disks, with a restore as the first remedy for a lost image."""
@@ -141,23 +175,24 @@ class LostDisks:
         if disk not in self._found.not_ready:
             return replace(alert, settles_s=TRANSIENT_S)
         if disk is not None and disk in self._found.images:
-            return _with_backup(alert, self._found.images[disk], config_file)
+            return _with_backup(alert, self._found.images[disk], self._found.absent, config_file)
         return alert
 
     def alerts(self, config_file: str) -> Iterator[Alert]:
         """Yield an alert for each disk that has lost its identity, or has replaced a lost disk."""
         for disk, lost in self._found.identities.items():
             yield _lost_identity(disk, lost, config_file)
-        for disk, copy in self._found.earlier.items():
-            yield _recreated(disk, copy, config_file)
+        for disk, earlier in self._found.earlier.items():
+            yield _recreated(disk, earlier, self._found.absent, config_file)
 
 
 def _lost_identity(disk: str, lost: LostIdentity, config_file: str) -> Alert:
     keep = Remedy("Keep current identity", "restore-identity", {"keep_current": True}, config_file)
     return Alert(
         "identity_lost",
-        f'Disk "{disk}" has a different serial number and WWN than in the backup {lost.backup}, so'
-        " initiators no longer recognize it. The state directory was probably lost.",
+        f'Disk "{disk}" has a different serial number and WWN than in the backup'
+        f" {lost.backup.path}, so initiators no longer recognize it. The state directory was"
+        " probably lost.",
         "Restore the former identity, which does not change the data. If this server is a copy, or"
         " the initiators already use the new identity, keep the current one instead.",
         Remedy("Restore identity", "restore-identity", {}, config_file),
@@ -166,25 +201,55 @@ def _lost_identity(disk: str, lost: LostIdentity, config_file: str) -> Alert:
     )
 
 
-def _recreated(disk: str, copy: Image, config_file: str) -> Alert:
-    restore = {"folder": str(copy.backup.path), "disk": disk}
+def _recreated(disk: str, earlier: EarlierDisk, absent: Absent, config_file: str) -> Alert:
+    copy = earlier.copy
+    arguments = {"folder": str(copy.backup.path), "disk": disk}
+    if earlier.is_certain:
+        which = "an earlier disk"
+        advice = (
+            "If the disk was lost, restore its data and WWN, which overwrites whatever hosts have"
+            " written to the new disk:"
+        )
+        restore = Remedy("Restore", "restore-disk", arguments, config_file)
+    else:
+        which = "another disk"
+        advice = (
+            "The recorded times do not show which disk came first. To see what the backup contains,"
+            " restore it as a separate disk:"
+        )
+        as_copy = {**arguments, "as_copy": True}
+        restore = Remedy("Restore a copy", "restore-disk", as_copy, config_file)
+    text = (
+        f'Disk "{disk}" was created empty, but {which} with this name and path has the backup'
+        f" {copy.backup.path}, from {time_in_message(copy.manifest.time_s)}."
+    )
+    sentences = [text, *absent_warnings(absent, copy)]
+    if copy.backup.path.parent in absent:
+        sentences.append("That backup may be on a drive that is not connected.")
     dismiss = {"alert": f"disk_recreated:{disk}"}
     return Alert(
         "disk_recreated",
-        f'Disk "{disk}" was created empty, but an earlier disk with this name and path has the'
-        f" backup {copy.backup.path}, from {time_in_message(copy.manifest.time_s)}.",
+        " ".join(sentences),
         "If you have deliberately rebuilt the lab, dismiss this warning. If a drive was not"
-        " mounted, stop the server and mount it. If the disk was lost, restore its data and WWN:",
-        Remedy("Restore", "restore-disk", restore, config_file),
+        f" mounted, stop the server and mount it. {advice}",
+        restore,
         others=[Remedy("Dismiss", "dismiss-alert", dismiss, config_file)],
         disk=disk,
     )
 
 
-def _with_backup(alert: Alert, loss: _Loss, config_file: str) -> Alert:
+def _with_backup(alert: Alert, loss: _Loss, absent: Absent, config_file: str) -> Alert:
+    warnings = [*absent_warnings(absent, loss.copy)]
+    if loss.copy is None:
+        return replace(alert, text=" ".join([alert.text, *warnings]))
     backup = loss.copy.backup.path
     arguments = {"folder": str(backup.parent), "disk": alert.disk}
     others = [other for other in (alert.command, *alert.others) if isinstance(other, Remedy)]
+    newest = "newest available" if warnings else "newest"
+    text = (
+        f'Disk "{alert.disk}" is not ready: {loss.image}: no such file. Its {newest} backup is'
+        f" {backup}, from {time_in_message(loss.copy.manifest.time_s)}."
+    )
     remedy = (
         "If the file was moved or its drive is disconnected, bring it back, because it has the"
         " newest data."
@@ -196,8 +261,7 @@ def _with_backup(alert: Alert, loss: _Loss, config_file: str) -> Alert:
         )
     return replace(
         alert,
-        text=f'Disk "{alert.disk}" is not ready: {loss.image}: no such file. Its newest backup is'
-        f" {backup}, from {time_in_message(loss.copy.manifest.time_s)}.",
+        text=" ".join([text, *warnings]),
         remedy=f"{remedy} Otherwise, restore the disk:",
         command=Remedy("Restore", "restore-disk", arguments, config_file),
         others=others,
@@ -216,21 +280,60 @@ def _find(config: Config, not_ready: Collection[str], last: _Findings) -> _Findi
     unconfirmed = unconfirmed_disks(config, records)
     began_empty = [disk for disk in config.disks if disk in records and records[disk].began_empty]
     results = destinations_of(config, load_results(state))
-    basis = unconfirmed, began_empty, {folder: result.id for folder, result in results.items()}
+    ids = {folder: result.id for folder, result in results.items()}
+    basis = _Basis(unconfirmed, began_empty, ids)
     if not (missing or unconfirmed or began_empty):
         return _Findings(basis)
-    if not (missing or last.identities or last.earlier) and basis == last.basis:
-        return _Findings(basis)
+    roots = [config.server.backup_folder]
+    if not missing and basis == last.basis and not all_backups(last.awaited, roots):
+        return replace(last, images={})
 
-    catalog = Catalog(all_backups(results, [config.server.backup_folder]), records)
-    found = _Findings(basis, identities=lost_identities(config, catalog, unconfirmed))
+    backups = all_backups(results, roots)
+    unplugged = [one for one in last.backups if _is_unplugged(one, backups, results, config)]
+    unplugged.sort(key=time_of)  # so that the newest one of each destination counts
+    absent: Absent = {backup.path.parent: time_of(backup) for backup in unplugged}
+    absent |= absent_destinations(results, backups)
+    # A link may lead to a destination that was read under another name.
+    awaited = [one for one in without_backups(results, backups) if not all_backups([one], roots)]
+
+    available = Catalog(backups, records)
+    images = {}
     for disk, image in missing.items():
-        if copy := _copy_to_restore(disk, config, catalog):
-            found.images[disk] = _Loss(image, copy, _newer_snapshot(image, copy))
+        copy = _copy_to_restore(disk, config, available)
+        images[disk] = _Loss(image, copy, copy and _newer_snapshot(image, copy))
+
+    known = Catalog(newest_first([backups, reversed(unplugged)]), records)
+    identities = lost_identities(config, known, unconfirmed)
+    earlier = {}
     for disk in began_empty:
-        if copy := first_good(catalog.copies(disk, config.disks[disk].path).earlier):
-            found.earlier[disk] = copy
-    return found
+        if candidates := known.earlier_disks(disk, config.disks[disk].path, records[disk]):
+            earlier[disk] = candidates[0]
+    uncertain = [disk for disk, one in earlier.items() if not one.is_certain]
+    return _Findings(
+        basis,
+        images=images,
+        identities=identities,
+        earlier=earlier,
+        wrong_times=[disk for disk in uncertain if records[disk].began_s is not None],
+        absent=absent,
+        awaited=awaited,
+        unplugged=unplugged,
+    )
+
+
+def _is_unplugged(
+    backup: Backup, available: Sequence[Backup], results: Mapping[Path, Results], config: Config
+) -> bool:
+    """Return whether a backup's drive is absent, as opposed to the backup having been deleted."""
+    folder = backup.path.parent
+    if folder not in results and folder.parent != config.server.backup_folder:  # it is forgotten
+        return False
+    ids = {one.manifest.destination for one in available if one.manifest}
+    if backup.manifest is None or backup.manifest.destination in ids:
+        return False
+    # A destination keeps its lock file when its last backup is deleted. A mount point has none.
+    is_emptied = os.path.exists(folder / LOCK) and without_backups([folder], available)
+    return not is_emptied
 
 
 def _lost_images(config: Config, disks: Collection[str]) -> dict[str, Path]:

@@ -2,9 +2,11 @@
 
 import asyncio
 import json
+import re
 import shlex
 import shutil
-from contextlib import asynccontextmanager
+import time
+from contextlib import asynccontextmanager, closing
 from threading import Event
 
 import pytest
@@ -15,8 +17,8 @@ from pyiscsi_target.admin.monitoring.alert_log import AlertLog
 from pyiscsi_target.admin.monitoring.alerts import lost_disks
 from pyiscsi_target.backup import catalog
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.disks.identity.document import seeds_of
-from pyiscsi_target.state.store import StateReader
+from pyiscsi_target.disks.identity.document import changing_records, seeds_of
+from pyiscsi_target.state.store import StateReader, StateStore
 from pyiscsi_target.util.errors import ExpectedError
 from tests.support.servers.live import MIB, serving
 from tests.support.storage.backups import Lab, run
@@ -43,13 +45,14 @@ class SizedLab(Lab):
     async def run(self, *words, status=0):
         return await asyncio.to_thread(run, *words, "--config", self.config, status=status)
 
-    async def fill(self):
+    async def fill(self, destination=None):
         """Give disk "a" data, and return its first backup."""
         async with self.running():
             pass
         self.image.write_bytes(DATA)
-        await self.run("backup", self.destination)
-        return self.backups()[0]
+        destination = destination or self.destination
+        await self.run("backup", destination)
+        return min(destination.glob("2*"))
 
     def lose_everything(self):
         shutil.rmtree(self.state_dir)
@@ -150,7 +153,8 @@ async def test_recreated_disk_has_a_warning_until_its_remedy_restores_data_and_w
         output = await lab.run("backups", "restore", lab.destination, "a")
         assert f"{EARLIER} and path has the backup {backup}" in output
         assert lab.seed != seed
-        await asyncio.to_thread(run, *shlex.split(alert["command"])[1:])
+        output = await asyncio.to_thread(run, *shlex.split(alert["command"])[1:])
+        assert "will be overwritten" in output
         assert await lab.alerts() == [other]
     assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
 
@@ -286,3 +290,168 @@ async def test_web_ui_restores_an_earlier_disk_only_from_the_backup_that_was_cho
             await asyncio.to_thread(restore, lab.destination)
         await asyncio.to_thread(restore, backup, force=True)
     assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
+
+
+# Drives that come and go
+
+
+async def serve_blank_disks_for_a_night(lab):
+    """Back up the disks that the server creates while their drive is absent. Returns the backup."""
+    drive = [lab.state_dir, *lab.directory.glob("*.img")]
+    for path in drive:
+        path.rename(lab.directory.parent / path.name)
+    async with lab.running():
+        await lab.run("backup", lab.destination)
+    lab.lose_everything()
+    for path in drive:
+        (lab.directory.parent / path.name).rename(path)
+    return lab.backups()[-1]
+
+
+def change_record(lab, disk, change):
+    with closing(StateStore(lab.state_dir)) as store, changing_records(store) as records:
+        records[disk] = change(records[disk])
+
+
+async def search(live):
+    live.app.alerts.lost_disks.search_again(everything=True)
+    await live.app.alerts.lost_disks._is_current.wait()
+    return {alert.disk: alert for alert in live.app.alerts.find()}
+
+
+async def test_blank_backup_is_never_offered_in_place_of_the_real_disk(lab):
+    """Disk "a" knows when it began. Disk "b" was created by a release that did not record it."""
+    await lab.fill()
+    seed = lab.seed
+    blank = await serve_blank_disks_for_a_night(lab)
+    change_record(lab, "b", lambda record: record.without("began_s"))
+    async with lab.running():
+        (alert,) = await lab.alerts()
+        assert (alert["kind"], alert["disk"]) == ("disk_recreated", "b")
+        assert [action["arguments"].get("as_copy") for action in alert["actions"]] == [True, None]
+        for disk in ("a", "b"):
+            output = await lab.run("backups", "restore", blank, disk, status=1)
+            assert "--as-copy" in output
+            assert "--force" not in output
+    assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
+
+
+@pytest.mark.slow
+async def test_remedy_for_an_unknown_beginning_adds_a_disk_and_changes_no_other(lab):
+    await lab.fill()
+    seed = lab.seed
+    blank = await serve_blank_disks_for_a_night(lab)
+    change_record(lab, "a", lambda record: record.without("began_s"))
+    context = ActionContext(lab.config, from_web_ui=True, dry_run=True)
+    overwrite = RestoreDisk(folder=str(blank), disk="a")
+    async with lab.running():
+        with pytest.raises(ExpectedError, match="separate disk"):  # not "Continue anyway"
+            await asyncio.to_thread(overwrite.run, context)
+        output = await lab.run("backups", "restore", lab.backups()[0], "a", "--dry-run")
+        assert f"{blank}, from" in output
+        assert "from its directory" not in output
+        (alert,) = await lab.alerts()
+        await asyncio.to_thread(run, *shlex.split(alert["command"])[1:])
+    assert "a-copy" in load_config(lab.config).disks
+    assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
+
+
+@pytest.mark.slow
+async def test_warning_survives_the_correction_of_a_clock_that_was_behind(lab, monkeypatch):
+    await lab.fill()
+    lab.lose_everything()
+    with monkeypatch.context() as patch:
+        now_s = time.time
+        patch.setattr(time, "time", lambda: now_s() - 86400)
+        async with lab.running():
+            pass
+    async with lab.running():
+        alert, _ = await lab.alerts()
+    assert alert["command"].endswith("--as-copy")
+
+
+async def test_lost_image_mentions_only_the_absent_destination_with_a_newer_backup(lab, tmp_path):
+    older, newer = tmp_path / "older", tmp_path / "newer"
+    await lab.fill(older)
+    await lab.run("backup", lab.destination)
+    (local,) = lab.backups()
+    await lab.run("backup", newer)
+    older.rename(tmp_path / "unplugged")
+    newer.rename(tmp_path / "unplugged too")
+    newer.mkdir()  # a mount point
+    lab.image.unlink()
+    async with lab.running():
+        (alert,) = await lab.alerts()
+        output = await asyncio.to_thread(run, *shlex.split(alert["command"])[1:])
+    for text in (alert["text"], output):
+        assert str(local) in text
+        assert str(newer) in text
+        assert str(older) not in text
+    assert lab.image.read_bytes() == DATA
+
+
+@pytest.mark.slow
+async def test_absent_destination_is_mentioned_if_no_copy_is_available(lab, tmp_path):
+    await lab.fill(usb := tmp_path / "usb")
+    usb.rename(tmp_path / "unplugged")
+    lab.image.unlink()
+    lab.destination.mkdir()
+    async with lab.running():
+        (alert,) = await lab.alerts()
+    assert str(usb) in alert["text"]
+    assert str(usb) in await lab.run("backups", "restore", lab.destination, "a", status=2)
+    assert str(usb) in await lab.run("backups", "restore-identity", status=2)
+    assert f"{usb}: no backups are available" in await lab.run("backups", "list")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_state", [True, False])
+async def test_every_restore_mentions_the_absent_destination_of_a_job(lab, tmp_path, has_state):
+    await lab.run("schedule", "add", "nightly", usb := tmp_path / "usb")
+    await lab.fill()
+    await lab.run("backup", usb)
+    usb.rename(tmp_path / "unplugged")
+    if not has_state:
+        lab.lose_everything()
+    empty = tmp_path / "new/config.toml"
+    empty.parent.mkdir()
+    await asyncio.to_thread(run, "init", empty, "--empty")
+    for words in (
+        ("backups", "restore", lab.config, lab.destination, "a", "--as-copy"),
+        ("backups", "restore-server", empty, lab.destination, "--use=a=backup", "--use=b=backup"),
+        ("restore", lab.destination, tmp_path / "archive", "--as-copy"),
+    ):
+        output = await asyncio.to_thread(run, *words)
+        assert len(re.findall(f"{re.escape(str(usb))}.* its drive", output)) == 1
+
+
+async def test_warning_appears_when_a_destination_returns_and_stays_when_it_leaves(
+    lab, monkeypatch, tmp_path
+):
+    monkeypatch.setattr(lost_disks, "CHECK_S", 0.01)
+    backup = await lab.fill()
+    lab.lose_everything()
+    unplugged = lab.destination.rename(tmp_path / "unplugged")
+    async with lab.running() as live:
+        assert not live.app.alerts.find()
+        unplugged.rename(lab.destination)
+        await live.until(live.app.alerts.find)
+        lab.destination.rename(unplugged)
+        for _ in range(2):
+            assert str(backup) in (await search(live))["a"].text
+        unplugged.rename(lab.destination)
+        shutil.rmtree(backup)
+        assert not await search(live)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", ["state", "state and images"])
+async def test_alert_does_not_fall_back_on_an_older_backup_when_a_drive_leaves(lab, tmp_path, lost):
+    await lab.fill()
+    usb = lab.destination / "usb"
+    await lab.run("backup", usb)
+    shutil.rmtree(lab.state_dir) if lost == "state" else lab.lose_everything()
+    async with lab.running() as live:
+        live.allowed_error = "identity_lost"
+        usb.rename(tmp_path / "unplugged")
+        assert str(usb) in (await search(live))["a"].text

@@ -84,3 +84,14 @@ def test_last_success_ignores_failures_and_times_from_a_wrong_clock(store):
     note(backups, "/srv/b", None, DAY_S)
     note(backups, "/srv/b", "no space left", 2 * DAY_S)
     assert backups.last_success() == "1970-01-02T00:00:00.000Z"
+
+
+def test_incomplete_backup_counts_as_written_but_a_failed_one_does_not(store):
+    backups = LastBackups(store)
+    backups.update(
+        {"folder": "/srv", "error": "a disk is missing", "mount_point": "/", "id": "a"}, 1
+    )
+    note(backups, "/srv", "no space left", 2)
+    backups.update({"folder": "/srv", "id": "usual"}, 3)
+    results = LastBackups(store).results["/srv"]
+    assert (results.written_s, results.written_id) == (1, "a")
