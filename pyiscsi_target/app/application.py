@@ -17,6 +17,7 @@ from ..admin.control.requests import (
     InitiatorRequest,
     ReloadRequest,
     Request,
+    SnapshotRequest,
 )
 from ..admin.control.schema import ReservationReport
 from ..admin.control.server import ControlServer
@@ -171,6 +172,7 @@ class Application:
             "trace": lambda request: self._traces.answer(request),
             "writes_checked": self._dismiss_lost_writes,
         }
+        handlers["restore"] = partial(self._restore_snapshot, handlers["restore"])
         if self._file is not None:
             handlers["reload"] = partial(self._reload, self._file)
             handlers["running_config"] = self._running_config
@@ -248,7 +250,7 @@ class Application:
         """Set up the status, the alerts and the metrics."""
         failover = self._ownership.failover
         gateway = None if failover is None else failover.gateway
-        initiators = HostAlerts(
+        self._host_alerts = HostAlerts(
             self.running, self.connections, self._lost_writes, self.alerts.config_file
         )
         certificate = CertificateAlerts(self.running.config.server)
@@ -262,7 +264,7 @@ class Application:
             lambda file: server_alerts.of_deferred_keys(self.running.config, file),
             lambda _: microsoft_target.find(self.running.config),
             partial(server_alerts.of_gateways, gateway),
-            lambda _: initiators.find(),
+            lambda _: self._host_alerts.find(),
             self._redundancy.find,
             self._history.alerts,
             self._schedule.alerts,
@@ -276,7 +278,7 @@ class Application:
             self.faults,
             history=self._history,
             alerts=self.alerts,
-            initiators=initiators,
+            initiators=self._host_alerts,
             redundancy=self._redundancy,
             gateway=gateway,
             last_backup=self._backups.last_success,
@@ -346,6 +348,18 @@ class Application:
         """Return the registrations and reservation of each disk, as plain values."""
         return [report_of(unit) for unit in self._units.values()]
 
+    async def _restore_snapshot(self, restore: Handler, request: SnapshotRequest) -> Json:
+        """Restore a snapshot, and forget that its hosts were stopped or unplugged before."""
+
+        def uses_disks(initiator: str) -> bool:
+            return any(self.running.targets.may_use(initiator, disk) for disk in request.disks)
+
+        response = await restore(request)
+        if not request.dry_run:
+            self._host_alerts.flapping.forget(uses_disks)
+            self._redundancy.expect_new_start(uses_disks)
+        return response
+
     async def _dismiss_alert(self, request: DismissAlertRequest) -> Json:
         """Dismiss the alert that the request's argument selects, or else the crashes."""
         if request.recreated_disk is not None:
@@ -355,6 +369,9 @@ class Application:
             if request.disk in self._units:
                 self._units[request.disk].writing_hosts.dismiss()
             self.alerts.notifier.dismissed.add(("two_writers", request.disk))
+        elif (initiator := request.unsteady_initiator) is not None:
+            self._host_alerts.flapping.forget(lambda name: name == initiator)
+            self.alerts.notifier.dismissed.add(("host_unsteady", initiator))
         elif request.initiator is not None:
             self._redundancy.dismiss(request.initiator)
             self.alerts.notifier.dismissed.add(("redundancy_lost", request.initiator))

@@ -24,7 +24,7 @@ class _Dismissal(NamedTuple):
 
 
 # An initiator's name alone selects the first of these warnings that it has.
-_BY_INITIATOR = ("redundancy_lost", "initiator_refused")
+_BY_INITIATOR = ("redundancy_lost", "initiator_refused", "host_unsteady")
 _DISMISSALS = {
     "unclean_stop": _Dismissal("dismiss_alert", None, "the warning about the crash"),
     "redundancy_lost": _Dismissal("dismiss_alert", "initiator", "the warning about {}"),
@@ -33,6 +33,9 @@ _DISMISSALS = {
         "initiator",
         "the warning about the denied logins of {}",
         "Identical attempts will be ignored for 24 hours.",
+    ),
+    "host_unsteady": _Dismissal(
+        "dismiss_alert", "unsteady_initiator", "the warning about the failing connections of {}"
     ),
     "writes_lost": _Dismissal(
         "writes_checked",

@@ -138,6 +138,7 @@ class InitiatorChangeRequest(InitiatorRequest):
 class DismissAlertRequest(Request):
     initiator: str | None = None  # that has lost redundancy
     disk: str | None = None  # that has two writers
+    unsteady_initiator: str | None = None  # whose connections keep failing
     recreated_disk: str | None = None  # without any argument, the crash is dismissed
 
 

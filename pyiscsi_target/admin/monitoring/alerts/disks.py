@@ -3,12 +3,14 @@
 import os
 import time
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from ....client.initiator import VALIDATOR_ISID
 from ....config.values import format_size
 from ....disks.disk import ServedDisk
+from ....scsi.logical_unit import LogicalUnit
+from ....scsi.reservations import Access
 from ....scsi.transport_ids import device_name
 from ....server.access.acl import ConfiguredTargets
 from ....server.running_config import RunningConfig
@@ -23,6 +25,7 @@ from .alert import Alert
 FULL_BYTES = 1 << 20  # with less free space than this, writes fail
 LOW_SPACE = 0.05  # as a fraction of the disk size; configs/alerts.yml uses the same value
 ERRORS_S = 600.0  # the alert for I/O errors clears this long after the last one
+_BLOCKING = 2  # an `extent`, so that a warning that becomes critical is reported again
 _REOPEN = "Reopen the disk, then check its file systems on the initiators:"
 _DELETED = " (deleted)"  # the suffix that proc(5) adds to the link of a deleted file
 
@@ -190,7 +193,10 @@ class DiskAlerts:
         raises = self._remedy("Raise the limit", "change-disk", disk=disk.name, set=["space_limit"])
         alert = partial(Alert, disk=disk.name)
         if disk.config.space_limit:
-            remedy = f"Raise its space_limit, and check the free space {_space_source(disk)}."
+            remedy = (
+                f"Raise its space_limit, and check the free space {_space_source(disk)}. A VHD or"
+                " VHDX counts toward the limit in whole blocks, even if they are partly empty."
+            )
             alert = partial(alert, others=[raises], cause=disk.name)
         if failure is not None or free_bytes < FULL_BYTES:
             text = f'No space is left for disk "{disk.name}", so writes fail.'
@@ -272,7 +278,11 @@ class DiskAlerts:
         holders = {device_name(port) for port in ports}
         removed = held_by_denied(holders, disk.name, self._running.targets, self._config_file)
         if removed is not None:
-            yield removed
+            if not (unit.is_off or _blocks_a_host(unit)):
+                # The cause keeps it apart from the critical ones in the summary.
+                yield replace(removed, is_harmless=True, cause="harmless")
+            else:
+                yield replace(removed, extent=_BLOCKING)
             return
         if not holders or holders & unit.hosts or disk.name in self._running.offline:
             return
@@ -286,7 +296,7 @@ class DiskAlerts:
                 disk=disk.name,
                 port=ports[0],
             )
-        elif not unit.is_off:
+        elif _blocks_a_host(unit):
             yield Alert(
                 "holder_gone",
                 f'{holder} holds the reservation on disk "{disk.name}", but is not connected.'
@@ -296,7 +306,26 @@ class DiskAlerts:
                 _purge(holder, self._config_file),
                 disk=disk.name,
                 initiator=holder,
+                extent=_BLOCKING,
             )
+        elif not unit.is_off:
+            # Offer no purge, which would release the reservation and let fenced nodes write.
+            yield Alert(
+                "holder_gone",
+                f'{holder} holds the reservation on disk "{disk.name}", but is not connected. All'
+                " connected nodes can still write.",
+                "If that node will not return, let the cluster fence it, so that another node"
+                " takes over the reservation.",
+                disk=disk.name,
+                initiator=holder,
+                is_harmless=True,
+            )
+
+
+def _blocks_a_host(unit: LogicalUnit) -> bool:
+    """Return whether the reservation prevents a host that responds from writing on any path."""
+    hosts = [nexus for nexus in unit.attentions.nexuses if nexus.is_live_host]
+    return any(unit.reservations.conflicts(nexus.key, Access.WRITES) for nexus in hosts)
 
 
 def _has_validator_isid(port: str) -> bool:

@@ -9,6 +9,7 @@ most. An alert therefore requires `RETURNS_MIN` returns to an earlier address.
 
 Behind NAT, clones have the same address. They differ from one host in that the replaced session was
 still in use: a host gives up on a connection only after it has been silent for `PATH_TIMEOUT_S`.
+A host that notices a dropped link sooner looks the same, so the alert then mentions both causes.
 """
 
 from collections import deque

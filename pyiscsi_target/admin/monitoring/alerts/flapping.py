@@ -3,12 +3,15 @@
 An MTU mismatch has this effect: small packets arrive and large ones do not. The initiator logs in,
 its first large read hangs, and it reconnects. The kernel's TCP state reveals this, because the
 initiator keeps sending but never acknowledges the data.
+
+Hosts that are saved or turned off also time out. If two or more hosts of a target have stopped
+responding and none remains, the loss of their connections therefore does not count.
 """
 
 import ipaddress
 import shlex
-from collections import deque
-from collections.abc import Iterable, Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from ....server.close_reason import PATH_FAILURES, CloseReason
@@ -71,11 +74,13 @@ class FlappingPaths:
     def __init__(self) -> None:
         self._hosts: dict[tuple[str, str], FlappingPath] = {}
         self._traffic: dict[Connection, _Traffic] = {}
+        self._turned_off: set[Connection] = set()  # those of clusters that fell silent together
         self._now_s = 0.0  # of the last update
 
-    def update(self, sessions: Iterable[Session], now_s: float) -> None:
+    def update(self, sessions: Sequence[Session], now_s: float) -> None:
         """Compare each connection's TCP state with the previous one. Called every second."""
         self._now_s = now_s
+        self._notice_turned_off(sessions)
         before, self._traffic = self._traffic, {}
         for session in sessions:
             for connection in session.connections.values():
@@ -85,6 +90,21 @@ class FlappingPaths:
                     self._compare(session, connection, traffic, state)
         for key in [key for key, host in self._hosts.items() if host.forget(now_s - WINDOW_S)]:
             del self._hosts[key]
+
+    def _notice_turned_off(self, sessions: Iterable[Session]) -> None:
+        """Update `_turned_off`. A connection stays in it until it responds or is closed."""
+        self._turned_off = {
+            one for one in self._turned_off if not (one.closed or one.is_responding)
+        }
+        by_target: dict[object, list[Session]] = defaultdict(list)
+        for session in sessions:
+            by_target[session.device].append(session)
+        for cluster in by_target.values():
+            if any(session.is_responding for session in cluster):
+                continue
+            if len({session.login_result.initiator_name for session in cluster}) > 1:
+                for session in cluster:
+                    self._turned_off.update(session.connections.values())
 
     def _compare(
         self, session: Session, connection: Connection, traffic: _Traffic, state: TcpState
@@ -111,6 +131,8 @@ class FlappingPaths:
         """Record a session that ended without a logout."""
         if session.login_result.isid.startswith(IPXE_ISID):
             return  # it abandons its connection at every boot; `_compare` detects a wrong MTU
+        if connection in self._turned_off:
+            return
         traffic = self._traffic.get(connection)
         is_replaced = (  # the initiator reconnected before the server noticed the failure
             reason == CloseReason.REINSTATED
@@ -119,7 +141,9 @@ class FlappingPaths:
         )
         if is_replaced or reason in PATH_FAILURES:
             host = self._host(session, connection)
-            host.lost_at_s.append(self._now_s)
+            # One outage closes all sessions that the host has on this path.
+            if not host.lost_at_s or connection.received_at_s >= host.lost_at_s[-1]:
+                host.lost_at_s.append(self._now_s)
             if traffic is not None:
                 host.packet_length = traffic.state.packet_length
 
@@ -128,6 +152,12 @@ class FlappingPaths:
         if key not in self._hosts and len(self._hosts) >= HOSTS_KEPT:
             del self._hosts[next(iter(self._hosts))]
         return self._hosts.setdefault(key, FlappingPath(*key))
+
+    def forget(self, is_meant: Callable[[str], bool]) -> None:
+        """Forget the failures of the initiators whose name `is_meant`."""
+        for key, host in [*self._hosts.items()]:
+            if is_meant(host.initiator):
+                del self._hosts[key]
 
     def __iter__(self) -> Iterator[FlappingPath]:
         """Iterate over the initiators with an unstable network path."""

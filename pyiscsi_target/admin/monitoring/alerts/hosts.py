@@ -23,10 +23,10 @@ from .lost_writes import LostWrites
 
 REFUSED_S = 3600.0  # an alert for a denied login clears this long after the last attempt
 
-_NEW_NAME = (
-    "Log them out, and give each host a unique name. On Linux, set InitiatorName= in"
-    " /etc/iscsi/initiatorname.iscsi to the output of iscsi-iname, and restart iscsid. On Windows,"
-    " use Set-InitiatorPort or the Configuration tab of iscsicpl.exe. Then allow the new names."
+_HOW_TO_RENAME = (
+    "On Linux, set InitiatorName= in /etc/iscsi/initiatorname.iscsi to the output of iscsi-iname,"
+    " and restart iscsid. On Windows, use Set-InitiatorPort or the Configuration tab of"
+    " iscsicpl.exe. Then allow the new names."
 )
 
 _MORE_SESSIONS = (
@@ -92,17 +92,24 @@ class HostAlerts:
 
     def _duplicate_names(self) -> Iterator[Alert]:
         for initiator, addresses in self.names.current().items():
-            hosts = f"The hosts {' and '.join(addresses)}"
             if len(addresses) == 1:
-                hosts = f"Several hosts behind the address {addresses[0]}"
-            yield Alert(
-                "name_shared",
-                f"{hosts} use the same initiator name, {initiator}."
-                " They disconnect each other, and reservations cannot fence one from the other."
-                " One may be a clone.",
-                _NEW_NAME,
-                initiator=initiator,
-            )
+                text = (
+                    f"{initiator} at {addresses[0]} keeps replacing its own session. Either its"
+                    " network link keeps dropping, or several hosts behind that address, such as"
+                    " clones, use this name. Reservations cannot fence such hosts from each other."
+                )
+                remedy = (
+                    "If only one host has this name, check its cable, switch and network adapter."
+                    f" Otherwise, log the hosts out, and give each a unique name. {_HOW_TO_RENAME}"
+                )
+            else:
+                text = (
+                    f"The hosts {' and '.join(addresses)} use the same initiator name, {initiator}."
+                    " They disconnect each other, and reservations cannot fence one from the other."
+                    " One may be a clone."
+                )
+                remedy = f"Log them out, and give each host a unique name. {_HOW_TO_RENAME}"
+            yield Alert("name_shared", text, remedy, initiator=initiator)
 
     def _flapping_paths(self) -> Iterator[Alert]:
         shared = self.names.current()  # these disconnect each other, and have their own alert
@@ -121,6 +128,7 @@ class HostAlerts:
                     remedy += " Test with full-size packets:"
             else:
                 continue
+            name = f"host_unsteady:{host.initiator}"
             yield Alert(
                 "host_unsteady",
                 text,
@@ -129,6 +137,7 @@ class HostAlerts:
                 initiator=host.initiator,
                 address=host.address,
                 cause=host.address,
+                others=[self._remedy("Dismiss", "dismiss-alert", alert=name)],
             )
 
     def _refused(self) -> Iterator[Alert]:

@@ -40,6 +40,13 @@ class Loss:
     has_alert: bool = False
     off_since_s: float | None = None
     """The event loop time since which no host has been connected to the initiator's disks."""
+    was_missing: bool = False
+    """Whether its cluster has run without the initiator, which has not returned since."""
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether it has an alert, or will have one again if its cluster resumes."""
+        return self.has_alert or self.was_missing
 
 
 class LostPaths:
@@ -65,12 +72,11 @@ class LostPaths:
         if any(connection.closed for connection in before):
             self._record_closed(before)
         for path, loss in [*self.losses.items()]:
-            has_expired = time.time() - loss.time_s >= KEPT_S and not loss.has_alert
+            has_expired = time.time() - loss.time_s >= KEPT_S and not loss.is_kept
             if has_expired or path in self.in_use.get(path.initiator, ()):
                 del self.losses[path]
-        without_alert = [path for path, loss in self.losses.items() if not loss.has_alert]
-        with_alert = [path for path, loss in self.losses.items() if loss.has_alert]
-        for path in (without_alert + with_alert)[:-HOSTS_KEPT]:
+        least_important_first = sorted(self.losses, key=lambda path: self.losses[path].is_kept)
+        for path in least_important_first[:-HOSTS_KEPT]:
             del self.losses[path]
 
     def _record_closed(self, before: Mapping[Connection, Session]) -> None:
@@ -90,6 +96,7 @@ class LostPaths:
         for path, loss in self.losses.items():
             if path.initiator in logged_out and path.initiator not in self.in_use:
                 loss.was_sharing = False
+                loss.was_missing = False
 
     def _record_loss(self, closed: Connection, paths: Mapping[Connection, NetworkPath]) -> Loss:
         """Record a lost connection, given the `paths` of all connections of its initiator."""

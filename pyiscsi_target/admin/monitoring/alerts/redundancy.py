@@ -6,7 +6,8 @@ path is used again or replaced, the config no longer allows it, or the operator 
 host that later loses its last path is therefore never reported as resolved.
 
 A cluster with no node connected is off, and has no such alert. Once it has been off for `GRACE_S`,
-its nodes are no longer expected, so that they can start one after the other.
+its nodes are no longer expected, so that they can start one after the other. A node that was
+already missing before that is reported again once the cluster has run for `RESUMED_S` without it.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -19,6 +20,8 @@ from .alert import Alert
 from .lost_paths import Loss, LostPaths, NetworkPath
 
 GRACE_S = 60.0
+RESUMED_S = 600.0
+TOGETHER_S = 10.0  # nodes that vanish within this time were turned off together
 
 _EXPLAINS_HOST = ("holder_gone", "name_shared")
 _EXPLAINS_ADDRESS = ("host_unsteady", "initiator_refused")
@@ -40,15 +43,18 @@ class Redundancy:
             if not self._is_allowed(path, loss) or self._is_replaced(path, loss):
                 loss.targets.clear()  # it is no longer expected on any of them
                 loss.has_alert = False
+                loss.was_missing = False
                 loss.degraded_since_s = None
                 loss.off_since_s = None
                 continue
             self._notice_if_off(path, loss, now_s)
-            if loss.off_since_s is not None or not self._reduces_redundancy(path, loss):
+            self._notice_if_missing(path, loss, now_s)
+            grace_s = self._grace_s(path, loss)
+            if loss.off_since_s is not None or grace_s is None:
                 loss.degraded_since_s = None
             elif loss.degraded_since_s is None:
                 loss.degraded_since_s = now_s
-            elif now_s - loss.degraded_since_s >= GRACE_S and not loss.has_alert:
+            elif now_s - loss.degraded_since_s >= grace_s and not loss.has_alert:
                 is_explained = any(_explains(alert, path) for alert in alerts)
                 if not is_explained:
                     overdue.add(path.initiator)
@@ -75,8 +81,23 @@ class Redundancy:
         elif loss.off_since_s is None:
             loss.off_since_s = now_s
         elif now_s - loss.off_since_s >= GRACE_S:
-            loss.has_alert = False
-            loss.was_sharing = False
+            _stop_expecting(loss)
+
+    def expect_new_start(self, is_meant: Callable[[str], bool]) -> None:
+        """Let the initiators whose name `is_meant` start in any order, if their cluster is off."""
+        for path, loss in self.paths.losses.items():
+            if is_meant(path.initiator) and not self._is_cluster_running(path, loss):
+                _stop_expecting(loss)
+
+    def _notice_if_missing(self, path: NetworkPath, loss: Loss, now_s: float) -> None:
+        if path.initiator in self.paths.in_use:
+            if loss.was_missing:  # it gets time to log in on its other paths
+                loss.degraded_since_s = None
+            loss.was_missing = False
+        elif loss.was_sharing and loss.off_since_s is None and loss.degraded_since_s is not None:
+            missing_s = now_s - loss.degraded_since_s
+            if missing_s >= TOGETHER_S:
+                loss.was_missing = True
 
     def _is_cluster_running(self, path: NetworkPath, loss: Loss) -> bool:
         """Return whether the initiator, or a host with which it shares a writable disk, is up."""
@@ -100,16 +121,18 @@ class Redundancy:
             return bool(new_paths)
         return any(new.portal == path.portal for new in new_paths)
 
-    def _reduces_redundancy(self, path: NetworkPath, loss: Loss) -> bool:
-        return loss.was_sharing or path.initiator in self.paths.in_use
-
-    def _alerted(self) -> dict[NetworkPath, Loss]:
-        return {path: loss for path, loss in self.paths.losses.items() if loss.has_alert}
+    def _grace_s(self, path: NetworkPath, loss: Loss) -> float | None:
+        """Return how long the loss is tolerated, or None if it does not reduce redundancy."""
+        if loss.was_sharing or path.initiator in self.paths.in_use:
+            return GRACE_S
+        return RESUMED_S if loss.was_missing else None
 
     def find(self, config_file: str) -> Iterator[Alert]:
         """Yield one alert for each initiator."""
         alerted = [
-            path for path, loss in self._alerted().items() if self._is_cluster_running(path, loss)
+            path
+            for path, loss in self.paths.losses.items()
+            if loss.has_alert and self._is_cluster_running(path, loss)
         ]
         for initiator in sorted({path.initiator for path in alerted}):
             lost = [path for path in alerted if path.initiator == initiator]
@@ -138,16 +161,24 @@ class Redundancy:
                 del self.paths.losses[path]
 
     def records(self) -> list[object]:
-        """Return the losses that have an alert, for the history."""
+        """Return the losses that must survive a restart, for the history."""
         return [
             {
                 "path": _encode_path(path),
                 "time_s": loss.time_s,
                 "targets": sorted(loss.targets),
                 "other_paths": sorted(map(_encode_path, loss.other_paths)),
+                "has_alert": loss.has_alert,
+                "was_missing": loss.was_missing,
             }
-            for path, loss in self._alerted().items()
+            for path, loss in self.paths.losses.items()
+            if loss.is_kept
         ]
+
+
+def _stop_expecting(loss: Loss) -> None:
+    loss.has_alert = False
+    loss.was_sharing = False
 
 
 def parse_losses(records: Iterable[Any]) -> dict[NetworkPath, Loss]:
@@ -156,7 +187,9 @@ def parse_losses(records: Iterable[Any]) -> dict[NetworkPath, Loss]:
     for record in records:
         targets = set(map(str, record["targets"]))
         other_paths = set(map(_decode_path, record["other_paths"]))
-        loss = Loss(float(record["time_s"]), targets, other_paths, has_alert=True)
+        loss = Loss(float(record["time_s"]), targets, other_paths)
+        loss.has_alert = bool(record.get("has_alert", True))
+        loss.was_missing = bool(record.get("was_missing", False))
         losses[_decode_path(record["path"])] = loss
     return losses
 

@@ -69,6 +69,7 @@ async def test_reaching_the_space_limit_is_one_alert_until_it_is_raised(tmp_path
         assert served.available_bytes > disk_alerts.FULL_BYTES
         (alert,) = live.app.alerts.find()
         assert (alert.kind, alert.others[0].action) == ("disk_full", "change-disk")
+        assert "whole blocks" in alert.remedy
         file = tmp_path / "config.toml"
         await succeeds("disk", "change", "disk", "--config", file, "--set", "space_limit=60MiB")
         await asyncio.to_thread(live.app._disks.by_name["disk"].check_file)

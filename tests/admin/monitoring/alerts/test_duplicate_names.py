@@ -110,6 +110,7 @@ async def test_clones_behind_one_address_are_detected(tmp_path, monkeypatch):
             live.app.status.measure(0)
         (text,) = await shared_name_alerts(live)
         assert "127.0.0.1" in text
+        assert "link" in text, "one host whose link drops looks the same"
 
 
 @pytest.mark.parametrize("ends", ["silence", "logout"])

@@ -8,11 +8,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from pyiscsi_target.admin.monitoring.alerts.flapping import WINDOW_S, FlappingPaths
+from pyiscsi_target.admin.control.requests import SnapshotRequest
+from pyiscsi_target.admin.monitoring.alerts.flapping import WINDOW_S, FlappingPath, FlappingPaths
 from pyiscsi_target.client import cdbs
+from pyiscsi_target.server.close_reason import CloseReason
 from pyiscsi_target.server.transport.tcp_info import TcpState
+from tests.support.frontends.commands import succeeds
 from tests.support.protocol.peer import INITIATOR
-from tests.support.servers.live import config_of, serving
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 from tests.support.system.network import enter, ip, needs_root, network_namespace
 
 
@@ -23,9 +27,11 @@ class Host:
         self.hosts = FlappingPaths()
         self.now_s = 0.0
         peer = SimpleNamespace(address=address, local_address=local_address)
-        self._connection = Mock(peer=peer, tcp_state=lambda: self._state)
+        self._connection = Mock(peer=peer, tcp_state=lambda: self._state, received_at_s=0.0)
         self._session: Any = SimpleNamespace(
             connections={0: self._connection},
+            device=None,
+            is_responding=True,
             login_result=SimpleNamespace(initiator_name=INITIATOR, isid=isid),
         )
 
@@ -38,7 +44,7 @@ class Host:
         self.hosts.closed(self._session, self._connection, reason)
         old = self._connection
         self._connection = self._session.connections[0] = Mock(
-            peer=old.peer, tcp_state=old.tcp_state
+            peer=old.peer, tcp_state=old.tcp_state, received_at_s=self.now_s
         )
 
     def alerts(self):
@@ -102,6 +108,75 @@ def test_closed_connections_raise_no_alert(reason):
         host.update(received=number)
         host.lose(reason)
     assert not host.alerts()
+
+
+def fake_session(description, now_s):
+    """Return a session, given its host, its target, and "+" if it responds, as in "a1+"."""
+    host, target, *responds = description
+    peer = SimpleNamespace(address="192.0.2.2", local_address="192.0.2.1")
+    state = {"is_responding": bool(responds), "closed": False, "received_at_s": now_s - 45}
+    connection = Mock(peer=peer, tcp_state=lambda: None, **state)
+    login_result = SimpleNamespace(initiator_name=host, isid=bytes(6))
+    return Mock(connections={0: connection}, device=target, login_result=login_result, **state)
+
+
+@pytest.mark.parametrize(
+    ("descriptions", "losses"),
+    [
+        pytest.param("a1 b1", {}, id="together"),
+        pytest.param("a1 b1 c2+", {}, id="another cluster remains"),
+        pytest.param("a1 b1 c1+", {"a": 3, "b": 3}, id="one remains"),
+        pytest.param("a1 b2", {"a": 3, "b": 3}, id="separate targets"),
+        pytest.param("a1 a1 a2", {"a": 3}, id="one host with three sessions"),
+    ],
+)
+def test_timeouts_count_unless_a_whole_cluster_falls_silent(descriptions, losses):
+    paths = FlappingPaths()
+    for now_s in (100.0, 200.0, 300.0):
+        sessions = [fake_session(description, now_s) for description in descriptions.split()]
+        while silent := [session for session in sessions if not session.is_responding]:
+            paths.update(sessions, now_s)
+            paths.closed(silent[0], silent[0].connections[0], CloseReason.PING_TIMEOUT)
+            sessions.remove(silent[0])
+    assert {host.initiator: len(host.lost_at_s) for host in paths} == losses
+
+
+def test_timeout_counts_again_after_the_cluster_has_resumed():
+    paths = FlappingPaths()
+    for now_s in (100.0, 200.0, 300.0):
+        first, second = fake_session("a1", now_s), fake_session("b1", now_s)
+        paths.update([first, second], now_s)
+        first.is_responding = first.connections[0].is_responding = True
+        paths.update([first, second], now_s)
+        for session in (first, second):
+            paths.closed(session, session.connections[0], CloseReason.PING_TIMEOUT)
+    assert [host.initiator for host in paths] == ["a"]
+
+
+async def test_dismissal_and_restore_forget_only_their_own_hosts(tmp_path):
+    first, second, other = (f"iqn.2026-11.lab.example:{name}" for name in ("a", "b", "c"))
+    disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("data", "spare", "other")}
+    targets = {
+        TARGET: {"initiators": [first, second], "luns": {0: "data"}},
+        f"{TARGET}2": {"initiators": [other], "luns": {0: "other"}},
+    }
+    async with serving(config_of(tmp_path, disks=disks, targets=targets), tmp_path) as live:
+
+        def unsteady():
+            return [alert.initiator for alert in live.app.alerts.find()]
+
+        for name in (first, second, other):
+            path = FlappingPath(name, "192.0.2.2")
+            path.lost_at_s.extend([asyncio.get_running_loop().time()] * 3)
+            live.app._host_alerts.flapping._hosts[name, path.address] = path
+        assert str(live.app.alerts.find()[0].others[0]).endswith(f"host_unsteady:{first}")
+        await succeeds("status", tmp_path / "config.toml", "--dismiss", f"host_unsteady:{first}")
+        request = SnapshotRequest(disks=["spare", "data"], snapshot="lab")
+        await live.app.handlers["snapshot"](request)
+        await live.app.handlers["restore"](request.model_copy(update={"dry_run": True}))
+        assert unsteady() == [second, other]
+        await live.app.handlers["restore"](request)
+        assert unsteady() == [other]
 
 
 @pytest.mark.slow

@@ -1,10 +1,13 @@
 """The lost paths in the status of a running server."""
 
+import time
+
 import pytest
 
 from pyiscsi_target.admin.monitoring.alerts import lost_paths
 from pyiscsi_target.admin.monitoring.alerts.flapping import IPXE_ISID
 from pyiscsi_target.client import Initiator, Portal, Session
+from pyiscsi_target.config.values import Endpoint
 from tests.admin.monitoring.test_status import status
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
@@ -53,6 +56,17 @@ async def test_lost_path_expires(live, monkeypatch):
     await drop(live, await connect(live))
     monkeypatch.setattr(lost_paths, "KEPT_S", 0)
     assert await lost(live) == []
+
+
+def test_paths_without_a_warning_are_evicted_first(monkeypatch):
+    monkeypatch.setattr(lost_paths, "HOSTS_KEPT", 3)
+    paths = lost_paths.LostPaths()
+    states = {"alert": {"has_alert": True}, "missing": {"was_missing": True}, "old": {}, "new": {}}
+    for name, state in states.items():
+        path = lost_paths.NetworkPath(name, "192.0.2.2", Endpoint("192.0.2.1", 3260))
+        paths.losses[path] = lost_paths.Loss(time.time(), set(), set(), **state)
+    paths.update([])
+    assert [path.initiator for path in paths.losses] == ["alert", "missing", "new"]
 
 
 async def test_ipxe_loses_no_paths(live):

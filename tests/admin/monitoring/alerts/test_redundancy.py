@@ -58,6 +58,7 @@ class Cluster:
 @pytest.fixture
 def config(tmp_path, monkeypatch):
     monkeypatch.setattr(redundancy, "GRACE_S", 0)
+    monkeypatch.setattr(redundancy, "TOGETHER_S", 0)
     monkeypatch.setattr("pyiscsi_target.admin.monitoring.notifier.COLLECT_S", 3600)
     return config_of(tmp_path, server=SERVER, targets={TARGET: {"initiators": [A, B]}})
 
@@ -199,6 +200,67 @@ async def test_warning_survives_restarts_until_it_is_dismissed(config, tmp_path,
         survivor = await cluster.connect(A)
         assert cluster.alerts() == []
         await survivor.logout()
+
+
+async def test_only_the_node_that_was_missing_before_a_pause_is_reported_again(
+    config, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(lost_paths, "KEPT_S", 0)
+    async with serving(config, tmp_path) as live:
+        cluster = Cluster(live)
+        owner, standby = await cluster.connect(A), await cluster.connect(B)
+        with monkeypatch.context() as patch:
+            patch.setattr(lost_paths, "KEPT_S", 3600)
+            await cluster.end(standby)
+        await cluster.end(owner)
+    async with serving(config, tmp_path) as live:
+        cluster = Cluster(live)
+        owner = await cluster.connect(A)
+        assert cluster.alerts() == []
+        monkeypatch.setattr(redundancy, "RESUMED_S", 0)
+        assert cluster.alerts() == [("redundancy_lost", B)]
+        await owner.logout()
+
+
+@pytest.mark.parametrize("ending", ["together", "dismissal", "logout"])
+async def test_warning_does_not_return_after_a_pause(cluster, monkeypatch, ending):
+    monkeypatch.setattr(redundancy, "RESUMED_S", 0)
+    if ending == "together":
+        monkeypatch.setattr(redundancy, "TOGETHER_S", 3600)
+    owner = await cluster.connect(A)
+    for session in [await cluster.connect(B, portal) for portal in (0, 1)]:
+        await cluster.end(session)
+    if ending == "dismissal":
+        cluster.live.app._redundancy.dismiss(B)
+    if ending == "logout":
+        await cluster.end(await cluster.connect(B), logs_out=True)
+    await cluster.end(owner)
+    await cluster.connect(A)
+    assert cluster.alerts() == []
+
+
+async def test_nodes_may_start_in_any_order_after_a_restore(cluster, monkeypatch):
+    expect_new_start = cluster.live.app._redundancy.expect_new_start
+    survivor = await cluster.connect(A)
+    await cluster.end(await cluster.connect(B))
+    monkeypatch.setattr(redundancy, "GRACE_S", 3600)
+    for is_off, restored, is_expected in ((False, B, True), (True, A, True), (True, B, False)):
+        if is_off:
+            await cluster.end(survivor)
+        expect_new_start(restored.__eq__)
+        if is_off:
+            survivor = await cluster.connect(A)
+        assert bool(cluster.alerts()) == is_expected
+
+
+async def test_alert_has_ended_for_lack_of_nodes_if_any_of_its_paths_is_off(cluster):
+    losses = cluster.live.app._redundancy.paths.losses
+    portal = cluster.live.app.running.portals[0].endpoint
+    for name, address, off_since_s in ((A, "a", None), (A, "b", 1.0), (B, "c", None)):
+        loss = lost_paths.Loss(0.0, set(), set(), off_since_s=off_since_s)
+        losses[lost_paths.NetworkPath(name, address, portal)] = loss
+    assert cluster.live.app._redundancy.is_off(A)
+    assert not cluster.live.app._redundancy.is_off(B)
 
 
 async def test_cluster_is_off_even_if_another_one_is_running(tmp_path, monkeypatch):
