@@ -9,7 +9,12 @@ from ipaddress import ip_address
 from ...config.model import ChapConfig, InitiatorRule, TargetConfig, is_pattern
 from ...config.values import Endpoint
 from ...iscsi.constants import ISCSI_PORT
-from ...server.local_addresses import address, enabled_portals, on_container_network
+from ...server.local_addresses import (
+    address,
+    enabled_portals,
+    on_container_network,
+    specific_endpoints,
+)
 from ...server.running_config import RunningConfig
 from ...util.shell import quote_for_cmdlet
 from ..control import ControlError, Json
@@ -133,6 +138,11 @@ def _instructions(
         )
     elif is_guess:
         notes.append(f"{_UNKNOWN} is the address of the machine that runs this container")
+    elif not has_two_gateways and (others := _other_addresses(portal, portals)):
+        notes.append(
+            f"If the nodes do not reach this server at {portal.host}, use another of its"
+            f" addresses: {', '.join(others)}"
+        )
     allows_qemu = any(
         one.address or is_pattern(one.name or "") or one.name == _QEMU for one in target.initiators
     )
@@ -148,6 +158,21 @@ def _instructions(
         _System("QEMU", qemu_title, [qemu]),
     ]
     return _Instructions(systems, notes)
+
+
+def _other_addresses(suggested: Endpoint, portals: Sequence[Endpoint]) -> list[str]:
+    """Return the other addresses of the suggested one's IP version that other machines can use."""
+    others = []
+    for portal in specific_endpoints(portals):
+        found = ip_address(portal.host)
+        is_same_version = (":" in portal.host) == (":" in suggested.host)
+        if (
+            portal != suggested
+            and is_same_version
+            and not (found.is_loopback or found.is_link_local)
+        ):
+            others.append(portal.host if portal.port == suggested.port else str(portal))
+    return others
 
 
 def _windows(name: str, portal: Endpoint, login: _Login, has_two_gateways: bool) -> Iterator[str]:

@@ -1,6 +1,7 @@
 """The commands that connect a host can be pasted as they are."""
 
 import shlex
+from ipaddress import ip_interface
 
 import pytest
 
@@ -9,6 +10,7 @@ from pyiscsi_target.admin.handlers import connect_commands as module
 from pyiscsi_target.admin.handlers.connect_commands import connect_lines
 from pyiscsi_target.config.model import ChapConfig, Config, TargetConfig
 from pyiscsi_target.config.values import Endpoint
+from pyiscsi_target.server import local_addresses
 from pyiscsi_target.server.running_config import RunningConfig
 
 NAME = "iqn.2026-11.lab.example:x"
@@ -34,6 +36,21 @@ def test_commands_use_an_address_that_hosts_can_reach(portals, windows, others):
     assert f"New-IscsiTargetPortal -TargetPortalAddress {windows}" in lines
     assert shlex.join(["iscsiadm", "-m", "node", "-T", NAME, "-p", others, "--login"]) in lines
     assert shlex.join(["qemu-img", "info", f"iscsi://{others}/{NAME}/0"]) in lines
+
+
+@pytest.mark.parametrize(
+    ("portals", "others"),
+    [
+        ([("0.0.0.0", 3260), ("::", 3260)], ["192.168.56.1"]),
+        ([("10.1.2.3", 3260), ("192.168.56.1", 3261)], ["192.168.56.1:3261"]),
+        ([("10.1.2.3", 3260)], []),
+    ],
+)
+def test_note_lists_the_other_addresses(monkeypatch, portals, others):
+    local = "127.0.0.1/8", "10.1.2.3/24", "192.168.56.1/24", "169.254.1.1/16", "fd12::5/64"
+    monkeypatch.setattr(local_addresses, "_interfaces", lambda: map(ip_interface, local))
+    lines = connect_lines(NAME, TargetConfig(), [Endpoint(*portal) for portal in portals])
+    assert [line.rpartition(": ")[2] for line in lines if "addresses: " in line] == others
 
 
 def test_the_secret_is_not_shown(tmp_path):
