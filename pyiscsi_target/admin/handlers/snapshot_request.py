@@ -10,6 +10,8 @@ in between would let a node that was fenced since the snapshot write to the curr
 import logging
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
@@ -52,6 +54,18 @@ CHANGES = {"snapshot": TAKE, "restore": RESTORE, "delete-snapshot": DELETE}
 
 Children = Mapping[str, PreparedChild]
 """By the name of the disk, for those that have one."""
+
+
+@dataclass(slots=True)
+class ChangedDisks:
+    """How far a request has got."""
+
+    begun: list[str] = field(default_factory=list)
+    done: list[str] = field(default_factory=list)
+
+
+changed_disks: ContextVar[ChangedDisks | None] = ContextVar("changed_disks", default=None)
+"""A command sets this to learn what Ctrl-C has left of a request that ran in its own process."""
 
 
 class SnapshotDisks(Protocol):
@@ -226,7 +240,8 @@ async def _delete(
     """Measure the deletion on all disks, then carry it out on each in turn. Raises ControlError."""
     name, report = request.snapshot, on_progress.get() or (lambda done, total: None)
     deletions: dict[str, Deletion] = {}
-    done: list[str] = []
+    changed = changed_disks.get() or ChangedDisks()
+    done = changed.done
 
     def progress(done_bytes: int, total_bytes: int) -> None:
         others = {other: one.total_bytes for other, one in deletions.items() if other != disk}
@@ -244,6 +259,7 @@ async def _delete(
         for disk, deletion in deletions.items():
             await disks.measure(disk, deletion, progress)
         for disk, deletion in () if request.dry_run else deletions.items():
+            changed.begun.append(disk)
             await disks.delete(disk, deletion, progress)
             done.append(disk)
     except ExpectedError as error:
@@ -284,7 +300,7 @@ async def _apply(
     """Change the files of the paused disks. Raises ControlError."""
     name = request.snapshot
     labels = {disk: _new_label(disks.unit(disk), request) for disk in images if change is TAKE}
-    done: list[str] = []
+    changed = changed_disks.get() or ChangedDisks()
     errors: dict[str, StorageError] = {}
 
     async def apply(disk: str) -> None:
@@ -294,14 +310,15 @@ async def _apply(
         if change is TAKE:  # the file alone may not determine the size: see `storage.vhd.sizes`
             options = {"size_bytes": disks.size_bytes(disk), "label": labels[disk]}
         step = partial(change.apply, images[disk], name, child=children.get(disk), **options)
+        changed.begun.append(disk)
         try:
             await disks.exchange(disk, step, keeps_content=change is not RESTORE)
-            done.append(disk)
         except StorageError as error:
             errors[disk] = error
             return
         if request.with_reservations and disk in reservations:
             await uninterrupted(reservations[disk].apply())
+        changed.done.append(disk)
 
     # These mostly wait for flushes. A restore cannot be undone, so it stops at the first error.
     together = [*children] if change is TAKE else []
@@ -311,6 +328,7 @@ async def _apply(
         if disk not in together:
             await apply(disk)
     if errors:
+        done = changed.done
         if (undo := change.undo) is not None:
             done = [
                 one for one in done if not await _undo(disks, one, partial(undo, images[one], name))

@@ -3,7 +3,7 @@
 import logging
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -21,11 +21,14 @@ from ....storage.schemes import image_path, is_in_ceph
 from ....util.errors import ErrorKind, UsageError, kind_of
 from ....util.times import time_in_message
 from ...control import ControlError, Json, OutdatedServer
+from ...control.command_line import command_line
 from ...control.messages import on_progress
 from ...control.requests import MAX_DESCRIPTION_LENGTH, describe_disks
+from ...handlers.snapshot_request import ChangedDisks, changed_disks
 from ..action import Action, Button, Description, Flags, Force, FormField, Positional, Text
 from ..configs import reject_drive, require_disk
 from ..context import ActionContext, Outcome, change
+from .image_files import ImageFiles
 from .resize import check_sizes_in_config, sizes_in_config
 from .silent_sessions import find_silent_sessions, wait_for_silent_sessions
 from .snapshot_selection import warn_of_ambiguous_name, warn_of_omitted_disks
@@ -63,7 +66,10 @@ class _SnapshotAction(Action):
             if sizes_bytes:  # wait for a busy disk before the config is locked
                 with suppress(OutdatedServer):
                     self._ask(context, config, [*images], dry_run=True)
-            with sizes_in_config(context.file, config, sizes_bytes):
+            with (
+                self._explaining_ctrl_c(context, images),
+                sizes_in_config(context.file, config, sizes_bytes),
+            ):
                 response = self._ask(context, config, [*images])
             self.warn(context, config, response)
             return self.outcome(response).with_result(**facts)
@@ -81,6 +87,34 @@ class _SnapshotAction(Action):
         return Outcome(
             changes=changes, harmful=tuple(response["harmful"]), based_on=str(taken_s), result=facts
         )
+
+    @contextmanager
+    def _explaining_ctrl_c(
+        self, context: ActionContext, images: Mapping[str, Path]
+    ) -> Iterator[None]:
+        """Turn Ctrl-C into a ControlError if the block has changed a disk without a server."""
+        changed = ChangedDisks()
+        token = changed_disks.set(changed)
+        try:
+            yield
+        except KeyboardInterrupt:
+            if changed.begun and (state := self.after_ctrl_c(context, images, changed)):
+                raise ControlError(f"the command was interrupted: {state}") from None
+            raise
+        finally:
+            changed_disks.reset(token)
+
+    @abstractmethod
+    def after_ctrl_c(
+        self, context: ActionContext, images: Mapping[str, Path], changed: ChangedDisks
+    ) -> str | None:
+        """Return what an interrupted command has changed and what to do, or None if nothing."""
+
+    def _deletion_command(self, context: ActionContext, disks: Sequence[str]) -> str:
+        deletion = DeleteSnapshot.model_construct(snapshot=self.snapshot, disks=tuple(disks))
+        if isinstance(context, ImageFiles):
+            return command_line(*deletion.command.split(), self.snapshot, *disks)
+        return deletion.command_line(context.file)
 
     def remaining(self, images: dict[str, Path]) -> dict[str, Path]:
         """Omit the disks that an interrupted command has finished. Raises StorageError."""
@@ -158,6 +192,19 @@ class TakeSnapshot(_SnapshotAction):
 
     def warn(self, context: ActionContext, config: Config, response: Json) -> None:
         warn_of_ambiguous_name(self.snapshot, response["disks"], config, context)
+
+    def after_ctrl_c(
+        self, context: ActionContext, images: Mapping[str, Path], changed: ChangedDisks
+    ) -> str | None:
+        taken = [disk for disk in changed.begun if self._find(images[disk])]
+        if not taken:
+            return None
+        if len(taken) == len(images):
+            return f'snapshot "{self.snapshot}" has already been created'
+        return (
+            f'snapshot "{self.snapshot}" was created only for {describe_disks(taken)}. Delete it'
+            f" before you try again: {self._deletion_command(context, taken)}"
+        )
 
     def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
         is_raw = config.disks[disk].image_format is ImageFormat.RAW
@@ -283,6 +330,18 @@ class RevertToSnapshot(_SnapshotAction):
                 lines.append(f'Cleared the reservations of disk "{disk}" (no readable record).')
         return Outcome(tuple(lines), tuple(errors))
 
+    def after_ctrl_c(
+        self, context: ActionContext, images: Mapping[str, Path], changed: ChangedDisks
+    ) -> str:
+        states = []
+        if changed.done:
+            states.append(f"it has reverted {describe_disks(changed.done)}")
+        if uncertain := [disk for disk in changed.begun if disk not in changed.done]:
+            states.append(f"it may have reverted {describe_disks(uncertain)}")
+        if untouched := [disk for disk in images if disk not in changed.begun]:
+            states.append(f"it has not changed {describe_disks(untouched)}")
+        return f"{'; '.join(states)}. Repeat the restore before you start the nodes"
+
     def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
         return {
             disk: snapshot_size(image, existing_snapshot(image, self.snapshot))
@@ -308,9 +367,9 @@ class RevertToSnapshot(_SnapshotAction):
 
 def _reservation_details(report: Json) -> list[str]:
     """Return the preview of what happens to one disk's reservations."""
-    details = ["its reservations will be cleared, because the snapshot has no readable record"]
+    details = ["the reservations will be cleared, because the snapshot has no readable record"]
     if report["is_recorded"]:
-        details = [f"its reservations will be restored ({_holder(report)})"]
+        details = [f"the reservations will be restored ({_holder(report)})"]
     if report["gains"]:
         details.append(f"write access will be given to {', '.join(report['gains'])}")
     if report["loses"]:
@@ -357,6 +416,17 @@ class DeleteSnapshot(_SnapshotAction):
         found = {disk: one for disk, image in images.items() if (one := self._find(image))}
         is_interrupted = not all(one.is_intact for one in found.values())
         return {disk: images[disk] for disk in found} if is_interrupted else images
+
+    def after_ctrl_c(
+        self, context: ActionContext, images: Mapping[str, Path], changed: ChangedDisks
+    ) -> str:
+        left = [disk for disk, image in images.items() if self._find(image)]
+        if not left:
+            return f'snapshot "{self.snapshot}" has already been deleted'
+        return (
+            f'snapshot "{self.snapshot}" is not completely deleted from {describe_disks(left)}. To'
+            f" finish, run: {self._deletion_command(context, left)}"
+        )
 
     def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
         age = Fact(f"created {taken}", f"It was created on {taken}")
