@@ -299,6 +299,18 @@ def test_snapshot_is_restored_only_while_the_disk_is_not_in_use(
 
 
 @pytest.mark.exhaustive
+def test_pipeline_removes_the_snapshots_of_all_branches(powershell, config, tmp_path):
+    add_mapped_disk(config, "branches", tmp_path / "tree.vhdx")
+    for step in ("snapshot a", "snapshot b", "restore a"):
+        cli(config, "disk", *step.split(), "tree")
+    snapshots = "Get-IscsiVirtualDiskSnapshot T:/tree.vhdx"
+    remove = "Remove-IscsiVirtualDiskSnapshot"
+    assert "branches" in powershell.fails(f"@({snapshots})[0] | {remove}", "InvalidArgument")
+    assert powershell.run(f"{snapshots} | {remove} -ErrorAction Stop") == []
+    assert not [*tmp_path.glob("*@*")]
+
+
+@pytest.mark.exhaustive
 def test_connected_target_is_expanded_and_disabled_but_not_removed(
     powershell, server, config, tmp_path
 ):

@@ -21,8 +21,14 @@ $script:ErrorCategories = @{
 }
 
 function Invoke-Cli($Cmdlet, [string] $Command, [object[]] $Arguments, [hashtable] $Options = @{}, [securestring[]] $Secrets) {
+    <# Returns the JSON output of a command. #>
+    $run = Get-CliRun $Cmdlet $Command $Arguments $Options $Secrets
+    if ($run) { Receive-Result $Cmdlet $run }
+}
+
+function Get-CliRun($Cmdlet, [string] $Command, [object[]] $Arguments, [hashtable] $Options, [securestring[]] $Secrets) {
     <#
-    Returns the JSON output of a command.
+    Runs a command, and returns its outcome without reporting it.
 
     An option is omitted if its value is $null or $false, and repeated for each element of an array.
     #>
@@ -53,13 +59,16 @@ function Invoke-Cli($Cmdlet, [string] $Command, [object[]] $Arguments, [hashtabl
     # The directory of the process does not follow Set-Location.
     $directory = $Cmdlet.SessionState.Path.CurrentFileSystemLocation.ProviderPath
     try {
-        $run = Invoke-Program $words $directory $Secrets
+        Invoke-Program $words $directory $Secrets
     }
     catch [ComponentModel.Win32Exception] {
         Write-Failure $Cmdlet failed "Cannot run $($words[0]) in ${directory}: $($_.Exception.Message)"
-        return
     }
-    Receive-Result $Cmdlet $run
+}
+
+function Get-Fact([hashtable] $Run, [string] $Name) {
+    <# Returns a value of a command's JSON output, or nothing if it has none. #>
+    if ($Run -and $Run.Json -and $Run.Json.PSObject.Properties[$Name]) { $Run.Json.$Name }
 }
 
 function ConvertTo-Argument($Cmdlet, $Value) {

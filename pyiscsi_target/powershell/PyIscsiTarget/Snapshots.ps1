@@ -112,6 +112,8 @@ function Restore-IscsiVirtualDisk {
     Reverts a disk to a snapshot.
     .DESCRIPTION
     Everything that was written after the snapshot is lost. A disk that is in use is not reverted without -Force.
+    If its initiators do not respond, as after they were turned off, the cmdlet waits up to 60 seconds for their
+    sessions to time out.
     .EXAMPLE
     Restore-IscsiVirtualDisk -SnapshotId $snapshot.SnapshotId
     #>
@@ -130,7 +132,10 @@ function Restore-IscsiVirtualDisk {
         [Parameter(ValueFromPipelineByPropertyName)] [pscredential] $Credential
     )
     process {
-        Invoke-SnapshotCommand $PSCmdlet 'disk restore' $SnapshotId $InputObject @{ force = $Force }
+        $snapshot = Find-Snapshot $PSCmdlet $SnapshotId $InputObject
+        if (-not $snapshot) { return }
+        if ($snapshot.IsConnected -and -not $Force) { Wait-SilentSession $PSCmdlet $snapshot }
+        $null = Invoke-Cli $PSCmdlet 'disk restore' $snapshot.Arguments @{ config = $snapshot.Config; force = $Force }
     }
 }
 
@@ -139,7 +144,8 @@ function Remove-IscsiVirtualDiskSnapshot {
     .SYNOPSIS
     Deletes a snapshot.
     .DESCRIPTION
-    The disk keeps its current data.
+    The disk keeps its current data. A snapshot with several branches can be deleted only after all but one of them,
+    so the cmdlet returns to it at the end of the pipeline.
     .EXAMPLE
     Get-IscsiVirtualDiskSnapshot -OriginalPath D:\Disks\data.vhdx | Remove-IscsiVirtualDiskSnapshot
     #>
@@ -155,15 +161,52 @@ function Remove-IscsiVirtualDiskSnapshot {
         # Not supported.
         [Parameter(ValueFromPipelineByPropertyName)] [pscredential] $Credential
     )
+    begin {
+        $postponed = @()
+    }
     process {
-        Invoke-SnapshotCommand $PSCmdlet 'disk delete-snapshot' $SnapshotId $InputObject @{}
+        $snapshot = Find-Snapshot $PSCmdlet $SnapshotId $InputObject
+        if ($snapshot) { $postponed += @(Invoke-Deletion $PSCmdlet $snapshot -MayPostpone:$MyInvocation.ExpectingInput) }
+    }
+    end {
+        # Each deletion can free another. After a round without one, the last round reports the errors.
+        $mayPostpone = $true
+        while ($postponed) {
+            [array]::Reverse($postponed)  # branches are newer than their origin
+            $left = @(foreach ($snapshot in $postponed) { Invoke-Deletion $PSCmdlet $snapshot -MayPostpone:$mayPostpone })
+            $mayPostpone = $left.Count -lt $postponed.Count
+            $postponed = $left
+        }
     }
 }
 
-function Invoke-SnapshotCommand($Cmdlet, [string] $Command, [string] $SnapshotId, $InputObject, [hashtable] $Options) {
+function Find-Snapshot($Cmdlet, [string] $SnapshotId, $InputObject) {
+    <# Returns the arguments and the config by which commands refer to a snapshot. #>
     $id = if ($InputObject) { $InputObject.SnapshotId } else { $SnapshotId }
     $disk = Find-Disk $Cmdlet @{ snapshot = $id }
     if (-not $disk) { return }
     $name = Get-Text $disk.Info.snapshots[0].name
-    $null = Invoke-Cli $Cmdlet $Command @($name, $disk.Name) ($Options + @{ config = $disk.Config })
+    @{ Arguments = @($name, $disk.Name); Config = $disk.Config; IsConnected = $disk.Info.connected }
+}
+
+function Invoke-Deletion($Cmdlet, [hashtable] $Snapshot, [switch] $MayPostpone) {
+    <# Deletes a snapshot. With -MayPostpone, returns a snapshot that is rejected instead of reporting an error. #>
+    $run = Get-CliRun $Cmdlet 'disk delete-snapshot' $Snapshot.Arguments @{ config = $Snapshot.Config }
+    if ($MayPostpone -and (Get-Fact $run error_kind) -eq 'invalid') { return $Snapshot }
+    if ($run) { $null = Receive-Result $Cmdlet $run }
+}
+
+function Wait-SilentSession($Cmdlet, [hashtable] $Snapshot) {
+    <# Waits as long as `disk restore` would. Ctrl-C could not cancel the command's own wait. #>
+    $end = $null
+    do {
+        $preview = Get-CliRun $Cmdlet 'disk restore' $Snapshot.Arguments @{ config = $Snapshot.Config; 'dry-run' = $true }
+        $sessions = Get-Fact $preview silent_sessions
+        if (-not $sessions -or -not $sessions.waiting) { return }
+        if (-not $end) {
+            Write-Stream $Cmdlet Warning $sessions.waiting
+            $end = [datetime]::UtcNow.AddSeconds($sessions.closes_in_s)
+        }
+        Start-Sleep -Seconds 1
+    } while ([datetime]::UtcNow -lt $end)
 }
