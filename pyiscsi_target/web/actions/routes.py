@@ -30,12 +30,16 @@ _REPORTS = ("validate", "restore-server", "restore-disk", "restore-identity")
 
 
 class PreviewReport(TypedDict):
-    """What an action will do."""
+    """What an action will do.
+
+    `silent_sessions` is set if a restore is `harmful` because of sessions that are not responding.
+    """
 
     id: str | None
     changes: list[Json]
     warnings: list[str]
     harmful: list[str]
+    silent_sessions: Json | None
     command: str
 
 
@@ -90,6 +94,7 @@ def action_routes(previews: Previews) -> APIRouter:
             "changes": [*preview.outcome.changes],
             "warnings": [*preview.warnings],
             "harmful": preview.outcome.reasons,
+            "silent_sessions": preview.outcome.result.get("silent_sessions"),
             "command": preview.action.command_line(previews.context.file),
         }
 

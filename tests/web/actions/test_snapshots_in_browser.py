@@ -16,6 +16,7 @@ from tests.support.frontends.browser import (
     press,
 )
 from tests.support.frontends.commands import succeeds
+from tests.support.protocol.peer import Peer
 from tests.support.servers.server import TARGET
 from tests.support.storage.backups import Lab
 from tests.support.storage.images import MIB
@@ -146,3 +147,26 @@ async def test_reservations_are_restored_by_default_only_if_that_needs_no_force(
             await switch.click()
             await expect(dialog).to_contain_text("has no readable record")
             await expect(dialog.get_by_role("button", name="Restore")).to_be_disabled()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(300)
+async def test_restore_becomes_available_when_silent_sessions_close(tmp_path, browser):
+    lab = Lab(tmp_path, server={"web": "127.0.0.1:0", "ping_interval_s": 3000})
+    with lab.serving() as server:
+        url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
+        await succeeds("disk", "snapshot", "start", "a", "b", "--config", lab.config)
+        node = await (await Peer.connect(server.address)).log_in()  # it responds to no ping
+        async with open_page(browser, url) as page:
+            dialog = page.get_by_role("dialog")
+            await go_to(page, "Disks")
+            await press(page, "Restore 2 disks")
+            await expect(dialog).to_contain_text("not responding")
+            await expect(dialog.get_by_role("switch")).to_be_checked()
+            await expect(dialog.get_by_role("button", name="Restore")).to_be_disabled()
+            for text in ("will be lost", "must discard"):
+                await expect(dialog.get_by_text(text)).to_have_count(1)
+            node.close()
+            await expect(dialog.get_by_role("button", name="Restore")).to_be_enabled()
+            await expect(dialog.get_by_role("switch")).to_be_checked()
+            await complete(page)

@@ -1,4 +1,5 @@
-// The brief message that confirms a plain success. It does not take the focus.
+// The brief message that confirms a plain success. It does not take the focus, and soon disappears.
+// A result with a warning, a secret or a next step stays in the dialog instead.
 
 import { draw, h } from "../dom.js";
 import { sentence } from "../format.js";
@@ -15,8 +16,8 @@ document.body.append(region);
 
 let timer = 0;
 
-// `onDetails` shows the complete result. With `stays`, the message remains until it is closed.
-export function showConfirmation(lines, { onDetails, stays }) {
+// `onDetails` shows the complete result.
+export function showConfirmation(lines, onDetails) {
   clearConfirmation();
   draw(region, h("div.card.confirmation",
     icon("check"),
@@ -25,7 +26,7 @@ export function showConfirmation(lines, { onDetails, stays }) {
       lines.length > MAX_LINES && h("p.soft", `${lines.length - MAX_LINES} more`)),
     h("button", { onclick: onDetails }, "Details"),
     h("button", { onclick: clearConfirmation, "aria-label": "Close" }, "×")));
-  if (!stays) timer = setTimeout(hideUnlessInUse, VISIBLE_MS);
+  timer = setTimeout(hideUnlessInUse, VISIBLE_MS);
 }
 
 export function clearConfirmation() {

@@ -10,7 +10,7 @@
 import { lines } from "../copy.js";
 import { draw, h } from "../dom.js";
 import { Unauthorized, send } from "../feed.js";
-import { capitalized, count, localTimes, sentence } from "../format.js";
+import { count, sentence } from "../format.js";
 import { nameOf, shorten } from "../names.js";
 import { connectCommands, rescanCommands } from "../parts/connect.js";
 import { drawMessages, drawProgress } from "../parts/progress.js";
@@ -19,6 +19,7 @@ import { invalidate } from "../resources.js";
 import { href, route } from "../router.js";
 import { firstFew, icon, withCode } from "../widgets.js";
 import { remedyForms, withoutCommands } from "./catalog.js";
+import { drawChangeOfDisks, drawChanges } from "./changes.js";
 import { clearConfirmation, showConfirmation } from "./confirmation.js";
 import { drawFields, reveal } from "./controls.js";
 import { fieldsOf, filled, neededChoices, shownFields } from "./fields.js";
@@ -26,6 +27,7 @@ import { editsOf, valuesOf, withErrors, withMergedLists, withValues } from "./va
 
 const PATH = "api/actions";
 const WAIT_S = 1; // for the result of an action, before the server responds with its progress
+const REFRESH_MS = 2000; // of a preview whose obstacle may go away
 
 const dialog = document.createElement("dialog");
 dialog.setAttribute("aria-labelledby", "act");
@@ -226,7 +228,8 @@ function switchOf(form) {
   return form.fields.find(({ choices }) => choices === "preview switch");
 }
 
-// The switch is on by default if the server accepts that without `force`.
+// The switch is on by default if the server accepts that without `force`, now or once the sessions of
+// hosts that are off have closed.
 function requestPreview(error) {
   const request = current.isForced ? { ...current.request, force: true } : { ...current.request };
   const field = switchOf(current.form);
@@ -237,12 +240,31 @@ function requestPreview(error) {
     requestPreview(error);
   };
   call("POST", PATH, request, (preview) => {
-    if (isTrial && preview.harmful.length) return switchOff();
+    if (isTrial && preview.harmful.length && !preview.silent_sessions) return switchOff();
     if (isTrial) current.isSwitchedOn = true;
     Object.assign(current, { preview, error, operation: null, title: titleOf(current.form, request) });
     if (current.form.isImmediate && !error && preview.id) apply();
     else show("preview");
+    if (isRestore(current.form)) refreshUntilAvailable(request, preview);
   }, isTrial ? switchOff : (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
+}
+
+function isRestore(form) {
+  return form.action === "restore";
+}
+
+// Repeat a preview that cannot be applied. Unlike `call`, this leaves the controls usable.
+async function refreshUntilAvailable(request, preview) {
+  const isShown = () => dialog.open && current.step === "preview" && current.preview === preview && !current.isBusy;
+  while (!preview.id) {
+    await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
+    if (!isShown()) return;
+    const latest = await send("POST", PATH, request).catch(() => null);
+    if (!isShown()) return;
+    if (!latest) return loadPreview(); // which shows the error
+    current.preview = preview = latest;
+    show();
+  }
 }
 
 // Try the form's values without saving them, and stay in the form.
@@ -270,7 +292,7 @@ function apply() {
 }
 
 function finish() {
-  const { result, request, operation } = current;
+  const { result, request } = current;
   if (!result.confirmation.length || rescan(request)?.some(Boolean)) return show("done");
   const onDetails = () => {
     open();
@@ -278,8 +300,7 @@ function finish() {
   };
   close();
   show("closed");
-  // The user may have left during a long operation.
-  showConfirmation(result.confirmation, { onDetails, stays: Boolean(operation) });
+  showConfirmation(result.confirmation, onDetails);
 }
 
 function follow(operation) {
@@ -386,10 +407,10 @@ const STEPS = {
       drawError(error),
       switchOf(form) && h("label.switched", { key: "switch" },
         h("input", { type: "checkbox", role: "switch", checked: isSwitchedOn, onclick: ignoreIfBusy, onchange: toggle }), switchOf(form).label),
-      firstFew("ul.changes", changes.map(drawChange)),
+      isRestore(form) ? drawChangeOfDisks(changes) : drawChanges(changes),
       form.may_affect_sessions && changes.every(({ sessions }) => !sessions.length) && h("p.soft", reassurance),
       firstFew("div.notes", warnings.map((text) => h("p", withCode(sentence(text))))),
-      firstFew("div.complaint", harmful.map((text) => h("p", shorten(sentence(text))))),
+      drawObstacles(preview),
       (harmful.length > 0 || isForced) && h("label.check", { key: "force" },
         h("input", { type: "checkbox", onchange: force, disabled: isBusy }), "Continue anyway"),
       buttons(
@@ -457,6 +478,14 @@ function drawError(text) {
   return h("p.complaint", { role: "alert" }, sentence(message));
 }
 
+// Show why a preview cannot be applied.
+function drawObstacles({ harmful, silent_sessions: silent }) {
+  if (!silent) return firstFew("div.complaint", harmful.map((text) => h("p", shorten(sentence(text)))));
+  const hosts = new Intl.ListFormat("en").format(silent.initiators.map(nameOf));
+  return h("p.complaint", { key: "silent" },
+    `The sessions of ${hosts} are not responding. You can restore when they have timed out, within ${silent.closes_in_s} s.`);
+}
+
 function drawAdvice() {
   const { actions, command } = current.advice;
   return [
@@ -464,15 +493,6 @@ function drawAdvice() {
       h("button", { type: "button", onclick: () => openDialog(form, about, about) }, form.label))),
     command && h("div.equivalent", { key: "command" }, h("h3", "To do this, run on the server"), lines(command)),
   ];
-}
-
-// The defaults are for a server that has not been restarted since it was upgraded.
-function drawChange({ action, what, details, sessions, description = [`${what} will be ${action}`, ...details] }) {
-  const [headline, ...rest] = description;
-  return h("li",
-    h("b", localTimes(shorten(headline))),
-    rest.map((text) => h("div", localTimes(capitalized(text)))),
-    sessions.map((text) => h("div", h("span.soft", "Affected session: "), shorten(text))));
 }
 
 // Show the new secret, and the connection commands that include it.

@@ -59,6 +59,7 @@ def test_restore_reports_the_state_of_each_disk(images, monkeypatch):
     assert [image.read_bytes() for image in images] == [OLD, NEW, NEW]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["snapshot", "delete-snapshot"])
 def test_printed_command_removes_an_incomplete_snapshot(images, monkeypatch, command):
     if command == "snapshot":
