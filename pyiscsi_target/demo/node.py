@@ -284,5 +284,5 @@ class Node:
             raise DemoFailed(f"node {self.name} could write without a registration")
         after = await self.session.read(lun, number, 1)
         expect(after == before, "a rejected write modified the disk")
-        self.state = "refused"
+        self.state = "fenced"
         self.emit(story.IS_REFUSED, count=number)

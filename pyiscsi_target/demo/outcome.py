@@ -49,11 +49,9 @@ class Outcome:
 
 def summary(outcome: Outcome) -> list[str]:
     """Return the outcome in a few lines."""
-    takeovers = [result for result in outcome.results if isinstance(result, Takeover)]
     return [
         *(line for result in outcome.results for line in _describe(result)),
         f"All {outcome.last_record} records are on the disk, unchanged.",
-        *(_unfinished(takeover) for takeover in takeovers if takeover.unfinished),
     ]
 
 
@@ -67,16 +65,20 @@ _KEPT = {
 def _describe(it: Takeover | Kept) -> list[str]:
     if isinstance(it, Kept):
         return [_KEPT[it.incident].format(owner=it.owner, other=it.other)]
-    return [
-        f"Failover: {it.gap_s:.2f} s between record {it.last_record} of node {it.old}"
-        f" and record {it.first_record} of node {it.new}",
+    lines = [
+        f"Failover: {it.gap_s:.1f} s without writes, from node {it.old} to node {it.new}",
         f"  {it.noticed_s:6.2f} s  until node {it.new} detected the missing heartbeats",
         f"  {it.challenge_s:6.2f} s  waiting for the old owner to defend the disk",
         f"  {it.target_s:6.2f} s  on the target: PREEMPT, reading all records, first write",
     ]
+    if it.unfinished:
+        lines.append(_unfinished(it))
+    lines.append(f"After the takeover, node {it.old} tried to write. The disk rejected the write.")
+    return lines
 
 
 def _unfinished(it: Takeover) -> str:
     number = it.last_record + 1
-    arrived = "is on the disk" if it.first_record > number else "is not on the disk"
-    return f"Record {number} was never acknowledged; it {arrived}."
+    if it.first_record > number:
+        return f"Record {number} reached the disk just before node {it.old} lost power."
+    return f"Node {it.old} lost power before record {number} reached the disk or was acknowledged."

@@ -11,7 +11,7 @@ from ..app import Application, StartError
 from ..client import Portal
 from ..config.load import load_config
 from .incidents import Incident
-from .outcome import Outcome
+from .outcome import Outcome, Takeover
 from .scene import Timing
 from .shared_log import DemoFailed
 from .simulation import Simulation
@@ -78,7 +78,19 @@ class DemoServer:
         outcome = await simulation.run()
         if self.errors:
             raise DemoFailed(f"the server logged errors: {', '.join(self.errors)}")
+        self._adopt_server_times(outcome)
         return outcome
+
+    def _adopt_server_times(self, outcome: Outcome) -> None:
+        """Make each takeover as long as the server reports it, because the web UI shows both.
+
+        The nodes cannot tell when the old owner's last, unacknowledged write has arrived.
+        """
+        takeovers = [result for result in outcome.results if isinstance(result, Takeover)]
+        failovers = self.app.status.report()["failovers"]  # including those of earlier runs
+        for takeover, failover in zip(reversed(takeovers), reversed(failovers), strict=False):
+            if failover["gap_s"] is not None:
+                takeover.noticed_s += failover["gap_s"] - takeover.gap_s
 
     def _slow_disk(self, latency_s: float) -> Callable[[], object]:
         fault = self.app.faults.add({"latency": f"{latency_s * 1000:.0f}ms"})

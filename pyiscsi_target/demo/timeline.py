@@ -26,10 +26,10 @@ STYLES = {
     "record": "dim",
     "wait": "yellow",
     "power": "bold white on red",
-    "refused": "bold red",
+    "refused": "bold green",  # the fencing has worked
     "good": "green",
 }
-_STATE_STYLES = {"no power": "bold red", "refused": "bold red", "writing": "green"}
+_STATE_STYLES = {"no power": "bold red", "writing": "green"}
 
 
 def print_event(console: Console, event: Event) -> None:

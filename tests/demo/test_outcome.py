@@ -17,7 +17,7 @@ TAKEOVER = Takeover(
     challenge_s=2.1,
     challenged_at_s=9.0,
     first_record=17,
-    target_s=0.05,
+    target_s=0.08,
 )
 
 
@@ -25,10 +25,13 @@ TAKEOVER = Takeover(
 def test_summary_of_a_takeover_shows_the_gap_and_its_phases(arrived):
     takeover = replace(TAKEOVER, first_record=17 if arrived else 16)
     lines = summary(Outcome([takeover], 32))
-    assert f"3.25 s between record 15 of node A and record {17 if arrived else 16}" in lines[0]
-    assert [line.split()[0] for line in lines[1:4]] == ["1.10", "2.10", "0.05"]
-    assert lines[4] == "All 32 records are on the disk, unchanged."
-    assert ("not on the disk" in lines[5]) is not arrived
+    assert lines[0] == "Failover: 3.3 s without writes, from node A to node B"
+    assert [line.split()[0] for line in lines[1:4]] == ["1.10", "2.10", "0.08"]
+    assert lines[4].startswith("Record 16 reached the disk just before") is arrived
+    assert lines[5:] == [
+        "After the takeover, node A tried to write. The disk rejected the write.",
+        "All 32 records are on the disk, unchanged.",
+    ]
     assert max(map(len, lines)) <= 80
 
 

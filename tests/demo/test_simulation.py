@@ -44,7 +44,7 @@ class Scenario:
 
     async def run(self, *incidents, timing=FAST):
         self.prepare(*incidents, timing=timing)
-        return await self.simulation.run()
+        return await self._server.perform(self.simulation)
 
     def at(self, type, who, hook):
         self._hooks[type, who] = hook
@@ -96,6 +96,7 @@ class TestIncidents:
         assert (takeover.old, takeover.new, takeover.unfinished) == ("A", "B", True)
         assert takeover.first_record - takeover.last_record in (1, 2)
         assert takeover.challenge_s >= FAST.challenge_s
+        assert takeover.gap_s == pytest.approx(scenario.unit.failover_watch.past[-1].gap_s)
         assert min(takeover.noticed_s, takeover.target_s) > 0
         records = [int(event.disk) for event in scenario.events if event.type == "record"]
         unacknowledged = set(
