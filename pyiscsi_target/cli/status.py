@@ -23,6 +23,7 @@ WATCH_INTERVAL_S = 2.0
 SLOW_S = 0.05  # even hard disks reach this average latency only when overloaded
 _EVENTS = 5
 _VALIDATOR = "(validator)"  # in place of the names that it borrows from real nodes
+_NO_RESPONSE = "(no response)"
 
 
 @click.command()
@@ -55,7 +56,10 @@ def status(config: Path, watch: bool, dismiss: str | None, dry_run: bool, as_jso
     console = Console()
     with contextlib.suppress(KeyboardInterrupt):
         while True:
-            report = ask(directory, "status")
+            if watch:  # unlike "status", this makes the server ping the owners of the disks
+                report = ask(directory, "live", after=time.time())["status"]
+            else:
+                report = ask(directory, "status")
             if as_json:
                 echo_json(report)
             else:
@@ -92,7 +96,7 @@ def print_status(report: Json, console: Console) -> None:
     for one in report.get("gateways", ()):
         line(f"Gateway {one['name']} ({', '.join(one['portals'])}): {one['state']}")
     if report["disks"]:
-        _print_disks(report["disks"], names, console)
+        _print_disks(report["disks"], names, _silent_hosts(report), console)
     elif not report.get("gateways"):
         line("No disks are configured.")
     line()
@@ -112,7 +116,7 @@ def print_status(report: Json, console: Console) -> None:
         line(_backup_job(job))
     line()
     if "health" in report:
-        line(f"Health: {report['health']}")
+        line(f"Health: {_health(report, names)}")
     for problem in report.get("alerts") or report.get("summary") or report.get("problems", ()):
         text, name = f"{problem['text']} {problem['remedy']}", problem["initiator"]
         if "level" in problem:
@@ -131,14 +135,66 @@ def print_status(report: Json, console: Console) -> None:
         console.print(plain(_event(event, names)), no_wrap=True, overflow="ellipsis")
 
 
+# Health
+
+
+def _health(report: Json, names: Mapping[str, str]) -> str:
+    """Return the level of the alerts or, if there are none, the state of the nodes."""
+    if report["health"] != "healthy":
+        return str(report["health"])
+    connected = {session["initiator"] for session in _host_sessions(report)}
+    silent = _silent_hosts(report)
+    if not connected:
+        return "no alerts; no node is connected"
+    if silent == connected:
+        return "no alerts; no node is responding"
+    with_lost_path = {path["initiator"] for path in report.get("lost_paths", ())}
+    states = dict.fromkeys(with_lost_path & connected, "has lost a path")
+    states |= dict.fromkeys(_expected_hosts(report, with_lost_path) - connected, "is disconnected")
+    states |= dict.fromkeys(silent, "is not responding")
+    if not states:
+        return "healthy"
+    facts = sorted(f"{names[host]} {state}" for host, state in states.items())
+    return f"no alerts, but {', '.join(facts)}"
+
+
+def _host_sessions(report: Json) -> list[Json]:
+    return [session for session in report["sessions"] if not session.get("validator")]
+
+
+def _silent_hosts(report: Json) -> set[str]:
+    """Return the hosts that are logged in, but respond on none of their sessions."""
+    sessions = _host_sessions(report)
+    responding = {one["initiator"] for one in sessions if one.get("responding", True)}
+    return {one["initiator"] for one in sessions} - responding
+
+
+def _expected_hosts(report: Json, with_lost_path: set[str]) -> set[str]:
+    """Return the hosts that are registered on a disk in use, or have failed and lost it."""
+    in_use = set()
+    for session in _host_sessions(report):
+        if session.get("responding", True):
+            in_use |= {lun["disk"] for lun in session["known_luns"]}
+    hosts = {one["from"] for one in report["failovers"] if one["disk"] in in_use} & with_lost_path
+    for disk in report["disks"]:
+        for registration in disk["reservations"]["registrations"]:
+            is_validator = registration["initiator_port"] in disk.get("validator_ports", ())
+            if disk["name"] in in_use and not is_validator:
+                hosts.add(registration["initiator"])
+    return hosts
+
+
 # Disks
 
 
-def _print_disks(disks: list[Json], names: Mapping[str, str], console: Console) -> None:
+def _print_disks(
+    disks: list[Json], names: Mapping[str, str], silent: set[str], console: Console
+) -> None:
+    labels = {**names, **{host: f"{names[host]} {_NO_RESPONSE}" for host in silent}}
     rows = []
     for disk in disks:
         registrations = disk["reservations"]["registrations"]
-        name_of = partial(_name_of_port, disk, names)
+        name_of = partial(_name_of_port, disk, labels)
         owners = [one for one in registrations if one["holder"]]
         others = [one for one in registrations if not one["holder"]]
         reserved_by = disk["reservations"]["reserved_by"]
@@ -213,7 +269,7 @@ def _node_of(session: Json, names: Mapping[str, str]) -> str:
     if session.get("validator"):
         return _VALIDATOR
     name = names[session["initiator"]]
-    return name if session.get("responding", True) else f"{name} (no response)"
+    return name if session.get("responding", True) else f"{name} {_NO_RESPONSE}"
 
 
 def _age(started: str) -> str:
@@ -281,15 +337,21 @@ def _failover(failover: Json, names: Mapping[str, str]) -> str:
     disk, old, new = failover["disk"], names[failover["from"]], failover["to"]
     time = local_time(failover.get("began") or failover["steps"][0]["time"])
     if new is None:
-        return f"{disk}: {old} lost the disk or disconnected at {time}; no new owner yet"
-    text = f"{disk}: failover at {time} from {old} to {names[new]}"
-    if failover.get("duration_s") is not None:
-        text += f" in {failover['duration_s']:.1f} s"
-    if not failover.get("was_busy", True):
-        return text
-    if failover["gap_s"] is None:
-        return f"{text}, no writes yet"
-    return f"{text}, {failover['gap_s']:.1f} s without writes"
+        what = "released the disk" if failover.get("is_move") else "lost the disk or disconnected"
+        return f"{disk}: {old} {what} at {time}; no new owner yet"
+    kind = "moved" if failover.get("is_move") else "failover"
+    return f"{disk}: {kind} at {time} from {old} to {names[new]}{_failover_time(failover)}"
+
+
+def _failover_time(failover: Json) -> str:
+    """Return the end of a failover's line. Only an estimate needs a second figure."""
+    gap_s = failover["gap_s"]
+    without_writes = "" if gap_s is None else f", {gap_s:.1f} s without writes"
+    if failover.get("was_busy", True):
+        return without_writes or ", no writes yet"
+    if failover.get("is_estimate"):
+        return f" in about {failover['duration_s']:.1f} s{without_writes}"
+    return f" in {failover['duration_s']:.1f} s"
 
 
 def _event(event: Json, names: Mapping[str, str]) -> str:

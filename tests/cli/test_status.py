@@ -4,7 +4,9 @@ import asyncio
 import io
 import json
 import re
+from unittest.mock import Mock
 
+import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
@@ -81,6 +83,57 @@ def test_status_shows_the_owner_sessions_and_missing_initiators():
     assert max(map(len, lines)) <= 80
 
 
+def session_of(number, *, disk="quorum", **more):
+    return {
+        "initiator": NODE.format(number),
+        "address": "192.0.2.2:50123",
+        "started": "2026-12-17T12:00:00.000Z",
+        "known_luns": [{"lun": 0, "disk": disk}],
+        "in_flight": 0,
+        "per_second": {"commands": 0},
+        "latency_s": None,
+        **more,
+    }
+
+
+def cluster_report(sessions, **more):
+    """Return a report without alerts, in which node 1 owns the disk and node 2 is registered."""
+    registrations = [registration(1, holder=True), registration(2)]
+    quorum = disk(reservations={"reserved_by": None, "registrations": registrations})
+    return report(quorum, health="healthy", sessions=sessions, **more)
+
+
+SILENT = session_of(1, responding=False)
+
+
+@pytest.mark.parametrize(
+    ("sessions", "health"),
+    [
+        ([session_of(1), session_of(2)], "healthy"),
+        ([SILENT, session_of(1), session_of(2)], "healthy"),
+        ([session_of(3, disk="other")], "healthy"),  # the cluster is off
+        ([SILENT, session_of(2)], "no alerts, but node1 is not responding"),
+        ([session_of(1)], "no alerts, but node2 is disconnected"),
+        ([SILENT], "no alerts; no node is responding"),
+        ([session_of(1, validator=True)], "no alerts; no node is connected"),
+    ],
+)
+def test_health_without_alerts_reports_the_state_of_the_nodes(sessions, health):
+    lines = shown(cluster_report(sessions))
+    assert f"Health: {health}" in lines
+    assert ("node1 (no response)" in lines[1]) == ("responding" in health)
+
+
+def test_health_reports_a_lost_path_and_a_failed_node_that_was_preempted():
+    steps = [{"time": "2026-12-17T12:00:00.000Z", "step": "preempted"}]
+    ends = {"from": NODE.format(3), "to": NODE.format(1)}
+    failover = {"disk": "quorum", **ends, "steps": steps, "gap_s": 9.0}
+    lost_paths = [{"initiator": NODE.format(number)} for number in (2, 3, 4)]
+    sessions = [session_of(1), session_of(2)]
+    lines = shown(cluster_report(sessions, failovers=[failover], lost_paths=lost_paths))
+    assert "Health: no alerts, but node2 has lost a path, node3 is disconnected" in lines
+
+
 def test_alert_is_shown_with_its_remedy_and_command():
     problem = {
         "initiator": NODE.format(1),
@@ -116,6 +169,11 @@ def test_status_shows_the_last_failover_of_each_disk():
         failover("a", 2, 1, 11.26),
         failover("idle", 1, 2, 107.0, duration_s=7.0, was_busy=False),
         failover("busy", 1, 2, 9.0, duration_s=7.0, was_busy=True),
+        failover("waiting", 1, 2, None, duration_s=7.0, was_busy=True),
+        failover("guess", 1, 2, 40.0, duration_s=12.3, was_busy=False, is_estimate=True),
+        failover("unused", 1, 2, None, duration_s=12.3, was_busy=False, is_estimate=True),
+        failover("data", 1, 2, 0.4, duration_s=0.1, was_busy=True, is_move=True),
+        failover("moving", 1, None, None, is_move=True),
     ]
     lines = shown(report(failovers=failovers))
     for expected in (
@@ -123,7 +181,12 @@ def test_status_shows_the_last_failover_of_each_disk():
         r"b: failover at .* from node1 to node2, no writes yet",
         r"c: node1 lost the disk or disconnected at .*; no new owner yet",
         r"idle: failover at .* from node1 to node2 in 7\.0 s",
-        r"busy: failover at .* from node1 to node2 in 7\.0 s, 9\.0 s without writes",
+        r"busy: failover at .* from node1 to node2, 9\.0 s without writes",
+        r"waiting: failover at .* from node1 to node2, no writes yet",
+        r"guess: failover at .* from node1 to node2 in about 12\.3 s, 40\.0 s without writes",
+        r"unused: failover at .* from node1 to node2 in about 12\.3 s",
+        r"moving: node1 released the disk at .*; no new owner yet",
+        r"data: moved at .* from node1 to node2, 0\.4 s without writes",
     ):
         assert [line for line in lines if re.fullmatch(expected, line)], lines
 
@@ -145,6 +208,16 @@ def test_random_initiator_name_is_replaced_by_its_alias():
         if line.startswith("Not connected")
     )
     assert line.startswith("Not connected: web1, 01:5f2b3c8a9d1, 01:5f2b3c8a9d2, 01:5f2b3c8a9d3,")
+
+
+def test_only_watch_sends_the_request_that_pings_the_owners(tmp_path, monkeypatch):
+    config_of(tmp_path)
+    ask = Mock(side_effect=[report(disk()), {"status": report(disk())}, KeyboardInterrupt])
+    monkeypatch.setattr("pyiscsi_target.cli.status.ask", ask)
+    monkeypatch.setattr("pyiscsi_target.cli.status.WATCH_INTERVAL_S", 0)
+    for options in ((), ("--watch",)):
+        assert "quorum" in invoke(tmp_path, "status", *options).stdout
+    assert [call.args[1] for call in ask.call_args_list] == ["status", "live", "live"]
 
 
 def test_status_and_events_fail_without_a_server(tmp_path):
