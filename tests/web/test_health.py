@@ -106,7 +106,7 @@ async def test_crash_stays_on_the_overview_until_it_is_dismissed(tmp_path, brows
             assert await accessibility_violations(page) == []
             await page.get_by_role("button", name="Dismiss").dblclick()
             await expect(success_of(page)).to_contain_text("Dismissed")
-            await expect(page.locator(".health")).to_have_text("Healthy")
+            await expect(page.locator(".health")).to_have_text("No node is connected")
             await expect(page.get_by_role("dialog")).to_have_count(0)
             await expect(page.locator("h1")).to_be_focused()
             await show_details(page)
@@ -129,4 +129,4 @@ async def test_only_a_critical_alert_is_confirmed_after_the_sign_in(tmp_path, br
             await press(page, "Continue")
             if level == "critical":
                 await complete(page)
-            await expect(page.locator(".health")).to_have_text("Healthy")
+            await expect(page.locator(".health")).to_have_text("No node is connected")

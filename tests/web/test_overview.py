@@ -1,6 +1,7 @@
 """The Overview page of the web UI: its totals, pictures and checklist."""
 
 import asyncio
+import re
 
 import pytest
 from playwright.async_api import expect
@@ -72,7 +73,7 @@ async def test_pictures_follow_a_failover_and_give_way_to_tables(tmp_path, brows
             await second.reservations.preempt(second.key, first.key, TYPE)
             await second.write()
             await expect(text).to_have_text("a is disconnected. b owns data.")
-            await expect(disk).to_contain_text("Failed over in")
+            await expect(disk).to_contain_text("Failed over")
             await expect(picture.locator(".right .wires .holder")).to_have_count(1)
             await expect(picture.locator(".left .wires .lost")).to_have_count(1)
             for theme, width in (("dark", 1280), ("light", 390)):
@@ -110,6 +111,7 @@ async def test_picture_shows_an_idle_failover_a_silent_node_and_a_cluster_that_i
             await second.reservations.preempt(second.key, first.key, TYPE)
             await second.write()
             await expect(picture.locator(".host.lost")).to_contain_text("No response")
+            await expect(page).to_have_title(re.compile("^1 node not responding"))
             await expect(page.locator(".gap-text")).to_contain_text("to fail over")
             await expect(page.locator(".steps li")).to_contain_text(
                 ["Last sign of life", "preempted"]
@@ -118,8 +120,37 @@ async def test_picture_shows_an_idle_failover_a_silent_node_and_a_cluster_that_i
             second.session.drop()
             await expect(picture.get_by_role("status")).to_have_text("No node is connected.")
             await expect(picture.locator(".lost, .holder")).to_have_count(0)
-            await expect(page.locator(".state")).to_have_text("Healthy")
+            await expect(page.locator(".state")).to_have_text("No node is connected")
             assert await accessibility_violations(page) == []
+
+
+@pytest.mark.exhaustive
+async def test_silent_owner_is_marked_in_every_view(tmp_path, browser):
+    disks = {"data": {"path": "ram:", "size": "1 MiB"}}
+    settings = {"web": "127.0.0.1:0", "ping_interval_s": 1, "ping_timeout_s": 600}
+    with serving(Setup(disks, server=settings), tmp_path) as server:
+        async with open_page(browser, f"http://{server.web()}/") as page:
+            await expect(page.locator(".connect")).to_be_visible()
+            owner, standby = Node(server, "a", 1), Node(server, "b", 2)
+            for node in (owner, standby):
+                await node.join()
+            await owner.reservations.reserve(owner.key, TYPE)
+            owner.session._connected._transport.pause_reading()  # it has lost power
+            await expect(page.locator(".host.lost")).to_contain_text("No response")
+            await expect(page.locator(".health.warn")).to_have_text("1 node not responding")
+            await expect(page.locator(".connect, .host.holder, .box.holder")).to_have_count(0)
+            for view, name, places in (
+                ("Disks", None, 1),
+                ("Disks", "data", 2),  # the owner and its registration
+                ("Targets", "disks", 2),  # the LUN and the session
+                ("Initiators", None, 2),  # the initiator and its session
+            ):
+                await go_to(page, view, name)
+                await expect(page.locator(".badge", has_text="No response")).to_have_count(places)
+            standby.session.drop()
+            await expect(page.locator(".health")).to_have_text("No node is responding")
+            await expect(page.locator(".health:is(.good, .warn, .bad)")).to_have_count(0)
+        owner.session.drop()
 
 
 @pytest.mark.exhaustive
@@ -154,6 +185,9 @@ async def test_checklist_is_shared_between_tabs_and_can_be_reopened(tmp_path, br
         async with open_page(browser, url) as page:
             await submit(page, "Create disk", {"Name": "quorum", "Size": "64 MiB"})
             await press(page, "Validate")
+            form = page.get_by_role("form", name="Validate")
+            await expect(form.get_by_role("progressbar")).to_be_visible()
+            assert await page.get_by_role("progressbar").count() == 1
             await expect(page.locator(".verdict.good")).to_be_visible()
             await press(page, "Enable CHAP")
             await expect(page.locator(".secret")).to_be_visible()

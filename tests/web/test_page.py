@@ -7,6 +7,7 @@ import re
 import pytest
 from playwright.async_api import expect
 
+from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.hosting.web_process import url_with_token
 from pyiscsi_target.client import (
     Initiator,
@@ -69,12 +70,13 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def failed_over(server):
+async def failed_over(server, directory):
     """Yield the second node, which has taken over the disk but has not written yet."""
     first, second = Node(server, "node1", 1), Node(server, "node2", 2)
     for node in (first, second):
         await node.join()
     await first.reservations.reserve(first.key, TYPE)
+    await asyncio.to_thread(ask, directory / "state", "status")  # the server notes the paths
     await first.write()
     first.session.drop()
     await asyncio.to_thread(server.process.wait_for_line, r"event=connection_lost\b.*node1")
@@ -85,11 +87,19 @@ async def failed_over(server):
 
 async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
     with served(tmp_path) as (server, url):
-        async with open_page(browser, url, viewport=LAPTOP) as page, failed_over(server) as second:
-            await expect(page.locator(".shelf")).to_contain_text("Failed over in")
+        async with (
+            open_page(browser, url, viewport=LAPTOP) as page,
+            failed_over(server, tmp_path) as second,
+        ):
+            await expect(page.locator(".shelf")).to_contain_text("Failed over, no writes yet")
             await second.write()
             await expect(page.locator(".steps")).to_contain_text("First write")
-            await expect(page.locator(".state")).to_have_text("Healthy")
+            await expect(page.locator(".state")).to_have_text("1 node disconnected")
+            await expect(page.locator(".host.lost")).to_contain_text("node1")
+            figure = await page.locator(".gap-text strong").inner_text()
+            await expect(page.locator(".note")).to_have_text(
+                f"Failed over, {figure} without writes"
+            )
             await expect(page.locator(".shelf")).to_contain_text("Reserved by node2")
             for part in (".cluster", ".timeline"):
                 await expect(page.locator(part)).to_be_in_viewport(ratio=1)
@@ -120,7 +130,7 @@ async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
 async def test_overview_is_accessible_and_fits_the_screen(tmp_path, browser):
     """This includes a phone screen and a screen reader."""
     with served(tmp_path) as (server, url):
-        async with failed_over(server), open_page(browser, url) as page:
+        async with failed_over(server, tmp_path), open_page(browser, url) as page:
             await page.get_by_role("button", name="Full IQNs").click()
             for theme, width in (("light", 360), ("dark", 1280)):
                 await page.emulate_media(color_scheme=theme)
@@ -190,8 +200,8 @@ async def test_connection_commands_can_be_copied(idle_server, browser):
     options = {"permissions": ["clipboard-read"]}
     server, url, _ = idle_server
     async with open_page(browser, url, **options) as page:
+        await page.get_by_role("button", name="Linux").click()  # no node is connected yet
         await go_to(page, "Targets", "disks")
-        await page.get_by_role("button", name="Linux").click()
         await page.get_by_role("button", name="Copy: iscsiadm").click()
         copied = await page.evaluate("navigator.clipboard.readText()")
         assert copied.endswith(f"iscsiadm -m node -T {TARGET} -p {server.portal} --login")
@@ -221,7 +231,7 @@ async def test_hidden_page_closes_its_stream(idle_server, browser):
     }"""
     _, url, _ = idle_server
     async with open_page(browser, url) as page:
-        await expect(page.locator(".state")).to_have_text("Healthy")
+        await expect(page.locator(".state")).to_have_text("No node is connected")
         async with page.expect_event("requestfailed"):
             await page.evaluate(hide, True)
         async with page.expect_request("**/api/stream"):
@@ -234,7 +244,7 @@ async def test_page_recovers_after_the_server_restarts(tmp_path, browser):
         web = url.removeprefix("http://").rstrip("/")
         async with open_page(browser, url) as page:
             title = page.locator(".state")
-            await expect(title).to_have_text("Healthy")
+            await expect(title).to_have_text("No node is connected")
             server.process.kill()
             await expect(title).to_have_text("Server not responding")
             await expect(page.get_by_role("region", name="Disks")).to_contain_text("data")

@@ -38,6 +38,7 @@ export function buildModel(report) {
   const targets = targetsOf(status, inventory);
   const disks = disksOf(status, inventory, targets);
   const initiators = initiatorsOf(status, targets, disks);
+  for (const disk of disks.values()) disk.silentOwners = disk.owners.filter((name) => isSilent(initiators.get(name)));
   const isIncomplete = Boolean(status.server.config) && !inventory;
   return { status, targets, disks, initiators, inventory, isIncomplete, isLoading: isIncomplete && !error };
 }
@@ -106,9 +107,13 @@ function initiatorsOf(status, targets, disks) {
       if (!isValidatorPort(disk, port)) get(initiator).registered.add(disk.name);
     }
   }
-  status.missing.forEach(get);
+  for (const name of status.missing) get(name).isMissing = true;
+  for (const { initiator } of status.lost_paths ?? []) {
+    // A node that was preempted has no registration left, and a pattern may have allowed it.
+    if (status.failovers.some(({ from }) => from === initiator)) get(initiator).hasFailed = true;
+  }
   for (const problem of alertsOf(status)) {
-    if (problem.kind === "redundancy_lost") get(problem.initiator);
+    if (problem.kind === "redundancy_lost") get(problem.initiator).hasFailed = true;
     if (problem.kind === "initiator_refused" && problem.initiator) get(problem.initiator).denied.push(problem);
   }
   return new Map([...initiators].sort(([a], [b]) => compareNames(a, b)));
@@ -116,6 +121,9 @@ function initiatorsOf(status, targets, disks) {
 
 // Whether an initiator has a session that replies to pings. A server of an earlier release does not tell.
 export const isResponding = ({ sessions }) => sessions.some(({ responding = true }) => responding);
+
+// Whether an initiator is logged in, but replies on none of its sessions.
+export const isSilent = ({ sessions }) => sessions.length > 0 && !isResponding({ sessions });
 
 export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 

@@ -11,6 +11,7 @@ import { alertSummary } from "./parts/alerts.js";
 import { followSeed } from "./parts/demo.js";
 import { anyInProgress } from "./parts/failovers.js";
 import { drawOperations } from "./parts/operations.js";
+import { nodeSummary } from "./parts/ownership.js";
 import { drawPending } from "./parts/pending.js";
 import { hasSetupLink, loadAccount, setupForm, signInForm, takeSetupLink } from "./parts/sign_in.js";
 import { takeFailures } from "./resources.js";
@@ -58,7 +59,8 @@ function render() {
   const { view, name } = ALL_VIEWS.has(route().view) ? route() : { view: "overview", name: null };
   const [title, drawView] = ALL_VIEWS.get(view);
   const isGated = isDenied || hasSetupLink();
-  const [tone, state] = health(now);
+  const model = status && !isGated ? buildModel(status) : null;
+  const [tone, state] = health(model, now);
   document.title = [state, !isGated && (name ?? title), status?.server.name.split(".")[0] || "pyiscsi-target"].filter(Boolean).join(" · ");
   document.body.className = isGated ? "gated" : outage ? "stale" : "";
   draw(header, drawHeader(tone, state));
@@ -69,14 +71,12 @@ function render() {
     h("button", { onclick: () => { failure = null; redraw(); } }, "Close")));
   if (isGated) return drawGate();
   if (!status) return draw(main, h("h1", state), outage && outageBanner());
-  const model = buildModel(status);
   loadForms(status.server.config, model);
   learn(status);
   updateDialog(model);
-  const content = [
-    !outage && [drawPending(status), drawOperations(status)],
-    h("div.view", { key: href(view, name) }, drawView({ ...model, samples, now, request }, name)),
-  ];
+  // The view comes first, because it may show an operation itself.
+  const drawnView = h("div.view", { key: href(view, name) }, drawView({ ...model, samples, now, request }, name));
+  const content = [!outage && [drawPending(status), drawOperations(status)], drawnView];
   const failures = takeFailures().map(([what, why]) => h("p.banner", { key: what }, `${what}: ${sentence(why, false)}`));
   draw(main, outage ? outageBanner() : failures, content);
   if (hasNavigated) { // screen readers and the keyboard continue at the new heading, or at the password
@@ -97,7 +97,7 @@ function drawGate() {
 }
 
 // Return the tone and the text of the health indicator.
-function health(now) {
+function health(model, now) {
   if (hasSetupLink()) return ["", "Setup"];
   if (isDenied) return ["", "Not signed in"];
   if (outage) return ["bad", "Server not responding"];
@@ -105,7 +105,7 @@ function health(now) {
   // The owner's absence is part of a failover, but any other critical alert takes precedence.
   const hasFailure = alertsOf(status).some((alert) => isCritical(alert) && alert.kind !== "holder_gone");
   if (!hasFailure && anyInProgress(status, now)) return ["warn", "Failover in progress"];
-  return alertSummary(status) ?? ["good", "Healthy"];
+  return alertSummary(status) ?? nodeSummary(model) ?? ["good", "Healthy"];
 }
 
 function drawHeader(tone, state) {

@@ -24,6 +24,11 @@ let selected = "Windows";
 let revealing = null; // the `key` of the commands whose secret was requested, and later the `secret`
 addEventListener("hashchange", () => { revealing = null; });
 
+// Whether an initiator can log in to the target.
+export function isUsable(target) {
+  return Boolean(target?.enabled && target.initiators?.length);
+}
+
 // `secret`: a CHAP secret to insert into the commands.
 export function connectCommands(status, target, { secret: given } = {}) {
   const key = `${target} ${configVersion(status)}`;

@@ -21,6 +21,17 @@ export function diskState(disk) {
   return badge("good", disk.read_only ? "Read-only" : "Online");
 }
 
+const noResponse = () => badge("warn", "No response");
+
+export function ownerLinks({ owners, silentOwners }, limit) {
+  if (!silentOwners.length) return links("initiators", owners, limit);
+  const responding = owners.filter((name) => !silentOwners.includes(name));
+  return [
+    responding.length > 0 && [links("initiators", responding, limit), ", "],
+    links("initiators", silentOwners, limit), " ", noResponse(),
+  ];
+}
+
 // For example "VHDX, dynamic".
 export function diskType(disk) {
   return [FORMATS[disk.format] ?? disk.format, disk.provisioning].filter(Boolean).join(", ") || "–";
@@ -38,7 +49,7 @@ export const DISK = {
   capacity: { title: "Used", cell: capacity, sort: (disk) => disk.allocated_bytes ?? 0 },
   type: { title: "Type", style: "wider", cell: diskType, sort: diskType },
   target: { title: "Target", style: "wider", cell: ({ luns }) => links("targets", new Set(luns.map((one) => one.target)), 2) },
-  owner: { title: "Reserved by", cell: ({ owners }) => links("initiators", owners, 2), sort: ({ owners }) => owners[0] ?? "\uffff" },
+  owner: { title: "Reserved by", cell: (disk) => ownerLinks(disk, 2), sort: ({ owners }) => owners[0] ?? "\uffff" },
   iops: { title: "IOPS", style: "wide number", cell: (disk) => number(iopsOf(disk)), sort: iopsOf },
   throughput: { title: "Throughput", style: "wider number", cell: (disk) => `${bytes(throughputOf(disk))}/s`, sort: throughputOf },
   latency: { title: "Latency", style: "wide number", cell: (disk) => latency(disk.latency_s), sort: (disk) => disk.latency_s ?? 0 },
@@ -46,7 +57,7 @@ export const DISK = {
 
 export function initiatorState({ sessions, denied }) {
   if (isResponding({ sessions })) return badge("good", "Connected");
-  if (sessions.length) return badge("warn", "No response");
+  if (sessions.length) return noResponse();
   return denied?.length ? badge("bad", "Denied") : badge("", "Not connected");
 }
 
@@ -71,7 +82,7 @@ export function sessionTable(id, first, sessions, now) {
   const traffic = ({ received_bytes: received, sent_bytes: sent }) =>
     (received === undefined ? none() : `${bytes(received + sent)}/s`); // only Linux counts them
   return table(id, [
-    first,
+    { ...first, cell: (one) => [first.cell(one), one.responding === false && [" ", noResponse()]] },
     { title: "Address", cell: (one) => addressesOf(one).join(", ") },
     { title: "Portal", style: "wider", cell: (one) => [...new Set(connectionsOf(one).map(({ portal }) => portal))].join(", ") },
     { title: "CHAP user", style: "wider", cell: (one) => one.parameters.chap_user ?? none() },

@@ -5,7 +5,7 @@
 
 import { h, redraw } from "../dom.js";
 import { clock, count, list, number, wait } from "../format.js";
-import { addressesOf, alertsOf, compareNames, connectionsOf, isResponding, sum } from "../model.js";
+import { addressesOf, compareNames, connectionsOf, isResponding, isSilent, sum } from "../model.js";
 import { nameOf } from "../names.js";
 import { badge, capacity, icon, link, panel } from "../widgets.js";
 import { wrappable } from "../wrapping.js";
@@ -38,16 +38,28 @@ export function drawOwnership(model) {
     h("p.soft.caption", { role: "status" }, describe(nodes, disks)));
 }
 
+// Return the tone and the text that summarize the nodes, or null if nothing is amiss.
+export function nodeSummary(model) {
+  const initiators = [...model.initiators.values()];
+  if (!initiators.some(isResponding)) return ["", noNodeText(initiators)];
+  const unavailable = initiators.filter((one) => isExpected(one) && !isResponding(one));
+  const lost = unavailable.filter((one) => nodeOf(one, model).state === "lost");
+  if (lost.length) return ["warn", `${count(lost.length, "node")} ${lost.some(isSilent) ? "not responding" : "disconnected"}`];
+  // The rest need not be a failure: the node's cluster is off, or the node has a new address.
+  const silent = unavailable.filter(isSilent);
+  if (silent.length) return ["", `${count(silent.length, "node")} not responding`];
+  const lostPaths = (model.status.lost_paths ?? []).filter(({ initiator }) => model.initiators.get(initiator)?.sessions.length);
+  return lostPaths.length ? ["", `${count(lostPaths.length, "path")} lost`] : null;
+}
+
+const noNodeText = (nodes) => (nodes.some(isSilent) ? "No node is responding" : "No node is connected");
+const isExpected = ({ sessions, owns, isMissing, hasFailed }) => sessions.length || owns.length || isMissing || hasFailed;
 const hasOwner = ({ disks }) => disks.some((disk) => disk.owners.length);
 
 // Return what can be drawn: the whole server if it fits, or else each target, a few disks at a time.
 function partsOf(model) {
-  const { status, initiators, targets } = model;
-  const vanished = alertsOf(status).filter(({ kind }) => kind === "redundancy_lost").map(({ initiator }) => initiator);
-  const expected = new Set([...status.missing, ...vanished]);
-  const nodes = [...initiators.values()]
-    .filter(({ name, sessions, owns }) => sessions.length || owns.length || expected.has(name))
-    .map((initiator) => nodeOf(initiator, model));
+  const { initiators, targets } = model;
+  const nodes = [...initiators.values()].filter(isExpected).map((one) => nodeOf(one, model));
   const disks = [...model.disks.values()];
   if (!nodes.length || !disks.length) return [];
   if (nodes.length <= MAX_NODES && disks.length <= MAX_DISKS) return [{ id: "", nodes, disks }];
@@ -89,9 +101,10 @@ function nodeOf(initiator, { status, targets, disks }) {
   const paths = [...new Map([...open, ...lost].map((path) => [`${path.address} ${path.portal}`, path]))].sort(([a], [b]) => compareNames(a, b));
   const allowed = [...initiator.targets].map((one) => targets.get(one)).filter((target) => target?.enabled)
     .flatMap((target) => target.initiators?.find((rule) => rule.name === name)?.luns ?? target.luns);
-  const allowedDisks = new Set(allowed.map((lun) => lun.disk));
+  const failedOver = status.failovers.filter(({ from }) => initiator.hasFailed && from === name);
+  const expectedDisks = new Set([...allowed, ...failedOver].map(({ disk }) => disk));
   const uses = (disk) => disk.owners.includes(name)
-    || (sessions.length ? disk.users.has(name) : registered.has(disk.name) || allowedDisks.has(disk.name));
+    || (sessions.length ? disk.users.has(name) : registered.has(disk.name) || expectedDisks.has(disk.name));
   const used = [...disks.values()].filter(uses);
   const node = { ...initiator, paths, lost, uses: new Set(used) };
   return { ...node, state: stateOf(node, used.filter((disk) => !disk.read_only)) };
@@ -106,7 +119,7 @@ function stateOf(node, writableDisks) {
 }
 
 function describe(nodes, disks) {
-  if (nodes.every(({ state }) => state === "absent")) return "No node is connected.";
+  if (nodes.every(({ state }) => state === "absent")) return `${noNodeText(nodes)}.`;
   return nodes.map(({ name, sessions, lost, state }) => {
     const owns = disks.filter((disk) => disk.owners.includes(name)).map((disk) => disk.name);
     const facts = [
@@ -168,10 +181,20 @@ const unowned = (disk) => (disk.isValidatorHolder ? "Reserved by the validator" 
 
 function failoverNote(failover, owners, now) {
   if (!failover) return null;
-  if (isInProgress(failover, now)) return h("p.problem.note", `Failing over for ${wait(durationOf(failover, now))}`);
-  const duration = finalDurationOf(failover);
+  if (!failover.to) {
+    const verb = failover.is_move ? "Moving" : "Failing over";
+    return isInProgress(failover, now) ? h("p.problem.note", `${verb} for ${wait(durationOf(failover, now))}`) : null;
+  }
   const isUndone = owners.includes(failover.from) && !owners.includes(failover.to); // as by a restore
-  if (duration === null || isUndone) return null;
-  const isRecent = now - startOf(failover) - 1000 * duration < RECENT_MS;
-  return isRecent ? h("p.soft.note", `Failed over in ${wait(duration)}`) : null;
+  const isRecent = now - startOf(failover) - 1000 * (finalDurationOf(failover) ?? 0) < RECENT_MS;
+  return isRecent && !isUndone ? h("p.soft.note", outcomeOf(failover)) : null;
+}
+
+// A server of an earlier release reports only `gap_s`.
+function outcomeOf({ gap_s: gap, duration_s: duration, was_busy: wasBusy = true, is_estimate: isEstimate, is_move: isMove }) {
+  const verb = isMove ? "Moved" : "Failed over";
+  const writes = gap === null ? null : `${wait(gap)} without writes`;
+  if (wasBusy) return `${verb}, ${writes ?? "no writes yet"}`;
+  if (!isEstimate) return `${verb} in ${wait(duration)}`;
+  return [`${verb} in about ${wait(duration)}`, writes].filter(Boolean).join(", ");
 }

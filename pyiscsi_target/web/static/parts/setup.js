@@ -5,10 +5,11 @@ import { actionButton, canChange } from "../actions/buttons.js";
 import { lines } from "../copy.js";
 import { h, redraw } from "../dom.js";
 import { age, list } from "../format.js";
+import { isResponding } from "../model.js";
 import { nameOf } from "../names.js";
 import { href } from "../router.js";
 import { icon, link, links, panel } from "../widgets.js";
-import { connectCommands } from "./connect.js";
+import { connectCommands, isUsable } from "./connect.js";
 import { storedImages } from "./detached.js";
 import { forgetRuns, lastRun, setupForm } from "./setup_form.js";
 import { drawValidation } from "./validation.js";
@@ -108,7 +109,7 @@ function drawSecret({ user, secret, file }) {
 }
 
 function connectStep({ status, initiators }, target) {
-  const connected = [...initiators.values()].filter((one) => one.sessions.length).map((one) => one.name);
+  const connected = [...initiators.values()].filter(isResponding).map((one) => one.name);
   return {
     title: "Connect the nodes",
     isDone: connected.length > 0 && !status.missing.length,
@@ -150,8 +151,4 @@ function notificationStep({ status: { notifications = [] } }) {
       : "Get an email or a chat message after a failover, a crash or a failed backup.",
     more: !names.length && h("div.tools", actionButton("add-notification", {})),
   };
-}
-
-function isUsable(target) {
-  return Boolean(target?.enabled && target.initiators?.length);
 }

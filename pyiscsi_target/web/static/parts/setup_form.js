@@ -12,6 +12,8 @@ import { Unauthorized, send } from "../feed.js";
 import { sentence } from "../format.js";
 import { shorten } from "../names.js";
 import { invalidate } from "../resources.js";
+import { cancelButton, takeOperation } from "./operations.js";
+import { drawProgress } from "./progress.js";
 
 const PATH = "api/actions";
 
@@ -33,11 +35,13 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
   if (!form) return null;
   const fields = fieldsOf(form, about, { ...subject, ...about }, choices).filter(({ name }) => !omit.includes(name));
   const { isBusy, error, fieldErrors, done } = lastRun(action);
+  const operation = takeOperation(action, isBusy);
+  const hasProgress = Boolean(operation?.cancellable); // the others take only a moment
   const marked = withErrors(fields, fieldErrors);
   const onsubmit = async (event) => {
     event.preventDefault();
     const element = event.target;
-    if (lastRun(action).isBusy) return;
+    if (lastRun(action).isBusy || hasProgress) return;
     const values = { ...about, ...valuesOf(element, fields) };
     runs.set(action, { isBusy: true });
     redraw();
@@ -54,8 +58,9 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
   return h("form.inline", { key: action, onsubmit, "aria-label": label ?? form.verb },
     (marked ?? fields).map((field) => drawField(field, null, action)),
     h("div.tools", { key: "tools" },
-      h("button", { class: isMain && "main", "aria-disabled": isBusy && "true" }, label ?? form.verb),
-      isBusy && h("span.soft", { role: "status" }, "Working…")),
+      h("button", { class: isMain && "main", "aria-disabled": (isBusy || hasProgress) && "true" }, label ?? form.verb),
+      hasProgress ? cancelButton(operation) : isBusy && h("span.soft", { role: "status" }, "Working…")),
+    hasProgress && drawProgress(operation),
     notes.map((text) => h("p", { class: text === error ? "complaint" : "soft", role: text === error ? "alert" : "status" }, shorten(sentence(text)))));
 }
 

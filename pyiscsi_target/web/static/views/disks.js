@@ -5,11 +5,11 @@ import { NO_SNAPSHOTS } from "../actions/placements.js";
 import { h, redraw } from "../dom.js";
 import { bytes, capitalized, list, number, sentence } from "../format.js";
 import { choose, samplesOf, spans } from "../history.js";
-import { isValidatorPort } from "../model.js";
+import { isResponding, isValidatorPort } from "../model.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { drawStorage } from "../parts/detached.js";
 import { graphs } from "../parts/graph.js";
-import { DISK, actionsColumn, diskState, diskType } from "../parts/lists.js";
+import { DISK, actionsColumn, diskState, diskType, initiatorState, ownerLinks } from "../parts/lists.js";
 import { allSnapshots, diskSnapshots } from "../parts/snapshots.js";
 import { table } from "../table.js";
 import { badge, capacity, emptyState, facts, link, links, notFound, panel, viewTitle } from "../widgets.js";
@@ -34,7 +34,7 @@ export function disksView(context, name) {
   ];
 }
 
-function details({ status, disks, targets, samples }, disk) {
+function details({ status, disks, targets, initiators, samples }, disk) {
   const { name } = disk;
   const alerts = status.problems.filter((one) => one.disk === name);
   const otherTargets = [...targets.keys()].filter((target) => !disk.luns.some((one) => one.target === target));
@@ -46,15 +46,15 @@ function details({ status, disks, targets, samples }, disk) {
     viewTitle(name, { parent: PARENT, badges: diskState(disk), actions }),
     drawAlerts(status, alerts),
     !alerts.length && disk.problem && h("p.banner", disk.problem),
-    h("div.card", { key: "facts" }, properties(disk, status.faults.filter((fault) => fault.disk === name))),
-    disk.format !== "dvd" && reservationPanel(disk),
+    h("div.card", { key: "facts" }, properties(disk, initiators, status.faults.filter((fault) => fault.disk === name))),
+    disk.format !== "dvd" && reservationPanel(disk, initiators),
     panel("Activity", spanButtons, graphs(name, samplesOf(name, samples))),
     disk.supports_snapshots && diskSnapshots(disk, disks),
     disk.supports_snapshots === false && disk.format !== "dvd" && panel("Snapshots", null, h("p.soft", sentence(NO_SNAPSHOTS))),
   ];
 }
 
-function properties(disk, faults) {
+function properties(disk, initiators, faults) {
   const code = (text) => text && h("code", text);
   const limits = [disk.max_iops && `${number(disk.max_iops)} IOPS`, disk.max_throughput && `${bytes(disk.max_throughput)}/s`];
   return facts(
@@ -66,7 +66,7 @@ function properties(disk, faults) {
     ["WWN (UniqueId in Get-Disk)", code(disk.wwn)],
     ["Path", code(disk.path)],
     ["Target", disk.luns.length ? disk.luns.map(({ target, lun }) => h("div", link("targets", target), `, LUN ${lun}`)) : "None, so no initiator sees this disk"],
-    ["Connected initiators", links("initiators", disk.users, 8)],
+    ["Connected initiators", links("initiators", [...disk.users].filter((name) => isResponding(initiators.get(name))), 8)],
     disk.block_size && ["Sector size", `${disk.block_size} bytes`],
     ["Write cache", disk.write_cache_off_by?.length
       ? ["Turned off by ", links("initiators", disk.write_cache_off_by, 8), " ",
@@ -78,24 +78,26 @@ function properties(disk, faults) {
     ["Injected faults", list(faults.map((fault) => `#${fault.fault}`))]);
 }
 
-function reservationPanel(disk) {
+function reservationPanel(disk, initiators) {
   const { name, owners, reservations, left_registrations: stale } = disk;
   const isValidator = (one) => isValidatorPort(disk, one.initiator_port);
   const unowned = disk.isValidatorHolder ? "Reserved by the validator." : "Not reserved. Every allowed initiator can write to this disk.";
   const state = (one) => {
     if (stale.includes(one.initiator_port)) return badge("warn", "Stale");
-    return one.connected ? badge("good", "Connected") : badge("", "Not connected");
+    if (!one.connected) return badge("", "Not connected");
+    return isValidator(one) ? badge("good", "Connected") : initiatorState(initiators.get(one.initiator));
   };
+  const ownerBadge = (one) => badge(disk.silentOwners.includes(one.initiator) ? "" : "info", "Owner");
   // A stale port is removed on its own, because its initiator has reconnected through another.
   const buttons = (one) => !one.connected
     && actionsFor({ kind: "node", name: stale.includes(one.initiator_port) || isValidator(one) ? one.initiator_port : one.initiator });
   return panel("Reservation", null,
     reservations.lost ? h("p.problem", "The reservation state is lost, so all access is denied until you clear it.")
       : h("p.owner", owners.length
-        ? ["Reserved by ", h("b", links("initiators", owners, 8)), h("span.soft", ` (${reservations.type ?? "SCSI-2 RESERVE"})`)]
+        ? ["Reserved by ", h("b", ownerLinks(disk, 8)), h("span.soft", ` (${reservations.type ?? "SCSI-2 RESERVE"})`)]
         : unowned),
     reservations.registrations.length > 0 && table(`registrations ${name}`, [
-      { title: "Registered initiator", cell: (one) => [isValidator(one) ? "Validator" : link("initiators", one.initiator), one.holder && [" ", badge("info", "Owner")]] },
+      { title: "Registered initiator", cell: (one) => [isValidator(one) ? "Validator" : link("initiators", one.initiator), one.holder && [" ", ownerBadge(one)]] },
       { title: "Status", cell: state },
       { title: "Key", style: "wide", cell: (one) => h("code", one.key) },
       { title: "ISID", style: "wider", cell: (one) => h("code", one.initiator_port.split(",").at(-1)) },

@@ -4,8 +4,9 @@ import { h } from "../dom.js";
 import { age, bytes, count, number } from "../format.js";
 import { totalSamples } from "../history.js";
 import { iopsOf, isResponding, sum, throughputOf } from "../model.js";
-import { shorten } from "../names.js";
+import { nameOf, shorten } from "../names.js";
 import { alertHeadline, drawAlerts } from "../parts/alerts.js";
+import { connectCommands, isUsable } from "../parts/connect.js";
 import { drawDemo, drawDemoTitle } from "../parts/demo.js";
 import { drawDrives } from "../parts/drives.js";
 import { drawFailovers } from "../parts/failovers.js";
@@ -41,7 +42,7 @@ export function overviewView(context) {
     picture,
     hasRecentFailover && failovers,
     isPictureFirst && [drawAlerts(status), setup],
-    !setup && tiles(context),
+    !setup && [tiles(context), connectPanel(context)],
     !picture && disks.size > 0 && h("div.columns", { key: "lists" },
       summary("disks", "Disks", [DISK.nameWithState, DISK.state, DISK.capacity, DISK.owner], disks,
         (disk) => (disk.problem ? 2 : Math.min(1, disk.owners.length))),
@@ -55,6 +56,19 @@ export function overviewView(context) {
       panel("Recent events", h("a", { href: href("events") }, "All events"), eventList(status.events.slice(-FEW))),
       serverPanel(status, now)),
   ];
+}
+
+// Offer the connection commands until there is a cluster, that is, a second node or a registration.
+function connectPanel({ status, targets, initiators }) {
+  const usable = [...targets.values()].filter(isUsable);
+  const connected = [...initiators.values()].filter((one) => one.sessions.length);
+  const isCluster = connected.length > 1 || [...initiators.values()].some((one) => one.registered.size);
+  if (!usable.length || isCluster) return null;
+  const [{ name }] = usable;
+  const commands = connectCommands(status, name);
+  return panel(connected.length ? "Connect another initiator" : "Connect an initiator",
+    usable.length > 1 && h("a", { href: href("targets") }, "Other targets"),
+    h("details", { open: !connected.length }, h("summary", `Commands for target "${nameOf(name)}"`), commands));
 }
 
 function tiles({ status, targets, disks, initiators, now }) {

@@ -3,6 +3,7 @@
 import { actionButton, actionsFor } from "../actions/buttons.js";
 import { h } from "../dom.js";
 import { list } from "../format.js";
+import { isResponding } from "../model.js";
 import { nameOf } from "../names.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { connectCommands } from "../parts/connect.js";
@@ -12,7 +13,7 @@ import { badge, emptyState, facts, link, links, none, notFound, panel, viewTitle
 
 const PARENT = ["targets", "Targets"];
 
-const connectedTo = ({ sessions }) => new Set(sessions.map((one) => one.initiator));
+const connectedTo = ({ sessions }) => new Set(sessions.filter(({ responding = true }) => responding).map((one) => one.initiator));
 
 const COLUMNS = [
   { title: "Target", cell: ({ name, alias }) => [link("targets", name), alias && ` (${alias})`, h("div.iqn", name)], sort: ({ name }) => nameOf(name) },
@@ -90,7 +91,7 @@ function accessPanel(target) {
   return panel("Allowed initiators", addInitiatorButton(target),
     table(`access ${target.name}`, [
       { title: "Initiator", cell: (row) => (isExact(row) ? [link("initiators", row.name), h("div.iqn", row.rule)] : h("code", row.rule)) },
-      { title: "Status", cell: (row) => (isExact(row) || !row.sessions.length ? initiatorState(row) : badge("good", `${connectedTo(row).size} connected`)) },
+      { title: "Status", cell: (row) => (isExact(row) || !isResponding(row) ? initiatorState(row) : badge("good", `${connectedTo(row).size} connected`)) },
       INITIATOR.address,
       { title: "CHAP user", style: "wider", cell: (row) => (row.chap_users.length ? row.chap_users : target.chap_users).join(", ") || none() },
       actionsColumn(({ rule }) => [
