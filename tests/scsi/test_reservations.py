@@ -15,6 +15,7 @@ from pyiscsi_target.scsi.reservations import (
     change,
     clear_lost,
     purge,
+    restore,
 )
 from pyiscsi_target.scsi.sense import Asc, FieldPointer, ReservationConflict, ScsiError
 
@@ -484,6 +485,22 @@ def test_an_initiator_is_purged_by_port_or_with_all_its_ports():
     assert purge(state, A).aborts == {ONE, ONE_PATH_2}
     assert purge(state, A.upper()) == purge(state, A)
     assert purge(state, device[:-1]) == Change(state)
+
+
+@pytest.mark.parametrize("aptpl", [False, True])
+@pytest.mark.parametrize(("now", "then"), [(3, 8), (8, 3)])
+def test_restore_takes_aptpl_from_the_record_and_exceeds_both_generations(aptpl, now, then):
+    current = State({TWO: KEY_2}, Reservation(WE, TWO), now, not aptpl)
+    recorded = State({ONE: KEY_1}, Reservation(WE_RO, ONE), then, aptpl)
+    assert restore(current, recorded).state == State({ONE: KEY_1}, recorded.reservation, 9, aptpl)
+
+
+def test_restore_notifies_each_registrant_of_what_it_has_lost():
+    recorded = State({ONE: KEY_1, TWO: OTHER}, Reservation(WE_RO, ONE))
+    preempted = dict.fromkeys((TWO, THREE), Asc.REGISTRATIONS_PREEMPTED)
+    assert restore(held(WE_RO, ONE), recorded).attentions == preempted
+    released = {ONE: Asc.RESERVATIONS_RELEASED}
+    assert restore(held(WE_RO, TWO), recorded).attentions == preempted | released
 
 
 # PRGENERATION

@@ -8,6 +8,7 @@ import threading
 import pytest
 
 from pyiscsi_target.storage.base import IoRoute, StorageError
+from pyiscsi_target.storage.file import workers
 from pyiscsi_target.storage.file.engine import FileIo, batches, blocking_budget, miss_budget
 from pyiscsi_target.storage.file.engine.batches import LOST_SHARE, WAIT_S, Batches
 from pyiscsi_target.util.event_loop import running_reactor
@@ -112,6 +113,37 @@ async def test_a_hung_call_holds_back_only_its_own_request(file, calls, submit):
     assert not file._workers.is_late
 
 
+async def test_loop_gives_up_on_a_hung_batch_after_a_millisecond(monkeypatch):
+    is_hung, may_end = threading.Event(), threading.Event()
+    timeouts_s = []
+
+    class LockThatTimesOut:
+        """Records how long the loop would wait, and gives up as soon as a call hangs."""
+
+        def acquire(self, timeout=None):
+            if timeout is not None:
+                timeouts_s.append(timeout)
+                assert is_hung.wait(TIMEOUT_S)
+            return False
+
+        def release(self):
+            pass
+
+    def hang():
+        is_hung.set()
+        may_end.wait()
+
+    monkeypatch.setattr(workers, "Lock", LockThatTimesOut)
+    pool = workers.Workers("disk")
+    jobs = [workers.Job(call, lambda jobs: None) for call in (int, int, hang, int)]
+    try:
+        assert pool.run_batch(jobs, WAIT_S) == 2  # the calls before the hung one
+    finally:
+        may_end.set()
+        await pool.close()
+    assert timeouts_s == [0.001]
+
+
 # The budgets, on a simulated clock
 
 
@@ -184,6 +216,11 @@ async def test_one_limit_covers_the_waits_of_all_files_in_a_round(simulation, ca
         assert 0 < await simulation.run_round(drives) < 1.01 * WAIT_S
 
 
+async def test_a_hung_file_gets_only_the_time_that_a_fast_one_has_left(simulation):
+    drives = [Drive(simulation, 25e-6), Drive(simulation, 1.0)]
+    assert await simulation.run_round(drives) == pytest.approx(WAIT_S, rel=0.01)
+
+
 @pytest.mark.parametrize("timer_s", [0.0, COARSE_TIMER_S])
 async def test_a_hung_file_among_many_is_waited_for_once(simulation, timer_s):
     simulation.timer_s = timer_s
@@ -211,6 +248,25 @@ async def test_a_slow_file_leaves_the_credit_to_a_fast_one(simulation):
     fast = Drive(simulation, FAST_S)
     rounds = len(await simulation.run([fast, slow], 3))
     assert fast.waits == rounds
+
+
+async def test_one_long_wait_does_not_make_a_fast_file_slow(simulation):
+    drive = Drive(simulation, 1.0)
+    simulation.timer_s = 0.005  # the loop was preempted
+    await simulation.run_round([drive])
+    drive.call_s = FAST_S
+    assert await simulation.run_round([drive])
+
+
+async def test_a_file_that_was_fast_has_no_more_credit_than_a_new_one(simulation):
+    veteran = Drive(simulation, FAST_S)
+    await simulation.run([veteran], 1)
+    veteran.call_s, veteran.waits = 0.005, 0
+    await simulation.run([veteran], 0.2)
+    simulation.now_s += blocking_budget.LONGEST_PAUSE_S
+    newcomer = Drive(simulation, 0.005)
+    await simulation.run([newcomer], 0.2)
+    assert veteran.waits == newcomer.waits
 
 
 async def test_batches_resume_when_a_slow_file_recovers(simulation):
