@@ -10,12 +10,17 @@ from pyiscsi_target.cli import main
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from pyiscsi_target.client.connection import on_connected
 from pyiscsi_target.log import is_not_validation
+from pyiscsi_target.scsi.reservations import Reservation, State
+from pyiscsi_target.scsi.sense import Asc
+from pyiscsi_target.scsi.task import Nexus
 from pyiscsi_target.server import validations
+from pyiscsi_target.server.stale_registrations import left_registrations
 from pyiscsi_target.validate.nodes import isid_of
 from tests.support.frontends.commands import succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
+from tests.support.storage.logical_unit import make_disk, make_nexus
 
 
 def retained(live):
@@ -40,7 +45,9 @@ async def log_in(live, isid, *, is_announced):
 
 @pytest.mark.slow
 async def test_validation_is_one_event_and_is_never_attributed_to_the_nodes(tmp_path):
-    config = config_of(tmp_path, targets={TARGET: {"initiators": [INITIATOR, f"{INITIATOR}2"]}})
+    server = {"ping_interval_s": 3000}  # the node answers no pings
+    targets = {TARGET: {"initiators": [INITIATOR, f"{INITIATOR}2"]}}
+    config = config_of(tmp_path, server=server, targets=targets)
     async with serving(config, tmp_path) as live:
         await live.log_in()
         before = len(live.records)
@@ -104,3 +111,33 @@ async def test_killed_validator_raises_an_alert(tmp_path, monkeypatch, node_is_u
         assert (alert.kind, alert.initiator) == (kind, None)
         await succeeds(*shlex.split(str(alert.command))[1:])
         assert live.app.alerts.find() == []
+
+
+@pytest.fixture
+def validating():
+    """A validation in progress, and the key of its nexus, which has the name of the real node."""
+    nexus = Nexus(INITIATOR, f"{INITIATOR},i,0x{isid_of(1, 1).hex()}", TARGET, 1, {})
+    nexus.is_validator = True
+    in_progress = validations.Validations()
+    in_progress.session_opened(nexus)
+    return in_progress, nexus.key
+
+
+def disk_reserved_by(holder, registrant):
+    reservation = Reservation(ReservationType.WRITE_EXCLUSIVE, holder)
+    return make_disk(reservations=State({holder: 1, registrant: 2}, reservation))
+
+
+def test_reservation_is_the_validators_only_if_it_is_the_holder(validating):
+    in_progress, validator = validating
+    node = make_nexus(INITIATOR).key
+    assert in_progress.has_reserved(disk_reserved_by(validator, node))
+    assert not in_progress.has_reserved(disk_reserved_by(node, validator))
+
+
+def test_validation_does_not_hide_a_nodes_stale_registration(validating):
+    in_progress, validator = validating
+    stale_port = f"{INITIATOR},i,0x000000000001"
+    disk = disk_reserved_by((stale_port, 1), validator)
+    disk.attach(make_nexus(INITIATOR), Asc.POWER_ON_OCCURRED)
+    assert left_registrations(disk, in_progress) == [stale_port]

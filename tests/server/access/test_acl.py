@@ -6,6 +6,7 @@ from pyiscsi_target.config.load import load_config
 from pyiscsi_target.iscsi.chap import Credentials
 from pyiscsi_target.iscsi.keys import Limits as EngineLimits
 from pyiscsi_target.server.access.acl import ConfiguredTargets, credentials, engine_limits
+from tests.support.servers.live import config_of
 
 CONFIG = """
 [disks.a]
@@ -103,3 +104,17 @@ def test_config_is_converted_to_engine_credentials_and_limits(tmp_path):
     assert (limits.header_digest, limits.data_digest) == ("CRC32C", "None")
     assert limits.max_outstanding_r2t == 3
     assert engine_limits(second) == EngineLimits()
+
+
+def test_name_is_listed_if_one_rule_of_one_target_has_it(tmp_path):
+    node = "iqn.2026-11.lab.example:node"
+    rules = [{"name": node, "address": "192.0.2.1"}, "198.51.100.0/24"]
+    config = config_of(tmp_path, targets={NAMED: {"initiators": rules}, CLOSED: {"initiators": []}})
+    assert ConfiguredTargets(config).lists_name(node)
+    assert not ConfiguredTargets(config).lists_name(f"{node}2")
+
+
+def test_luns_of_a_target_include_those_that_only_one_initiator_has(tmp_path):
+    path = tmp_path / "config.toml"
+    path.write_text(CONFIG)
+    assert load_config(path).targets[NAMED].all_luns == [(0, "a"), (1, "b"), (7, "b")]

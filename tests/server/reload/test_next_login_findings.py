@@ -211,6 +211,26 @@ def test_a_denied_holder_is_reported_without_force(layout):
     assert not finding.needs_force
 
 
+def test_a_holder_that_one_of_two_targets_still_allows_is_not_reported(layout):
+    assert not lost(layout(), layout(target={"initiators": [f"{NODE}-other"]}), [(1, 1)])
+
+
+def test_a_denied_holder_is_reported_although_another_registrant_is_allowed(layout):
+    other = f"{NODE}-other,i,0x000000000001", 1
+    state = State({nexus(1, 1): 7, other: 8}, Reservation(REGISTRANTS, nexus(1, 1)))
+    registrations = Registrations({"data": state}, {})
+    assert not registrations.findings(layout(target={"initiators": [f"{NODE}*"]}, names=[TARGET]))
+    after = layout(target={"initiators": [f"{NODE}-other"]}, names=[TARGET])
+    (finding,) = registrations.findings(after)
+    assert finding.text.startswith(f"{NODE} will not be allowed")
+
+
+def test_a_registration_is_kept_if_one_of_two_new_targets_has_its_port(layout):
+    after = layout([FIRST], names=[OTHER_TARGET, f"{TARGET}-third"])
+    after.ports[OTHER_TARGET, FIRST.group_tag] = 9
+    assert not lost(layout([FIRST]), after, [(1, 1)])
+
+
 def test_a_registration_that_was_already_lost_is_not_reported_again(layout):
     assert not lost(layout([SECOND]), layout([SECOND], max_connections=9), [(1, 1)])
 

@@ -1,10 +1,12 @@
 """A change reports what it does to stored registrations and identities, and that is true."""
 
 import contextlib
+import shutil
 from dataclasses import replace
 
 import pytest
 
+from pyiscsi_target.admin.hosting.state_advice import changed_identities, unknown_images
 from pyiscsi_target.client import (
     CommandFailed,
     Initiator,
@@ -191,6 +193,22 @@ async def test_another_state_dir_is_reported_until_the_state_is_moved_there(lab)
     assert "WWN" not in await lab.warnings("check")
     async with lab.serving():
         assert await lab.identity() == identity
+
+
+async def test_copied_lab_reports_its_renamed_disk_but_not_a_known_or_a_new_one(lab):
+    async with lab.serving():
+        pass
+    no_socket = shutil.ignore_patterns("control")
+    shutil.copytree(lab.directory / "state", lab.directory / "copied", ignore=no_socket)
+    lab.edit("[server]", '[server]\nstate_dir = "copied"')
+    lab.edit("[disks.data]", '[disks.new]\npath = "new.img"\n\n[disks.sql]')
+    lab.edit('"data"', '"sql"')
+    for name in ("new.img", "copy.img"):
+        (lab.directory / name).write_bytes(bytes(MIB))
+    (lab.directory / "copy.img").replace(lab.directory / "data.img")  # only its path is known
+    config = load_config(lab.file)
+    assert [key for key, _ in changed_identities(config)] == [("disks", "sql")]
+    assert not [*unknown_images(config, lab.directory)]
 
 
 @pytest.mark.slow(after=2)

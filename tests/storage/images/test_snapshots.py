@@ -46,6 +46,16 @@ def names(image):
     return [snapshot.name for snapshot in list_snapshots(image)]
 
 
+def test_copy_needs_only_the_space_that_a_compressed_image_takes(image, monkeypatch):
+    monkeypatch.setattr(new_file, "allocated_bytes", lambda path: 1 << 60)
+    monkeypatch.setattr(snapshots, "_has_reflinks", lambda image: False)
+    snapshots.require_takeable(image, "one")
+    monkeypatch.setattr(snapshots, "space_used", lambda path, status: 1 << 60)
+    with pytest.raises(StorageError) as error:
+        snapshots.require_takeable(image, "one")
+    assert error.value.fault is StorageFault.OUT_OF_SPACE
+
+
 def test_restore_returns_to_the_content_of_the_snapshot(image):
     taken = take_snapshot(image, "one")
     assert taken.path == image.with_name("data@one.img")

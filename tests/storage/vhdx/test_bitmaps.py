@@ -64,13 +64,14 @@ def small_cache(monkeypatch):
     return file, SectorBitmaps(file, geometry, array("Q", [MIB]))
 
 
-def log_first_bit(bitmaps):
-    """Set the first bit of block 0 in the cache, and return the sector that the file lacks."""
-    assert bitmaps.load_now(0)
+def log_first_bit(bitmaps, block=0):
+    """Set the first bit of a block in the cache, and return the sector that the file lacks."""
+    assert bitmaps.load_now(block)
     sectors = {}
-    bitmaps.patch(sectors, 0, 1)
+    bitmaps.patch(sectors, block, 1)
     bitmaps.store(sectors)
-    return sectors[MIB]
+    (sector,) = sectors.values()
+    return sector
 
 
 async def test_the_oldest_sectors_are_evicted(small_cache, monkeypatch):
@@ -82,12 +83,13 @@ async def test_the_oldest_sectors_are_evicted(small_cache, monkeypatch):
     assert not bitmaps.is_full
 
 
-async def test_logged_sector_is_kept_until_the_log_has_been_applied(small_cache):
+async def test_logged_sectors_are_kept_until_the_log_has_been_applied(small_cache):
     _, bitmaps = small_cache
     log_first_bit(bitmaps)
+    log_first_bit(bitmaps, block=24)
     for block in (8, 16, 1):
         await bitmaps.load(block)
-        assert bitmaps.bits(0, 0, 1) == 1
+        assert (bitmaps.bits(0, 0, 1), bitmaps.bits(24, 0, 1)) == (1, 1)
     bitmaps.unpin()
     assert bitmaps.bits(0, 0, 1) is None
 

@@ -196,6 +196,7 @@ def test_a_file_in_a_home_directory_is_copied_instead(drive, monkeypatch):
 def test_a_private_directory_is_not_opened_if_that_exposes_other_files(drive):
     image = create(drive / "a.img", 0o644)
     drive.chmod(0o700)
+    create(drive / "private.txt", 0o600)
     assert [step.path for step in lacking(image)] == [drive, image]
     create(drive / "notes.txt", 0o644)
     with pytest.raises(ExpectedError, match="any file"):
@@ -225,6 +226,22 @@ def test_a_usable_image_of_another_user_only_causes_warnings(drive):
     image = create(drive / "a.img", 0o666, OTHER)
     os.chown(drive, OTHER, OTHER)
     assert [(step.path, step.access) for step in lacking(image)] == [(drive, 0), (image, 0)]
+
+
+def test_a_directory_must_be_writable_if_one_of_its_images_is_new(drive):
+    existing = create(drive / "a.img", 0o666, OTHER)
+    os.chown(drive, OTHER, OTHER)
+    named = image_needs(existing) | image_needs(drive / "new.img")
+    needs = image_needs(existing)
+    with pytest.raises(ExpectedError, match="has no access"):
+        list(debian_grants.lacking(named, needs))
+
+
+def test_a_directory_is_granted_before_its_image_whichever_is_named_first(drive):
+    image = create(drive / "a.img", 0o600)
+    drive.chmod(0o700)
+    for named in (image_needs(image), dict(reversed(image_needs(image).items()))):
+        assert [step.path for step in lacking_for(named)] == [drive, image]
 
 
 def test_a_directory_of_iso_files_need_not_be_writable(drive):
