@@ -2,6 +2,7 @@
 
 import asyncio
 
+from pyiscsi_target.admin.actions.alerts import _dismissible
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.monitoring.alert_log import AlertLog
 from pyiscsi_target.admin.monitoring.alerts.alert import TRANSIENT_S, Alert, summary
@@ -54,3 +55,11 @@ def test_denied_logins_are_shown_as_the_latest_one_at_a_known_target():
     targets = ["earlier", "later", None]
     alerts = [alert_of("initiator_refused", initiator=NODE, target=target) for target in targets]
     assert [alert.target for alert in summary(alerts)] == ["later"]
+
+
+def test_warnings_of_one_initiator_are_dismissed_in_the_documented_order():
+    kinds = ["redundancy_lost", "initiator_refused", "host_unsteady"]
+    dismiss = Remedy("Dismiss", "dismiss-alert")
+    alerts = [alert_of(kind, initiator=NODE, others=[dismiss]) for kind in reversed(kinds)]
+    status = {"alerts": [alert.report() for alert in alerts]}
+    assert [alert.kind for alert in _dismissible(status)] == kinds
