@@ -8,6 +8,7 @@ needs no locks. The exception is reservation changes, which wait for a file and 
 import asyncio
 import logging
 from contextlib import nullcontext
+from math import inf
 from time import time
 
 from ..log import log_event
@@ -18,6 +19,7 @@ from .identifiers import Identity
 from .mode_pages import ModeState
 from .monitoring.failovers import Failover, FailoverWatch
 from .monitoring.multi_writer import WritingHosts
+from .monitoring.owner_activity import SessionTimes
 from .monitoring.statistics import Statistics
 from .reservations import (
     NOTHING,
@@ -28,6 +30,7 @@ from .reservations import (
     Request,
     ReservationsNotSaved,
     ReservationStore,
+    ServiceAction,
     State,
     change,
     clear_lost,
@@ -42,7 +45,7 @@ from .scheduling.task_set import IO_IN_PROGRESS, TaskSet
 from .sense import Asc, ReservationConflict, ScsiError, SenseKey, medium_not_present
 from .settings import DiskSettings
 from .storage_failures import not_ready, sense_of
-from .task import Nexus, Result, Task, TaskAborted, shortest_silence_s
+from .task import Nexus, Result, Task, TaskAborted
 from .transport_ids import device_name
 from .unit_attention import UnitAttentions
 
@@ -54,6 +57,7 @@ _TWO_WRITERS = (
     " with sbd or a cluster file system (GFS2, OCFS2, VMFS), or if a cluster manager decides"
     " which node writes, set multi_writer = true for the disk"
 )
+_RESERVING = (ServiceAction.RESERVE, ServiceAction.PREEMPT, ServiceAction.PREEMPT_AND_ABORT)
 
 
 class LogicalUnit:
@@ -223,6 +227,13 @@ class LogicalUnit:
                 hint=_TWO_WRITERS,
             )
 
+    def notice_check(self, nexus: Nexus, *, reserves: bool = False) -> None:
+        """Record a successful PERSISTENT RESERVE command, by which an owner shows that it works."""
+        if not nexus.is_validator:
+            now_s = time()
+            session = _times_of(nexus, now_s)
+            self.failover_watch.checked(nexus.initiator_name, session, now_s, reserves=reserves)
+
     def current_failover(self) -> Failover | None:
         """Return the failover in progress, if there is one."""
         live = (nexus.initiator_name for nexus in self.attentions.nexuses if nexus.is_live_host)
@@ -288,15 +299,20 @@ class LogicalUnit:
         self.attentions.attach(nexus)
         self.attentions.establish(nexus, attention)
         if not nexus.is_validator:
-            self.failover_watch.connected(nexus.initiator_name, self._reservations)
+            self.failover_watch.connected(nexus.initiator_name, self._reservations, time())
 
     def detach(self, nexus: Nexus) -> None:
         """Remove a lost nexus (SAM-6 clause 6.3.4). The caller has aborted its tasks."""
         self.attentions.detach(nexus)
         host = nexus.initiator_name
-        if not nexus.is_validator and host not in self.hosts:
-            self.writing_hosts.left(host)
-            self.failover_watch.disconnected(host, time(), shortest_silence_s([nexus]))
+        if not nexus.is_validator:
+            now_s = time()
+            was_last = host not in self.hosts
+            self.failover_watch.disconnected(
+                host, _times_of(nexus, now_s), now_s, was_last=was_last
+            )
+            if was_last:
+                self.writing_hosts.left(host)
         self.prevented_by.discard(nexus)
         if self.reserved_by is nexus:
             self.reserved_by = None
@@ -386,6 +402,7 @@ class LogicalUnit:
                 )
                 raise ScsiError(SenseKey.HARDWARE_ERROR, Asc.INTERNAL_TARGET_FAILURE) from error
             self._log_change(before, request.name, task.nexus)
+            self.notice_check(task.nexus, reserves=request.action in _RESERVING)
             ending = self._abort_preempted(result.aborts, task) + self._fenced_tasks()
             self.tasks.mark_stale(ending)
         await self.tasks.stopped([it for it in ending if not it.is_stale_read], by=task)
@@ -430,7 +447,7 @@ class LogicalUnit:
             self._log_change(before, "restore")
             self.failover_watch.reset()  # the operator has moved the disk, not the cluster
             for host in self.hosts:
-                self.failover_watch.connected(host, self._reservations)
+                self.failover_watch.connected(host, self._reservations, time())
             self.writing_hosts.last = None
 
     async def _commit(self, result: Change) -> None:
@@ -476,8 +493,9 @@ class LogicalUnit:
         """Update what is reported about the hosts after a reservation change."""
         watch = self.failover_watch
         nexuses = [nexus for nexus in self.attentions.nexuses if not nexus.is_validator]
-        silent_s = shortest_silence_s(one for one in nexuses if one.initiator_name == watch.user)
-        watch.reservations_changed(before, self._reservations, by, time(), silent_s)
+        now_s = time()
+        sessions = [_times_of(one, now_s) for one in nexuses if one.initiator_name == watch.user]
+        watch.reservations_changed(before, self._reservations, by, now_s, sessions)
         self.writing_hosts.last = None  # the next write tells who uses the disk now
         if self._reservations.reservation is not None:
             self.writing_hosts.reserved()
@@ -507,6 +525,12 @@ class LogicalUnit:
             if (task.row.writes or task.row.accesses_blocks)
             and self._reservations.conflicts(task.nexus.key, Access.WRITES)
         ]
+
+
+def _times_of(nexus: Nexus, now_s: float) -> SessionTimes:
+    if nexus.transport is None:
+        return SessionTimes(-inf, now_s)
+    return SessionTimes(now_s - nexus.transport.age_s, now_s - nexus.transport.silent_s)
 
 
 class MappedNexus(Nexus):

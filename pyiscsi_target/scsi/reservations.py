@@ -149,6 +149,11 @@ class State:
         holder = self.reservation.holder
         return "all registrants" if holder is None else device_name(holder[0])
 
+    @property
+    def holders(self) -> set[str]:
+        """The names of the initiators that hold the reservation."""
+        return {device_name(nexus[0]) for nexus in self.registrations if self.is_holder(nexus)}
+
     def is_holder(self, nexus: NexusKey) -> bool:
         """Whether the nexus is a persistent reservation holder (SPC-5 clause 5.14.10)."""
         if self.reservation is None:

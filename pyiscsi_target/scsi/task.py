@@ -74,6 +74,11 @@ class Transport(Protocol):
     """What the session of a nexus knows about its initiator. It affects only what is reported."""
 
     @property
+    def age_s(self) -> float:
+        """How long the initiator has been connected."""
+        ...
+
+    @property
     def silent_s(self) -> float:
         """How long the initiator has sent nothing."""
         ...

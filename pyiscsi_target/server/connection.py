@@ -43,7 +43,7 @@ from .limits.connection_memory import ConnectionMemory
 from .limits.memory_budget import OWN_LENGTH, MemoryBudget
 from .limits.stalls import StallWatch
 from .portal import Peer
-from .transport.liveness import DOUBT_S, PathLiveness
+from .transport.liveness import DOUBT_S, PING_S, PathLiveness
 from .transport.sendmsg import bytes_moved, send_all_now, send_nothing, sender_of
 from .transport.tcp_info import TcpState, tcp_state
 
@@ -124,9 +124,10 @@ class Connection:
             self.close(CloseReason.CLOSED_BY_INITIATOR)
             return
         now_s = self._slice_began_s = self._loop.time()
-        was_silent = now_s - self.received_at_s > DOUBT_S
-        self.received_at_s = now_s
-        if was_silent:
+        if now_s - self.received_at_s < PING_S:
+            self.received_at_s = now_s
+        elif self._liveness.ends_silence(memory[:length], self.received_at_s):
+            self.received_at_s = now_s
             self._check_liveness(now_s)
         self._process(length)
 
@@ -558,6 +559,11 @@ class Connection:
         now_s = self._loop.time()
         return not self.silent_s or self._liveness.is_responding(now_s, self.received_at_s)
 
+    @property
+    def appears_alive(self) -> bool:
+        now_s = self._loop.time()
+        return not self.silent_s or self._liveness.appears_alive(now_s, self.received_at_s)
+
     def bytes_moved(self) -> Mapping[str, int]:
         return bytes_moved(self._socket)
 
@@ -599,10 +605,11 @@ class Connection:
             owed.pop(RESERVED_TAG, None)  # the missing command may be in its socket
         return self._stalls.overdue(now_s, timeout_s, unread=self._writing, owed=owed)
 
-    def probe(self) -> None:
+    def probe(self, *, is_poll: bool = False) -> None:
         """Ping the initiator, unless it already owes a reply. This starts no timeout."""
         if not (self.closed or self.closing):
-            self._liveness.asked(self._loop.time(), self.received_at_s)
+            record = self._liveness.polled if is_poll else self._liveness.asked
+            record(self._loop.time(), self.received_at_s)
             # Topping up a full socket would prevent `_on_writable`, a slow reader's sign of life.
             if self._engine.ping() and not self._writing:
                 self.schedule_slice()

@@ -50,6 +50,10 @@ class Session:
         self._former_bytes.update(self.connections.pop(cid).bytes_moved())
 
     @property
+    def age_s(self) -> float:
+        return asyncio.get_running_loop().time() - self.connection.opened_at_s
+
+    @property
     def silent_s(self) -> float:
         """How long the initiator has sent nothing on any connection."""
         if self.has_hung_up:
@@ -61,10 +65,15 @@ class Session:
     def is_responding(self) -> bool:
         return any(connection.is_responding for connection in self.connections.values())
 
-    def probe(self) -> None:
+    @property
+    def appears_alive(self) -> bool:
+        """Like `is_responding`, but also false if a poll has had no reply."""
+        return any(connection.appears_alive for connection in self.connections.values())
+
+    def probe(self, *, is_poll: bool = False) -> None:
         """Ping the initiator on each connection."""
         for connection in self.connections.values():
-            connection.probe()
+            connection.probe(is_poll=is_poll)
 
     def counters(self) -> dict[str, float]:
         """Return the totals of the session. None of them is counted on the fast path."""

@@ -6,7 +6,6 @@ only when the test says so, so every figure is exact.
 """
 
 import asyncio
-import time
 
 import pytest
 
@@ -17,6 +16,7 @@ from pyiscsi_target.validate.nodes import isid_of
 from tests.support.frontends.commands import succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.clock import ManualClock
 
 TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 PREFIX = "iqn.1991-05.com.microsoft:"
@@ -24,19 +24,6 @@ WINDOWS_ISID = bytes.fromhex("400001370000")
 RENEW_S, CHALLENGE_S = 3, 7
 SETTLE_S = 180  # for sessions to time out, alerts to be raised and notifications to be sent
 NIGHT_S = 14 * 3600
-IMPORTS_TIME = ("logical_unit", "fast_path", "commands.read_write")
-
-
-class Clock:
-    """The monotonic clock and the wall clock of this process, which only the test advances."""
-
-    def __init__(self, patch):
-        self.elapsed_s = 0
-        monotonic_s, wall_s = round(time.monotonic()) + 1.0, round(time.time()) + 1.0
-        patch.setattr(time, "monotonic", lambda: monotonic_s + self.elapsed_s)
-        patch.setattr(time, "time", lambda: wall_s + self.elapsed_s)
-        for module in IMPORTS_TIME:
-            patch.setattr(f"pyiscsi_target.scsi.{module}.time", time.time)
 
 
 class Node:
@@ -170,7 +157,7 @@ async def lab(tmp_path, monkeypatch):
     disks = {"data": {"path": "ram:", "size": MIB}}
     async with serving(config_of(tmp_path, server=server, disks=disks), tmp_path) as live:
         with monkeypatch.context() as patch:
-            lab = Lab(live, Clock(patch))
+            lab = Lab(live, ManualClock(patch))
             yield lab
         for session in lab.sessions:
             session.drop()
@@ -260,7 +247,9 @@ async def test_every_report_of_a_day_is_true(lab, tmp_path):
     await lab.expect(messages=["Resolved: node1 lost its connection"])
 
     # Pull the other plug while a client is writing. The node reboots promptly.
-    await node2.write()
+    for _ in range(3):
+        await lab.wait(1)
+        await node2.write()
     node2.freeze()
     await node1.preempt(node2)
     await lab.wait(5)

@@ -3,9 +3,10 @@
 import pytest
 
 from pyiscsi_target.admin.monitoring.alerts.redundancy import RESUMED_S
-from tests.cluster.test_lab_day import Clock, Lab
+from tests.cluster.test_lab_day import Lab
 from tests.support.frontends.commands import succeeds
 from tests.support.servers.live import MIB, config_of, serving
+from tests.support.system.clock import ManualClock
 
 TIMEOUT_S = 50  # for the sessions of a node without power
 
@@ -17,7 +18,7 @@ async def lab(tmp_path, monkeypatch):
     disks = {"data": {"path": "data.vhdx", "size": 8 * MIB}}
     async with serving(config_of(tmp_path, server=server, disks=disks), tmp_path) as live:
         with monkeypatch.context() as patch:
-            lab = Lab(live, Clock(patch))
+            lab = Lab(live, ManualClock(patch))
             for node in lab.nodes:
                 await node.start()
             await lab.nodes[0].reserve()

@@ -265,12 +265,17 @@ class FailoverReport(_Ends):
     """the time from the last write of the old initiator to the first one of the new initiator; null
     until both have written"""
     began: str | None
-    """the old initiator's last sign of life, or its release; null if an earlier release recorded
-    the failover"""
+    """when the old initiator stopped using the disk; null if an earlier release recorded the
+    failover"""
     duration_s: float | None
     """the time from `began` to the takeover, which excludes idle time; null until then"""
     was_busy: bool
     """whether the failover interrupted writes, so that `gap_s` is not idle time"""
+    is_estimate: bool
+    """whether `began` is only when the old initiator's sessions fell silent, so that the true
+    duration can be as long as `gap_s`"""
+    is_move: bool
+    """whether the old initiator released the disk itself"""
 
 
 @_open

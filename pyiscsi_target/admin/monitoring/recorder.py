@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from ...log import iso_time, log_event
 from ...scsi.logical_unit import LogicalUnit
 from ...scsi.monitoring.failovers import Failover, Step, StepType
+from ...scsi.monitoring.owner_activity import BUSY_S
 from ...util.os_errors import reason
 from ...util.remedy import Remedy
 from ...util.tasks import periodically
@@ -61,10 +62,24 @@ def _parse(records: Iterable[Any]) -> tuple[list[Event], _Failovers, dict[str, L
             failovers[disk, failover.takeover] = failover
         elif kind == "failover_began" and failovers:
             key, failover = failovers.popitem()
-            failovers[key] = replace(failover, began_s=float(value))
+            failovers[key] = _with_beginning(failover, float(value))
+        elif kind == "failover_basis" and failovers:
+            key, failover = failovers.popitem()
+            failovers[key] = replace(
+                failover,
+                is_estimate=bool(value["is_estimate"]),
+                interrupts_writes=bool(value["interrupts_writes"]),
+            )
         elif kind == "delivery":
             deliveries[value[0]] = LastDelivery(*value[1:])
     return events, failovers, deliveries
+
+
+def _with_beginning(failover: Failover, began_s: float) -> Failover:
+    """Add `began_s`, and the basis that the release without "failover_basis" derived from it."""
+    first = failover.steps[0]
+    interrupts_writes = first.type is StepType.LAST_WRITE and began_s - first.time_s <= BUSY_S
+    return replace(failover, began_s=began_s, interrupts_writes=interrupts_writes)
 
 
 def _failover_records(failovers: _Failovers) -> Iterator[object]:
@@ -74,6 +89,11 @@ def _failover_records(failovers: _Failovers) -> Iterator[object]:
         yield "failover", (disk, failover.old, failover.new, steps)
         if failover.began_s is not None:
             yield "failover_began", failover.began_s
+            basis = {
+                "is_estimate": failover.is_estimate,
+                "interrupts_writes": failover.interrupts_writes,
+            }
+            yield "failover_basis", basis
 
 
 @dataclass(slots=True)

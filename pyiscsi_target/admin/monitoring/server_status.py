@@ -25,6 +25,7 @@ from ...server.connections import Connections
 from ...server.running_config import RunningConfig
 from ...server.sessions import Session
 from ...server.stale_registrations import left_registrations
+from ...server.transport.liveness import PING_S
 from ...util.printable import one_line
 from ...util.times import time_zone_name
 from ..control import ControlError, Json
@@ -128,6 +129,8 @@ class ServerStatus:
         self.loop_lag.add(lag_s)
         self.samples.add(now_s, time.time())
         self._rates.sample(now_s)
+        for unit in self._disks.units.values():
+            unit.failover_watch.sample_writes()
         sessions = self._host_sessions()
         self._learn_aliases(sessions)
         self._redundancy.paths.update(sessions)
@@ -186,11 +189,24 @@ class ServerStatus:
         return {**self.report()}
 
     async def answer_live(self, request: LiveRequest) -> Json:
-        """Return the `status`, the `samples` since the time `after`, and the time this took."""
+        """Return the `status`, the `samples` since the time `after`, and the time this took.
+
+        Only a display that keeps refreshing sends this request.
+        """
         began_s = time.perf_counter()
+        self._ping_holders()
         samples = self.samples.later_than(request.after)
         answer = {"status": self.report(), "samples": samples}
         return {**answer, "busy_s": time.perf_counter() - began_s}
+
+    def _ping_holders(self) -> None:
+        """Ping the quiet hosts that hold a reservation, so that a failure shows within seconds."""
+        holders: set[str] = set()
+        for unit in self._disks.units.values():
+            holders |= unit.reservations.holders
+        for session in self._host_sessions():
+            if session.login_result.initiator_name in holders and session.silent_s >= PING_S:
+                session.probe(is_poll=True)
 
     async def answer_history(self, request: HistoryRequest) -> Json:
         """Return the `samples` of a `disk` over a `span`, one for each `step_s`."""
@@ -316,7 +332,7 @@ class ServerStatus:
                 **{name: getattr(login_result.parameters, name) for name in _PARAMETERS},
                 "chap_user": login_result.chap_user,
             },
-            "responding": session.is_responding,
+            "responding": session.appears_alive,
             "validator": peer.is_validator,
             "in_flight": session.protocol.window.outstanding,
             **self._rates.describe(_key(session), session.counters(), now_s),
@@ -368,6 +384,8 @@ def _describe(failover: Failover, disk: str) -> FailoverReport:
         "began": None if failover.began_s is None else iso_time(failover.began_s),
         "duration_s": failover.duration_s,
         "was_busy": failover.was_busy(time.time()),
+        "is_estimate": failover.is_estimate,
+        "is_move": failover.is_move,
     }
 
 

@@ -72,7 +72,9 @@ def _type_mask() -> int:
 _TYPE_MASK = _type_mask()
 
 
-def _truncated(task: Task, data: bytes) -> Result:
+def _respond(lu: LogicalUnit, task: Task, data: bytes) -> Result:
+    """Complete a PERSISTENT RESERVE IN with as much of the data as was requested."""
+    lu.notice_check(task.nexus)
     return Result(data=data[: task.cdb[7] << 8 | task.cdb[8]])
 
 
@@ -83,7 +85,7 @@ def _with_header(state: State, body: bytes) -> bytes:
 def read_keys(lu: LogicalUnit, task: Task) -> Result:
     """READ KEYS: one key for each registered nexus."""
     keys = b"".join(key.to_bytes(8, "big") for key in lu.reservations.registrations.values())
-    return _truncated(task, _with_header(lu.reservations, keys))
+    return _respond(lu, task, _with_header(lu.reservations, keys))
 
 
 def read_reservation(lu: LogicalUnit, task: Task) -> Result:
@@ -93,14 +95,16 @@ def read_reservation(lu: LogicalUnit, task: Task) -> Result:
         holder = state.reservation.holder
         key = state.registrations[holder] if holder is not None else 0
         body = _RESERVATION.pack(key, state.reservation.type)
-    return _truncated(task, _with_header(state, body))
+    return _respond(lu, task, _with_header(state, body))
 
 
 def report_capabilities(lu: LogicalUnit, task: Task) -> Result:
     """REPORT CAPABILITIES."""
     capable = RLR_C | CRH | SIP_C | ATP_C | PTPL_C
     activated = TMV | ALLOW_COMMANDS | (PTPL_A if lu.reservations.aptpl else 0)
-    return _truncated(task, _CAPABILITIES.pack(_CAPABILITIES.size, capable, activated, _TYPE_MASK))
+    return _respond(
+        lu, task, _CAPABILITIES.pack(_CAPABILITIES.size, capable, activated, _TYPE_MASK)
+    )
 
 
 def read_full_status(lu: LogicalUnit, task: Task) -> Result:
@@ -110,7 +114,7 @@ def read_full_status(lu: LogicalUnit, task: Task) -> Result:
     """
     state = lu.reservations
     body = b"".join(_full_status(state, *entry) for entry in state.registrations.items())
-    return _truncated(task, _with_header(state, body))
+    return _respond(lu, task, _with_header(state, body))
 
 
 def _full_status(state: State, nexus: NexusKey, key: int) -> bytes:

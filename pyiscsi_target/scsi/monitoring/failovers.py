@@ -6,8 +6,8 @@ access when it loses its reservation or its registration. The takeover is comple
 - Another host holds the reservation, and no third one may write.
 - Another host writes. If several may, as with nodes that fence each other, only that tells which.
 
-A failover lasts from the old host's last sign of life, or its release, to the last reservation
-change, so that idle time does not count. The time without writes is recorded separately.
+A failover lasts from when the old host stopped using the disk (`owner_activity`) to the last
+reservation change, so that idle time does not count. The time without writes is recorded too.
 
 Only a reservation change starts a failover. Hosts that merely alternate writes, as with a cluster
 file system, do not cause one. Neither does a cluster that starts after all of its nodes were off,
@@ -18,16 +18,16 @@ import logging
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from enum import IntEnum, StrEnum
+from enum import Enum, IntEnum, StrEnum, auto
 from typing import Any
 
 from ...log import log_event
 from ..reservations import State
 from ..transport_ids import device_name
+from .owner_activity import OwnerActivity, SessionTimes, Stop
 
 KEPT = 20  # the number of past failovers to keep
 STEPS_MAX = 20  # per failover; hosts may keep contending for a disk without writing to it
-BUSY_S = 2.0  # a disk was busy if it was written this shortly before the failover
 RESUMES_S = 60.0  # after the takeover; a later first write shows that the disk has become idle
 RELEASED_S = 300.0  # a disk that stays released for longer has been taken offline, not moved
 HELD_S = 30.0  # a new holder that has not written counts as using the disk after this time
@@ -65,7 +65,11 @@ class Failover:
     steps: tuple[Step, ...]
     """If the old host has not written, they include neither a last nor a first write."""
     began_s: float | None = None
-    """The Unix time of the old host's last sign of life. Earlier releases did not record it."""
+    """The Unix time at which the old host stopped. Earlier releases did not record it."""
+    is_estimate: bool = False
+    """Whether `began_s` is only when the old host's sessions fell silent."""
+    interrupts_writes: bool = True
+    """Whether the old host was writing continuously until then."""
 
     @property
     def takeover(self) -> Step:
@@ -76,7 +80,7 @@ class Failover:
 
     @property
     def duration_s(self) -> float | None:
-        """The time between the old host's last sign of life and the takeover."""
+        """The time between the old host's stop and the takeover."""
         if self.new is None or self.began_s is None:
             return None
         return round(max(0.0, self.takeover.time_s - self.began_s), 3)
@@ -89,17 +93,48 @@ class Failover:
             return None
         return round(last.time_s - first.time_s, 3)
 
+    @property
+    def is_move(self) -> bool:
+        """Whether the old host gave up the disk before anyone preempted it."""
+        for step in self.steps:
+            if step.type in (StepType.RELEASED, StepType.PREEMPTED):
+                return step.type is StepType.RELEASED
+        return False
+
     def was_busy(self, now_s: float) -> bool:
         """Return whether the failover has interrupted writes, so that `gap_s` is not idle time."""
-        first, last = self.steps[0], self.steps[-1]
-        if self.began_s is None:
-            return True
-        if first.type is not StepType.LAST_WRITE or self.began_s - first.time_s > BUSY_S:
+        if not self.interrupts_writes:
             return False
-        if self.new is None:
+        if self.began_s is None or self.new is None:
             return True
+        last = self.steps[-1]
         resumed_s = last.time_s if last.type is StepType.FIRST_WRITE else now_s
         return resumed_s - self.takeover.time_s <= RESUMES_S
+
+
+class _Phase(Enum):
+    """What the `user` of a disk is doing. Any write leads to IN_USE, with the writer as the user.
+
+    UNUSED        -> NEW           a host reserves the disk
+    UNUSED        -> IN_USE        the holder logs in, or the last writer reserves the disk
+    NEW           -> IN_USE        `HELD_S` has passed
+    IN_USE        -> DISCONNECTED  the user's last session closes
+    IN_USE        -> LOST          the user releases the disk, or is preempted
+    DISCONNECTED  -> IN_USE        the user logs in
+    DISCONNECTED  -> LOST          the user is preempted
+    LOST          -> IN_USE        the user reserves the disk again
+    LOST          -> IN_USE, NEW   another host takes over; NEW if the user had not written
+    LOST          -> UNUSED        the disk stays released for `RELEASED_S`
+    """
+
+    UNUSED = auto()  # there is no user
+    NEW = auto()  # it has just obtained the disk, so losing it again is no failover
+    IN_USE = auto()
+    DISCONNECTED = auto()  # it has no session, but still has its rights
+    LOST = auto()
+
+
+_IN_USE = _Phase.IN_USE  # looking up an enum member is slow
 
 
 class FailoverWatch:
@@ -111,11 +146,12 @@ class FailoverWatch:
     """
 
     __slots__ = (
+        "_activity",
         "_awaits_write",
-        "_began_s",
-        "_counts_from_s",
         "_disk",
-        "_steps",
+        "_pending",
+        "_phase",
+        "_since_s",
         "_writer",
         "last_write_s",
         "past",
@@ -127,69 +163,89 @@ class FailoverWatch:
         self.last_write_s = 0.0
         self.past: deque[Failover] = deque(maxlen=KEPT)
         self.user: str | None = None
-        self._counts_from_s = 0.0  # if the user loses the disk earlier, that is no failover
+        self._phase = _Phase.UNUSED
+        self._since_s = 0.0  # when the user obtained the disk
+        self._pending: Failover | None = None  # while DISCONNECTED or LOST
+        self._activity = OwnerActivity()
         self._writer: str | None = None  # the host that wrote last, unless it has lost the disk
-        self._steps: list[Step] = []  # some may be older than the last write
-        self._began_s = 0.0  # the user's last sign of life before the first of those steps
         self._awaits_write = False  # the newest past failover lacks only its first write
 
     def reset(self) -> None:
         """Forget who uses the disk, so that its next user does not count as taking it over."""
         self.user = None
-        self._steps = []
+        self._phase = _Phase.UNUSED
+        self._pending = None
         self._awaits_write = False
+
+    def sample_writes(self) -> None:
+        """Note the most recent write. Called every second, so that writes need only store it."""
+        self._activity.writes.add(self.last_write_s)
 
     def wrote(self, host: str, time_s: float) -> None:
         """Record the first write of a host after another's, or after a reservation change."""
-        if self._steps:
-            self._drop_outdated_steps(time_s)
-        if host != self.user and _has_lost(self._steps):
+        if self._phase is not _IN_USE or self._writer is None:
+            self._start_writing(host, time_s)
+        self.user = self._writer = host
+
+    def _start_writing(self, host: str, time_s: float) -> None:
+        self._advance(time_s)
+        if self._phase is _Phase.LOST and host != self.user:
             self._complete(host)
         if self._awaits_write and host == self.user:
             failover = self.past[-1]
             first_write = Step(time_s, StepType.FIRST_WRITE, host)
             self.past[-1] = replace(failover, steps=(*failover.steps, first_write))
-            self._log_newest("failover")
-        self.user = self._writer = host
-        self._counts_from_s = 0.0
-        self._steps = []
+            self._log_newest("failover", time_s)
         self._awaits_write = False
+        self._activity.writes.add(time_s)
+        self._continue()
 
-    def disconnected(self, host: str, time_s: float, silent_s: float) -> None:
-        """Record that a host's last session closed, unless it has already lost the disk."""
-        self._drop_outdated_steps(time_s)
-        if host == self.user and not self._steps and time_s >= self._counts_from_s:
-            self._add(Step(time_s, StepType.DISCONNECTED, host), silent_s)
+    def checked(self, host: str, session: SessionTimes, time_s: float, *, reserves: bool) -> None:
+        """Record a successful PERSISTENT RESERVE command, after any change that it has made."""
+        if host == self.user and self._phase is not _Phase.LOST:
+            self.sample_writes()
+            self._activity.checked(session, time_s, reserves=reserves)
 
-    def connected(self, host: str, state: State) -> None:
-        """Record a host's new session. If it still owns the disk, there was no failover."""
-        if self.user is None and host == _holder(state):
-            self.user = host
-            self._counts_from_s = 0.0
-        if host == self.user and not _has_lost(self._steps):
-            self._steps = []
+    def connected(self, host: str, state: State, time_s: float) -> None:
+        """Record a host's new session. If it still owns the disk, there is no failover yet."""
+        if self._phase is _Phase.UNUSED and host == _holder(state):
+            self._give_to(host, time_s, is_proven=True)
+        elif self._phase is _Phase.DISCONNECTED and host == self.user:
+            self._continue()
+
+    def disconnected(
+        self, host: str, session: SessionTimes, time_s: float, *, was_last: bool
+    ) -> None:
+        """Record that one of a host's sessions has closed."""
+        if host != self.user:
+            return
+        self._advance(time_s)
+        self.sample_writes()
+        self._activity.closed(session)
+        if was_last and self._phase is _Phase.IN_USE:
+            self._begin(self._activity.failure(()))
+            self._add(Step(time_s, StepType.DISCONNECTED, host))
+            self._phase = _Phase.DISCONNECTED
 
     def reservations_changed(
-        self, before: State, after: State, by: str, time_s: float, silent_s: float
+        self, before: State, after: State, by: str, time_s: float, sessions: list[SessionTimes]
     ) -> None:
-        """Record a change made by initiator `by`. The `user` has been silent for `silent_s`."""
-        self._drop_outdated_steps(time_s)
+        """Record a change made by initiator `by`. The `user` has these open `sessions`."""
+        self._advance(time_s)
         user, holder = self.user, _holder(after)
-        is_unreserved = before.reservation is None and not _has_lost(self._steps)
-        if user is None or is_unreserved or time_s < self._counts_from_s:
+        is_unreserved = before.reservation is None and self._phase is not _Phase.LOST
+        if user is None or is_unreserved or self._phase is _Phase.NEW:
             if holder != _holder(before):
-                self._assign(holder, time_s)
+                self._give_to(holder, time_s, is_proven=holder == self._writer)
             return
         had, has = _rights(before, user), _rights(after, user)
-        if has < had and by == user:
-            self._add(Step(time_s, StepType.RELEASED, by), 0.0)
-        elif has < had:
-            self._add(Step(time_s, StepType.PREEMPTED, by), silent_s)
+        if has < had:
+            self._lose(by, time_s, sessions)
         elif has > had and has is _Rights.RESERVED:
-            self._steps = []  # the user has regained the disk
-        elif _has_lost(self._steps) and holder not in (None, _holder(before)):
-            self._add(Step(time_s, StepType.RESERVED, by), silent_s)
-        if _has_lost(self._steps) and by == holder and _writers(after) - {user} == {by}:
+            self._continue()  # the user has regained the disk
+        elif self._phase is _Phase.LOST and holder not in (None, _holder(before)):
+            self._add(Step(time_s, StepType.RESERVED, by))
+        if self._phase is _Phase.LOST and by == holder and _writers(after) - {user} == {by}:
             self._complete(by)
 
     def current(self, state: State, connected: Iterable[str]) -> Failover | None:
@@ -199,60 +255,74 @@ class FailoverWatch:
         registered and `connected`, so shutting down a whole cluster is not one.
         """
         holder = _holder(state)
-        steps = [step for step in self._steps if step.time_s >= self.last_write_s]
-        if not steps or holder is None:
+        if self._pending is None or holder is None:
             return None
-        if holder == self.user:
-            has_left = steps[-1].type is StepType.DISCONNECTED
-        else:
-            has_left = _has_lost(steps)
+        expected = _Phase.DISCONNECTED if holder == self.user else _Phase.LOST
         others = {device_name(port) for port, _ in state.registrations} - {self.user}
-        if not has_left or others.isdisjoint(connected):
+        if self._phase is not expected or others.isdisjoint(connected):
             return None
-        return self._failover(None, steps)
+        return self._pending
 
-    def _assign(self, holder: str | None, time_s: float) -> None:
-        """Make the holder of a reservation the user, without a failover."""
+    def _advance(self, now_s: float) -> None:
+        """Make the transitions that only depend on the time."""
+        if self._phase is _Phase.NEW and now_s - self._since_s >= HELD_S:
+            self._phase = _Phase.IN_USE
+        if self._pending is not None:
+            last = self._pending.steps[-1]
+            if last.type is StepType.RELEASED and now_s - last.time_s > RELEASED_S:
+                self.reset()
+
+    def _give_to(self, host: str | None, time_s: float, *, is_proven: bool) -> None:
+        """Make a host the user. Unless `is_proven`, it may only be trying out reservations."""
         self.reset()
-        self.user = holder
-        self._counts_from_s = 0.0 if holder == self._writer else time_s + HELD_S
+        if host is None:
+            return
+        self.user = host
+        self._phase = _Phase.IN_USE if is_proven else _Phase.NEW
+        self._since_s = time_s
+        self._activity.start(time_s)
 
-    def _add(self, step: Step, silent_s: float) -> None:
-        if not self._steps:
-            self._began_s = step.time_s - silent_s
-        elif (self._steps[-1].type, self._steps[-1].initiator) == (step.type, step.initiator):
-            return  # first the reservation, then the registration
-        del self._steps[STEPS_MAX - 1 :]
-        self._steps.append(step)
+    def _continue(self) -> None:
+        self._phase = _Phase.IN_USE
+        self._pending = None
 
-    def _drop_outdated_steps(self, now_s: float) -> None:
-        """Drop the steps after which the user has written, and a release that was not a move."""
-        steps = [step for step in self._steps if step.time_s >= self.last_write_s]
-        if steps and len(steps) < len(self._steps):
-            self._began_s = steps[0].time_s
-        if steps and steps[-1].type is StepType.RELEASED and now_s - steps[-1].time_s > RELEASED_S:
-            steps = []
-        self._steps = steps
+    def _lose(self, by: str, time_s: float, sessions: list[SessionTimes]) -> None:
+        is_release = by == self.user
+        if self._phase is _Phase.IN_USE:
+            self.sample_writes()
+            activity = self._activity
+            self._begin(activity.release(time_s) if is_release else activity.failure(sessions))
+        self._add(Step(time_s, StepType.RELEASED if is_release else StepType.PREEMPTED, by))
+        self._phase = _Phase.LOST
 
-    def _failover(self, new: str | None, steps: list[Step]) -> Failover:
+    def _begin(self, stop: Stop) -> None:
         assert self.user is not None
-        if self._writer != self.user:
-            return Failover(self.user, new, tuple(steps), self._began_s)
-        last_write = Step(self.last_write_s, StepType.LAST_WRITE, self.user)
-        began_s = max(self._began_s, self.last_write_s)
-        return Failover(self.user, new, (last_write, *steps), began_s)
+        steps: tuple[Step, ...] = ()
+        if self._writer == self.user:
+            steps = (Step(self.last_write_s, StepType.LAST_WRITE, self.user),)
+        interrupts_writes = stop.interrupts_writes and bool(steps)
+        self._pending = Failover(
+            self.user, None, steps, stop.time_s, stop.is_estimate, interrupts_writes
+        )
+
+    def _add(self, step: Step) -> None:
+        assert self._pending is not None
+        steps = self._pending.steps
+        if steps and (steps[-1].type, steps[-1].initiator) == (step.type, step.initiator):
+            return  # first the reservation, then the registration
+        self._pending = replace(self._pending, steps=(*steps[:STEPS_MAX], step))
 
     def _complete(self, new: str) -> None:
-        self.past.append(self._failover(new, self._steps))
-        self._awaits_write = self._writer == self.user
-        if not self._awaits_write:
-            self._counts_from_s = self.past[-1].takeover.time_s + HELD_S
-        self.user = new
+        assert self._pending is not None
+        failover = replace(self._pending, new=new)
+        self.past.append(failover)
+        was_written = failover.steps[0].type is StepType.LAST_WRITE
+        self._give_to(new, failover.takeover.time_s, is_proven=was_written)
+        self._awaits_write = was_written
         self._writer = None
-        self._steps = []
-        self._log_newest("takeover")
+        self._log_newest("takeover", failover.takeover.time_s)
 
-    def _log_newest(self, event: str) -> None:
+    def _log_newest(self, event: str, now_s: float) -> None:
         failover = self.past[-1]
         hosts: dict[str, Any] = {"from": failover.old, "to": failover.new}
         log_event(
@@ -263,11 +333,10 @@ class FailoverWatch:
             **hosts,
             gap_s=failover.gap_s,
             duration_s=failover.duration_s,
+            was_busy=failover.was_busy(now_s),
+            is_estimate=failover.is_estimate,
+            is_move=failover.is_move,
         )
-
-
-def _has_lost(steps: list[Step]) -> bool:
-    return any(step.type in (StepType.RELEASED, StepType.PREEMPTED) for step in steps)
 
 
 class _Rights(IntEnum):

@@ -16,10 +16,17 @@ is running, not that the initiator still wants its commands.
 
 A ping waits behind the responses that were sent before it, which can take long on a slow link. An
 initiator that is still reading those is neither reported as not responding nor timed out.
+
+While someone watches the status, reservation holders are *polled*: pinged after `PING_S` of
+silence. A missing reply is only displayed, and a reply does not end the silence, so that timeouts,
+alerts and failovers do not depend on who is watching.
 """
 
 import socket
 
+from ...iscsi.constants import BHS_LENGTH, OPCODE_MASK, RESERVED_TAG, Opcode
+from ...iscsi.digest import DIGEST_LENGTH
+from ...iscsi.pdu import NopOut
 from .tcp_info import tcp_state
 
 PING_S = 1.0  # of uncertainty, after which the server pings
@@ -40,6 +47,7 @@ class PathLiveness:
         "_acknowledged_bytes",
         "_asked_at_s",
         "_pinged_at_s",
+        "_polled_at_s",
         "_stopped_at_s",
         "_unread_since_s",
         "checked_at_s",
@@ -49,7 +57,8 @@ class PathLiveness:
     def __init__(self, now_s: float) -> None:
         self.checked_at_s = now_s
         self._pinged_at_s = self._stopped_at_s = float("-inf")
-        self._asked_at_s = float("-inf")  # the first ping of any kind during the last silence
+        self._asked_at_s = float("-inf")  # the first ping during the last silence, except polls
+        self._polled_at_s = float("-inf")  # the first poll that has had no reply
         self.timeout_began_s: float | None = None  # None unless the ping timeout is running
         self._acknowledged_bytes: int | None = None  # by TCP; None unless a reply is owed
         # The data that is read next may be this old. None means that it is fresh.
@@ -94,6 +103,20 @@ class PathLiveness:
         if self._asked_at_s <= received_at_s:
             self._asked_at_s = now_s
 
+    def polled(self, now_s: float, received_at_s: float) -> None:
+        """Record a poll, which affects only `appears_alive`."""
+        if self._polled_at_s <= received_at_s:
+            self._polled_at_s = now_s
+
+    def ends_silence(self, data: memoryview, received_at_s: float) -> bool:
+        """Record data that follows a silence. Return False if it only replies to a poll."""
+        was_polled = self._polled_at_s > received_at_s
+        self._polled_at_s = float("-inf")
+        return not was_polled or self._was_asked(received_at_s) or not _is_ping_reply(data)
+
+    def _was_asked(self, received_at_s: float) -> bool:
+        return self._asked_at_s > received_at_s or self.timeout_began_s is not None
+
     def extend_timeout(self, now_s: float) -> None:
         """Restart the ping timeout if it is running, because the initiator could not reply yet."""
         if self.timeout_began_s is not None:
@@ -107,7 +130,9 @@ class PathLiveness:
 
         Without TCP_INFO, the only sign of that is a full socket that becomes writable.
         """
-        if self._asked_at_s <= received_at_s and self.timeout_began_s is None:
+        was_asked = self._was_asked(received_at_s)
+        was_polled = self._polled_at_s > received_at_s
+        if not (was_asked or was_polled):
             self._acknowledged_bytes = None
             return
         state = tcp_state(connection)
@@ -117,12 +142,20 @@ class PathLiveness:
             self._acknowledged_bytes = state.acknowledged_bytes
         elif state.acknowledged_bytes - self._acknowledged_bytes >= READING_BYTES:
             self._acknowledged_bytes = state.acknowledged_bytes
-            self._asked_at_s = now_s
-            self.extend_timeout(now_s)
+            if was_polled:
+                self._polled_at_s = now_s
+            if was_asked:
+                self._asked_at_s = now_s
+                self.extend_timeout(now_s)
 
     def is_responding(self, now_s: float, received_at_s: float) -> bool:
         """Return False if the initiator has sent nothing for `NO_RESPONSE_S` since a ping."""
-        return self._asked_at_s <= received_at_s or now_s - self._asked_at_s < NO_RESPONSE_S
+        return not _is_overdue(self._asked_at_s, now_s, received_at_s)
+
+    def appears_alive(self, now_s: float, received_at_s: float) -> bool:
+        """Return `is_responding`, but count polls too."""
+        is_overdue = _is_overdue(self._polled_at_s, now_s, received_at_s)
+        return self.is_responding(now_s, received_at_s) and not is_overdue
 
     def is_doubtful(self, now_s: float, received_at_s: float, *, waits: bool) -> bool:
         """Return whether the initiator may have abandoned the connection."""
@@ -139,3 +172,14 @@ class PathLiveness:
         if self._unread_since_s is not None:
             return now_s - self._unread_since_s
         return now_s - received_at_s if waits else 0.0
+
+
+def _is_ping_reply(data: memoryview) -> bool:
+    if len(data) not in (BHS_LENGTH, BHS_LENGTH + DIGEST_LENGTH):
+        return False
+    header = NopOut.unpack(data)
+    return header.opcode & OPCODE_MASK == Opcode.NOP_OUT and header.itt == RESERVED_TAG
+
+
+def _is_overdue(pinged_at_s: float, now_s: float, received_at_s: float) -> bool:
+    return pinged_at_s > received_at_s and now_s - pinged_at_s >= NO_RESPONSE_S

@@ -5,13 +5,17 @@ import asyncio
 import pytest
 
 from pyiscsi_target.admin.control import ask
+from pyiscsi_target.admin.control.requests import LiveRequest, Request
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from pyiscsi_target.client.cdbs import write_16
+from pyiscsi_target.iscsi.constants import RESERVED_TAG
+from pyiscsi_target.server.transport.liveness import NO_RESPONSE_S
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import INITIATOR
 from tests.support.protocol.reserving import PREEMPT, REGISTER, RESERVE, reserve_out
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.clock import ManualClock
 
 
 @pytest.mark.parametrize("end", ["disable", "log out"])
@@ -57,3 +61,31 @@ async def test_failover_starts_when_an_idle_owner_resets_its_connection(tmp_path
         (failover,) = live.app.status.report()["failovers"]
         _, disconnected, _ = failover["steps"]
         assert (failover["began"], failover["was_busy"]) == (disconnected["time"], False)
+
+
+async def test_watching_pings_only_holders_and_changes_only_the_display(tmp_path, monkeypatch):
+    async with serving(config_of(tmp_path, server={"poll_us": 0}), tmp_path) as live:
+        owner, other = [await live.log_in(initiator=f"{INITIATOR}{key}") for key in (1, 2)]
+        await reserve_out(owner, REGISTER, 0, 1)
+        await reserve_out(other, REGISTER, 0, 2)
+        await reserve_out(owner, RESERVE, 1)
+        sessions = [*live.app.connections.sessions.by_key.values()]
+
+        def pinged():
+            return [one.connection._engine._ping_ttt != RESERVED_TAG for one in sessions]
+
+        with monkeypatch.context() as patch:
+            clock = ManualClock(patch)
+            clock.elapsed_s = 5
+            await live.app.handlers["status"](Request())
+            assert pinged() == [False, False]
+            await live.app.handlers["live"](LiveRequest())
+            assert pinged() == [True, False]
+
+            clock.elapsed_s += NO_RESPONSE_S
+            status = live.app.status.report()
+            assert [session["responding"] for session in status["sessions"]] == [False, True]
+            assert all(session.is_responding for session in sessions)
+            clock.elapsed_s += 20  # longer than the ping timeout
+            live.app.connections._check()
+            assert not sessions[0].connection.closed

@@ -82,6 +82,17 @@ async def test_failover_of_an_earlier_release_keeps_its_record_and_has_no_durati
     assert len(second[1]) == len(released[1])  # or a downgrade would discard the whole history
 
 
+@pytest.mark.parametrize(("began_s", "was_busy"), [(101.0, True), (104.0, False)])
+def test_failover_that_df433d95_recorded_keeps_its_figures(began_s, was_busy):
+    old, new = NAMES
+    steps = [[100.0, "last_write", old], [107.0, "preempted", new], [109.0, "first_write", new]]
+    records = [("failover", ["disk", old, new, steps]), ("failover_began", began_s)]
+    _, failovers, _ = recorder._parse(records)
+    (failover,) = failovers.values()
+    assert (failover.duration_s, failover.gap_s) == (107 - began_s, 9)
+    assert (failover.was_busy(200.0), failover.is_estimate) == (was_busy, False)
+
+
 async def test_a_crash_loop_is_reported_once_and_displaces_nothing(tmp_path):
     mail, full = tmp_path / "mail", Alert("disk_full", "No space.", "Free some.")
     config = config_of(tmp_path, server={"on_problem": ["sh", "-c", f"cat >> {mail}"]})

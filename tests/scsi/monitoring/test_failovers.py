@@ -12,6 +12,7 @@ from pyiscsi_target.scsi.monitoring.failovers import (
     STEPS_MAX,
     FailoverWatch,
 )
+from pyiscsi_target.scsi.monitoring.owner_activity import SessionTimes
 from pyiscsi_target.scsi.reservations import (
     Request,
     Reservation,
@@ -47,14 +48,19 @@ class Disk:
             self.now_s += 1
             self.watch.wrote(host, self.now_s)
             self.watch.last_write_s = self.now_s
+            self.watch.sample_writes()
+
+    @property
+    def session(self):
+        return SessionTimes(opened_s=0.0, heard_s=self.now_s - self.silent_s)
 
     def connect(self, host):
-        self.watch.connected(host, self.state)
+        self.watch.connected(host, self.state, self.now_s)
         self.connected.add(host)
 
     def disconnect(self, host):
         self.now_s += 1
-        self.watch.disconnected(host, self.now_s, self.silent_s)
+        self.watch.disconnected(host, self.session, self.now_s, was_last=True)
         self.connected.discard(host)
 
     def reserve_out(self, host, action, other=None):
@@ -75,7 +81,7 @@ class Disk:
 
     def _change(self, after, by):
         self.now_s += 1
-        self.watch.reservations_changed(self.state, after, by, self.now_s, self.silent_s)
+        self.watch.reservations_changed(self.state, after, by, self.now_s, [self.session])
         self.state = after
 
     @property
@@ -183,12 +189,13 @@ def test_duration_excludes_idle_time_before_and_after():
     disk.write("b")
     (failover,) = disk.watch.past
     assert (failover.duration_s, failover.gap_s) == (46, 203)
+    assert failover.is_estimate
     assert not failover.was_busy(disk.now_s)
 
 
 def test_disk_stops_counting_as_busy_if_the_new_owner_does_not_write():
     disk = Disk("a", hosts="ab")
-    disk.write("a")
+    disk.write(*"aaa")
     disk.reserve_out("b", ServiceAction.PREEMPT, "a")
     (failover,) = disk.watch.past
     assert failover.was_busy(disk.now_s + RESUMES_S)
@@ -209,6 +216,18 @@ def test_passing_a_reservation_around_without_writing_is_not_a_failover():
         disk.reserve_out(old, ServiceAction.RELEASE)
         disk.reserve_out(new, ServiceAction.RESERVE)
     assert disk.past == []
+
+
+def test_only_the_first_loss_decides_whether_the_disk_was_moved():
+    moved, failed = Disk("a"), Disk("a")
+    for disk in (moved, failed):
+        disk.write("a")
+    moved.reserve_out("a", ServiceAction.RELEASE)
+    moved.reserve_out("c", ServiceAction.PREEMPT, "a")
+    failed.reserve_out("c", ServiceAction.PREEMPT, "a")
+    for disk in (moved, failed):
+        disk.write("b")
+    assert [disk.watch.past[0].is_move for disk in (moved, failed)] == [True, False]
 
 
 def test_disk_that_was_offline_for_long_has_not_failed_over():
@@ -270,6 +289,7 @@ def test_takeover_and_first_write_are_logged_once(caplog):
         assert run(lu, b, WRITE, [bytes(512)]).status == Status.GOOD
     (failover,) = lu.failover_watch.past
     fields = {"disk": "disk", "from": "a", "to": "b", "duration_s": failover.duration_s}
+    fields |= {"was_busy": False, "is_estimate": True, "is_move": False}
     records = [record for record in caplog.records if record.msg != "reservation_changed"]
     assert [(record.msg, record.event_fields) for record in records] == [
         ("takeover", {**fields, "gap_s": None}),

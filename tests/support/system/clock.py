@@ -1,13 +1,14 @@
-"""A wall clock for one program, which the test sets. Monotonic time is unaffected."""
+"""Clocks that the test sets."""
 
 import os
+import time
 from pathlib import Path
 
 from tests.support.system.process import run_tool
 
 
 class FakeClock:
-    """A clock that applies to any program started with `prefix`."""
+    """The wall clock of any program started with `prefix`. Monotonic time is unaffected."""
 
     def __init__(self, folder: Path) -> None:
         """Skips the test if faketime is not installed."""
@@ -28,3 +29,17 @@ class FakeClock:
         new = self._file.with_suffix(".new")
         new.write_text(offset, encoding="utf-8")
         os.replace(new, self._file)  # so that the program never reads a partial file
+
+
+class ManualClock:
+    """The monotonic clock and the wall clock of this process, which only the test advances."""
+
+    IMPORTS_TIME = ("logical_unit", "fast_path", "commands.read_write")
+
+    def __init__(self, patch):
+        self.elapsed_s = 0
+        monotonic_s, wall_s = round(time.monotonic()) + 1.0, round(time.time()) + 1.0
+        patch.setattr(time, "monotonic", lambda: monotonic_s + self.elapsed_s)
+        patch.setattr(time, "time", lambda: wall_s + self.elapsed_s)
+        for module in self.IMPORTS_TIME:
+            patch.setattr(f"pyiscsi_target.scsi.{module}.time", time.time)

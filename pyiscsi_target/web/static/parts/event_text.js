@@ -44,8 +44,10 @@ const SENTENCES = {
   disk_space_low: ({ disk, available_bytes: free }) => `Only ${bytes(free)} of free space is left for disk "${disk}"`,
   drain_cut_short: () => "The server is stopping without waiting for initiators to log out",
   draining: () => "The server is stopping, and waiting for initiators to log out",
-  failover: ({ disk, from, to, gap_s: gap }) =>
-    `${nameOf(to)} wrote to disk "${disk}", ${wait(gap)} after the last write by ${nameOf(from)}`,
+  failover: ({ disk, to, gap_s: gap, was_busy: wasBusy = true, is_estimate: isEstimate }) => {
+    const wrote = `${nameOf(to)} started writing to disk "${disk}"`;
+    return wasBusy || isEstimate ? `${wrote}, after ${wait(gap)} without writes` : wrote;
+  },
   fault_added: ({ fault }) => `Fault ${fault} was injected`,
   fault_ended: ({ fault }) => `Injected fault ${fault} was cleared`,
   few_descriptors: ({ possible }) => `The open file limit allows only ${possible} connections`,
@@ -110,6 +112,7 @@ const SENTENCES = {
     if (/^register/i.test(action)) return `${who} updated its registration key on disk "${disk}"`;
     return holder === by ? `${who} reserved disk "${disk}"` : `${who} released disk "${disk}"`;
   },
+  reservations_dropped: ({ disk }) => `The reboot of the server released the reservations of disk "${disk}", which were made without APTPL`,
   reservations_lost: ({ disk }) => `The reservations of disk "${disk}" are lost`,
   reservations_not_saved: ({ disk }) => `A reservation change on disk "${disk}" could not be saved`,
   resized: ({ disk, size_bytes: size }) => `Disk "${disk}" was resized to ${bytes(size)}`,
@@ -128,8 +131,11 @@ const SENTENCES = {
   takeover_failed: () => "This gateway could not take over the disks",
   target_admits_nobody: ({ target }) => `Target "${nameOf(target)}" has no allowed initiators`,
   task_management: ({ who, function: name }) => `${who} sent a task management request: ${name.replaceAll("_", " ")}`,
-  takeover: ({ disk, from, to, duration_s: duration }) =>
-    `Disk "${disk}" failed over from ${nameOf(from)} to ${nameOf(to)} in ${wait(duration)}`,
+  takeover: ({ disk, from, to, duration_s: duration, was_busy: wasBusy, is_estimate: isEstimate, is_move: isMove }) => {
+    const moved = `Disk "${disk}" ${isMove ? "moved" : "failed over"} from ${nameOf(from)} to ${nameOf(to)}`;
+    if (wasBusy) return moved; // the event of the first write has its figure
+    return `${moved} in ${isEstimate ? "about " : ""}${wait(duration)}`;
+  },
   two_writers: ({ disk, initiators }) => `${names(initiators)} are writing to disk "${disk}" without a reservation`,
   unclean_stop: ({ last_activity: last }) => `The server stopped unexpectedly. Its last recorded activity was at ${dateTime(last)}`,
   validation: ({ target, result }) => `Target "${nameOf(target)}" ${result ? `was validated. ${result}` : "is being validated"}`,

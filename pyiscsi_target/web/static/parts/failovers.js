@@ -1,10 +1,10 @@
 // The latest failover of each disk, a selector for earlier ones, and "Save as HTML".
 
 import { draw, h, redraw } from "../dom.js";
-import { clock, day, wait, zone } from "../format.js";
+import { clock, day, zone } from "../format.js";
 import { nameOf } from "../names.js";
 import { panel } from "../widgets.js";
-import { drawTimeline, durationOf, isInProgress, startOf } from "./timeline.js";
+import { drawTimeline, headlineOf, isInProgress, startOf } from "./timeline.js";
 
 const FEW = 3; // disks shown initially; many can fail over together
 
@@ -45,12 +45,17 @@ export function drawFailovers(status, now) {
           h("h3", last.disk),
           h("span", `${nameOf(shown.from)} → ${nameOf(shown.to)}`),
           h("span.soft", when(shown, now)),
-          h("b.last", wait(durationOf(shown, now)))),
+          h("b.last", outcomeOf(shown, now))),
         drawTimeline(shown, now),
         h("div.tools",
           all.length > 1 && choice(all, shown, now),
           h("button", { onclick: () => save(shown, status) }, "Save as HTML")));
     }));
+}
+
+function outcomeOf(failover, now) {
+  const headline = headlineOf(failover, now);
+  return failover.is_move && failover.to !== null ? `Moved, ${headline}` : headline;
 }
 
 function choice(all, shown, now) {
@@ -63,7 +68,7 @@ function choice(all, shown, now) {
   };
   return h("label", "Failover: ", h("select", { onchange }, all.map((one, index) =>
     h("option", { selected: one === shown },
-      `${index === 0 ? "Latest, " : ""}${when(one, now)}, ${wait(durationOf(one, now))}`))));
+      `${index === 0 ? "Latest, " : ""}${when(one, now)}, ${outcomeOf(one, now)}`))));
 }
 
 function when(failover, now) {
@@ -75,7 +80,7 @@ function when(failover, now) {
 function save(failover, status) {
   const { disk, from, to } = failover;
   const start = startOf(failover);
-  const title = `Failover of disk "${disk}"`;
+  const title = `${failover.is_move ? "Move" : "Failover"} of disk "${disk}"`;
   const page = document.createElement("html");
   page.lang = "en";
   draw(page,

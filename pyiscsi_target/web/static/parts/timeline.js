@@ -19,6 +19,7 @@ const TICKS_S = [
 const STEPS = {
   last_write: ["from", "dot", (who) => `Last write by ${who}`],
   last_seen: ["from", "dot", (who) => `Last sign of life from ${who}`],
+  last_used: ["from", "dot", (who) => `Last write or reservation check by ${who}`],
   disconnected: ["from", "cross", (who) => `${who} disconnected`],
   released: ["from", "ring", (who) => `${who} released the reservation`],
   preempted: ["to", "diamond", (who, from) => `${who} preempted ${from}`],
@@ -30,15 +31,21 @@ const STEPS = {
 const isBusy = (failover) => failover.was_busy ?? true;
 
 export function startOf(failover) {
-  return Date.parse(failover.began ?? failover.steps[0].time);
+  return Date.parse(isBusy(failover) ? failover.steps[0].time : failover.began);
 }
 
-// Return how many seconds the failover took, or null if it is unfinished.
-export const finalDurationOf = (failover) => failover.duration_s ?? failover.gap_s;
+// Return the one figure that stands for a failover, in seconds, or null if it is unfinished.
+export const finalDurationOf = (failover) => isBusy(failover) ? failover.gap_s : failover.duration_s;
 
 // Return the seconds that the failover has taken, up to `now` if it is unfinished.
 export function durationOf(failover, now) {
   return finalDurationOf(failover) ?? Math.max(0, (now - startOf(failover)) / 1000);
+}
+
+// Return that figure as text.
+export function headlineOf(failover, now) {
+  const figure = wait(durationOf(failover, now));
+  return failover.is_estimate ? `about ${figure}` : figure;
 }
 
 export function isInProgress(failover, now) {
@@ -48,11 +55,15 @@ export function isInProgress(failover, now) {
 // Return the span that the picture shows: its `start`, its final `length` if known, and its `steps`.
 function spanOf(failover) {
   const { steps, began, from } = failover;
-  if (isBusy(failover)) return { start: Date.parse(steps[0].time), length: failover.gap_s, label: "without writes", steps };
+  const span = { start: startOf(failover), length: finalDurationOf(failover) };
+  if (isBusy(failover)) return { ...span, label: "without writes", steps };
   const shown = steps.filter(({ step }) => !step.endsWith("_write"));
-  if (shown[0].step !== "released") shown.unshift({ step: "last_seen", time: began, initiator: from });
-  const label = failover.duration_s === null ? "so far" : "to fail over";
-  return { start: startOf(failover), length: failover.duration_s, label, steps: shown };
+  if (shown[0].step !== "released") {
+    shown.unshift({ step: failover.is_estimate ? "last_seen" : "last_used", time: began, initiator: from });
+  }
+  let label = failover.is_move ? "to move" : "to fail over";
+  if (span.length === null) label = "so far";
+  return { ...span, label, steps: shown };
 }
 
 export function drawTimeline(failover, now) {
@@ -66,19 +77,25 @@ export function drawTimeline(failover, now) {
         h("i", { class: `sign ${sign}` }),
         h("span.after", index === 0 ? clock(step.time) : `+${after.toFixed(2)} s`),
         h("span", wrappable(sentence(nameOf(step.initiator), nameOf(failover.from)))));
-    })));
+    })),
+    failover.is_estimate && h("p.soft.basis", basisOf(failover)));
+}
+
+function basisOf({ from, gap_s: gap }) {
+  const basis = `This is an estimate, because ${nameOf(from)} was not writing or checking its reservation regularly.`;
+  return wrappable(gap === null ? basis : `${basis} The disk was ${wait(gap)} without writes.`);
 }
 
 // Screen readers get only the length of the gap, because the steps are listed separately.
 function picture(failover, span, now) {
-  const gap = span.length ?? Math.max(0, (now - span.start) / 1000);
+  const gap = durationOf(failover, now);
   const { at, ticks } = scale(span, gap);
   const [start, end] = [at(0), at(gap)];
   const middle = Math.min(75, Math.max(25, (start + end) / 2)); // so that the text has room
   return h("div.picture",
     lane(failover, span, "from", at, 0, start),
     h("div.gap", { style: { left: `${start}%`, width: `${end - start}%` } }),
-    h("p.gap-text", { style: { left: `${middle}%` } }, h("strong", wait(gap)), ` ${span.label}`),
+    h("p.gap-text", { style: { left: `${middle}%` } }, h("strong", headlineOf(failover, now)), ` ${span.label}`),
     lane(failover, span, "to", at, span.length === null ? 100 : end, 100),
     h("div.axis", { "aria-hidden": "true" }, ticks.map((seconds) =>
       h("span", { style: { left: `${at(seconds)}%` } }, tick(seconds)))));
