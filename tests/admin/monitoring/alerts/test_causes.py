@@ -9,13 +9,14 @@ import pytest
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.monitoring.alert_log import AlertLog
 from pyiscsi_target.admin.monitoring.alerts import disks as disk_alerts
-from pyiscsi_target.admin.monitoring.alerts.alert import TRANSIENT_S, Alert
+from pyiscsi_target.admin.monitoring.alerts.alert import TRANSIENT_S, Alert, summary
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.config.iscsi_names import PLACEHOLDERS
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.iscsi.target.login import NO_TARGET
 from pyiscsi_target.storage.base import StorageError, StorageFault
+from pyiscsi_target.util.remedy import Remedy
 from tests.support.frontends.commands import succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, config_of, serving
@@ -98,6 +99,14 @@ def test_low_space_is_not_resolved_by_running_out():
     assert log.update([low], TRANSIENT_S) == ([low], [])
     assert log.update([full], 2 * TRANSIENT_S) == ([full], [])
     assert log.update([], 3 * TRANSIENT_S) == ([], [full])
+
+
+def test_merged_entry_offers_only_the_remedies_of_all_its_disks():
+    common, partial = (Remedy(label, "reload", {}, "CONFIG") for label in ("Common", "Partial"))
+    offers = {"a": [common, partial], "b": [common, partial], "c": [common]}
+    alerts = [Alert("disk_not_ready", "", "", disk=disk, others=offers[disk]) for disk in offers]
+    (entry,) = summary(alerts)
+    assert entry.others == [common]
 
 
 async def test_each_missing_portal_is_notified(tmp_path):

@@ -127,6 +127,16 @@ async def test_one_host_that_keeps_reconnecting_is_not_a_clone(tmp_path, ends):
         assert await shared_name_alerts(live) == []
 
 
+def test_replaced_sessions_are_reported_with_all_their_addresses():
+    names = DuplicateNames()
+    for second, address in enumerate("bbba"):
+        session = FakeSession(address)
+        session.silent_s, session.login_result = 0.0, SimpleNamespace(isid=ISID)
+        names.update([], second)
+        names.replaced(session)
+    assert names.current() == {INITIATOR: ["a", "b"]}
+
+
 def test_burst_of_reconnections_is_not_a_clone():
     session = FakeSession("a")
     session.silent_s, session.login_result = 0.0, SimpleNamespace(isid=ISID)

@@ -61,6 +61,19 @@ async def test_absent_holder_is_critical_only_if_a_connected_path_cannot_write(l
     unregistered_path.drop()
 
 
+async def test_reservation_of_all_registrants_needs_only_one_of_them(live):
+    session = await connect(live, OTHER)
+    disk = Reservations(session, 0)
+    await disk.register(3)
+    await disk.preempt(3, 1, ReservationType.WRITE_EXCLUSIVE_ALL_REGISTRANTS)
+    holder = await connect(live, HOLDER)
+    await Reservations(holder, 0).register(1)
+    await holder.logout()
+    await live.until(lambda: HOLDER not in live.app._units["first"].hosts)
+    assert levels(live) == [("holder_gone", "second", "critical")]
+    session.drop()
+
+
 async def test_denied_holder_is_critical_only_if_a_connected_path_cannot_write(live, tmp_path):
     targets = live.app.running.targets
     assert held_by_denied([HOLDER, "iqn.2026-11.lab.example:denied"], "first", targets, "") is None

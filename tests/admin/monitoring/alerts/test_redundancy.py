@@ -165,10 +165,10 @@ async def test_vanished_owner_has_one_alert_before_and_after_the_failover(cluste
 async def test_missing_portal_explains_its_lost_paths(cluster):
     app = cluster.live.app
     missing = Alert("portal_missing", "", "", cause=str(app.running.portals[1].endpoint))
-    app.alerts.add(lambda _: [missing])
+    app.alerts.add(lambda _: [missing, Alert("restart_required", "", "")])
     await cluster.connect(A, 0)
     await cluster.end(await cluster.connect(A, 1))
-    assert cluster.alerts() == [("portal_missing", None)]
+    assert cluster.alerts() == [("portal_missing", None), ("restart_required", None)]
 
 
 @pytest.mark.parametrize("command", [f"deny {B}", "portal disable 127.0.0.2"])
@@ -178,6 +178,35 @@ async def test_warning_ends_if_the_config_excludes_the_path(cluster, tmp_path, c
     *words, argument = command.split()
     await succeeds(*words, tmp_path / "config.toml", argument)
     assert (cluster.alerts(), cluster.notified()) == ([], (1, 1))
+
+
+async def test_warning_lasts_while_the_config_allows_one_of_its_targets(cluster):
+    await cluster.connect(A)
+    await cluster.end(await cluster.connect(B))
+    (loss,) = cluster.live.app._redundancy.paths.losses.values()
+    loss.targets.add(f"{TARGET}-removed")
+    assert cluster.alerts() == [("redundancy_lost", B)]
+
+
+async def test_host_with_two_paths_may_return_from_new_addresses(cluster):
+    await cluster.connect(A)
+    for session in [await cluster.connect(B, portal) for portal in (0, 1)]:
+        await cluster.end(session)
+    paths = cluster.live.app._redundancy.paths
+    paths.in_use[B] = {path._replace(address="192.0.2.2") for path in paths.losses}
+    cluster.live.app._redundancy.update([], 0.0)
+    assert not any(loss.has_alert for loss in paths.losses.values())
+
+
+async def test_node_shares_a_disk_with_one_that_is_only_registered(cluster, monkeypatch):
+    monkeypatch.setattr(redundancy, "GRACE_S", 3600)
+    registrant = await cluster.connect(A)
+    await Reservations(registrant, 0).register(1)
+    await cluster.end(registrant, logs_out=True)
+    await cluster.end(await cluster.connect(B))
+    await cluster.connect(A)
+    monkeypatch.setattr(redundancy, "GRACE_S", 0)
+    assert cluster.alerts() == [("redundancy_lost", B)]
 
 
 async def test_warning_survives_restarts_until_it_is_dismissed(config, tmp_path, monkeypatch):
