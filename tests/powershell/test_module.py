@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.powershell import MODULE_DIRECTORY
 from pyiscsi_target.service.program import ProgramDirectory
+from tests.powershell.hyper_v import SCRIPTS
 from tests.powershell.session import running_powershell
 
 # From docset/winserver2022-ps/iscsitarget in github.com/MicrosoftDocs/windows-powershell-docs.
@@ -162,6 +163,7 @@ def test_path_is_printed_in_the_console_code_page_on_windows(name, status, monke
 def test_files_are_ascii_for_windows_powershell():
     files = [path for path in MODULE_DIRECTORY.rglob("*") if path.is_file()]
     assert files
+    files += SCRIPTS.iterdir()
     assert [path for path in files if not path.read_bytes().isascii()] == []
 
 
@@ -170,7 +172,7 @@ def test_no_syntax_of_powershell_7_is_used(powershell):
     script = r"""
         $operators = 'QuestionMark', 'QuestionQuestion', 'QuestionQuestionEquals', 'QuestionDot',
             'QuestionLBracket', 'AndAnd', 'OrOr', 'Clean'
-        foreach ($file in Get-ChildItem $module -Recurse -Include *.ps1, *.ps?1) {
+        foreach ($file in Get-ChildItem $directories -Recurse -Include *.ps1, *.ps?1) {
             $tokens = $found = $null
             $null = [Management.Automation.Language.Parser]::ParseFile($file, [ref] $tokens, [ref] $found)
             $found
@@ -178,7 +180,7 @@ def test_no_syntax_of_powershell_7_is_used(powershell):
                 ForEach-Object { "$($_.Extent.File):$($_.Extent.StartLineNumber)" }
         }
     """  # noqa: E501
-    assert powershell.run(script, module=MODULE_DIRECTORY) == []
+    assert powershell.run(script, directories=[MODULE_DIRECTORY, SCRIPTS]) == []
 
 
 @pytest.mark.slow

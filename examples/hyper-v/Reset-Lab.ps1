@@ -1,0 +1,96 @@
+#Requires -Version 5.1
+<#
+.SYNOPSIS
+Returns Hyper-V virtual machines and their iSCSI disks to the state that Save-Lab.ps1 has saved.
+
+.DESCRIPTION
+Turns the machines off, restores the disks with their reservations, applies the checkpoints, and starts all machines.
+Everything that has changed since the checkpoint is lost. To skip the question, add -Confirm:$false.
+No machine is started unless everything was restored. After an error, run the script again.
+
+This script has been tested with stand-ins for Hyper-V's cmdlets, but has not run on Hyper-V.
+
+.EXAMPLE
+.\Reset-Lab.ps1 -VMName dc, node1, node2 -Disk quorum, data -Checkpoint demo
+#>
+[CmdletBinding(SupportsShouldProcess, ConfirmImpact = 'High')]
+param(
+    # The exact names of the virtual machines, including all that use the disks.
+    [Parameter(Mandatory)] [string[]] $VMName,
+    # The names of the disks in the server's config.
+    [Parameter(Mandatory)] [string[]] $Disk,
+    # The name of the checkpoints and snapshots.
+    [Parameter(Mandatory)] [string] $Checkpoint,
+    # The server's config, unless pyiscsi-target finds it automatically.
+    [ValidateNotNullOrEmpty()] [string] $Config
+)
+
+$ErrorActionPreference = 'Stop'
+$configOption = @()
+if ($Config) { $configOption = '--config', (Convert-Path -LiteralPath $Config) }
+
+function Invoke-Disk([string[]] $Command, [string[]] $Names) {
+    $ErrorActionPreference = 'Continue'  # or PowerShell 5.1 may stop at a note on standard error
+    $global:LASTEXITCODE = -1  # in case the program cannot be started
+    pyiscsi-target disk @Command @configOption '--' @Names
+    if ($global:LASTEXITCODE -ne 0) { throw "pyiscsi-target disk $Command failed with exit code $global:LASTEXITCODE." }
+}
+
+function Get-Machine {
+    # Get-VM -Name would expand wildcards, and Hyper-V allows duplicate names.
+    $all = Get-VM
+    foreach ($name in $VMName | Sort-Object -Unique) {
+        $found = @($all | Where-Object Name -eq $name)
+        if ($found.Count -ne 1) { throw "There are $($found.Count) virtual machines named `"$name`", but there must be one." }
+        $found
+    }
+}
+
+$labState = 'Nothing was changed.'
+try {
+    $checkpoints = foreach ($machine in Get-Machine) {
+        $found = @(Get-VMSnapshot -VM $machine | Where-Object Name -eq $Checkpoint)
+        if ($found.Count -ne 1) {
+            throw "`"$($machine.Name)`" has $($found.Count) checkpoints named `"$Checkpoint`", but must have one."
+        }
+        $found
+    }
+    $snapshots = Invoke-Disk 'snapshots', '--json' $Disk | Out-String | ConvertFrom-Json
+    foreach ($name in $Disk) {
+        $snapshot = $snapshots.$name | Where-Object { $_.name -ceq $Checkpoint -and $_.whole }
+        if (-not $snapshot) { throw "Disk `"$name`" has no complete snapshot `"$Checkpoint`"." }
+        if (-not $snapshot.has_reservations) {
+            throw "Snapshot `"$Checkpoint`" of disk `"$name`" has no record of its reservations. Save the lab under a new name."
+        }
+    }
+
+    Write-Host "Everything that has changed since `"$Checkpoint`" will be discarded:"
+    foreach ($saved in $checkpoints) {
+        Write-Host "    the memory and virtual disks of `"$($saved.VMName)`" (checkpoint of $($saved.CreationTime.ToString('g')))"
+    }
+    foreach ($name in $Disk) { Write-Host "    the data and reservations of disk `"$name`"" }
+    if (-not $PSCmdlet.ShouldProcess($VMName -join ', ', "Turn off and reset to `"$Checkpoint`"")) { return }
+    $ConfirmPreference = 'None'  # or -Confirm would ask again at every step
+
+    $labState = 'Some machines may be off, but no disk or checkpoint was restored. Run this script again.'
+    Get-Machine | Where-Object State -notin 'Off', 'Saved' | Stop-VM -TurnOff
+
+    # The disks come first, so that no machine holds the checkpoint's memory while a disk has newer data.
+    $labState = 'The machines are stopped, and the disks may be partly restored. Do not start a machine; run this script again.'
+    Invoke-Disk 'restore', '--with-reservations' (@($Checkpoint) + $Disk)
+
+    $labState = 'The disks were restored, but not all checkpoints. Do not start a machine; run this script again.'
+    foreach ($saved in $checkpoints) { Restore-VMSnapshot -VMSnapshot $saved -Confirm:$false }
+
+    # Without -AsJob, each machine would run alone while the next one loads its memory.
+    $labState = 'The disks and checkpoints were restored, but some machines have not started. Run this script again.'
+    $jobs = foreach ($machine in Get-Machine) { Start-VM -VM $machine -AsJob }
+    $jobs | Wait-Job | Receive-Job
+    if (Get-Machine | Where-Object State -ne 'Running') { throw 'A virtual machine did not start.' }
+    $labState = $null
+    Write-Host "Reset the lab to `"$Checkpoint`"."
+}
+finally {
+    # Unlike a catch block, this also runs after Ctrl-C.
+    if ($labState) { Write-Warning $labState }
+}
