@@ -22,7 +22,7 @@ from ..windows.service_command import InstalledService, State
 from . import control, firewall, registration, search_path
 from .control import Pending
 from .data_directory import plan_data_directory
-from .program import LAUNCHER, PRODUCT, PYTHON, Package, ProgramDirectory, version_of
+from .program import LAUNCHER, PRODUCT, PYTHON, Package, ProgramDirectory, Tree, version_of
 from .steps import Plan, Step
 from .system import System
 
@@ -64,7 +64,8 @@ class Installation:
         self.will_run = True
         if package.root == program.root:
             raise ExpectedError(f"{program.root} is the destination; unpack the zip elsewhere")
-        protected = {program.root, program.versions, program.launcher, program.module}
+        protected = {program.root, program.versions, program.launcher}
+        protected |= {program.module, program.examples}
         registration.require_protected(system, protected, _REMOVE_PERMISSION)
         installed = _select(system, program, request)
         self._plan_copy()
@@ -104,10 +105,8 @@ class Installation:
         if not program.launcher.exists() or program.launcher.read_bytes() != launcher:
             set_launcher = partial(program.set_launcher, launcher)
             self._add(f"make {program.launcher} run version {version}", set_launcher)
-        module = self._package.module
-        if module is not None and not module.is_copied_to(program.module):
-            set_module = partial(program.set_module, module)
-            self._add(f"copy the PowerShell module to {program.module}", set_module)
+        self._plan_files("the PowerShell module", self._package.module, program.module)
+        self._plan_files("the example scripts", self._package.examples, program.examples)
         self._plan_autoload()
 
         def extended_path() -> str:  # read again, in case another installer has changed it
@@ -120,6 +119,11 @@ class Installation:
             self._add(f"list version {version} under Installed apps", list_app)
         if others := [copy.name for copy in program.copies() if copy != self._copy]:
             self._add(f"remove version {', '.join(others)}, unless it is in use", self._prune)
+
+    def _plan_files(self, what: str, files: Tree | None, directory: Path) -> None:
+        if files is not None and not files.is_copied_to(directory):
+            replace = partial(self.program.replace, directory, files)
+            self._add(f"copy {what} to {directory}", replace)
 
     def _plan_autoload(self) -> None:
         program, files = self.program, self._package.autoload

@@ -3,6 +3,7 @@ r"""The files of the Windows package, and their copy under Program Files.
     pyiscsi-target\
         pyiscsi-target.exe      starts the current version; this directory is on PATH
         PyIscsiTarget\          the PowerShell module of the current version
+        examples\               its scripts for Hyper-V
         versions\0.2.0\         a copy of the package
 
 Each version has its own directory, because Windows cannot replace a program that is running.
@@ -44,7 +45,9 @@ PYTHON = Path("python", "python.exe")
 MODULE = "PyIscsiTarget"
 MANIFEST = "installed-files.txt"
 
-_CONTENTS = ("python", "licenses", "README.txt", LAUNCHER)  # not what users have put next to them
+_EXAMPLES = "examples"
+# The files of the package, but not what users have put next to them.
+_CONTENTS = ("python", "licenses", _EXAMPLES, "README.txt", LAUNCHER)
 _LIBRARY = Path("python", "Lib", "site-packages", "pyiscsi_target")
 _VERSIONS = "versions"
 _SHEBANG = re.compile(rb"(<launcher_dir>\\)(?:versions\\([^\\]+)\\)?(python\\python\.exe)")
@@ -119,6 +122,11 @@ class Package:
         return Tree.of(found.parent) if found else None
 
     @property
+    def examples(self) -> Tree | None:
+        directory = self.root / _EXAMPLES
+        return Tree.of(directory) if directory.is_dir() else None
+
+    @property
     def autoload(self) -> Tree | None:
         """A module with the name of Microsoft's, which only loads the real one."""
         module = self.module
@@ -141,6 +149,7 @@ class ProgramDirectory:
         self.root = program_files / PRODUCT
         self.launcher = self.root / LAUNCHER
         self.module = self.root / MODULE
+        self.examples = self.root / _EXAMPLES
         self.versions = self.root / _VERSIONS
         # Windows PowerShell and PowerShell 7 search this directory before the one in System32.
         self.autoload = program_files / "WindowsPowerShell" / "Modules" / "IscsiTarget"
@@ -171,7 +180,7 @@ class ProgramDirectory:
     def has_files(self) -> bool:
         """Return whether anything is installed, even in part."""
         for directory in filter(
-            Path.is_dir, (self.root, self.versions, self.module, *self.copies())
+            Path.is_dir, (self.root, self.versions, self.module, self.examples, *self.copies())
         ):
             names = os.listdir(directory)
             if not names or any(name.startswith(MANIFEST) for name in names):
@@ -193,9 +202,9 @@ class ProgramDirectory:
             self._delete(self.launcher)
             write_atomically(self.launcher, content)
 
-    def set_module(self, module: Tree) -> None:
-        self._remove(self.module)
-        module.copy_to(self.module)
+    def replace(self, directory: Path, files: Tree) -> None:
+        self._remove(directory)
+        files.copy_to(directory)
 
     def prune(self, keep: Collection[Path | None]) -> None:
         """Remove the other copies, unless a command such as a backup is still running from them."""
@@ -215,6 +224,7 @@ class ProgramDirectory:
         for archive in self.versions.glob("*/python/python*.zip"):
             require_closed(archive, LONG_RETRY_S)  # another command is running, such as a backup
         self._remove(self.module)
+        self._remove(self.examples)
         for copy in self.copies():
             self._remove(copy)
         discard(_temporary(self.launcher))

@@ -1,5 +1,6 @@
 """Combines the runtime and a wheel of pyiscsi-target into the zip."""
 
+import shutil
 import zipfile
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from .runtime import SITE_PACKAGES, Runtime
 # Explorer unpacks only to paths below 260 characters. This leaves 140 for the Downloads folder,
 # the directory that Explorer names after the zip, and the zip's own top directory.
 MAX_PATH_LENGTH = 120
+_HYPER_V_SCRIPTS = Path("examples", "hyper-v")
 
 
 def build_zip(runtime: Runtime, wheel: Path, directory: Path, *, level: int = 9) -> Path:
@@ -24,6 +26,8 @@ def build_zip(runtime: Runtime, wheel: Path, directory: Path, *, level: int = 9)
         _install(runtime, wheel, application)
         readme = Path(__file__).with_name("README.txt").read_text(encoding="ascii")
         (application / "README.txt").write_text(readme.format(version=version), newline="\r\n")
+        checkout = Path(__file__).parents[2]
+        shutil.copytree(checkout / _HYPER_V_SCRIPTS, application / _HYPER_V_SCRIPTS)
         files = {
             str(file.relative_to(top)): file
             for top in (runtime.package, application)

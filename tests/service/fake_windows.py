@@ -62,6 +62,7 @@ class FakeWindows:
             PYTHON: version,
             MODULE: version,
             Path(MODULE).with_name("Autoload") / "IscsiTarget.psd1": version,
+            "examples/hyper-v/Save-Lab.ps1": version,
             "python/Lib/__pycache__/os.pyc": "",
         }
         for name, text in files.items() if not root.exists() else ():

@@ -81,6 +81,7 @@ def test_an_upgrade_keeps_the_settings_and_removes_the_old_version(system):
     system.install("1.0.1")
     assert system.services[NAME].running == system.launched_version() == system.app == "1.0.1"
     assert (system.program.module / "PyIscsiTarget.psd1").read_text() == "1.0.1"
+    assert (system.program.examples / "hyper-v/Save-Lab.ps1").read_text() == "1.0.1"
     assert system.services[NAME].registrations == 1
     assert system.versions() == ["1.0.1"]
     assert files_in(system.program_data) == data

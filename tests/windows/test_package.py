@@ -44,7 +44,10 @@ def test_zip_has_one_directory_without_development_files(windows_zip):
     with zipfile.ZipFile(windows_zip) as archive:
         files = [PurePosixPath(name) for name in archive.namelist()]
     assert {file.parts[0] for file in files} == {windows_zip.stem}
-    assert {file.parts[1] for file in files} == {LAUNCHER, "README.txt", "licenses", "python"}
+    entries = {LAUNCHER, "README.txt", "examples", "licenses", "python"}
+    assert {file.parts[1] for file in files} == entries
+    examples = {"/".join(file.parts[2:]) for file in files if file.parts[1] == "examples"}
+    assert examples == {"hyper-v/Save-Lab.ps1", "hyper-v/Reset-Lab.ps1"}
     assert len({str(file).lower() for file in files}) == len(files)
     assert not {file.suffix for file in files} & {".pdb", ".h", ".lib", ".so", ".pth"}
     unwanted = {"tests", "pip", "pytest", "_tkinter.pyd", "sitecustomize.py", "ucrtbase.dll"}
