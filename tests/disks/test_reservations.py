@@ -20,6 +20,7 @@ from pyiscsi_target.state import state_file
 from pyiscsi_target.state.store import StateError, StateStore
 from pyiscsi_target.storage.file import durability
 from tests.support.protocol.peer import PATIENCE_S
+from tests.support.servers.live import config_of, serving
 
 ONE = ("iqn.2026-11.lab.example:one,i,0x400001370000", 1)
 TWO = ("iqn.2026-11.lab.example:zw\u00f6lf,i,0x400001370000", 2)
@@ -101,6 +102,13 @@ async def test_server_logs_once_which_reservations_a_reboot_has_dropped(store, c
         assert opened == [NOTHING, disks["kept"], NOTHING]
     assert caplog.messages == ["reservations_dropped"]
     assert fields_of(caplog.records[0])["disk"] == "dropped"
+
+
+async def test_start_after_a_reboot_logs_the_dropped_reservations(store, tmp_path):
+    await StoredReservations(store, "an earlier boot").save("disk", State(KEYS))
+    store.close()
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        assert len(live.events("reservations_dropped")) == 1
 
 
 async def test_each_disk_has_its_own_reservations(store):
