@@ -13,6 +13,7 @@ from pyiscsi_target.admin.monitoring.alerts.last_backups import load_results
 from pyiscsi_target.backup import destination
 from pyiscsi_target.backup.output_file import FileSystem
 from pyiscsi_target.cli.backups import backups
+from pyiscsi_target.disks.identity.document import IdentityRecord, changing_records
 from pyiscsi_target.linux import mount_table
 from pyiscsi_target.state.store import StateReader, StateStore
 from tests.support.storage.backups import Lab, images_in, run
@@ -115,6 +116,15 @@ def test_a_destination_belongs_to_one_server(lab, tmp_path):
     other.destination = lab.destination
     for options in BOTH_RUNS:
         assert "backups of another server" in other.back_up(*options, status=1)
+
+
+def test_copy_with_an_added_disk_is_not_advised_to_take_the_identity_of_its_original(lab):
+    lab.back_up()
+    lab.config = lab.config.rename(lab.config.with_name("copy.toml"))
+    run("disk", "new-identity", "--all", "--config", lab.config)
+    with closing(StateStore(lab.state_dir)) as store, changing_records(store) as records:
+        records["added"] = IdentityRecord(seed="1")
+    assert "for this copy" in lab.back_up("--dry-run", status=1)
 
 
 def test_a_dry_run_checks_the_destination_and_writes_nothing(lab):

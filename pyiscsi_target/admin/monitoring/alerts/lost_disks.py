@@ -290,9 +290,11 @@ def _find(config: Config, not_ready: Collection[str], last: _Findings) -> _Findi
 
     backups = all_backups(results, roots)
     unplugged = [one for one in last.backups if _is_unplugged(one, backups, results, config)]
-    unplugged.sort(key=time_of)  # so that the newest one of each destination counts
-    absent: Absent = {backup.path.parent: time_of(backup) for backup in unplugged}
-    absent |= absent_destinations(results, backups)
+    remembered = newest_first([backups, *([one] for one in unplugged)])
+    absent = absent_destinations(results, backups)
+    for backup in remembered:
+        if backup in unplugged:
+            absent.setdefault(backup.path.parent, time_of(backup))
     # A link may lead to a destination that was read under another name.
     awaited = [one for one in without_backups(results, backups) if not all_backups([one], roots)]
 
@@ -302,7 +304,7 @@ def _find(config: Config, not_ready: Collection[str], last: _Findings) -> _Findi
         copy = _copy_to_restore(disk, config, available)
         images[disk] = _Loss(image, copy, copy and _newer_snapshot(image, copy))
 
-    known = Catalog(newest_first([backups, reversed(unplugged)]), records)
+    known = Catalog(remembered, records)
     identities = lost_identities(config, known, unconfirmed)
     earlier = {}
     for disk in began_empty:

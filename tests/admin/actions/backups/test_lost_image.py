@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 
+from pyiscsi_target.admin.monitoring.alerts import lost_disks
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.state.store import StateReader
@@ -126,6 +127,13 @@ async def test_alert_mentions_a_snapshot_only_if_it_is_newer_than_the_backup(tmp
     async with running(lab) as live:
         await live.until(lambda: "Its newest backup" in str(live.app.alerts.find()))
         assert ('snapshot "monday"' in str(live.app.alerts.find())) == is_newer
+
+
+def test_image_whose_name_is_only_misspelled_needs_no_restore(tmp_path):
+    lab = Lab(tmp_path)
+    (lab.directory / "a.img").rename(lab.directory / " a.img")
+    (lab.directory / "b.img").unlink()
+    assert [*lost_disks._lost_images(load_config(lab.config), {"a", "b"})] == ["b"]
 
 
 async def test_journal_of_a_lost_image_is_deleted_by_its_restore(tmp_path):

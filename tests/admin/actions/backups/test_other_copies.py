@@ -315,7 +315,7 @@ def change_record(lab, disk, change):
 
 async def search(live):
     live.app.alerts.lost_disks.search_again(everything=True)
-    await live.app.alerts.lost_disks._is_current.wait()
+    await live.app.alerts.lost_disks.wait_briefly()
     return {alert.disk: alert for alert in live.app.alerts.find()}
 
 
@@ -356,7 +356,6 @@ async def test_remedy_for_an_unknown_beginning_adds_a_disk_and_changes_no_other(
     assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
 
 
-@pytest.mark.slow
 async def test_warning_survives_the_correction_of_a_clock_that_was_behind(lab, monkeypatch):
     await lab.fill()
     lab.lose_everything()
@@ -405,7 +404,8 @@ async def test_absent_destination_is_mentioned_if_no_copy_is_available(lab, tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_state", [True, False])
+@pytest.mark.exhaustive(after=1)
+@pytest.mark.parametrize("has_state", [False, True])
 async def test_every_restore_mentions_the_absent_destination_of_a_job(lab, tmp_path, has_state):
     await lab.run("schedule", "add", "nightly", usb := tmp_path / "usb")
     await lab.fill()
@@ -444,14 +444,21 @@ async def test_warning_appears_when_a_destination_returns_and_stays_when_it_leav
         assert not await search(live)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("lost", ["state", "state and images"])
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("lost", ["image", "state", "everything"])
 async def test_alert_does_not_fall_back_on_an_older_backup_when_a_drive_leaves(lab, tmp_path, lost):
     await lab.fill()
     usb = lab.destination / "usb"
     await lab.run("backup", usb)
-    shutil.rmtree(lab.state_dir) if lost == "state" else lab.lose_everything()
+    await lab.run("backups", "forget", usb)  # so that only the search knows it
+    if lost == "image":
+        lab.image.unlink()
+    elif lost == "state":
+        shutil.rmtree(lab.state_dir)
+    else:
+        lab.lose_everything()
     async with lab.running() as live:
-        live.allowed_error = "identity_lost"
+        live.allowed_error = ("disk_not_ready", "identity_lost")
+        await search(live)
         usb.rename(tmp_path / "unplugged")
         assert str(usb) in (await search(live))["a"].text
