@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -26,8 +27,11 @@ class Copy:
     size_bytes: int
     name: str
     wwn: str | None
+    time_s: float
     is_released: bool = False
     is_damaged: bool = False
+    is_stand_in: bool = False
+    """Whether it is of a blank disk that was served while the real one was absent."""
 
 
 Copies = dict[Path, dict[str, Copy]]
@@ -55,6 +59,8 @@ class Backups:
         self.copies: Copies = {}
         self.elsewhere: Copies = {}
         """The backups on a drive that is not connected."""
+        self.unplugged: Copies = {}
+        """Those on the drive that a destination's last backup went to, while that is absent."""
 
     def __iter__(self) -> Iterator[tuple[Path, str, Copy]]:
         return ((path, *one) for path, its in self.copies.items() for one in its.items())
@@ -70,6 +76,13 @@ class Backups:
         removed = self.within(folder)
         others = {path: its for path, its in self.copies.items() if path not in removed}
         self.copies, self.elsewhere = others | self.elsewhere, removed
+
+    @contextmanager
+    def unplugging(self, folder: Path) -> Iterator[None]:
+        self.unplugged = self.within(folder)
+        self.copies = {path: its for path, its in self.copies.items() if path not in self.unplugged}
+        yield
+        self.copies, self.unplugged = self.copies | self.unplugged, {}
 
     async def update(
         self,
@@ -94,7 +107,8 @@ class Backups:
                     image = images.get(name) or Image({()}, {()})
                     wwn = stored.seed and _wwn_in(name, (before, after))
                     size_bytes = stored.entry.size_bytes
-                    copies[name] = Copy(image, stored.seed or image, found, size_bytes, name, wwn)
+                    identity, time_s = stored.seed or image, backup.manifest.time_s
+                    copies[name] = Copy(image, identity, found, size_bytes, name, wwn, time_s)
                 possible = copies[name].image.history if is_new else {copies[name].content}
                 require_among(found, possible, "a backup holds its disk's data", stored.path)
                 if stored.release_marker in after.files and not copies[name].is_released:

@@ -63,6 +63,17 @@ class Drive:
         self.settle()
         run("umount", "--lazy", self.path)
 
+    @contextlib.contextmanager
+    def unplugged(self) -> Iterator[None]:
+        """Put an empty file system in its place, like the one that has the mount point."""
+        self.unmount()
+        away = self.medium.rename(self.medium.with_suffix(".away"))
+        self.format()
+        yield
+        self.unmount()
+        away.replace(self.medium)
+        self.mount()
+
     def cut_power(self) -> None:
         """Lose what has not been synced. No file may be open. FUSE cannot simulate this."""
         if self.kind == "exfat":

@@ -80,7 +80,9 @@ class View:
 
     @property
     def alerts(self) -> list[Json]:
-        return (self.status or {}).get("problems", [])
+        """All alerts. `problems` lacks the advisory ones, but older releases have only that."""
+        status = self.status or {}
+        return status.get("alerts", status.get("problems", []))
 
     def snapshots(self, disk: str) -> dict[str, Json]:
         return {one["name"]: one for one in self.disks.get(disk, {}).get("snapshots", ())}

@@ -20,6 +20,7 @@ from tests.lifecycle.maintenance import BULK, RESTORES, disks_in_use, watched
 from tests.lifecycle.model import Model
 from tests.lifecycle.previews import check_preview
 from tests.lifecycle.processes import require
+from tests.lifecycle.remedies import check_remedy
 from tests.lifecycle.workload import Workload
 
 _SUGGESTION = re.compile(r"run:? `?pyiscsi-target ([^`;\n]+)")
@@ -37,6 +38,7 @@ class Simulation:
         self.hosts = Hosts(lab)
         self.workload = Workload(lab, self.hosts, model, log)
         self.successes: Counter[str] = Counter()
+        self.declared_disks = 0
 
     # The state between two steps
 
@@ -245,7 +247,11 @@ class Simulation:
             await self.check()
             return
         if parsed := await self.lab.launcher.parse(words):
-            process = (await self.run(Command(*parsed))).process
+            command = Command(*parsed)
+            if command.action == "restore-disk":
+                insistent = replace(command, fields={**command.fields, "connected": True})
+                check_remedy(self.model, self.view, await self._preview(insistent))
+            process = (await self.run(command)).process
         else:
             self.log(f"pyiscsi-target {line}")
             await self.lab.finish(process := await self.lab.start(words))
@@ -284,8 +290,10 @@ def _check_force(run: Run, before: View, sessions: set[str]) -> None:
     """Check that a command without --force has left alone the targets with these `sessions`."""
     if run.action not in _NEED_FORCE or run.fields.keys() & {"force", "connected"}:
         return
-    if run.action == "restore-disk" and "path" in run.result:  # it has created a new disk
-        return
+    if run.action == "restore-disk":
+        is_new_disk = "path" in run.result
+        if is_new_disk or Path(before.disks[run.result["disk"]]["path"]) not in before.files:
+            return  # no host can have been using it
     targets = {run.result.get("target")}
     if run.action in ("detach", *RESTORES):
         disks = run.command.disks if run.action == "restore" else [run.result["disk"]]

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from random import Random
 from typing import Any
 
-from tests.lifecycle import disturbances, events, losses, power, resets
+from tests.lifecycle import absences, disturbances, events, losses, power, resets
 from tests.lifecycle.commands import Command
 from tests.lifecycle.effects import EFFECTS
 from tests.lifecycle.lab import View
@@ -173,6 +173,9 @@ class Chooser:
             yield Step(events.try_setting, *setting, self._values("").disk)
         for image_format in ("raw",) if is_quick else ("raw", "vhd"):
             yield Step(events.reuse_flat_disk, image_format)
+        for variant in (False,) if is_quick else (False, True):
+            yield Step(absences.unplug_data, variant)
+            yield Step(absences.unplug_destination, variant)
 
     def survey(self) -> Steps:
         """Run each action that moves data on a full drive, and next to a rival on its disk."""
@@ -262,6 +265,7 @@ class Chooser:
         drive = random.choice(("data", "data", "extra", "vault"))
         parts = random.sample(losses.PARTS, random.choice((1, 2, 2, 3, 4)))
         reset = (random.choice(resets.VICTIMS), [random.randint(1, 16)])
+        absent = (absences.unplug_data, absences.unplug_destination)
         return self._one_of(
             [
                 (20, Step(events.write, disk, *extent)),
@@ -280,6 +284,7 @@ class Chooser:
                 (0.3, Step(losses.lose_volume, random.randrange(1000))),
                 (0.6, Step(losses.lose_disk, disk)),
                 (2, Step(losses.lose_parts, parts, random.random() < 0.5)),
+                *((0.7, Step(step, variant)) for step in absent for variant in (False, True)),
             ]
         )
 
