@@ -7,6 +7,7 @@ requests on the control socket.
 import asyncio
 import random
 from collections import deque
+from itertools import islice
 from typing import cast
 
 from ..admin.control import ControlError, Json
@@ -21,6 +22,7 @@ from .shared_log import DemoFailed
 from .story import Event
 
 EVENTS_MAXIMUM = 100  # shown in the web UI; button presses can prolong a run indefinitely
+BUSY_RECORDS = 16  # in a row; after fewer, the server would only estimate the time of a failover
 
 # Slow enough to read each sentence, and to press a button before the run ends
 WEB_TIMING = Timing(
@@ -125,9 +127,12 @@ class WebDemo:
     def _actions(self) -> list[DemoAction]:
         if self._outcome is not None:
             return [_action(_AGAIN, "Run again"), _action(_ANOTHER, "Run another scenario")]
-        owner, is_steady = self._simulation.scene.owner or "A", self._simulation.is_steady
+        scene = self._simulation.scene
+        owner = scene.owner or "A"
+        last_writers = [*islice(reversed(scene.log.writers.values()), BUSY_RECORDS)]
+        is_ready = self._simulation.is_steady and last_writers.count(owner) == BUSY_RECORDS
         return [
-            _action(type, label.format(owner=owner), enabled=is_steady)
+            _action(type, label.format(owner=owner), enabled=is_ready)
             for type, label in _INCIDENTS.items()
         ]
 

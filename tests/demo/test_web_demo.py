@@ -9,7 +9,7 @@ from pyiscsi_target.admin.control import ControlError, Json, ask
 from pyiscsi_target.client import Reservations
 from pyiscsi_target.demo.incidents import CLASSIC_SEED
 from pyiscsi_target.demo.server import demo_server
-from pyiscsi_target.demo.web_demo import WebDemo
+from pyiscsi_target.demo.web_demo import BUSY_RECORDS, WebDemo
 from tests.support.scenarios.fast_failover import FAST
 
 ENDLESS = replace(FAST, lead_s=60.0, together_s=60.0)  # until a button is pressed
@@ -74,6 +74,7 @@ async def test_buttons_cause_incidents_and_seeds_are_validated(server):
     running = asyncio.create_task(stage.run())
     demo = await page.until(labels)
     assert labels(demo) == ["Power off node A", "Disconnect the network", "Slow down the disk"]
+    assert demo["nodes"][0]["last_record"] >= BUSY_RECORDS
     await page.press("power")
     demo = await page.until(lambda demo: demo["owner"] == "B")
     await page.press("again", seed=7)  # like a URL with this seed

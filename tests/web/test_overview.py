@@ -1,6 +1,5 @@
 """The Overview page of the web UI: its totals, pictures and checklist."""
 
-import asyncio
 import re
 
 import pytest
@@ -9,7 +8,6 @@ from playwright.async_api import expect
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import Portal
 from pyiscsi_target.config.iscsi_names import PLACEHOLDERS
-from pyiscsi_target.scsi.monitoring.failovers import BUSY_S
 from tests.support.frontends.browser import (
     accessibility_violations,
     complete,
@@ -73,7 +71,7 @@ async def test_pictures_follow_a_failover_and_give_way_to_tables(tmp_path, brows
             await second.reservations.preempt(second.key, first.key, TYPE)
             await second.write()
             await expect(text).to_have_text("a is disconnected. b owns data.")
-            await expect(disk).to_contain_text("Failed over")
+            await expect(disk).to_contain_text("Failed over in")
             await expect(picture.locator(".right .wires .holder")).to_have_count(1)
             await expect(picture.locator(".left .wires .lost")).to_have_count(1)
             for theme, width in (("dark", 1280), ("light", 390)):
@@ -105,13 +103,13 @@ async def test_picture_shows_an_idle_failover_a_silent_node_and_a_cluster_that_i
         async with open_page(browser, url) as page:
             picture = page.get_by_role("region", name="Ownership")
             await expect(picture.get_by_role("status")).to_contain_text("a owns")
-            await asyncio.sleep(BUSY_S)
             await first.reservations.read_keys()
             first.session._connected._transport.pause_reading()  # it has lost power
             await second.reservations.preempt(second.key, first.key, TYPE)
             await second.write()
             await expect(picture.locator(".host.lost")).to_contain_text("No response")
             await expect(page).to_have_title(re.compile("^1 node not responding"))
+            await expect(picture.locator(".note")).to_contain_text("Failed over in about")
             await expect(page.locator(".gap-text")).to_contain_text("to fail over")
             await expect(page.locator(".steps li")).to_contain_text(
                 ["Last sign of life", "preempted"]

@@ -7,7 +7,6 @@ import re
 import pytest
 from playwright.async_api import expect
 
-from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.hosting.web_process import url_with_token
 from pyiscsi_target.client import (
     Initiator,
@@ -70,14 +69,15 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def failed_over(server, directory):
+async def failed_over(server):
     """Yield the second node, which has taken over the disk but has not written yet."""
     first, second = Node(server, "node1", 1), Node(server, "node2", 2)
     for node in (first, second):
         await node.join()
     await first.reservations.reserve(first.key, TYPE)
-    await asyncio.to_thread(ask, directory / "state", "status")  # the server notes the paths
-    await first.write()
+    for _ in range(35):  # until the disk counts as busy
+        await asyncio.sleep(0.1)
+        await first.write()
     first.session.drop()
     await asyncio.to_thread(server.process.wait_for_line, r"event=connection_lost\b.*node1")
     await second.reservations.preempt(second.key, first.key, TYPE)
@@ -87,19 +87,14 @@ async def failed_over(server, directory):
 
 async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
     with served(tmp_path) as (server, url):
-        async with (
-            open_page(browser, url, viewport=LAPTOP) as page,
-            failed_over(server, tmp_path) as second,
-        ):
+        async with open_page(browser, url, viewport=LAPTOP) as page, failed_over(server) as second:
             await expect(page.locator(".shelf")).to_contain_text("Failed over, no writes yet")
             await second.write()
             await expect(page.locator(".steps")).to_contain_text("First write")
             await expect(page.locator(".state")).to_have_text("1 node disconnected")
             await expect(page.locator(".host.lost")).to_contain_text("node1")
             figure = await page.locator(".gap-text strong").inner_text()
-            await expect(page.locator(".note")).to_have_text(
-                f"Failed over, {figure} without writes"
-            )
+            await expect(page.locator(".note")).to_have_text(f"Failed over in {figure}")
             await expect(page.locator(".shelf")).to_contain_text("Reserved by node2")
             for part in (".cluster", ".timeline"):
                 await expect(page.locator(part)).to_be_in_viewport(ratio=1)
@@ -130,7 +125,7 @@ async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
 async def test_overview_is_accessible_and_fits_the_screen(tmp_path, browser):
     """This includes a phone screen and a screen reader."""
     with served(tmp_path) as (server, url):
-        async with failed_over(server, tmp_path), open_page(browser, url) as page:
+        async with failed_over(server), open_page(browser, url) as page:
             await page.get_by_role("button", name="Full IQNs").click()
             for theme, width in (("light", 360), ("dark", 1280)):
                 await page.emulate_media(color_scheme=theme)
@@ -178,7 +173,7 @@ async def test_alert_shows_its_remedy_until_it_is_resolved(tmp_path, browser):
             await expect(page.locator(".owner b")).to_have_text(name)
             await expect(state).to_have_text("Healthy")
             other = Node(server, "other", 3)
-            await other.join()
+            await other.session.reconnect()  # it has not registered, so it cannot write
             await node.session.close()
             await expect(state).to_have_text("1 critical alert")
             await expect(alert).to_contain_text(

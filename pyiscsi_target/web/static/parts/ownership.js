@@ -10,7 +10,7 @@ import { nameOf } from "../names.js";
 import { badge, capacity, icon, link, panel } from "../widgets.js";
 import { wrappable } from "../wrapping.js";
 import { diskState } from "./lists.js";
-import { durationOf, finalDurationOf, isInProgress, startOf } from "./timeline.js";
+import { durationOf, finalDurationOf, headlineOf, isInProgress, startOf } from "./timeline.js";
 
 const [MAX_NODES, MAX_DISKS] = [4, 8];
 const MAX_TARGET_DISKS = 12; // a larger target is divided
@@ -182,19 +182,14 @@ const unowned = (disk) => (disk.isValidatorHolder ? "Reserved by the validator" 
 function failoverNote(failover, owners, now) {
   if (!failover) return null;
   if (!failover.to) {
-    const verb = failover.is_move ? "Moving" : "Failing over";
-    return isInProgress(failover, now) ? h("p.problem.note", `${verb} for ${wait(durationOf(failover, now))}`) : null;
+    const activity = failover.is_move ? "Moving" : "Failing over";
+    return isInProgress(failover, now) ? h("p.problem.note", `${activity} for ${wait(durationOf(failover, now))}`) : null;
   }
   const isUndone = owners.includes(failover.from) && !owners.includes(failover.to); // as by a restore
   const isRecent = now - startOf(failover) - 1000 * (finalDurationOf(failover) ?? 0) < RECENT_MS;
-  return isRecent && !isUndone ? h("p.soft.note", outcomeOf(failover)) : null;
-}
-
-// A server of an earlier release reports only `gap_s`.
-function outcomeOf({ gap_s: gap, duration_s: duration, was_busy: wasBusy = true, is_estimate: isEstimate, is_move: isMove }) {
-  const verb = isMove ? "Moved" : "Failed over";
-  const writes = gap === null ? null : `${wait(gap)} without writes`;
-  if (wasBusy) return `${verb}, ${writes ?? "no writes yet"}`;
-  if (!isEstimate) return `${verb} in ${wait(duration)}`;
-  return [`${verb} in about ${wait(duration)}`, writes].filter(Boolean).join(", ");
+  if (!isRecent || isUndone) return null;
+  // A longer note would wrap, and push the timeline off the screen. That has the time without writes.
+  const verb = failover.is_move ? "Moved" : "Failed over";
+  if (finalDurationOf(failover) === null) return h("p.soft.note", `${verb}, no writes yet`);
+  return h("p.soft.note", `${verb} in ${headlineOf(failover, now)}`);
 }
