@@ -49,6 +49,7 @@ class Lab:
 
     async def waiting_restore(self):
         task = asyncio.create_task(self.restore())
+        task.add_done_callback(lambda _: self.notices.put_nowait("it has ended without waiting"))
         assert NODE in await self.notices.get()
         return task
 
