@@ -114,6 +114,7 @@ async def run_database(session: Session, duration_s: float) -> None:
             *(session.read(1, block, 16) for block in pages[:6]),
             *(session.write(1, block, random.randbytes(8192)) for block in pages[6:]),
             session.write(2, 0, random.randbytes(4096)),
+            session.write(0, 0, bytes(512)),  # so that every failover interrupts writes
         )
         await asyncio.sleep(0.004)
 
@@ -139,7 +140,6 @@ async def record() -> None:
         first, second = await join(1), await join(2)
         await fill_disks(first[0])
         await run_database(first[0], LOAD_S)
-        await first[0].write(0, 0, bytes(512))
         for session in first:
             session.drop()
         await asyncio.sleep(6)
