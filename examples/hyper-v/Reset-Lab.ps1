@@ -46,7 +46,7 @@ function Get-Machine {
     }
 }
 
-$labState = 'Nothing was changed.'
+$labState = 'This run has changed nothing.'
 try {
     $checkpoints = foreach ($machine in Get-Machine) {
         $found = @(Get-VMSnapshot -VM $machine | Where-Object Name -eq $Checkpoint)
@@ -72,7 +72,7 @@ try {
     if (-not $PSCmdlet.ShouldProcess($VMName -join ', ', "Turn off and reset to `"$Checkpoint`"")) { return }
     $ConfirmPreference = 'None'  # or -Confirm would ask again at every step
 
-    $labState = 'Some machines may be off, but no disk or checkpoint was restored. Run this script again.'
+    $labState = 'Some machines may have been turned off, but nothing was restored. Run this script again.'
     Get-Machine | Where-Object State -notin 'Off', 'Saved' | Stop-VM -TurnOff
 
     # The disks come first, so that no machine holds the checkpoint's memory while a disk has newer data.

@@ -45,7 +45,7 @@ function Get-Machine {
     }
 }
 
-$labState = 'Nothing was changed.'
+$labState = 'This run has changed nothing.'
 $cleanup = @()
 try {
     # An old checkpoint must never be paired with a new snapshot, or the reverse.

@@ -101,6 +101,10 @@ class Guest:
         """Stop the guest's CPU. Its connections stay open, but silent."""
         self._qmp("stop")
 
+    def resume(self):
+        """Continue after `stop` or `save`."""
+        self._qmp("cont")
+
     def save(self):
         """Stop the guest, and save its memory and devices for `resumed`."""
         self.stop()
@@ -111,7 +115,7 @@ class Guest:
         """Continue from the saved state, in a QEMU that is waiting for it."""
         self._qmp("migrate-incoming", uri=f"exec:cat {shlex.quote(str(self._folder / _SAVED))}")
         self._wait_for_migration()
-        self._qmp("cont")
+        self.resume()
 
     def _wait_for_migration(self):
         while (status := self._qmp("query-migrate").get("status")) != "completed":

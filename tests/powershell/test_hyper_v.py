@@ -126,6 +126,7 @@ def changes(host):
 
 def test_running_lab_is_saved_and_reset_after_a_failover(host, cluster):
     host.starting = threading.Barrier(2)
+    host.runs_commands_in_process = True
     cluster.take_over(SAVED_KEY)
     assert not host.run(SAVE).warnings
     each_machine = ["Set-VM", "Suspend-VM", "Save-VM", "Checkpoint-VM"]
@@ -135,10 +136,13 @@ def test_running_lab_is_saved_and_reset_after_a_failover(host, cluster):
 
     host.machines[0].turn_off()
     cluster.take_over(2)
+    assert host.attempt(RESET, failing_step=6).errors
+    assert changes(host) == ["Stop-VM", "disk restore"]
+    host.runs_commands_in_process = False
     response = host.run(RESET)
     assert all(f'"{name}"' in response.text for name in ("node1", "node[2]", *DISKS))
     restores = ["disk restore", "Restore-VMSnapshot", "Restore-VMSnapshot"]
-    assert changes(host) == ["Stop-VM", *restores, "Start-VM", "Start-VM"]
+    assert changes(host) == [*restores, "Start-VM", "Start-VM"]
     assert cluster.keys() == {SAVED_KEY}
     assert not response.warnings
 
