@@ -302,7 +302,8 @@ def _find(config: Config, not_ready: Collection[str], last: _Findings) -> _Findi
     images = {}
     for disk, image in missing.items():
         copy = _copy_to_restore(disk, config, available)
-        images[disk] = _Loss(image, copy, copy and _newer_snapshot(image, copy))
+        snapshot = None if copy is None else _newer_snapshot(image, copy)
+        images[disk] = _Loss(image, copy, snapshot)
 
     known = Catalog(remembered, records)
     identities = lost_identities(config, known, unconfirmed)
