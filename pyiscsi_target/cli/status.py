@@ -335,7 +335,8 @@ def _short_names(report: Json) -> dict[str, str]:
 
 def _failover(failover: Json, names: Mapping[str, str]) -> str:
     disk, old, new = failover["disk"], names[failover["from"]], failover["to"]
-    time = local_time(failover.get("began") or failover["steps"][0]["time"])
+    was_busy = failover.get("was_busy", True)  # then its figure starts at the last write
+    time = local_time(failover["steps"][0]["time"] if was_busy else failover["began"])
     if new is None:
         what = "released the disk" if failover.get("is_move") else "lost the disk or disconnected"
         return f"{disk}: {old} {what} at {time}; no new owner yet"

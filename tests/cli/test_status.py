@@ -160,6 +160,8 @@ def test_status_shows_the_last_failover_of_each_disk():
     def failover(disk, old, new, gap_s, **more):
         steps = [{"time": "2026-12-17T12:00:00.000Z", "step": "preempted"}]
         ends = {"from": NODE.format(old), "to": new and NODE.format(new)}
+        if "duration_s" in more:
+            more["began"] = "2026-12-17T12:00:01.000Z"
         return {"disk": disk, **ends, "steps": steps, "gap_s": gap_s, **more}
 
     failovers = [

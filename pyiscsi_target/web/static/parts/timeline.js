@@ -82,7 +82,7 @@ export function drawTimeline(failover, now) {
 }
 
 function basisOf({ from, gap_s: gap }) {
-  const basis = `This is an estimate, because ${nameOf(from)} was not writing or checking its reservation regularly.`;
+  const basis = `This is a rough estimate, because ${nameOf(from)} was not writing or checking its reservation regularly.`;
   return wrappable(gap === null ? basis : `${basis} The disk was ${wait(gap)} without writes.`);
 }
 
