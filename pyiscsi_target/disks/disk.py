@@ -35,6 +35,7 @@ from .free_space import FreeSpace, warning_bytes
 
 RETRY_INTERVAL_S = 2.0  # between attempts to open a disk
 START_TIMEOUT_S = 15.0  # per disk; slower disks start as not ready
+ATTEMPT_WAIT_S = 5.0  # for a running attempt, before `open_now` replaces it
 MAX_PHYSICAL_BLOCK_BYTES = 4096  # SQL Server and ESXi reject disks with larger physical blocks
 
 _LOST_HINT = (
@@ -74,6 +75,7 @@ class ServedDisk:
         self._opening: asyncio.Task[None] | None = None
         self._began_s = 0.0  # when `_opening` was started
         self._tried = asyncio.Event()  # set after its first attempt
+        self._attempt = asyncio.Lock()  # held during each of its attempts
 
     def configure(self, config: DiskConfig, full_config: Config) -> None:
         """Use a new config. Keys marked with `Reopens` take effect only when it is reopened."""
@@ -114,8 +116,9 @@ class ServedDisk:
 
     async def _try_opening(self, tried: asyncio.Event, locks: Locks | None) -> object:
         try:
-            await self.open(locks)
-            await self.grow_or_log()
+            async with self._attempt:
+                await self.open(locks)
+                await self.grow_or_log()
         except Exception as error:  # a malformed image must not affect the other disks
             if not isinstance(error, StorageError):
                 _log.exception("unexpected error while opening disk %s", self.name)
@@ -288,6 +291,11 @@ class ServedDisk:
 
     async def open_now(self) -> None:
         """Retry opening the disk immediately. Raises StorageError."""
+        # The thread of a cancelled attempt continues, and its file lock would fail the new one.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ATTEMPT_WAIT_S), self._attempt:
+                if self.unit.store.is_ready:
+                    return
         if self._opening is not None:
             self._opening.cancel()
         self.start_opening()

@@ -619,3 +619,31 @@ async def test_lost_writers_are_collected_from_every_disk_that_has_a_write_cache
             served.note_lost_writes(disk)
             disk.unit.detach(nexus)
         assert served.lost_writers == {"user-of-first", "user-of-second"}
+
+
+async def test_opening_on_request_does_not_fail_on_the_lock_of_a_running_retry(
+    tmp_path, monkeypatch
+):
+    has_lock, may_finish = threading.Event(), threading.Event()
+    open_known = disk_file.File._open_known
+
+    def open_slowly(backend, opening):
+        store = open_known(backend, opening)
+        has_lock.set()
+        may_finish.wait(PATIENCE_S)
+        return store
+
+    monkeypatch.setattr(disk_file.File, "_open_known", open_slowly)
+    monkeypatch.setattr(served_disk, "RETRY_INTERVAL_S", 0.01)
+    config = config_of(tmp_path, disks={"disk": {"path": "disk.img"}})
+    async with serving(config, tmp_path) as live:
+        live.allowed_error = "disk_not_ready"
+        disk = live.app._disks.by_name["disk"]
+        (tmp_path / "new").write_bytes(bytes(MIB))
+        (tmp_path / "new").rename(tmp_path / "disk.img")
+        await live.until(has_lock.is_set)
+        request = asyncio.create_task(disk.open_now())
+        await asyncio.wait([request], timeout=0.05)  # a rival attempt would fail meanwhile
+        may_finish.set()
+        await request
+        assert disk.why_not_ready is None
