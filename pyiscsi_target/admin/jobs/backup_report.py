@@ -7,6 +7,7 @@ from typing import Literal
 
 from typing_extensions import TypedDict
 
+from ...backup.catalog import Catalog, Order
 from ...backup.chains import Chains
 from ...backup.destination import (
     VERIFY_LOCK,
@@ -22,7 +23,7 @@ from ...backup.verification import problems_of
 from ...backup.writing import remembered_format
 from ...config.model import Config
 from ...config.values import format_size
-from ...disks.identity.document import seeds_of
+from ...disks.identity.document import load_records, seeds_of
 from ...log import iso_time
 from ...state.store import StateError, StateReader
 from ...storage.base import StorageError
@@ -111,6 +112,22 @@ def is_removed(image: Image, current: Mapping[str, str | None]) -> bool:
     return image.seed not in current.values() if image.seed else image.disk not in current
 
 
+def last_data_warning(config: Config, copy: Image, backups: Sequence[Backup]) -> str:
+    """Return a warning if the disk of `copy` was replaced with an empty one, or else "".
+
+    There is none after `disk_recreated` has been dismissed. Raises StateError.
+    """
+    disk, records = copy.disk, load_records(StateReader(config.server.state_dir))
+    if disk not in config.disks or disk not in records or not records[disk].began_empty:
+        return ""
+    orders = Catalog(backups, records).orders(disk, config.disks[disk].path, records[disk])
+    if orders.get(copy.seed) is Order.LATER:  # it stood in while a drive was not mounted
+        return ""
+    return (
+        f'The current disk "{disk}" was created empty, so these may be its last backups with data.'
+    )
+
+
 def kept_backups(
     config: Config | None, file: Path | None, folder: Path, backups: Sequence[Backup]
 ) -> list[KeptReport]:
@@ -148,6 +165,9 @@ def kept_backups(
             one.backup.path.name for one in best_copies(images, keep) if one.backup is not newest
         ]:
             reason = f"Retention keeps the last copies of {about}."
+            with suppress(StateError):
+                if removed and config and (warning := last_data_warning(config, last, backups)):
+                    reason += f" {warning}"
             reports.append(
                 {
                     "disk": last.disk,

@@ -25,7 +25,7 @@ from ....storage.file.durability import sync_directory
 from ....storage.space import Reserves
 from ....util.errors import ExpectedError, UsageError
 from ...jobs.backup_client import point_in_time_of
-from ...jobs.backup_report import current_seeds, is_removed
+from ...jobs.backup_report import current_seeds, is_removed, last_data_warning
 from ..context import ActionContext, Outcome, change
 from ..locks import backups_lock
 
@@ -84,15 +84,21 @@ def release_disk(context: ActionContext, config: Config, folder: Path, disk: str
     require_unused(folder)
     with nullcontext() if context.dry_run else changing(folder):
         current = current_seeds(config)
+        backups = backups_in(folder)
         images = [
             image
-            for copies in copies_by_identity(backups_in(folder))
+            for copies in copies_by_identity(backups)
             if copies[0].disk == disk and is_removed(copies[0], current)
             for image in copies
         ]
         if not images:
             why = "; the disk with this name is still in the config" if disk in current else ""
             raise UsageError(f'{folder}: keeps no backups for a removed disk "{disk}"{why}')
+        for image in images:
+            if warning := last_data_warning(config, image, backups):
+                advice = "If you need that data, restore it before the next backup with --keep."
+                context.inform(logging.WARNING, f"{warning} {advice}")
+                break
         if context.dry_run:
             details = [Predicate(f'will no longer be kept for the removed disk "{disk}"')]
             changes = [change("changed", f"backup {one.backup.path}", details) for one in images]

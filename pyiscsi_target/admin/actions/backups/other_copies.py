@@ -63,4 +63,7 @@ def where_else(context: ActionContext, config: Config, named: Path, disk: str) -
         context.inform(logging.WARNING, text)
     if copy is None:
         return ""
-    return f'; the newest available copy of disk "{disk}" is in {copy.backup.path.parent}'
+    return (
+        f'; the newest available copy of disk "{disk}" is in {copy.backup.path.parent}, so specify'
+        " that directory instead"
+    )

@@ -97,7 +97,24 @@ async def test_error_of_a_destination_without_the_disk_names_the_one_that_has_it
         pass
     await lab.run("backup", lab.destination / "nightly")
     output = await lab.run("backups", "restore", lab.destination, "a", status=2)
-    assert f"is in {lab.destination / 'nightly'}" in output
+    assert f"is in {lab.destination / 'nightly'}, so specify that directory" in output
+
+
+@pytest.mark.slow
+async def test_releasing_the_backups_of_a_recreated_disk_warns_until_it_is_dismissed(lab):
+    warning = 'The current disk "{}" was created empty, so these may be its last backups with data'
+    forget = "backups", "forget", lab.destination, "--disk"
+    await lab.fill()
+    lab.lose_everything()
+    async with lab.running() as live:
+        await lab.run("backup", lab.destination, "--keep", 1)
+        await live.app.alerts.lost_disks.dismiss("b")
+    listed = await lab.run("backups", "list")
+    assert warning.format("a") in listed
+    assert warning.format("b") not in listed
+    assert warning.format("a") in await lab.run(*forget, "a", "--dry-run")
+    assert warning.format("a") in await lab.run(*forget, "a")
+    assert "created empty" not in await lab.run(*forget, "b")
 
 
 async def test_destination_that_hangs_does_not_prevent_a_restore(lab, monkeypatch, tmp_path):
