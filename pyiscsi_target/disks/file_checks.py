@@ -95,8 +95,8 @@ def require_right_file(
         if served is not None:
             message = (
                 f"{image}: no such file; this disk has been served before, so it is not recreated:"
-                " mount its file system, or restore it from a backup; for a new, empty disk, run:"
-                f" {_create_command(image, disk, served)}"
+                " mount its file system, correct `path` if the file was moved, or restore it from a"
+                f" backup; for a new, empty disk, run: {_create_command(image, disk, served)}"
             )
             raise StorageError(StorageFault.MISSING, message)
         if disk.size_bytes is None and disk.differencing_of is None:

@@ -30,6 +30,7 @@ _BIND_OPTION: int = getattr(socket, "SO_EXCLUSIVEADDRUSE", socket.SO_REUSEADDR)
 # Linux's IP_FREEBIND and IPV6_FREEBIND, which the `socket` module lacks
 _FREEBIND = {socket.AF_INET: (socket.IPPROTO_IP, 15), socket.AF_INET6: (socket.IPPROTO_IPV6, 78)}
 
+_LIST_LISTENERS = {"linux": "ss -ltnp", "win32": "netstat -ano"}.get(sys.platform, "lsof -iTCP -P")
 _HINTS = {
     errno.EMFILE: shell.advice(
         posix="; raise the open file limit: each disk needs two (ulimit -n, LimitNOFILE=)",
@@ -40,8 +41,10 @@ _HINTS = {
         windows="; another program has the port, such as Microsoft's iSCSI Target Server, or"
         " Windows has reserved it: see `netsh interface ipv4 show excludedportrange tcp`",
     ),
-    errno.EADDRINUSE: "; stop the program that uses it, or choose another port: `portals` in the"
-    " config, or --portal",
+    errno.EADDRINUSE: f"; stop the program that uses it (see `{_LIST_LISTENERS}`), which may be an"
+    " earlier server for this config if the drive with its state directory was mounted after it"
+    " started; or choose another port: `portals` in the config (--portal is only for"
+    " `serve IMAGE`)",
 }
 _MISSING_HINT = "; use a local address, or 0.0.0.0 for all of them"
 _LATER = "; the server will listen on it as soon as it appears"

@@ -153,6 +153,7 @@ def test_all_problems_are_reported_and_none_is_repaired(tmp_path):
     assert found.keys() == expected.keys()
     for key, part in expected.items():
         assert part in found[key]
+    assert "may be an earlier server for this config" in found["server.portals[1]"]
 
 
 async def test_check_accepts_a_running_server_and_uses_its_state(tmp_path):
@@ -194,6 +195,19 @@ async def test_check_includes_the_alerts_of_the_running_server(tmp_path):
         assert found == {
             "disks.disk": "the running server reports: its file was moved, replaced or deleted"
         }
+
+
+async def test_check_advises_a_reload_once_the_path_of_a_moved_image_is_corrected(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        live.allowed_error = "disk_file_lost"
+        disk = live.app._disks.by_name["disk"]
+        await live.until(lambda: disk.available_bytes is not None)
+        (tmp_path / "disk.img").rename(tmp_path / "moved.img")
+        (tmp_path / "new.img").write_bytes(bytes(64 * MIB))
+        disk.check_file()
+        config_of(tmp_path, disks={"disk": {"path": "new.img"}})
+        found = await asyncio.to_thread(problems, tmp_path)
+        assert found["disks.disk"].endswith("run: pyiscsi-target reload CONFIG")
 
 
 def test_missing_state_directory_is_reported(tmp_path):

@@ -207,9 +207,15 @@ def _problem(disk: ServedDisk, served: Mapping[str, Json], own_files: Set[str]) 
             "its reservations are lost because their files in state_dir are damaged; restore them"
             f" from a backup, or run: pyiscsi-target reservations CONFIG --clear-lost {disk.name}"
         )
-    if disk.name in served and served[disk.name]["problem"]:
-        return f"the running server reports: {served[disk.name]['problem']}"
-    return None
+    running = served.get(disk.name)
+    if running is None or not running["problem"]:
+        return None
+    if os.path.realpath(running["path"]) != os.path.realpath(disk.path or disk.config.path):
+        return (
+            f"the running server still uses the old path {running['path']}; to apply the new one,"
+            " run: pyiscsi-target reload CONFIG"
+        )
+    return f"the running server reports: {running['problem']}"
 
 
 def _require_usable(disk: ServedDisk, served: Mapping[str, Json]) -> None:

@@ -251,8 +251,8 @@ def _with_backup(alert: Alert, loss: _Loss, absent: Absent, config_file: str) ->
         f" {backup}, from {time_in_message(loss.copy.manifest.time_s)}."
     )
     remedy = (
-        "If the file was moved or its drive is disconnected, bring it back, because it has the"
-        " newest data."
+        "If the file was moved or its drive is disconnected, bring it back, or correct `path` and"
+        " reload the config, because that file has the newest data."
     )
     if loss.snapshot is not None:
         remedy += (
@@ -302,7 +302,9 @@ def _find(config: Config, not_ready: Collection[str], last: _Findings) -> _Findi
     images = {}
     for disk, image in missing.items():
         copy = _copy_to_restore(disk, config, available)
-        snapshot = None if copy is None else _newer_snapshot(image, copy)
+        snapshot = None
+        if copy is not None:
+            snapshot = _newer_snapshot(image, copy)
         images[disk] = _Loss(image, copy, snapshot)
 
     known = Catalog(remembered, records)
