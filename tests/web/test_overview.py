@@ -74,6 +74,7 @@ async def test_pictures_follow_a_failover_and_give_way_to_tables(tmp_path, brows
             await expect(disk).to_contain_text("Failed over in")
             await expect(picture.locator(".right .wires .holder")).to_have_count(1)
             await expect(picture.locator(".left .wires .lost")).to_have_count(1)
+            await expect(page.locator(".tile", has_text="Initiators")).to_contain_text("1 of 2")
             for theme, width in (("dark", 1280), ("light", 390)):
                 await page.emulate_media(color_scheme=theme)
                 await page.set_viewport_size({"width": width, "height": 800})

@@ -169,4 +169,51 @@ async def test_restore_becomes_available_when_silent_sessions_close(tmp_path, br
             node.close()
             await expect(dialog.get_by_role("button", name="Restore")).to_be_enabled()
             await expect(dialog.get_by_role("switch")).to_be_checked()
+            await expect(dialog).to_contain_text("No sessions will be affected")
             await complete(page)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("is_touched", [False, True])
+async def test_only_an_untouched_switch_follows_the_sessions(tmp_path, browser, is_touched):
+    lab = Lab(tmp_path, server={"web": "127.0.0.1:0", "ping_interval_s": 3000})
+    with lab.serving() as server:
+        url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
+        await succeeds("disk", "snapshot", "start", "a", "b", "--config", lab.config)
+        async with lab.session() as node, open_page(browser, url) as page:
+            dialog = page.get_by_role("dialog")
+            switch, force = dialog.get_by_role("switch"), dialog.get_by_label("Restore anyway")
+            await go_to(page, "Disks")
+            await press(page, "Restore 2 disks")
+            await expect(switch).not_to_be_checked()
+            if is_touched:
+                for _ in range(2):
+                    await switch.click()
+                    await expect(force).to_be_enabled()
+            node._connected._transport.pause_reading()  # it has lost power
+            await expect(dialog).to_contain_text("not responding")
+            await expect(switch).to_be_checked(checked=not is_touched)
+            node._connected._transport.resume_reading()
+            await expect(dialog).to_contain_text("in use by")
+            await expect(switch).not_to_be_checked()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(300)
+async def test_confirmation_disappears_automatically(tmp_path, browser):
+    lab = Lab(tmp_path, server={"web": "127.0.0.1:0"})
+    with lab.serving() as server:
+        url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            await page.clock.install()
+            await go_to(page, "Disks")
+            await press(page, "Snapshot all disks")
+            await confirm(page, {})
+            confirmation = page.locator(".confirmation")
+            await confirmation.hover()
+            await page.clock.fast_forward(8000)
+            await expect(confirmation).to_be_visible()
+            await page.mouse.move(0, 0)
+            await page.clock.fast_forward(8000)
+            assert await confirmation.is_hidden()

@@ -103,6 +103,7 @@ function begin(form, subject, about) {
     advice: {}, // the `actions`, the `command` and the `fields` of the last error
     isForced: false,
     isSwitchedOn: null, // the preview's switch, or null until the server has been asked for its default
+    isSwitchDefault: false, // the user has not touched the switch, so it follows the sessions
     isBusy: false,
     isApplying: false, // closing the dialog does not stop a change that was sent
   };
@@ -234,19 +235,24 @@ function requestPreview(error) {
   const request = current.isForced ? { ...current.request, force: true } : { ...current.request };
   const field = switchOf(current.form);
   const isTrial = field && current.isSwitchedOn === null;
+  if (isTrial) current.isSwitchDefault = true;
   if (isTrial || current.isSwitchedOn) request[field.name] = true;
   const switchOff = () => {
     current.isSwitchedOn = false;
     requestPreview(error);
   };
   call("POST", PATH, request, (preview) => {
-    if (isTrial && preview.harmful.length && !preview.silent_sessions) return switchOff();
+    if (isTrial && needsForce(preview)) return switchOff();
     if (isTrial) current.isSwitchedOn = true;
     Object.assign(current, { preview, error, operation: null, title: titleOf(current.form, request) });
     if (current.form.isImmediate && !error && preview.id) apply();
     else show("preview");
     if (isRestore(current.form)) refreshUntilAvailable(request, preview);
   }, isTrial ? switchOff : (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
+}
+
+function needsForce(preview) {
+  return preview.harmful.length > 0 && !preview.silent_sessions;
 }
 
 function isRestore(form) {
@@ -262,6 +268,10 @@ async function refreshUntilAvailable(request, preview) {
     const latest = await send("POST", PATH, request).catch(() => null);
     if (!isShown()) return;
     if (!latest) return loadPreview(); // which shows the error
+    if (current.isSwitchDefault && needsForce(latest) !== needsForce(preview)) {
+      current.isSwitchedOn = null;
+      return loadPreview();
+    }
     current.preview = preview = latest;
     show();
   }
@@ -396,10 +406,11 @@ const STEPS = {
     const { id, changes, warnings, harmful } = preview;
     // The second click of a double click on "Continue" must not apply the change.
     const onclick = (event) => event.detail < 2 && apply();
-    // A warning may be about the next login.
-    const reassurance = warnings.length || harmful.length ? "Open sessions will stay connected." : "No sessions will be affected.";
+    // A warning may be about the next login, except for a restore.
+    const mayAffectLogins = !isRestore(form) && (warnings.length || harmful.length);
+    const reassurance = mayAffectLogins ? "Open sessions will stay connected." : "No sessions will be affected.";
     const force = (event) => { current.isForced = event.target.checked; loadPreview(); };
-    const toggle = (event) => { current.isSwitchedOn = event.target.checked; loadPreview(); };
+    const toggle = (event) => { Object.assign(current, { isSwitchedOn: event.target.checked, isSwitchDefault: false }); loadPreview(); };
     // A disabled control would lose the focus.
     const ignoreIfBusy = (event) => { if (current.isBusy) event.preventDefault(); };
     return [
@@ -412,7 +423,7 @@ const STEPS = {
       firstFew("div.notes", warnings.map((text) => h("p", withCode(sentence(text))))),
       drawObstacles(preview),
       (harmful.length > 0 || isForced) && h("label.check", { key: "force" },
-        h("input", { type: "checkbox", onchange: force, disabled: isBusy }), "Continue anyway"),
+        h("input", { type: "checkbox", onchange: force, disabled: isBusy }), isRestore(form) ? "Restore anyway" : "Continue anyway"),
       buttons(
         h("button", { class: form.destructive ? "main danger" : "main", onclick, disabled: isBusy || !id }, form.verb),
         fields.length > 0 && h("button", { onclick: () => backToForm(null), disabled: isBusy }, fields[0].onRequest ? "Options" : "Back"),

@@ -53,7 +53,7 @@ export function nodeSummary(model) {
 }
 
 const noNodeText = (nodes) => (nodes.some(isSilent) ? "No node is responding" : "No node is connected");
-const isExpected = ({ sessions, owns, isMissing, hasFailed }) => sessions.length || owns.length || isMissing || hasFailed;
+export const isExpected = ({ sessions, owns, isMissing, hasFailed }) => sessions.length || owns.length || isMissing || hasFailed;
 const hasOwner = ({ disks }) => disks.some((disk) => disk.owners.length);
 
 // Return what can be drawn: the whole server if it fits, or else each target, a few disks at a time.

@@ -13,7 +13,7 @@ import { drawFailovers } from "../parts/failovers.js";
 import { drawFaults } from "../parts/faults.js";
 import { graphs } from "../parts/graph.js";
 import { DISK, INITIATOR } from "../parts/lists.js";
-import { drawOwnership } from "../parts/ownership.js";
+import { drawOwnership, isExpected } from "../parts/ownership.js";
 import { drawRecovery } from "../parts/recovery.js";
 import { drawSetup, setupButton } from "../parts/setup.js";
 import { href } from "../router.js";
@@ -73,7 +73,7 @@ function connectPanel({ status, targets, initiators }) {
 
 function tiles({ status, targets, disks, initiators, now }) {
   const all = [...disks.values()];
-  const connected = [...initiators.values()].filter((one) => one.sessions.length);
+  const nodes = [...initiators.values()].filter(isExpected);
   const disabled = [...targets.values()].filter((one) => !one.enabled).length;
   const tile = (view, label, value, note) =>
     h("a.card.tile", { href: href(view) }, h("span.soft", label), h("b", value), h("span.soft", note));
@@ -81,7 +81,7 @@ function tiles({ status, targets, disks, initiators, now }) {
     tile("targets", "Targets", number(targets.size), disabled ? `${disabled} disabled` : count(sum([...targets.values()], (one) => one.luns.length), "LUN")),
     tile("disks", "Disks", number(all.length),
       `${bytes(sum(all, (one) => one.allocated_bytes))} of ${bytes(sum(all, (one) => one.size_bytes))}`),
-    tile("initiators", "Initiators connected", `${connected.filter(isResponding).length} of ${connected.length + status.missing.length}`,
+    tile("initiators", "Initiators connected", `${nodes.filter(isResponding).length} of ${nodes.length}`,
       count(status.sessions.length, "session")),
     tile("disks", "IOPS", number(sum(all, iopsOf)), `${bytes(sum(all, throughputOf))}/s`),
     status.server.config && "last_backup" in status
