@@ -3,6 +3,7 @@
 Each cmdlet starts a process, so the tests share one server and use their own targets and files.
 """
 
+import asyncio
 import contextlib
 import json
 import os
@@ -21,6 +22,8 @@ from pyiscsi_target.config.load import load_config
 from pyiscsi_target.config.values import parse_disk_size
 from pyiscsi_target.storage.images.children import create_child
 from tests.powershell.session import environment, pwsh_command, running_powershell
+from tests.support.frontends.commands import change
+from tests.support.protocol.peer import Peer
 from tests.support.servers.server import TARGET, Setup, serving
 from tests.support.system.process import child, run_tool, tool
 
@@ -417,3 +420,23 @@ def test_ctrl_c_stops_the_script_after_the_current_change(config, tmp_path):
         finally:
             process.kill()
     assert str(image) in [disk["path"] for disk in cli(config, "disk", "list")["disks"]]
+
+
+@pytest.mark.exhaustive
+async def test_restore_waits_for_silent_sessions(tmp_path):
+    script = tmp_path / "restore.ps1"
+    script.write_text(
+        "Import-Module $args[0]; Set-Location $PSScriptRoot\n"
+        "Get-IscsiVirtualDiskSnapshot | Restore-IscsiVirtualDisk"
+    )
+    disks = {"data": {"path": "data.vhdx", "size": 16 * MIB}}
+    # The session must outlast the start of PowerShell, so the test closes it before it times out.
+    settings = {"ping_interval_s": 50, "ping_timeout_s": 5}
+    with serving(Setup(disks, server=settings), tmp_path) as server:
+        await change(tmp_path / "config.toml", "disk", "snapshot", "start", "data")
+        node = await (await Peer.connect(server.address)).log_in()  # it responds to no ping
+        command = [*pwsh_command(script), str(MODULE_DIRECTORY)]
+        with child(command, merge=True, env=environment()) as pwsh:
+            await asyncio.to_thread(pwsh.wait_for_line, "Waiting up to")
+            node.close()
+            assert await asyncio.to_thread(server.process.wait_for_line, "event=snapshot_restored")

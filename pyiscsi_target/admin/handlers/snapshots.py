@@ -23,7 +23,6 @@ from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
 from ...scsi.scheduling.task_set import IO_IN_PROGRESS, QUIESCE_TIMEOUT_S, quiesce_together
 from ...scsi.task import Nexus, shortest_silence_s
-from ...scsi.transport_ids import device_name
 from ...server.identity.port_numbers import number_ports, portal_tags
 from ...state.store import DryRunStore
 from ...storage.base import BackingStore, StorageError, StorageFault
@@ -210,8 +209,10 @@ class _ServedImages:
         return reasons
 
     def _describe_use(self, disks: Sequence[str]) -> str:
-        """Return who is connected to the disks, and what to do about it."""
-        initiators = sorted({host for disk in disks for host in self.users(disk)})
+        """Return who uses the disks, and what to do. Silent hosts count only if all are silent."""
+        nexuses = _nexuses_of(self._disks, disks)
+        responding = [nexus for nexus in nexuses if _may_respond([nexus])]
+        initiators = sorted({nexus.initiator_name for nexus in responding or nexuses})
         owners = [host for host in initiators if host in reserved_by(self.unit(disks[0]))]
         who, advice = " and ".join(initiators), "disconnect it first"
         if len(disks) == 1 and owners:
@@ -353,8 +354,7 @@ def initiators_of(unit: LogicalUnit) -> list[str]:
 
 def reserved_by(unit: LogicalUnit) -> set[str]:
     """Return the names of the initiators that hold a persistent or SPC-2 reservation."""
-    state, holder = unit.reservations, unit.reserved_by
-    names = {device_name(key[0]) for key in state.registrations if state.is_holder(key)}
+    names, holder = unit.reservations.holders, unit.reserved_by
     return names if holder is None else {*names, holder.initiator_name}
 
 

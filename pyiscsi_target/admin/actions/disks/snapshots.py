@@ -254,7 +254,11 @@ class RevertToSnapshot(_SnapshotAction):
                 raise
         config = context.load()
         disks = [*images_with_snapshots(config, context.file, self.disks)]
-        wait_for_silent_sessions(config.server.state_dir, disks, announce)
+        try:
+            wait_for_silent_sessions(config.server.state_dir, disks, announce)
+        except KeyboardInterrupt:
+            announce("Nothing was restored.")
+            raise
         return self.run(context)
 
     def preview_facts(self, config: Config, response: Json) -> Json:

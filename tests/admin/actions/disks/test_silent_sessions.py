@@ -2,13 +2,15 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 
 from pyiscsi_target.admin.actions.disks import silent_sessions
 from pyiscsi_target.admin.handlers import snapshots as handlers
 from pyiscsi_target.cli.common import actions
-from tests.support.frontends.commands import change, result_of
+from pyiscsi_target.server.sessions import Session
+from tests.support.frontends.commands import change, fails, result_of
 from tests.support.servers.live import MIB, config_of, serving
 
 NODE, OTHER = (f"iqn.2026-11.example.test:{name}" for name in ("node", "other"))
@@ -108,6 +110,24 @@ async def test_restore_does_not_wait_if_a_host_responds_to_the_ping(lab, monkeyp
         result, _ = await asyncio.gather(lab.restore(), lab.node.receive_one())
     assert result["error_kind"] == "in_use"
     assert lab.notices.empty()
+
+
+async def test_refusal_names_only_the_hosts_that_respond(lab, monkeypatch):
+    monkeypatch.setattr(
+        Session, "is_responding", property(lambda self: self.nexus.initiator_name == OTHER)
+    )
+    async with lab.serving(ping_interval_s=3000):
+        await lab.log_in(OTHER)
+        (error,) = (await lab.restore())["errors"]
+    assert f"in use by {OTHER}; disconnect it first" in error
+
+
+async def test_interrupted_wait_says_that_nothing_was_restored(lab, monkeypatch):
+    monkeypatch.setattr(silent_sessions, "ask", Mock(side_effect=KeyboardInterrupt))
+    async with lab.serving():
+        await fails("disk", "restore", "start", "a", "--config", lab.config, status=1)
+        assert not lab.live.events("snapshot_restored")
+    assert lab.notices.get_nowait() == "Nothing was restored."
 
 
 async def test_restore_does_not_wait_for_a_long_timeout(lab):
