@@ -3,6 +3,7 @@
 import asyncio
 import os
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -204,6 +205,19 @@ async def test_replaced_secrets_are_saved_until_their_target_turns_chap_off(tmp_
     await secret(TARGET, "--remove")
     assert stored() == of_other
     assert "the-other-secret" in of_other
+
+
+async def test_printed_command_puts_a_replaced_secret_back(tmp_path, monkeypatch):
+    monkeypatch.delenv("SUDO_USER", raising=False)
+    config = tmp_path / "config.toml"
+    config_of(tmp_path, targets={TARGET: {}, OTHER: {}})
+    file = tmp_path / (await change(config, "target", "secret", "--target", OTHER))["secret_file"]
+    old = file.read_text()
+    result = await change(config, "target", "secret", "--target", OTHER)
+    _, *words, redirection, copy = shlex.split(result["messages"][-1].partition("run: ")[2])
+    assert redirection == "<"
+    await succeeds(*words, stdin=(tmp_path / copy).read_text())
+    assert file.read_text() == old
 
 
 async def test_secret_of_a_read_only_config_is_replaced_with_a_warning(tmp_path, monkeypatch):

@@ -2,10 +2,12 @@
 
 import logging
 import os
+import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import count
+from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field, SecretStr
@@ -20,6 +22,7 @@ from ....server.access.acl import ConfiguredTargets
 from ....server.reload.change import Difference, Subject
 from ....util.errors import UsageError
 from ....util.os_errors import reason
+from ....util.shell import quote, quote_for_cmdlet
 from ..action import Action, Button, Flags, FormField, FromStdin, Target, Text
 from ..configs import listed, relative_path, require_target
 from ..context import ActionContext, Outcome, Password, change
@@ -37,7 +40,8 @@ class SetChapSecret(Action):
 
     This command replaces the current secret. To look that up instead, read the file that the
     target's `secret_file` key specifies in the config, or click Show secret in the web UI. If a
-    random secret replaces it, a copy is saved, whose content you can enter again with --stdin.
+    random secret replaces it, a copy is saved. A secret that you enter with --stdin replaces it
+    without a copy.
 
     Open sessions are not affected, but initiators keep the old secret (open-iscsi until it logs
     out) and cannot reconnect with it after an interruption. To rotate a secret without downtime:
@@ -258,9 +262,23 @@ def _overwrite_keeping_copy(
     if context.dry_run:
         context.explain(f"The old secret will be saved as {copy}.")
         return outcome
-    how = context.wording(cli="with --stdin", web="as the new secret")
-    saved = NextStep(f"The old secret was saved as {copy}. To put it back, enter it {how}.")
+    how = context.wording(
+        cli=_how_to_enter(copy, chap, target, context.file), web="enter it as the new secret."
+    )
+    saved = NextStep(f"The old secret was saved as {copy}. To put it back, {how}")
     return replace(outcome, lines=(*outcome.lines, saved)).with_result(old_secret_file=str(copy))
+
+
+def _how_to_enter(copy: Path, old: ChapConfig, target: str, config: Path) -> str:
+    """Return the advice that makes the `copy` of the `old` secret the target's secret again."""
+    command = SetChapSecret(target=target, secret=SecretStr("")).command_line(config)
+    if sys.platform == "win32":
+        if not old.secret.reveal().isascii():  # Windows PowerShell would pipe question marks
+            return f"enter it at the prompt of: {command}"
+        return f"run: Get-Content -LiteralPath {quote_for_cmdlet(str(copy))} | {command}"
+    if "SUDO_USER" in os.environ:  # the user's shell cannot open the copy
+        return f"run: sudo cat {quote(str(copy))} | sudo {command}"
+    return f"run: {command} < {quote(str(copy))}"
 
 
 def _overwrite_secret(
