@@ -45,7 +45,8 @@ async def require_no_data(store: BackingStore, name: str, start_bytes: int, end_
     at = await first_data(store, start_bytes, end_bytes)
     if at is not None:
         message = (
-            f"{name}: holds data at byte {at}, so it cannot shrink; a GPT disk never can, because"
-            " its backup partition table is at the end, so copy its files to a smaller disk instead"
+            f"{name}: holds data at byte {at}, so it cannot shrink; first shrink the partition, and"
+            " discard or zero the freed space. A GPT disk can never shrink, because its backup"
+            " partition table is at the end, so copy its files to a smaller disk instead"
         )
         raise StorageError(StorageFault.INVALID, message, at)
