@@ -301,3 +301,15 @@ async def run_random_sessions(tmp_path, source):
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def test_session_is_as_alive_as_its_best_connection():
+    now_s = asyncio.get_running_loop().time()
+    connections = {
+        0: SimpleNamespace(is_responding=False, appears_alive=False, received_at_s=now_s - 1000),
+        1: SimpleNamespace(is_responding=True, appears_alive=True, received_at_s=now_s),
+    }
+    session = Session(1, None, connections, "192.0.2.11", None)
+    assert session.is_responding
+    assert session.appears_alive
+    assert session.silent_s < 1000

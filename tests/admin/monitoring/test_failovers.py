@@ -89,3 +89,8 @@ async def test_watching_pings_only_holders_and_changes_only_the_display(tmp_path
             clock.elapsed_s += 20  # longer than the ping timeout
             live.app.connections._check()
             assert not sessions[0].connection.closed
+
+            await owner.receive_one()  # and reply
+            await live.until(lambda: not any(pinged()))
+            assert sessions[0].appears_alive
+            assert sessions[0].silent_s > 20
