@@ -56,7 +56,7 @@ def state_of(page):
 SNAPSHOT = {"action": "snapshot", "disk": "data", "snapshot": "a"}
 PASSWORD = {"action": "password"}
 DIFFERENT_OUTPUT = {"validate", "reload", "run-backup-job"}  # the commands print a full report
-DIFFERENT_OUTPUT |= {"remove-backup-job"}  # its hint names either a command or a button
+DIFFERENT_OUTPUT |= {"remove-backup-job", "password"}  # a hint names either a command or a control
 
 
 def test_every_action_is_in_a_scenario():

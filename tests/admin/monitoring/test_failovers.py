@@ -74,20 +74,24 @@ async def test_watching_pings_only_holders_and_changes_only_the_display(tmp_path
         def pinged():
             return [one.connection._engine._ping_ttt != RESERVED_TAG for one in sessions]
 
+        def wait(seconds):
+            for _ in range(seconds):  # or the server would assume that it was paused
+                clock.elapsed_s += 1
+                live.app.connections._check()
+
         with monkeypatch.context() as patch:
             clock = ManualClock(patch)
-            clock.elapsed_s = 5
+            wait(2)
             await live.app.handlers["status"](Request())
             assert pinged() == [False, False]
             await live.app.handlers["live"](LiveRequest())
             assert pinged() == [True, False]
 
-            clock.elapsed_s += NO_RESPONSE_S
+            wait(int(NO_RESPONSE_S))
             status = live.app.status.report()
             assert [session["responding"] for session in status["sessions"]] == [False, True]
             assert all(session.is_responding for session in sessions)
-            clock.elapsed_s += 20  # longer than the ping timeout
-            live.app.connections._check()
+            wait(20)  # longer than the ping timeout
             assert not sessions[0].connection.closed
 
             await owner.receive_one()  # and reply
