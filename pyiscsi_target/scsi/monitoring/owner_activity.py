@@ -69,8 +69,8 @@ class OwnerActivity:
     def __init__(self) -> None:
         self.writes = _Series(BUSY_S)
         self._checks = _Series(CHECK_S)  # those that count as actions
-        self._all_checks = _Series(CHECK_S)
-        self._closed: list[SessionTimes] = []  # the only ones that can still matter
+        self._all_checks = _Series(CHECK_S)  # including those on new sessions
+        self._closed: list[SessionTimes] = []  # at most two, which `failure` may still need
 
     @property
     def _acted_s(self) -> float:
