@@ -200,7 +200,7 @@ class Lab:
         self.luns = range(len(story.disks))
         self.nodes = [Node(self, key) for key in range(1, story.nodes + 1)]
         self.sessions = []
-        self.alerts = {}  # by kind and subject: when each was first raised
+        self.alerts = set()
         self.session_counts = []  # of the owner, in each second
         self.silent_from_s = None  # when the status first showed that the owner does not respond
         self.failovers = []
@@ -250,8 +250,7 @@ class Lab:
             if self.is_watched:
                 await self.watch()
             await self.live.until(lambda: not any(node.owes_ping_reply() for node in self.nodes))
-            for alert in self.live.app.alerts.find():
-                self.alerts.setdefault((alert.kind, alert.subject), now_s)
+            self.alerts.update((one.kind, one.subject) for one in self.live.app.alerts.find())
             self.session_counts.append(len(self.sessions_of(self.nodes[0])))
         self.failovers = self.live.app.status.report()["failovers"]
 
