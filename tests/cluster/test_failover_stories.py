@@ -330,7 +330,7 @@ async def test_owner_that_was_reset_and_returns_is_ignored(checks, writes, tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(after=4)
+@pytest.mark.exhaustive(after=3)
 @pytest.mark.parametrize("seed", range(15 * len(FAILURES)))
 async def test_reported_times_agree_with_the_story(seed, tmp_path, monkeypatch):
     story = Story.generate(seed)

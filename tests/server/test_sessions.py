@@ -124,7 +124,7 @@ async def test_connection_reinstatement_aborts_commands_that_wait_for_a_transfer
 
 class FakeConnection:
     peer = SimpleNamespace(is_validator=False)
-    received_at_s = 0.0
+    opened_at_s = received_at_s = 0.0
 
     def __init__(self, registry, tsih):
         self.registry = registry

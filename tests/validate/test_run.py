@@ -90,7 +90,7 @@ async def test_validation_passes_with_one_portal_and_4096_byte_blocks(tmp_path):
     disk = {"path": "ram:", "size": "8 MiB", "block_size": 4096}
     async with serving(config_of(tmp_path, disks={"disk": disk}), tmp_path) as live:
         report = await validate(options_for(live, allow_writes=True))
-    assert not_passed(report).keys() == {"names-unique", "same-on-paths", "odx"}
+    assert not_passed(report).keys() == {"names-unique", "same-on-paths", "other-disks", "odx"}
     assert report.target.block_size == 4096
 
 
@@ -129,7 +129,7 @@ async def test_write_protection_fails_one_check(tmp_path):
     assert missing.pop("writable")[0] is Verdict.FAIL
     assert {verdict for verdict, _ in missing.values()} == {Verdict.SKIP}
     protected = {id for id, (_, seen) in missing.items() if "is write-protected" in seen}
-    assert missing.keys() - protected == {"names-unique", "same-on-paths", "odx"}
+    assert missing.keys() - protected == {"names-unique", "same-on-paths", "other-disks", "odx"}
     assert protected >= {"registrants-write", "preempt-fences", "each-node", "late-writes", "unmap"}
     assert report.conclusion is Conclusion.NOT_READY
 

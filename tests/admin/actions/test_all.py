@@ -196,7 +196,8 @@ async def test_rejected_action_changes_nothing(tmp_path):
 @pytest.mark.slow
 async def test_action_that_disrupts_hosts_needs_force(tmp_path):
     """The web UI asks for confirmation instead."""
-    async with serving_web_api(tmp_path, **config()) as page:
+    server = {"ping_interval_s": 3000}  # or `disk restore` would wait for the silent session
+    async with serving_web_api(tmp_path, **config(server=server)) as page:
         await page.do(await page.preview(**SNAPSHOT))
         await page.live.log_in()
         for action in (
