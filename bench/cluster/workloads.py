@@ -162,7 +162,7 @@ _THREADS = (
     *(load.variant("threads", route=Route.THREADS, formats=(RAW,)) for load in (_READ, _WRITE)),
     *(
         load.variant("threads", route=Route.THREADS, formats=(VHDX,))
-        for load in (_LOG, _CHECKPOINT, _OLTP, _MISS)
+        for load in (_LOG, _FUA_Q4, _CHECKPOINT, _OLTP, _MISS)
     ),
 )
 _BOTH_HAVE_SNAPSHOTS = (

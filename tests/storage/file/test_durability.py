@@ -39,9 +39,11 @@ def medium():
 @pytest.fixture
 async def durability(medium):
     workers = Workers("disk", limit=2)
-    yield Durability(
-        lambda synced: workers.start(Job(medium, lambda jobs: synced(jobs[0].error))), "/a/disk"
-    )
+
+    def start_sync(synced, writes):
+        workers.start(Job(medium, lambda jobs: synced(jobs[0].error)))
+
+    yield Durability(start_sync, "/a/disk")
     medium.may_end.set()
     await workers.close()
 

@@ -9,7 +9,7 @@ succeeds is on the medium.
 import asyncio
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from mmap import PAGESIZE
 from time import monotonic
@@ -34,24 +34,27 @@ OnSynced = Callable[[BaseException | None], None]
 class Durability:
     """The flushes of one file, and whether one has failed."""
 
-    __slots__ = ("_name", "_served", "_start_sync", "_waiting", "failure")
+    __slots__ = ("_name", "_served", "_start_sync", "_waiting", "_writes", "failure")
 
-    def __init__(self, start_sync: Callable[[OnSynced], None], name: str) -> None:
-        """`start_sync` starts to put all completed writes on the medium, and calls back later.
+    def __init__(self, start_sync: Callable[[OnSynced, Sequence[Job]], None], name: str) -> None:
+        """`start_sync` starts to run the jobs and to put all completed writes on the medium.
 
-        It may raise instead of calling back. Only an OSError is a permanent failure.
+        It calls back later, or raises instead. Only an OSError is a permanent failure.
         """
         self._start_sync = start_sync
         self._name = name
         self._served: list[OnSynced] = []  # by the sync that is running
         self._waiting: list[OnSynced] = []  # for the next one
+        self._writes: list[Job] = []  # which its thread makes first
         self.failure: StorageError | None = None  # of every flush from now on
 
-    def request_flush(self, on_flushed: OnSynced) -> None:
+    def request_flush(self, on_flushed: OnSynced, writes: Sequence[Job] = ()) -> None:
         """Call back, never during this call, once everything written before is on the medium.
 
-        Flushes that are requested while a sync runs share the next one.
+        Flushes that are requested while a sync runs share the next one. Its thread first runs
+        `writes`, each of which keeps its own error. If the flush fails, they may not have run.
         """
+        self._writes += writes
         self._waiting.append(on_flushed)
         if not self._served:
             self._start_next()
@@ -76,9 +79,10 @@ class Durability:
 
     def _start_next(self) -> None:
         self._served, self._waiting = self._waiting, []
+        writes, self._writes = self._writes, []
         try:
             if self.failure is None:
-                self._start_sync(self._synced)
+                self._start_sync(self._synced, writes)
             else:
                 asyncio.get_running_loop().call_soon(self._synced, None)
         except Exception as error:
@@ -157,8 +161,8 @@ class Syncs:
     has_aio_sync: bool = True
     _latency_s: float = 0.0  # of the last sync through AIO
 
-    def start(self, on_synced: OnSynced) -> None:
-        """Start a sync. Raises StorageError if no thread can be started."""
+    def start(self, on_synced: OnSynced, writes: Sequence[Job]) -> None:
+        """Start a sync, which follows `writes`. Raises StorageError if no thread can be started."""
         dirty_bytes = self._dirty.size_bytes
         load = dirty_bytes // PAGESIZE  # at worst, each page is written back separately
 
@@ -170,17 +174,22 @@ class Syncs:
                 self._dirty.remove(dirty_bytes)
             on_synced(error)
 
-        if self._submit(ended):
+        if not writes and self._submit(ended):
             running_reactor().expect_worker(self._latency_s)
         else:
-            self._start_in_thread(ended)
+            self._start_in_thread(ended, writes)
             running_reactor().stop_polling()
         self._in_flight.calls += 1
         self._in_flight.syncs += 1
         self._device.room -= load
 
-    def _start_in_thread(self, on_synced: OnSynced) -> None:
-        self._workers.start(Job(self._file.sync, lambda jobs: on_synced(jobs[0].error)))
+    def _start_in_thread(self, on_synced: OnSynced, writes: Sequence[Job] = ()) -> None:
+        def write_and_sync() -> None:
+            for write in writes:
+                write.run()
+            self._file.sync()
+
+        self._workers.start(Job(write_and_sync, lambda jobs: on_synced(jobs[0].error)))
 
     def _submit(self, on_synced: OnSynced) -> bool:
         file, aio = self._file, self._aio.get()
