@@ -19,7 +19,7 @@ from .. import __version__
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError, UsageError
 from .common.container import unlock_new_volume
-from .common.group import Group, add_related, ignore_case_of_choices, overridden_options
+from .common.group import Group, overridden_options, prepare
 from .common.output import HINT, inform, prepare_output
 
 # The command NAME is the function NAME in the module NAME. `--help` lists the commands in this
@@ -170,8 +170,7 @@ def _suggest_init(error: ExpectedError) -> None:
 def load(name: str) -> click.Command:
     """Import a command."""
     command: click.Command = getattr(import_module(f".{name}", __name__), name)
-    add_related(command, name)
-    ignore_case_of_choices(command)
+    prepare(command, name)
     return command
 
 

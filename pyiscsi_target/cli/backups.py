@@ -15,7 +15,7 @@ from ..config.load import load_config
 from ..config.values import format_size
 from ..privileges.channel import has_root_parent
 from ..util.errors import ExpectedError
-from .common.actions import add_commands, dry_run_option, make, print_outcome
+from .common.actions import dry_run_option, make, print_outcome
 from .common.config_file import default_config, optional_config, optional_config_argument
 from .common.group import Group
 from .common.output import echo, echo_json, inform, local_time, print_table, progress_bar
@@ -24,10 +24,18 @@ from .common.results import add_result, json_result
 # Without a handler, Python would print log events that repeat the commands' own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
 
+_ACTIONS = {
+    "restore": "admin.actions.backups.restore:RestoreDisk",
+    "restore-server": "admin.actions.backups.restore_server:RestoreServer",
+    "restore-identity": "admin.actions.backups.identity:RestoreIdentity",
+    "delete": "admin.actions.backups.backups:DeleteBackup",
+    "accept": "admin.actions.backups.backups:AcceptDestination",
+    "forget": "admin.actions.backups.backups:ForgetDestination",
+}
 _TIME_FORMAT = "%Y-%m-%d %H:%M %Z"
 
 
-@click.group(cls=Group)
+@click.group(cls=Group, on_demand=_ACTIONS)
 def backups() -> None:
     """Recover a lost server or a disk, and list, verify and delete backups."""
 
@@ -103,9 +111,6 @@ def _listing_error(folder: str) -> OSError | None:
     except OSError as error:
         return error
     return None
-
-
-add_commands(backups)
 
 
 @backups.command("verify", help=VerifyBackups.__doc__, short_help=VerifyBackups.summary)

@@ -2,10 +2,14 @@
 
 import click
 
-from .common.group import Group, add_actions
+from .common.group import Group
 from .common.lists import initiator_list
 
+_ACTIONS = {
+    "dismiss": "admin.actions.targets.access:DismissDeniedLogin",
+}
 
-@click.group(cls=Group, commands=[initiator_list], add_more=add_actions)
+
+@click.group(cls=Group, commands=[initiator_list], on_demand=_ACTIONS)
 def initiator() -> None:
     """List initiators, and dismiss denied logins. To change their access, use `allow` or `deny`."""

@@ -11,15 +11,19 @@ from ..admin.control import Json
 from ..admin.control.command_line import command_line
 from ..config.load import load_config
 from ..config.notification_settings import stored_settings
-from .common.actions import add_commands
 from .common.config_file import config_argument
 from .common.group import Group
 from .common.output import echo, echo_json, json_option, local_time, print_table
 
+_ACTIONS = {
+    "add": "admin.actions.notifications:AddNotification",
+    "change": "admin.actions.notifications:ChangeNotification",
+    "remove": "admin.actions.notifications:RemoveNotification",
+}
 _DELIVERY = ("error", "last_attempt", "last_error")
 
 
-@click.group(cls=Group)
+@click.group(cls=Group, on_demand=_ACTIONS)
 def notification() -> None:
     """Manage where alerts are sent. A running server applies changes immediately."""
 
@@ -62,6 +66,3 @@ def _last_delivery(entry: Json) -> str:
     if error := entry["last_error"] or entry["error"]:
         return f"failed{f' at {when}' if when else ''}: {error}"
     return str(entry["warning"] or when or "-")
-
-
-add_commands(notification)

@@ -2,10 +2,15 @@
 
 import click
 
-from .common.group import Group, add_actions
+from .common.group import Group
 from .common.lists import portal_list
 
+_ACTIONS = {
+    "disable": "admin.actions.portals:DisablePortal",
+    "enable": "admin.actions.portals:EnablePortal",
+}
 
-@click.group(cls=Group, commands=[portal_list], add_more=add_actions)
+
+@click.group(cls=Group, commands=[portal_list], on_demand=_ACTIONS)
 def portal() -> None:
     """Choose the addresses that serve iSCSI. A running server applies changes immediately."""

@@ -10,15 +10,22 @@ from ..admin.control.schema import BackupJobReport, SnapshotJobReport
 from ..admin.jobs.history import server_time_zone, stored_reports, stored_snapshot_reports
 from ..config.backup_jobs import SnapshotJobConfig, describe_schedule, job_kind
 from ..config.load import load_config
-from .common.actions import add_commands
 from .common.config_file import config_argument
 from .common.group import Group
 from .common.output import echo, echo_json, json_option, local_time, print_table
 
+_ACTIONS = {
+    "add": "admin.actions.backups.schedule:AddJob",
+    "add-snapshots": "admin.actions.backups.schedule:AddSnapshotJob",
+    "change": "admin.actions.backups.schedule:ChangeJob",
+    "run": "admin.actions.backups.schedule:RunJob",
+    "cancel": "admin.actions.backups.schedule:CancelJob",
+    "remove": "admin.actions.backups.schedule:RemoveJob",
+}
 _TIME_FORMAT = "%Y-%m-%d %H:%M %Z"
 
 
-@click.group(cls=Group)
+@click.group(cls=Group, on_demand=_ACTIONS)
 def schedule() -> None:
     """Manage backup and snapshot jobs. A running server applies changes immediately."""
 
@@ -82,6 +89,3 @@ def _row(job: BackupJobReport | SnapshotJobReport, settings: list[str]) -> list[
         last.append("ok" if job["error"] is None else "FAILED")
     upcoming = local_time(job["next_run"], _TIME_FORMAT) if job["next_run"] else "-"
     return [job["name"], settings, last, "running" if job["running"] else upcoming]
-
-
-add_commands(schedule)

@@ -8,11 +8,14 @@ from ..admin.actions.settings import list_settings
 from ..config.load import load_config
 from .common import completion
 from .common.config_file import config_argument
-from .common.group import Group, add_actions
+from .common.group import Group
 from .common.options import INITIATOR_NAME
 from .common.output import echo_json, json_option, print_table
 from .common.results import errors_as_json
 
+_ACTIONS = {
+    "change": "admin.actions.server_settings:ChangeServer",
+}
 _EFFECTS = {None: "", "reopens": "reopens the disk", "restarts": "requires a restart"}
 
 
@@ -46,6 +49,6 @@ def settings_list(
     print_table(("Setting", "Value", "A change"), rows)
 
 
-@click.group(cls=Group, commands=[settings_list], add_more=add_actions)
+@click.group(cls=Group, commands=[settings_list], on_demand=_ACTIONS)
 def settings() -> None:
     """List settings, and change those of the server."""

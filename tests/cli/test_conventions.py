@@ -6,6 +6,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from pyiscsi_target.admin.actions.all import ACTIONS
 from pyiscsi_target.cli import load, main
 from pyiscsi_target.cli.common.config_file import CONFIG_VARIABLE
 from pyiscsi_target.cli.common.group import _RELATED
@@ -159,6 +160,14 @@ def test_help_lists_each_command_in_exactly_one_section(name):
     assert sorted(inner for names in group.sections.values() for inner in names) == visible
     first_words = [line.split()[0] for line in run(*name.split(), "-h").stdout.split("\n") if line]
     assert set(visible) <= set(first_words)
+
+
+def test_every_action_has_its_command():
+    assert all(command.name == name.split()[-1] for name, command in COMMANDS.items())
+    for action in ACTIONS:
+        command = COMMANDS[action.command]
+        if " " in action.command:  # the other commands are written by hand
+            assert command.short_help == action.summary
 
 
 @pytest.mark.parametrize("related", _RELATED, ids=", ".join)

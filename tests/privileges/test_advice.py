@@ -183,6 +183,21 @@ def test_a_copy_of_the_program_that_only_root_can_read_is_named_as_the_cause(san
     assert "Traceback" not in done.stderr
 
 
+@in_sandbox
+def test_a_copy_that_only_root_can_read_imports_its_commands_in_advance(sandbox):
+    copy = PRIVATE / "pyiscsi_target"
+    shutil.copytree(Path(pyiscsi_target.__file__).parent, copy)
+    sandbox.run("disk add data 1MiB --no-target")
+    line = [sys.executable, "-m", copy.name]
+    variables = {"_PYISCSI_TARGET_COMPLETE": "bash_complete", "COMP_CWORD": "2"}
+    variables["COMP_WORDS"] = "pyiscsi-target disk snapshot"
+    options = {"cwd": PRIVATE, "capture_output": True, "text": True}
+    done = subprocess.run(line, env={**os.environ, **variables}, **options)
+    assert done.stdout.split() == ["plain,snapshot", "plain,snapshots"], done.stderr
+    done = subprocess.run([*line, "target", "add", "lab", "--json"], **options)
+    assert done.returncode == 0, done.stderr
+
+
 @pytest.mark.parametrize("is_running", [False, True])
 @in_sandbox
 def test_all_disks_are_captured_and_restored_with_reservations(sandbox, is_running):

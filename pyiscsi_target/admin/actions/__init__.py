@@ -6,9 +6,9 @@ Actions run in a command, the web process or a job worker, never in the server.
 They never print or prompt. If one raises ExpectedError, nothing has changed unless the message says
 otherwise.
 
-To add an action, write its class, list it in `all`, and give it a scenario in
-`tests/support/frontends/action_cases.py`. The tests then preview and apply it, on Linux and under
-Wine, and check that it touches no file on the event loop. A long action reports through
+To add an action, write its class, list it in `all` and in its group in `cli`, and give it a
+scenario in `tests/support/frontends/action_cases.py`. The tests then preview and apply it, on Linux
+and under Wine, and check that it touches no file on the event loop. A long action reports through
 `ActionContext.progress`. If it is `cancellable`, the first report after a cancellation raises an
 error.
 

@@ -1,4 +1,4 @@
-"""The list of actions, from which the command groups, the API and the reference are generated."""
+"""The list of actions, from which the API, the web UI's forms and the reference are generated."""
 
 from collections.abc import Mapping
 from typing import Annotated, get_args
@@ -17,7 +17,7 @@ from .backups.restore_server import RestoreServer
 from .backups.schedule import AddJob, AddSnapshotJob, CancelJob, ChangeJob, RemoveJob, RunJob
 from .disks.attach import Attach
 from .disks.clone import CloneDisk
-from .disks.detached_images import DeleteImage
+from .disks.delete_image import DeleteImage
 from .disks.discs import ChangeDisc
 from .disks.disks import AcceptDevice, CreateDisk, DescribeDisk, Detach
 from .disks.mappings import MapDisk, UnmapDisk

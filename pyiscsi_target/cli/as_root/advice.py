@@ -6,6 +6,7 @@ unprivileged command, before it starts or when it is denied access. Nothing here
 
 import os
 import shlex
+import stat
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ from ..common.config_file import is_file
 from ..common.output import inform
 from .named_paths import Values, disks_or_files, named_paths
 
+_OTHERS_CAN_LIST = stat.S_IROTH | stat.S_IXOTH
 # They need the status of open files, which a private FUSE mount denies even if root opens them.
 _STORAGE_COMMANDS = ("backup", "backups", "disk", "restore", "schedule")
 
@@ -91,12 +93,26 @@ def prepare(command: RootCommand, findings: Findings) -> None:
 # What makes the command fail
 
 
-def _warn_of_private_program(account: Account) -> None:
-    """Python imports some modules on demand, which fails for a copy of the program in /root."""
+def is_program_public() -> bool:
+    """Return whether every user can import the program's modules, judging by their directories."""
+    for directory in _program_directories():
+        resolved = directory.resolve()
+        for path in (resolved, *resolved.parents):
+            if path.stat().st_mode & _OTHERS_CAN_LIST != _OTHERS_CAN_LIST:
+                return False
+    return True
+
+
+def _program_directories() -> list[Path]:
     package = Path(__file__).parents[2]
     libraries = Path(click.__file__).parents[1]
     standard_library = Path(os.__file__).parent
-    for directory in (package, libraries, standard_library):
+    return [package, libraries, standard_library]
+
+
+def _warn_of_private_program(account: Account) -> None:
+    """Python imports some modules on demand, which fails for a copy of the program in /root."""
+    for directory in _program_directories():
         if not has_own_access(directory, os.R_OK | os.X_OK):
             message = (
                 f'warning: this command runs as user "{account.name}", and may fail because that'

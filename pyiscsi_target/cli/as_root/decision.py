@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 
 import click
@@ -31,6 +32,7 @@ from ...privileges.scopes import Scope, Use, resolve
 from ...storage.file.new_file import TEMPORARY_PREFIX
 from ...storage.schemes import is_in_ceph
 from ..common import config_file
+from ..common.group import Group
 from . import advice
 from .named_paths import Named, Values, disks_or_files, named_paths
 
@@ -86,6 +88,8 @@ def drop_privileges(load: _Load, words: Sequence[str], services: Sequence[Servic
     values: Values = {}  # root opens nothing for tab completion
     if not is_completing:
         values = {**line.values, "config": [str(config)]}
+    if not advice.is_program_public():
+        _import_in_advance(load, line.name)
     _continue_as(service, line.name, values)
     return list(words)
 
@@ -125,6 +129,14 @@ def _direct_path(config: Path, service: Service) -> Path:
 def _replace_config(words: Sequence[str], old: str, new: str) -> list[str]:
     replacements = {old: new, f"--config={old}": f"--config={new}"}
     return [replacements.get(word, word) for word in words]
+
+
+def _import_in_advance(load: _Load, command: str) -> None:
+    """Import all actions and the command's group, which cover most of its imports on demand."""
+    import_module("pyiscsi_target.admin.actions.all")
+    group = load(command.split()[0])
+    if isinstance(group, Group):
+        group.import_all()
 
 
 def _continue_as(service: Service, command: str, values: Values) -> None:

@@ -23,7 +23,6 @@ from ...admin.actions.action import (
     has_config_option,
     option_of,
 )
-from ...admin.actions.all import ACTIONS
 from ...admin.actions.context import ActionContext, Outcome
 from ...admin.actions.disk_inventory import list_disks
 from ...admin.actions.disks.image_files import ImageFiles
@@ -150,13 +149,6 @@ def _ask_for_disks(given: Mapping[str, Any], config: Path | None, *, dry_run: bo
     if dry_run:
         command += " --dry-run"
     return f"{_MISSING_DISKS} To restore every disk that has this snapshot, run: {command}"
-
-
-def add_commands(group: click.Group) -> None:
-    """Add the commands of all actions that belong to `group`."""
-    for action in ACTIONS:
-        if action.command.startswith(f"{group.name} "):
-            group.add_command(command_of(action))
 
 
 def _completer(action: type[Action], field: str) -> completion.Completer | None:

@@ -1,6 +1,7 @@
-"""Helps users find a command: help sections, related commands, and names from other tools."""
+"""Finds a group's commands, and helps users to: sections, related commands and other names."""
 
-from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from collections.abc import Iterable, Mapping, MutableMapping
+from pkgutil import resolve_name
 from typing import Any
 
 import click
@@ -65,29 +66,22 @@ _RELATED = (
 )
 
 
-def _loaded(command: click.Command) -> Mapping[str, click.Command]:
-    """Return the subcommands that have been imported."""
-    return command.loaded if isinstance(command, Group) else getattr(command, "commands", {})
+def prepare(command: click.Command, name: str) -> None:
+    """Finish a command that was just imported, and its subcommands. `name` is its full name.
 
-
-def add_related(command: click.Command, name: str) -> None:
-    """Add the related commands to the help of `command` and of its subcommands."""
-    for inner, subcommand in _loaded(command).items():
-        add_related(subcommand, f"{name} {inner}")
+    Its help gets the related commands, and its choices accept any letter case.
+    """
     for related in _RELATED:
         if name in related:
             width = max(map(len, related))
             rows = (f"  {other:{width}}  {text}" for other, text in related.items())
             command.epilog = "\n".join(("\b", "Related commands:", *rows))
-
-
-def ignore_case_of_choices(command: click.Command) -> None:
-    """Make the choices of `command` and of its subcommands accept any letter case."""
     for param in command.params:
         if isinstance(param.type, click.Choice):
             param.type.case_sensitive = False
-    for subcommand in _loaded(command).values():
-        ignore_case_of_choices(subcommand)
+    subcommands = command.loaded if isinstance(command, Group) else getattr(command, "commands", {})
+    for inner, subcommand in subcommands.items():
+        prepare(subcommand, f"{name} {inner}")
 
 
 def overridden_options(command: click.Command, args: list[str]) -> list[str]:
@@ -115,45 +109,60 @@ def overridden_options(command: click.Command, args: list[str]) -> list[str]:
     ]
 
 
-def add_actions(group: click.Group) -> None:
-    """Import all actions, and add the commands of those that belong to `group`."""
-    from .actions import add_commands
+def _import_command(definition: str) -> click.Command:
+    """Import the command at `MODULE:NAME` in this package, or build that of the action there."""
+    found = resolve_name(f"pyiscsi_target.{definition}")
+    if isinstance(found, click.Command):
+        return found
+    from .actions import command_of  # other commands do not need the actions
 
-    add_commands(group)
-    ignore_case_of_choices(group)
+    return command_of(found)
 
 
 class Group(click.Group):
     """A group that suggests the right command when it is given an unknown one.
 
-    `sections` maps the headings of its help to the names of the commands under them. `add_more`
-    adds commands that are slow to import. It is not called if one of the others is run.
+    `sections` maps the headings of its help to the names of the commands under them. `on_demand`
+    maps more names to a command or an action, as `MODULE:NAME`, which is imported when it is used.
     """
 
     def __init__(
         self,
         *args: Any,
         sections: Mapping[str, Iterable[str]] | None = None,
-        add_more: Callable[[click.Group], None] | None = None,
+        on_demand: Mapping[str, str] | None = None,
         **extra: Any,
     ) -> None:
         super().__init__(*args, **extra)
         self.sections = sections or {}
-        self._add_more = add_more
+        self._on_demand = on_demand or {}
 
     @property
     def commands(self) -> MutableMapping[str, click.Command]:
-        add_more, self._add_more = self._add_more, None
-        if add_more is not None:
-            add_more(self)
+        self.import_all()
         return self.loaded
 
     @commands.setter
     def commands(self, commands: MutableMapping[str, click.Command]) -> None:
         self.loaded = commands
 
+    def import_all(self) -> None:
+        """Import the subcommands that have not been used yet."""
+        for name in self._on_demand:
+            self._import(name)
+
+    def _import(self, name: str) -> None:
+        if name in self._on_demand and name not in self.loaded:
+            command = _import_command(self._on_demand[name])
+            prepare(command, f"{self.name} {name}")
+            self.loaded[name] = command
+
+    def add_command(self, cmd: click.Command, name: str | None = None) -> None:
+        self.loaded[str(name or cmd.name)] = cmd  # click would read `commands`
+
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        return self.loaded.get(cmd_name) or super().get_command(ctx, cmd_name)
+        self._import(cmd_name)
+        return self.loaded.get(cmd_name)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         if not self.sections:

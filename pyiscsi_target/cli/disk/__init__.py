@@ -3,44 +3,53 @@
 import logging
 import signal
 import threading
+from collections import ChainMap
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import click
 
-from ...admin.actions.disks.attach import Attach
-from ..common.actions import add_commands, command_of
 from ..common.group import Group
-from ..common.output import echo
-from .identity import new_identity
-from .images import check, compact, convert, create, info, merge, repair
-from .listing import disk_list
-from .snapshots import snapshots
 
 _SECTIONS = {
-    "Disk Commands": (
-        "list",
-        "add",
-        "attach",
-        "change-disc",
-        "map",
-        "unmap",
-        "clone",
-        "resize",
-        "rename",
-        "describe",
-        "change",
-        "detach",
-        "delete-image",
-        "accept-device",
-        "new-identity",
-    ),
-    "Snapshot Commands": ("snapshot", "snapshots", "change-snapshot", "restore", "delete-snapshot"),
-    "Image File Commands": ("create", "info", "convert", "check", "repair", "compact", "merge"),
+    "Disk Commands": {
+        "list": "cli.disk.listing:disk_list",
+        "add": "admin.actions.disks.disks:CreateDisk",
+        "attach": "admin.actions.disks.attach:Attach",
+        "change-disc": "admin.actions.disks.discs:ChangeDisc",
+        "map": "admin.actions.disks.mappings:MapDisk",
+        "unmap": "admin.actions.disks.mappings:UnmapDisk",
+        "clone": "admin.actions.disks.clone:CloneDisk",
+        "resize": "admin.actions.disks.resize:Resize",
+        "rename": "admin.actions.disks.rename:Rename",
+        "describe": "admin.actions.disks.disks:DescribeDisk",
+        "change": "admin.actions.settings:ChangeDisk",
+        "detach": "admin.actions.disks.disks:Detach",
+        "delete-image": "admin.actions.disks.delete_image:DeleteImage",
+        "accept-device": "admin.actions.disks.disks:AcceptDevice",
+        "new-identity": "cli.disk.identity:new_identity",
+    },
+    "Snapshot Commands": {
+        "snapshot": "admin.actions.disks.snapshots:TakeSnapshot",
+        "snapshots": "cli.disk.snapshots:snapshots",
+        "change-snapshot": "admin.actions.disks.snapshots:ChangeSnapshot",
+        "restore": "admin.actions.disks.snapshots:RevertToSnapshot",
+        "delete-snapshot": "admin.actions.disks.snapshots:DeleteSnapshot",
+    },
+    "Image File Commands": {
+        "create": "cli.disk.images:create",
+        "info": "cli.disk.images:info",
+        "convert": "cli.disk.images:convert",
+        "check": "cli.disk.images:check",
+        "repair": "cli.disk.images:repair",
+        "compact": "cli.disk.images:compact",
+        "merge": "cli.disk.images:merge",
+    },
 }
+_HIDDEN = {"import": "cli.disk.old_names:import_"}
 
 
-@click.group(cls=Group, sections=_SECTIONS)
+@click.group(cls=Group, sections=_SECTIONS, on_demand=ChainMap(*_SECTIONS.values(), _HIDDEN))
 @click.pass_context
 def disk(context: click.Context) -> None:
     """Manage disks, snapshots and image files (VHDX, VHD and raw).
@@ -55,34 +64,6 @@ def disk(context: click.Context) -> None:
     # Without a handler, Python would print the log to stderr and duplicate the commands' output.
     logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
     context.with_resource(_signals_as_ctrl_c())
-
-
-_attach = command_of(Attach)
-
-
-@click.command("import", params=_attach.params, hidden=True)
-@click.pass_context
-def import_(context: click.Context, /, **arguments: object) -> None:
-    """The deprecated name of `disk attach`."""
-    echo("warning: `disk import` has been renamed to `disk attach`", err=True)
-    context.invoke(_attach, **arguments)
-
-
-for command in (
-    disk_list,
-    create,
-    info,
-    convert,
-    check,
-    repair,
-    compact,
-    merge,
-    new_identity,
-    snapshots,
-    import_,
-):
-    disk.add_command(command)
-add_commands(disk)
 
 
 @contextmanager
