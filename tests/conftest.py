@@ -26,6 +26,7 @@ from tests.support.ceph.cluster import running_ceph
 from tests.support.system.io_engines import ENGINES
 from tests.support.system.process import NO_HISTORY, NOT_INSTALLED
 from tests.support.system.temporary_space import allocated_bytes, unmount_all
+from tests.support.system.tuning import tune_process
 
 # With eight processes, the most that `make test` starts, the files of a run stay below 2 GB.
 QUICK_TEST_SPACE_BYTES = 200 << 20
@@ -44,6 +45,7 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    tune_process()
     os.environ.pop("PYISCSI_TARGET_CONFIG", None)  # it may name a real server
     # A shell's background job ignores Ctrl-C, and so would the commands that the tests interrupt.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

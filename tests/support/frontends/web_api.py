@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import json
 from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 from unittest.mock import patch
 from urllib.parse import urlsplit
 
+from fastapi import routing
 from starlette.types import Message
 
 from pyiscsi_target.admin.actions.context import ActionContext
@@ -25,6 +27,9 @@ from tests.support.servers.live import Live, config_of, serving
 
 TOKEN, ADMIN = "for-reading", "for-acting"
 PATH = "/api/actions"
+
+# Building the schemas of the responses would take longer than most tests.
+_cached_model_field = functools.cache(routing.create_model_field)
 
 
 class WebApi:
@@ -43,14 +48,15 @@ class WebApi:
         directory = secrets_directory(self.state_dir)
         directory.mkdir(mode=0o700, exist_ok=True)
         self.passwords = PasswordStore(directory)
-        self.app = web_app(
-            feed,
-            TOKEN,
-            allows_faults=False,
-            admin_token=ADMIN,
-            context=context,
-            passwords=self.passwords,
-        )
+        with patch.object(routing, "create_model_field", _cached_model_field):
+            self.app = web_app(
+                feed,
+                TOKEN,
+                allows_faults=False,
+                admin_token=ADMIN,
+                context=context,
+                passwords=self.passwords,
+            )
 
     async def ask(
         self,

@@ -14,7 +14,7 @@ from pyiscsi_target.cli import main
 from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.storage.open import open_image
 from tests.support.servers.server import TARGET, Setup, serving
-from tests.support.storage.images import KIB, MIB
+from tests.support.storage.images import KIB, MIB, read_all
 
 SIZE = 3 * MIB + 20 * KIB  # ends within a block and within a chunk
 
@@ -37,14 +37,8 @@ def content(seed, size_bytes=SIZE):
 
 def read_image(path):
     """Return the content of an image in any format."""
-
-    async def read():
-        with open_image(path, read_only=True, parent_folders=None) as store:
-            data = bytearray(store.size_bytes)
-            await store.read(0, memoryview(data))
-        return data
-
-    return asyncio.run(read())
+    with open_image(path, read_only=True, parent_folders=None) as store:
+        return read_all(store)
 
 
 def images_in(directory):

@@ -4,6 +4,7 @@ import asyncio
 import random
 from pathlib import Path
 
+from pyiscsi_target.storage.base import BackingStore
 from pyiscsi_target.storage.open import open_image
 
 KIB = 1 << 10
@@ -34,12 +35,13 @@ def random_image(path: Path, size_bytes: int, *, seed: int = 1, holes: bool = Fa
 
 def content_of(path: Path) -> bytes:
     """Return the content of the disk. Needs a thread without an event loop."""
+    with open_image(path, read_only=True) as disk:
+        return bytes(read_all(disk))
 
-    async def read() -> bytes:
-        disk = open_image(path, read_only=True)
-        into = bytearray(disk.size_bytes)
-        await disk.read(0, memoryview(into))
-        await disk.close()
-        return bytes(into)
 
-    return asyncio.run(read())
+def read_all(disk: BackingStore) -> bytearray:
+    """Return the content of an open disk. Needs a thread without an event loop."""
+    into = bytearray(disk.size_bytes)
+    # As the task's result, the data would be slow: Python 3.11's `asyncio.run` computes its repr.
+    asyncio.run(disk.read(0, memoryview(into)))
+    return into

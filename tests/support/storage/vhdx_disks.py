@@ -236,19 +236,20 @@ def lose_power(path: Path) -> bytes:
     The log has the block, and the file is too short for it. Children of the image remain valid.
     """
 
-    async def work() -> bytes:
+    left = bytearray()
+
+    async def work() -> None:
         disk = open_image(path, read_only=False)
         assert isinstance(disk, VhdxDisk)
         await disk.begin_merge()
         durable_bytes = disk.file.size_bytes
         await disk.write(MIB, [fill(1, 512)])
-        left = path.read_bytes()[:durable_bytes]  # noqa: ASYNC240
+        left.extend(path.read_bytes()[:durable_bytes])  # noqa: ASYNC240
         await disk.close()
-        return left
 
-    left = asyncio.run(work())
+    asyncio.run(work())
     path.write_bytes(left)
-    return left
+    return bytes(left)
 
 
 async def kill_after_writes(child: Path, writes: dict[int, bytes]) -> None:

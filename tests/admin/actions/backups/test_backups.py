@@ -34,12 +34,15 @@ def restore(lab, *options, disk="a", status=0):
 
 
 def served(lab):
+    data = bytearray()
+
     async def read():
         async with lab.session() as session:
             await session.ready(0)
-            return await session.read(0, 0, (await session.capacity(0)).block_count)
+            data.extend(await session.read(0, 0, (await session.capacity(0)).block_count))
 
-    return asyncio.run(read())
+    asyncio.run(read())
+    return bytes(data)
 
 
 def test_a_disk_in_use_needs_an_option_and_keeps_its_reservation(lab):

@@ -1,0 +1,20 @@
+"""Saves CPU time in the processes that run the tests, but not in the programs that they start."""
+
+import ctypes
+import gc
+import platform
+
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # see mallopt(3)
+
+
+def tune_process():
+    gc.set_threshold(20_000)  # the checks for leaks collect garbage themselves
+    _reuse_large_buffers()
+
+
+def _reuse_large_buffers():
+    """Otherwise each copy of an image in memory is a new mapping, with a fault for every page."""
+    if platform.libc_ver()[0] == "glibc":
+        libc = ctypes.CDLL(None)
+        libc.mallopt(_M_MMAP_THRESHOLD, 32 << 20)
+        libc.mallopt(_M_TRIM_THRESHOLD, 128 << 20)
