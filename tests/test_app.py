@@ -117,6 +117,7 @@ async def test_state_directory_in_use_fails_startup(tmp_path):
         assert str(tmp_path / "state") in message
 
 
+@pytest.mark.slow
 async def test_unmounted_state_directory_fails_startup(tmp_path):
     """With a new directory, existing disks would get new identities."""
     (tmp_path / "etc").mkdir()
@@ -142,6 +143,7 @@ async def test_startup_fails_if_the_state_directory_cannot_be_created(tmp_path):
     assert str(tmp_path / "state") in await start_error(tmp_path)
 
 
+@pytest.mark.slow
 async def test_identities_survive_a_restart(tmp_path):
     pages = []
     for _ in range(2):
@@ -152,6 +154,7 @@ async def test_identities_survive_a_restart(tmp_path):
     assert pages[0] == pages[1]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 async def test_signals_stop_the_server(tmp_path, number, monkeypatch):
     monkeypatch.setattr(stop_request, "_has_terminal", lambda: True)
@@ -165,6 +168,7 @@ async def test_signals_stop_the_server(tmp_path, number, monkeypatch):
         await running
 
 
+@pytest.mark.slow
 async def test_sighup_reloads_the_config_without_a_terminal(tmp_path, monkeypatch):
     monkeypatch.setattr(stop_request, "_has_terminal", lambda: False)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup` ignores it
@@ -325,6 +329,7 @@ async def test_initiator_that_withholds_write_data_is_disconnected(tmp_path, mon
         assert lost["reason"] == "the initiator does not send the data of its commands"
 
 
+@pytest.mark.slow
 async def test_connection_that_does_not_read_its_logout_response_is_closed(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         for listener in live.app._portals.listeners.values():
@@ -338,6 +343,7 @@ async def test_connection_that_does_not_read_its_logout_response_is_closed(tmp_p
         await live.until(lambda: not live.app.connections.open)
 
 
+@pytest.mark.slow
 async def test_initiator_that_never_reads_is_disconnected(tmp_path):
     """The ping is queued behind megabytes of unread responses."""
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
@@ -390,6 +396,7 @@ async def test_drain_closes_unfinished_logins(tmp_path):
         await drain
 
 
+@pytest.mark.slow
 async def test_drain_waits_for_running_commands(tmp_path):
     data = random.Random(1).randbytes(MIB)
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -500,6 +507,7 @@ def encodings(secret):
     }
 
 
+@pytest.mark.slow
 async def test_no_secret_is_logged(tmp_path, with_chap):
     config = config_of(tmp_path, server={"discovery": with_chap}, targets={TARGET: with_chap})
     with recording() as records:

@@ -3,6 +3,8 @@
 import asyncio
 import signal
 
+import pytest
+
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.app import stop_request
 from pyiscsi_target.iscsi.constants import AsyncEvent
@@ -40,6 +42,7 @@ async def test_two_signals_in_quick_succession_count_as_one(tmp_path):
         await drain
 
 
+@pytest.mark.slow
 async def test_running_control_request_does_not_delay_closing_the_disks(tmp_path):
     """A long request, such as a merge, ends after the disks are closed."""
     begun, gate = asyncio.Event(), asyncio.Event()

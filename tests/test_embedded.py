@@ -40,6 +40,7 @@ def registered(target):
     return [len(disk["registrations"]) for disk in target.reservations()]
 
 
+@pytest.mark.slow
 async def test_disks_are_served_during_the_block(tmp_path):
     image = tmp_path / "disk.img"
     async with serve("ram:", image, size="1 MiB") as target:
@@ -57,6 +58,7 @@ async def test_disks_are_served_during_the_block(tmp_path):
             await use(target)
 
 
+@pytest.mark.slow
 def test_serve_works_as_a_synchronous_context_manager(tmp_path):
     image = tmp_path / "disk.img"
     with serve("ram:", image, size=MIB) as target:
@@ -114,6 +116,7 @@ async def test_freeze_stalls_only_the_given_initiator():
                 await answer
 
 
+@pytest.mark.slow
 async def test_serve_leaves_the_global_state_of_its_caller_unchanged(tmp_path, monkeypatch):
     """Several servers start concurrently, and leave only the image behind."""
 
@@ -136,6 +139,7 @@ async def test_serve_leaves_the_global_state_of_its_caller_unchanged(tmp_path, m
     assert os.listdir(tmp_path) == ["disk.img"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, 5, 50])
 async def test_a_cancelled_block_unlocks_its_disks(tmp_path, rounds):
     """`rounds` of the event loop decide whether it is cancelled during startup or afterwards."""
@@ -206,6 +210,7 @@ def test_server_exits_when_its_parent_is_killed(tmp_path):
     assert not os.listdir(tmp_path)
 
 
+@pytest.mark.slow
 def test_pytest_loads_only_the_fixture():
     program = """if True:
         import sys, pyiscsi_target.pytest_plugin

@@ -149,6 +149,7 @@ def test_rate_limit_resets_when_the_clock_is_set_back(stream, monkeypatch):
     assert len(flood(stream, monkeypatch, *[1000.0] * log.LINES_MAX, 5.0, 5.0)) == 102
 
 
+@pytest.mark.slow
 def test_events_are_limited_separately(stream):
     log.configure("kv", stream=stream)
     for disk in ("quorum", "data"):
@@ -196,6 +197,7 @@ def log_of_peers(stream, *addresses):
     return re.findall(r" peer=([0-9.]+):", stream.getvalue())
 
 
+@pytest.mark.slow
 def test_a_peer_that_floods_the_log_does_not_hide_others(stream):
     lines = log_of_peers(stream, *["10.0.0.1"] * 5000, "10.0.0.2")
     assert lines == ["10.0.0.1"] * log.LINES_MAX + ["10.0.0.2"]

@@ -13,7 +13,7 @@ from tests.support.system.process import child
 NODE = "iqn.2026-11.example.test:node"
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ["e1dec89", "651490b", "c9a2225"])
 def test_an_old_server_never_performs_a_dry_run(tmp_path, monkeypatch, release):
     source, directory = source_of(release, tmp_path / "source"), tmp_path / "served"

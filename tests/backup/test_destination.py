@@ -46,6 +46,7 @@ def test_a_pasted_option_gets_a_hint_wherever_it_is(lab, monkeypatch):
     assert '"--dry-run"' in run("restore", ".", "\N{EM DASH}dry-run", "--yes", status=2)
 
 
+@pytest.mark.slow
 def test_a_destination_may_be_named_like_a_command_if_it_is_a_path_or_exists(lab, monkeypatch):
     monkeypatch.chdir(lab.directory)
     run("backup", lab.config, "./list")
@@ -58,6 +59,7 @@ def test_a_time_of_day_is_not_a_remote_location(text):
     assert destination.local_directory(text) == Path(text).absolute()
 
 
+@pytest.mark.slow
 def test_an_unrelated_file_does_not_turn_a_destination_into_a_backup(lab):
     lab.destination.mkdir()
     (lab.destination / "backup.json").write_text('{"job": "nightly"}')
@@ -66,6 +68,7 @@ def test_an_unrelated_file_does_not_turn_a_destination_into_a_backup(lab):
     run("backup", lab.config, lab.backups()[0], status=2)
 
 
+@pytest.mark.slow
 def test_a_destination_without_a_recorded_mount_point_may_be_empty(lab):
     """c9a2225 recorded none, and a job may move each backup away afterwards."""
     with closing(StateStore(lab.state_dir)) as store:
@@ -83,6 +86,7 @@ def test_a_network_file_system_that_hides_its_holes_accepts_a_thin_raw_image(tmp
     assert replace(local, is_remote=True).fits_raw(size_bytes, 0)
 
 
+@pytest.mark.slow
 def test_a_quoted_tilde_is_the_home_directory(lab, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     run("backup", lab.config, "~/backups")
@@ -107,6 +111,7 @@ def test_even_the_first_backup_checks_fstab(lab, tmp_path, monkeypatch):
     assert "nothing is mounted" in lab.back_up(status=1)
 
 
+@pytest.mark.slow
 def test_a_destination_belongs_to_one_server(lab, tmp_path):
     lab.back_up()
     lab.config = lab.config.rename(lab.config.with_name("moved.toml"))

@@ -23,7 +23,7 @@ def change(lab, seed):
     (lab.directory / "a.img").write_bytes(lab.disks["a"])
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["raw", "vhdx"])
 def test_incomplete_backups_do_not_displace_good_copies_of_a_disk(lab, kind):
     lab.back_up("--format", kind)
@@ -51,6 +51,7 @@ def test_damaged_copy_does_not_count_toward_keep(lab):
     assert good in lab.backups()
 
 
+@pytest.mark.slow
 def test_backup_with_an_image_in_use_is_not_pruned(lab):
     lab.back_up()
     (first,) = lab.backups()
@@ -112,7 +113,7 @@ def test_a_dry_run_lists_a_backup_whose_damaged_child_expires_too(lab):
 
 
 @pytest.mark.exhaustive(after=1)
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["seal", "adopt", "flush", "write_now", "remove_tree"])
 def test_a_merge_survives_a_crash(lab, monkeypatch, step):
     lab.back_up("--format", "vhdx")
@@ -168,6 +169,7 @@ def test_deleting_after_an_interrupted_deletion_keeps_the_chain(lab, monkeypatch
     assert lab.restored("--disk", "a") == expected[backups[2]]
 
 
+@pytest.mark.slow
 def test_list_shows_a_backup_without_its_parent_as_damaged(lab):
     first, *_ = chain(lab, 3)
     first.rename(first.with_name("moved"))
@@ -216,6 +218,7 @@ def test_parent_of_an_image_with_damaged_headers_is_not_deleted(lab):
     assert parent.exists()
 
 
+@pytest.mark.slow
 def test_a_merge_reads_only_the_changes(lab, monkeypatch):
     chain(lab, 2)
     digests = []

@@ -67,7 +67,7 @@ DAMAGE = {
 }
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DAMAGE)
 def test_damaged_structure_loses_no_data(lab, name):
     night, apply = DAMAGE[name]

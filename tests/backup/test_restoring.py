@@ -62,6 +62,7 @@ def lab(tmp_path):
     return lab
 
 
+@pytest.mark.slow
 def test_a_restored_server_has_the_same_config_and_identities(lab):
     store = StateStore(lab.state_dir)
     store.save("place", {"state_dir": str(lab.state_dir), "machine": []})
@@ -144,7 +145,7 @@ def test_forced_restore_moves_everything_back_if_one_directory_is_in_use(lab, mo
     assert load_config(lab.into / "config.toml").server.state_dir.is_dir()
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("in_use", ["state", "state elsewhere", "image"])
 def test_the_files_of_a_running_server_are_not_moved(lab, tmp_path, in_use):
     """Its config may have another name, or errors."""
@@ -212,6 +213,7 @@ def test_a_selected_disk_is_found_under_its_old_and_its_new_name(lab):
     assert lab.restored("--disk", "c") == {"a": before}
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_too_large_for_a_raw_image_becomes_a_vhdx(lab, monkeypatch):
     lab.back_up()
     monkeypatch.setattr(FileSystem, "fits_raw", lambda *_: False)

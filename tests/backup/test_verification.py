@@ -54,6 +54,7 @@ def test_without_an_intact_backup_the_one_with_most_intact_disks_is_restored(lab
     assert f"from {older}" in lab.output
 
 
+@pytest.mark.slow
 def test_backup_restores_although_its_small_files_are_damaged(lab):
     lab.back_up()
     (backup,) = lab.backups()
@@ -172,6 +173,7 @@ def test_a_backup_of_the_first_format_loses_only_its_damaged_disk(lab, tmp_path)
     assert f'disk "{damaged.stem}" is damaged' in lab.output
 
 
+@pytest.mark.slow
 def test_the_results_for_all_disks_of_a_backup_are_written_together(lab, monkeypatch):
     lab.back_up()
     written = []

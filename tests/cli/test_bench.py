@@ -38,6 +38,7 @@ def server(folder):
         yield running
 
 
+@pytest.mark.slow
 def test_default_benchmark_only_reads(server, folder):
     before = (folder / "full.img").read_bytes()
     result = run(server.url(1), *SHORT, "--json")

@@ -156,6 +156,7 @@ def test_all_problems_are_reported_and_none_is_repaired(tmp_path):
     assert "may be an earlier server for this config" in found["server.portals[1]"]
 
 
+@pytest.mark.slow
 async def test_check_accepts_a_running_server_and_uses_its_state(tmp_path):
     """Its ports and files are not conflicts. Its stored state is checked after it stops."""
     disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("whole", "cut", "lost")}
@@ -183,6 +184,7 @@ async def test_check_accepts_a_running_server_and_uses_its_state(tmp_path):
     assert '"identities" cannot be read' in problems(tmp_path)["server.state_dir"]
 
 
+@pytest.mark.slow
 async def test_check_includes_the_alerts_of_the_running_server(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         live.allowed_error = "disk_file_lost"
@@ -197,6 +199,7 @@ async def test_check_includes_the_alerts_of_the_running_server(tmp_path):
         }
 
 
+@pytest.mark.slow
 async def test_check_advises_a_reload_once_the_path_of_a_moved_image_is_corrected(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         live.allowed_error = "disk_file_lost"

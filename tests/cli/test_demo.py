@@ -35,6 +35,7 @@ def demo(*arguments):
     return CliRunner().invoke(main, ["demo", "failover", *arguments])
 
 
+@pytest.mark.slow
 def test_demo_passes_against_a_working_server():
     result = demo()
     assert result.exit_code == 0, result.output
@@ -45,6 +46,7 @@ def test_demo_passes_against_a_working_server():
     assert not result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [(), ("--plain",)])
 def test_terminal_shows_the_animation_unless_plain(monkeypatch, arguments):
     command = importlib.import_module("pyiscsi_target.cli.demo")

@@ -52,6 +52,7 @@ async def test_deny_reports_reserved_disks_and_how_to_release_them(tmp_path):
         assert not await write(other)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("holder", [NODE, OTHER])
 async def test_offline_deny_warns_only_if_the_host_holds_a_reservation(tmp_path, holder):
     path = tmp_path / "config.toml"

@@ -14,6 +14,7 @@ from pyiscsi_target.cli import main
 from tests.support.system.process import run_tool
 
 
+@pytest.mark.slow
 def test_the_module_runs_the_command_line():
     output = run_tool([sys.executable, "-m", "pyiscsi_target", "--help"]).stdout
     assert "Usage: pyiscsi-target" in output
@@ -28,6 +29,7 @@ def test_every_command_that_is_listed_exists():
     assert all(cli.load(name).name == name for name in main.commands)
 
 
+@pytest.mark.slow
 def test_help_lists_serve_first():
     output = run_tool([sys.executable, "-m", "pyiscsi_target", "--help"]).stdout
     assert output.partition("Commands:")[2].split()[0] == "serve"
@@ -69,6 +71,7 @@ def test_name_in_place_of_the_config_is_explained(monkeypatch, tmp_path, words, 
     assert advice in result.stderr
 
 
+@pytest.mark.slow
 def test_help_imports_no_command():
     """Help takes 0.1 s, compared with 0.7 s if all commands are imported."""
     code = "import pyiscsi_target.cli, sys; assert not {'pydantic', 'rich'} & {*sys.modules}"

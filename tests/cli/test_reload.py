@@ -3,6 +3,7 @@
 import asyncio
 import re
 
+import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
@@ -16,6 +17,7 @@ async def run(directory, *options):
     return await asyncio.to_thread(CliRunner().invoke, main, arguments)
 
 
+@pytest.mark.slow
 async def test_a_changed_config_is_applied(tmp_path):
     disks = {name: {"path": f"{name}.img", "size": 64 * MIB} for name in ("disk", "new")}
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -41,6 +43,7 @@ async def test_dry_run_reports_what_would_fail(tmp_path):
         assert f"disks.new: {tmp_path}/missing.img: no such file" in planned.stderr
 
 
+@pytest.mark.slow
 async def test_removing_a_disk_in_use_needs_force(tmp_path):
     disks = {"other": {"path": "other.img", "size": MIB}}
     async with serving(config_of(tmp_path), tmp_path) as live:

@@ -58,6 +58,7 @@ def setup(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_report_includes_the_status_of_a_running_server(setup, tmp_path):
     with serving(setup, tmp_path) as server:
         server.web()
@@ -95,6 +96,7 @@ def test_report_includes_the_findings_for_a_damaged_image(setup, tmp_path):
     assert found["data"]["findings"]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "line",
     [

@@ -75,6 +75,7 @@ async def two_sessions_of_one_initiator(live):
     return first, second
 
 
+@pytest.mark.slow
 async def test_list_is_the_same_with_and_without_a_server(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         first, _ = await two_sessions_of_one_initiator(live)
@@ -109,6 +110,7 @@ async def test_list_is_the_same_with_and_without_a_server(tmp_path):
     assert stored == running
 
 
+@pytest.mark.slow
 async def test_purge_removes_one_port_while_the_server_runs(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         first, second = await two_sessions_of_one_initiator(live)
@@ -128,6 +130,7 @@ async def test_purge_removes_one_port_while_the_server_runs(tmp_path):
     ] == [OTHER_PORT]
 
 
+@pytest.mark.slow
 async def test_purge_removes_all_ports_of_an_initiator_without_a_server(tmp_path):
     config = config_of(tmp_path, disks=DISKS)
     async with serving(config, tmp_path) as live:
@@ -205,6 +208,7 @@ def damage(directory, disk="quorum"):
     return files
 
 
+@pytest.mark.slow
 async def test_damaged_files_are_logged(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         await two_sessions_of_one_initiator(live)
@@ -220,6 +224,7 @@ async def test_damaged_files_are_logged(tmp_path):
     assert all(str(file) in result.stderr for file in files)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("running", [False, True])
 async def test_clear_lost_asks_for_confirmation(tmp_path, running):
     config = config_of(tmp_path, disks=DISKS)
@@ -265,6 +270,7 @@ def test_clear_lost_rejects_an_unknown_disk(tmp_path):
     assert invoke(tmp_path, "--clear-lost", "quorum", "--purge", INITIATOR).exit_code == 2
 
 
+@pytest.mark.slow
 async def test_names_of_initiators_cannot_control_the_terminal(tmp_path):
     """A TransportID (SPEC_I_PT) can contain any name."""
     hostile = "iqn.x:\x1b[7m\r\nquorum: nobody\u202e[red]:a:b"

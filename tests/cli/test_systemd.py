@@ -113,6 +113,7 @@ def follow(text):
     run_tool(["sh", "-ec", command])
 
 
+@pytest.mark.slow
 def test_the_printed_drop_in_keeps_a_server_on_nfs_before_iscsid(host):
     config = Setup({"data": {"path": "data.img"}}).write(host.nfs)
     host.unit(config)
@@ -144,6 +145,7 @@ def test_a_line_break_in_a_path_cannot_add_a_setting(tmp_path):
     assert result.stdout == ""
 
 
+@pytest.mark.slow
 def test_images_on_nfs_want_but_do_not_require_the_mount(host, tmp_path):
     """Without the mount, the server starts and serves its other disks."""
     disks = {"near": {"path": "near.img"}, "far": {"path": str(host.nfs / "far.img")}}

@@ -24,6 +24,7 @@ def target(*arguments):
     return CliRunner().invoke(main, ["target", *map(str, arguments)])
 
 
+@pytest.mark.slow
 async def test_new_secret_takes_effect_immediately(tmp_path):
     config, file = tmp_path / "config.toml", tmp_path / "secret"
     file.write_text("an-old-secret-16")
@@ -52,6 +53,7 @@ async def test_secret_is_unchanged_if_the_server_rejects_the_reload(tmp_path):
     assert [*tmp_path.glob("*secret*")] == [file]
 
 
+@pytest.mark.slow
 async def test_a_secret_is_changed_while_hosts_use_the_old_one(tmp_path):
     config = tmp_path / "config.toml"
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -122,6 +124,7 @@ def test_a_secret_is_added_to_each_form_of_a_table(tmp_path):
         assert [one.user for one in load_config(config).targets[TARGET].chap] == ["a-2"]
 
 
+@pytest.mark.slow
 async def test_secret_can_be_read_from_standard_input(tmp_path):
     file, secret = tmp_path / "config.toml", "chosen-by-me-16"
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -178,6 +181,7 @@ async def test_a_disabled_target_keeps_its_settings(tmp_path):
             assert file.read_text() == before
 
 
+@pytest.mark.slow
 async def test_replaced_secrets_are_saved_until_their_target_turns_chap_off(tmp_path):
     config = tmp_path / "config.toml"
     config_of(tmp_path, targets={TARGET: {}, OTHER: {}})

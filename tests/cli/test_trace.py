@@ -33,6 +33,7 @@ async def probe(server):
         await session.execute(0, inquiry(64, 0xC0), read_length=64)
 
 
+@pytest.mark.slow
 async def test_trace_prints_decoded_lines_until_ctrl_c(tmp_path):
     with serving(SETUP, tmp_path) as server, tracing(tmp_path, "--initiator", "node1") as trace:
         trace.wait_for_line("trace started")
@@ -79,7 +80,7 @@ def test_trace_needs_a_running_server_and_a_served_disk(tmp_path):
             assert run("trace", config, "--initiator", initiator).exit_code == 2, initiator
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "wanted", ["stranger,127.0.0.1", "node2, node1", f"{NODE},i,0x400001370000", "*"]
 )

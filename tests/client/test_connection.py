@@ -237,6 +237,7 @@ class TestBounds:
                 assert (await command).good
             await session.logout()
 
+    @pytest.mark.slow
     async def test_stalled_target_causes_no_copies_of_write_data(self, fake):
         session = await connect(fake)
         connection = session._connected

@@ -48,6 +48,7 @@ class TestCommands:
             capacity = await session.capacity(0)
             assert (capacity.block_size, capacity.size_bytes) == (BLOCK, 64 * MIB)
 
+    @pytest.mark.slow(after=1)
     @pytest.mark.parametrize("blocks", [1, 8, 1024, 8192])
     async def test_written_data_is_read_back(self, live, blocks):
         data = bytes(range(256)) * (blocks * BLOCK // 256)
@@ -177,6 +178,7 @@ async def test_unit_attention_is_raised_to_the_caller(live):
         assert sense.is_unit_attention
 
 
+@pytest.mark.slow
 async def test_session_reconnects_after_a_drop_during_writes(live):
     """`serving` checks on exit that the server has released the sessions."""
     store = live.hold()

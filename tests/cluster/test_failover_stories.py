@@ -312,6 +312,7 @@ def summary(lab):
     return failovers, lab.alerts, lab.session_counts
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("checks", "writes"), [("read", "idle"), (None, "busy"), (None, "idle")])
 async def test_owner_that_was_reset_and_returns_is_ignored(checks, writes, tmp_path, monkeypatch):
     disk = DiskStory(writes, BUSY_S if writes == "busy" else None, taken_s=18, resumed_s=19)

@@ -94,7 +94,7 @@ FAULTS: list[tuple[object, str, Callable[..., object]]] = [
 ]
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault[1])
 async def test_rounds_detect_an_injected_fencing_bug(tmp_path, monkeypatch, fault):
     async with serving(config_of(tmp_path), tmp_path) as live:

@@ -18,7 +18,7 @@ FIRST_LBA = MIB // BLOCK
 DATA = b"".join(bytes([number]) * BLOCK for number in range(1, 101))
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["disk.img", "disk.vhdx", "disk.vhd"])
 async def test_fua_writes_after_cached_writes_survive_a_power_cut(tmp_path, name):
     with small_file_system(tmp_path) as drive:

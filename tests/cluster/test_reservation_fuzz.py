@@ -152,6 +152,7 @@ def test_random_persistent_reserve_out_keeps_the_state_valid(requests):
     check(lu)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     st.integers(0, 2),

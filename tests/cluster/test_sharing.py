@@ -154,6 +154,7 @@ async def test_reservation_applies_to_initiators_that_see_the_disk_at_different_
             await session.close()
 
 
+@pytest.mark.slow
 async def test_every_target_at_every_portal_is_a_port(tmp_path):
     """READ FULL STATUS and VPD page 83h report the same port identifiers."""
     async with cluster_of(tmp_path) as cluster:
@@ -189,6 +190,7 @@ async def test_four_nexuses_of_one_initiator_port_are_four_registrants(tmp_path)
         ]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("abort", [False, True], ids=["PREEMPT", "AND_ABORT"])
 async def test_preempt_removes_every_nexus_of_a_key_and_notifies_each_once(tmp_path, abort):
     async with cluster_of(tmp_path) as cluster:
@@ -206,6 +208,7 @@ async def test_preempt_removes_every_nexus_of_a_key_and_notifies_each_once(tmp_p
         assert await b.ready(lun_of(b)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("request_", "expected"),
     [
@@ -228,6 +231,7 @@ async def test_clear_and_release_notify_each_registrant_once(tmp_path, request_,
         assert await unregistered.ready(LUN) == await b.ready(LUN) == []
 
 
+@pytest.mark.slow
 async def test_all_tg_pt_registers_all_four_target_ports(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.all_paths(A), await cluster.connect(B, TARGET, 0)
@@ -242,6 +246,7 @@ async def test_all_tg_pt_registers_all_four_target_ports(tmp_path):
         assert await reservations_of(b).read_keys() == (2, [])
 
 
+@pytest.mark.slow
 async def test_spec_i_pt_registers_only_through_the_requesting_target_port(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.connect(A, SECOND, 0), await cluster.all_paths(B)
@@ -257,6 +262,7 @@ async def test_spec_i_pt_registers_only_through_the_requesting_target_port(tmp_p
         }
 
 
+@pytest.mark.slow
 async def test_spec_i_pt_with_all_tg_pt_registers_every_path(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.connect(A, SECOND, 0), await cluster.all_paths(B)
@@ -266,6 +272,7 @@ async def test_spec_i_pt_with_all_tg_pt_registers_every_path(tmp_path):
         assert [await write_status(path) for path in b] == [Status.GOOD] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unregister", [False, True])
 async def test_reservation_moves_to_another_target_port(tmp_path, unregister):
     async with cluster_of(tmp_path) as cluster:
@@ -312,6 +319,7 @@ async def test_a_reserve_conflicts_with_the_same_initiator_through_another_targe
         assert await write_status(second) == Status.GOOD
 
 
+@pytest.mark.slow
 async def test_loss_of_one_session_does_not_affect_the_other(tmp_path):
     """Two sessions of one initiator port, with one ISID, at two targets: two nexuses."""
     async with cluster_of(tmp_path) as cluster:
@@ -364,6 +372,7 @@ async def test_preempt_and_abort_reaches_tasks_on_other_targets(tmp_path):
         assert not any(write.done for write in writes)
 
 
+@pytest.mark.slow
 async def test_reset_notifies_each_nexus_once(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.all_paths(A), await cluster.connect(B, SECOND, 1)
@@ -373,6 +382,7 @@ async def test_reset_notifies_each_nexus_once(tmp_path):
         assert await a[0].ready(SAME_LUN) == []
 
 
+@pytest.mark.slow
 async def test_registrations_keep_their_target_ports_after_a_restart(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a = await cluster.all_paths(A)

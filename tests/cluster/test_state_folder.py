@@ -123,7 +123,7 @@ async def view(peer):
     return responses
 
 
-@pytest.mark.slow(after=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("breakage", BREAKAGES.values(), ids=BREAKAGES)
 @pytest.mark.parametrize("request_", REQUESTS.values(), ids=REQUESTS)
 async def test_a_request_that_cannot_be_saved_changes_nothing(tmp_path, breakage, request_):
@@ -159,6 +159,7 @@ async def test_a_request_that_cannot_be_saved_changes_nothing(tmp_path, breakage
         assert [await view(node) for node in again] == after
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("breakage", BREAKAGES.values(), ids=BREAKAGES)
 async def test_restart_after_a_failed_save_keeps_the_previous_state(tmp_path, breakage):
     config = config_of(tmp_path, server={"state_dir": tmp_path / "state"})
@@ -175,6 +176,7 @@ async def test_restart_after_a_failed_save_keeps_the_previous_state(tmp_path, br
         assert await view(await live.log_in()) == before
 
 
+@pytest.mark.slow
 async def test_partially_written_state_is_never_loaded(tmp_path):
     """The kernel accepts the first bytes and rejects the rest."""
     config_of(tmp_path, server={"state_dir": tmp_path / "state"})
@@ -218,6 +220,7 @@ async def test_partially_written_state_is_never_loaded(tmp_path):
 WRITE = {"data": bytes(BLOCK), "immediate_bytes": BLOCK}
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("file", ["", ".1"])
 async def test_fenced_node_stays_fenced_after_a_bit_flip_in_the_state_file(tmp_path, file):
     """SPC-5 5.14.4: A damaged state file changes no reservation."""

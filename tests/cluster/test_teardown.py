@@ -209,7 +209,7 @@ def pairs(stages, ends):
     return pytest.mark.parametrize(("stage", "end"), both, ids=ids)
 
 
-@pytest.mark.slow(after=8)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("action", [PREEMPT, PREEMPT_AND_ABORT], ids=["PREEMPT", "AND_ABORT"])
 @pairs(STAGES, ENDS)
 async def test_no_write_of_the_preempted_node_lands_after_good(tmp_path, stage, end, action):
@@ -268,6 +268,7 @@ async def test_write_in_transfer_is_never_partially_applied(tmp_path, stage, end
         assert not live.app._units["disk"].tasks.unfinished
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("end", ENDS[1:4], ids=lambda end: end.__name__)
 async def test_ordered_command_runs_once_the_transfer_ahead_of_it_is_lost(tmp_path, end):
     async with serving(config_of(tmp_path), tmp_path) as live:

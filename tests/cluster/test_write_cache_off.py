@@ -51,6 +51,7 @@ async def running(config):
         assert process.stop() == 0
 
 
+@pytest.mark.slow
 async def test_cache_stays_off_until_every_host_has_turned_it_on(tmp_path):
     config = tmp_path / "config.toml"
     with serving(setup_in(tmp_path), tmp_path) as server:
@@ -94,6 +95,7 @@ async def test_operator_overrides_a_host_only_with_force(tmp_path):
         assert await off_by(config) == {"data": []}
 
 
+@pytest.mark.slow
 async def test_turning_the_setting_on_warns_that_hosts_must_be_rebooted(tmp_path):
     words = "disk", "change", "data", "--config", tmp_path / "config.toml"
     with serving(setup_in(tmp_path), tmp_path):
@@ -101,6 +103,7 @@ async def test_turning_the_setting_on_warns_that_hosts_must_be_rebooted(tmp_path
     assert "Reboot" in (await succeeds(*words, "--reset", "write_cache")).stderr
 
 
+@pytest.mark.slow
 async def test_command_fails_if_the_initiator_cannot_be_recorded(tmp_path):
     with serving(setup_in(tmp_path), tmp_path) as server:
         async with host_of(server, ONE) as host:

@@ -124,6 +124,7 @@ VALID = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=20)
 @given(VALID, st.data())
 def test_a_pattern_made_from_a_name_can_match(name, data):

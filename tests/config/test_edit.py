@@ -128,6 +128,7 @@ name = "*"
 """
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("blank", ["\n", ""])
 @pytest.mark.parametrize(
     "edit",

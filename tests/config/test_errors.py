@@ -78,6 +78,7 @@ def load(path, content):
         return str(error).split("\n")
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("malformed", MALFORMED)
 def test_malformed_value_in_any_key_gets_a_short_printable_message(directory, malformed):
     path = directory / "config.toml"

@@ -49,6 +49,7 @@ initiators = [
 """
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("path", "line"),
     [
@@ -138,6 +139,7 @@ def _lines(value, path, line):
         line += _spell_value(child).count("\n") + isinstance(value, list)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(KEYS, st.dictionaries(KEYS, INLINE, max_size=4), max_size=4))
 def test_every_path_of_a_generated_document_has_its_line(document):
     text = ""

@@ -22,6 +22,7 @@ def as_apprise_reads(url):
     return vars(apprise.Apprise.instantiate(parse_url(url).url))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("password", ["P@ssw0rd", "a:b#c/d?e&f;g", " %41+ü\\ "])
 def test_apprise_reads_the_email_fields_as_they_were_entered(password):
     url = url_of("email", {**EMAIL, "password": password, "server": "gmail.com", "port": 465})

@@ -17,6 +17,7 @@ def compare_and_write(blocks):
     return bytes((0x89, 0, *bytes(11), blocks, 0, 0))
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("immediate", [True, False], ids=["immediate", "solicited"])
 @pytest.mark.parametrize(
     ("cdb", "length", "flag", "residual"),

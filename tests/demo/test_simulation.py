@@ -129,6 +129,7 @@ class TestIncidents:
             scenario.b.key,
         }
 
+    @pytest.mark.slow
     async def test_owner_keeps_the_disk_when_the_other_node_loses_power(self, scenario):
         outcome = await scenario.run(POWER_OF_B)
         assert outcome.results == [Kept("power", "A", "B")]
@@ -171,6 +172,7 @@ class TestIncidents:
         assert (first.old, first.new, first.unfinished) == ("A", "B", False)
         assert (second.old, second.new, second.unfinished) == ("B", "A", True)
 
+    @pytest.mark.slow
     async def test_button_press_replaces_the_planned_incident(self, scenario):
         """A press is ignored unless the cluster is in a steady state."""
         scenario.prepare(POWER_OF_B, timing=replace(FAST, lead_s=0.5))
@@ -185,6 +187,7 @@ class TestIncidents:
         assert (first.new, second.new) == ("B", "A")
 
 
+@pytest.mark.slow
 async def test_consecutive_simulations_each_record_one_failover(scenario):
     """The server must not mistake the start of a new simulation for a failover."""
     for _ in range(2):
@@ -199,6 +202,7 @@ class TestFaultyServers:
         scenario.at("power", "A", scenario.forget)
         await scenario.fails("lost the registration or the reservation of node A")
 
+    @pytest.mark.slow
     async def test_registration_lost_with_the_connection_is_detected(self, scenario, monkeypatch):
         async def only_b(self):
             return 3, [scenario.b.key]
@@ -226,10 +230,12 @@ class TestFaultyServers:
         scenario.at("wait", "B", arm)
         await scenario.fails("node B was preempted, but node A is off")
 
+    @pytest.mark.slow
     async def test_ineffective_preempt_is_detected(self, scenario, monkeypatch):
         monkeypatch.setattr(Reservations, "preempt", do_nothing)
         await scenario.fails("node B is not the only registered node")
 
+    @pytest.mark.slow
     async def test_preempt_without_a_new_reservation_is_detected(self, scenario, monkeypatch):
         preempt = Reservations.preempt
 
@@ -240,15 +246,18 @@ class TestFaultyServers:
         monkeypatch.setattr(Reservations, "preempt", and_release)
         await scenario.fails("node B does not hold the reservation")
 
+    @pytest.mark.slow
     async def test_lost_acknowledged_record_is_detected(self, scenario):
         scenario.at("power", "A", lambda: scenario.put(1, bytes(BLOCK)))
         await scenario.fails("record 1 of node A was acknowledged but is missing")
 
+    @pytest.mark.slow
     async def test_overwritten_record_is_detected(self, scenario):
         other = Record(1, "C").encode(BLOCK)
         scenario.at("power", "A", lambda: scenario.put(1, other))
         await scenario.fails("node C overwrote record 1 of node A")
 
+    @pytest.mark.slow
     async def test_record_that_no_node_wrote_is_detected(self, scenario):
         def write_two():
             following = len(scenario.simulation.scene.log.writers) + 1
@@ -258,6 +267,7 @@ class TestFaultyServers:
         scenario.at("power", "A", write_two)
         await scenario.fails("is on the disk, but no node wrote it")
 
+    @pytest.mark.slow
     async def test_write_by_the_preempted_node_is_detected(self, scenario, monkeypatch):
         def allow_everything():
             monkeypatch.setattr(State, "conflicts", lambda *_: False)
@@ -265,6 +275,7 @@ class TestFaultyServers:
         scenario.at("good", "B", allow_everything)
         await scenario.fails("node A could write without a registration")
 
+    @pytest.mark.slow
     async def test_rejected_write_that_changes_the_disk_is_detected(self, scenario, monkeypatch):
         write = Session.write
 
@@ -278,10 +289,12 @@ class TestFaultyServers:
         monkeypatch.setattr(Session, "write", always)
         await scenario.fails("a rejected write modified the disk")
 
+    @pytest.mark.slow
     async def test_reservation_lost_by_the_new_owner_is_detected(self, scenario):
         scenario.at("refused", "A", scenario.forget)
         await scenario.fails("node B has lost its reservation")
 
+    @pytest.mark.slow
     async def test_record_lost_after_the_takeover_is_detected(self, scenario):
         scenario.at("refused", "A", lambda: scenario.put(2, bytes(BLOCK)))
         await scenario.fails("record 2 of node [AB] was acknowledged but is missing")
@@ -303,6 +316,7 @@ async def do_nothing(self, *_, **__):
     """Do nothing, with status GOOD."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("owner", "incidents"), [("A", []), ("B", [POWER_OF_A])])
 async def test_error_during_a_renewal_stops_the_simulation(scenario, monkeypatch, owner, incidents):
     async def fails(self):
@@ -314,6 +328,7 @@ async def test_error_during_a_renewal_stops_the_simulation(scenario, monkeypatch
         await scenario.run(*incidents, timing=ENDLESS)
 
 
+@pytest.mark.slow
 async def test_failure_other_than_a_conflict_is_an_error(scenario, monkeypatch):
     write = Session.write
 

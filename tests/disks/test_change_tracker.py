@@ -65,7 +65,7 @@ def replace_file_while_served(lab):
         (lab.directory / "new.img").replace(lab.directory / "a.img")
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "event", [crash, change_while_down, restore_snapshot, replace_file_while_served]
 )
@@ -77,6 +77,7 @@ def test_a_bitmap_that_cannot_be_trusted_causes_a_full_read(lab, event):
     assert lab.restored() == lab.disks
 
 
+@pytest.mark.slow
 def test_an_offline_change_to_a_parent_image_reaches_the_next_backup(tmp_path):
     lab = Lab(tmp_path, {"a": {"path": "child.vhdx"}})
     (lab.directory / "base.img").write_bytes(b"base" * (MIB // 4))

@@ -15,7 +15,7 @@ def log_in(live):
     return Session.connect(Portal(*live.address()), TARGET, Initiator(INITIATOR))
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["data.vhdx", "data.vhd"])
 async def test_space_limit_changes_online(tmp_path, name):
     file = tmp_path / "config.toml"
@@ -41,6 +41,7 @@ async def test_space_limit_changes_online(tmp_path, name):
         assert all([await can_write(lba) for lba in far])
 
 
+@pytest.mark.slow
 async def test_read_only_changes_online_but_needs_force_to_stop_a_writer(tmp_path):
     file = tmp_path / "config.toml"
     disks = {"data": {"path": "data.vhdx", "size": MIB}}
@@ -59,6 +60,7 @@ async def test_read_only_changes_online_but_needs_force_to_stop_a_writer(tmp_pat
         assert await session.read(0, 0, 2) == 2 * BLOCK
 
 
+@pytest.mark.slow
 async def test_write_that_awaits_its_data_fails_once_the_disk_is_read_only(tmp_path):
     file = tmp_path / "config.toml"
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -73,6 +75,7 @@ async def test_write_that_awaits_its_data_fails_once_the_disk_is_read_only(tmp_p
     assert (tmp_path / "disk.img").read_bytes()[:512] == bytes(512)
 
 
+@pytest.mark.slow
 async def test_keys_that_leave_the_content_alone_change_online(tmp_path):
     file = tmp_path / "config.toml"
     await succeeds("disk", "create", tmp_path / "base.vhdx", "--size", "8MiB")

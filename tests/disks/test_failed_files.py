@@ -125,6 +125,7 @@ async def test_reopening_releases_a_file_system_that_could_not_be_mounted_twice(
             await assert_works_again(session)
 
 
+@pytest.mark.slow
 async def test_disk_whose_flushes_fail_is_reopened_without_a_restart(tmp_path):
     file = tmp_path / "config.toml"
     disks = {"data": {"path": "data.vhdx", "size": 8 * MIB}} | OTHER
@@ -141,6 +142,7 @@ async def test_disk_whose_flushes_fail_is_reopened_without_a_restart(tmp_path):
         await assert_only_lost_writes_remain(live)
 
 
+@pytest.mark.slow
 async def test_replaced_file_is_served_only_after_a_reload(tmp_path):
     file = tmp_path / "config.toml"
     disks = {"data": {"path": "data.img", "size": MIB}} | OTHER

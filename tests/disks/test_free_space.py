@@ -42,6 +42,7 @@ def unit():
     return unit
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("space_warning", "allocated_mib", "available_mib", "warned"),
     [

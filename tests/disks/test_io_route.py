@@ -27,6 +27,7 @@ def route_in(status):
     return disk["io_route"], " ".join(disk["io_fallbacks"])
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "disk",
     [{"path": "a.img"}, {"path": "a.vhdx"}, {"path": "a.img", "discard_on_exit": True}],
@@ -58,6 +59,7 @@ async def test_threads_makes_no_call_on_the_event_loop_and_uses_no_aio(tmp_path,
     assert "io_route" in why
 
 
+@pytest.mark.slow
 async def test_reload_changes_the_route_of_the_whole_chain(tmp_path):
     base = {"disk": {"path": "base.vhdx", "size": "4 MiB"}}
     async with serving(config_of(tmp_path, disks=base, server={"state_dir": "old"}), tmp_path):

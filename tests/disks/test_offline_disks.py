@@ -60,6 +60,7 @@ async def lab(request, tmp_path):
         yield Lab(live, tmp_path / f"data.{getattr(request, 'param', 'vhdx')}")
 
 
+@pytest.mark.slow
 async def test_image_is_open_only_while_it_is_mapped(lab):
     await lab.attach("--close-when-unmapped")
     lab.live.allowed_error = "reload_failed"
@@ -77,6 +78,7 @@ async def test_image_is_open_only_while_it_is_mapped(lab):
     await change(lab.file, "disk", "detach", "data")
 
 
+@pytest.mark.slow
 async def test_other_unmapped_disks_stay_open(lab):
     await lab.attach()
     assert lab.is_open

@@ -30,6 +30,7 @@ async def problem_of(directory, **disk):
         return str(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("image_format", ["vhdx", "vhd"])
 async def test_the_parent_of_a_checkpoint_is_rejected_and_left_unchanged(tmp_path, image_format):
     parent, child = with_checkpoint(tmp_path, image_format)
@@ -42,12 +43,14 @@ async def test_the_parent_of_a_checkpoint_is_rejected_and_left_unchanged(tmp_pat
     assert not await problem_of(tmp_path, path=child.name)
 
 
+@pytest.mark.slow
 async def test_the_override_is_needed_only_once(tmp_path):
     parent, _ = with_checkpoint(tmp_path)
     assert not await problem_of(tmp_path, path=parent.name, ignore_children=True)
     assert not await problem_of(tmp_path, path=parent.name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["read_only", "discard_on_exit"])
 async def test_a_parent_is_served_until_it_becomes_writable(tmp_path, key):
     parent, child = with_checkpoint(tmp_path)
@@ -55,12 +58,14 @@ async def test_a_parent_is_served_until_it_becomes_writable(tmp_path, key):
     assert child.name in await problem_of(tmp_path, path=parent.name)
 
 
+@pytest.mark.slow
 async def test_changing_the_path_of_a_known_disk_to_a_parent_is_rejected(tmp_path):
     parent, child = with_checkpoint(tmp_path)
     assert not await problem_of(tmp_path, path=child.name)
     assert child.name in await problem_of(tmp_path, path=parent.name)
 
 
+@pytest.mark.slow
 async def test_attaching_a_parent_to_a_running_server_needs_the_override(tmp_path):
     parent, child = with_checkpoint(tmp_path)
     file = tmp_path / "config.toml"
@@ -79,6 +84,7 @@ async def test_init_warns_about_a_parent(tmp_path):
     assert child.name in result.stderr
 
 
+@pytest.mark.slow
 async def test_a_start_reads_each_image_in_the_directory_once(tmp_path, monkeypatch):
     disks = {f"disk{number}": {"path": f"{number}.vhd"} for number in range(4)}
     for disk in disks.values():

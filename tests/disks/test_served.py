@@ -123,6 +123,7 @@ def make_empty(image):
     image.write_bytes(b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [make_missing, make_damaged, make_empty])
 @pytest.mark.usefixtures("fast_retries")
 async def test_a_disk_that_cannot_be_opened_does_not_stop_others(tmp_path, damage):
@@ -169,6 +170,7 @@ async def test_unexpected_open_error_affects_only_that_disk(tmp_path, monkeypatc
         await write(await log_in(live), 1, b"served")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fast_retries")
 async def test_a_standby_server_takes_over(tmp_path):
     disks = {"a": {"path": tmp_path / "a.img", "size": SIZE}}
@@ -241,6 +243,7 @@ async def test_disk_that_opens_after_shutdown_is_closed_again(tmp_path, monkeypa
 # Disks that were served before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".img", ".vhdx"])
 @pytest.mark.usefixtures("fast_retries")
 async def test_a_served_disk_is_never_created_again(tmp_path, suffix):
@@ -264,6 +267,7 @@ async def test_a_served_disk_is_never_created_again(tmp_path, suffix):
         assert await read(peer, 0) == b"precious"
 
 
+@pytest.mark.slow
 async def test_a_served_child_is_never_created_again(tmp_path):
     await make_golden(tmp_path, ".vhdx")
     disks = {"a": {"path": "a.vhdx", "differencing_of": "golden.vhdx"}}
@@ -286,6 +290,7 @@ async def test_a_disk_of_an_older_version_is_not_new(tmp_path):
     assert "not recreated" in await refusal(tmp_path, disks)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fast_retries")
 async def test_truncated_raw_disk_is_not_ready(tmp_path):
     image = sparse_image(tmp_path / "a.img", SIZE)
@@ -315,6 +320,7 @@ def accept(reason, config):
     done(*arguments, config)
 
 
+@pytest.mark.slow
 async def test_resize_accepts_a_truncated_disk_on_a_running_server(tmp_path):
     image = sparse_image(tmp_path / "a.img", SIZE)
     config = config_of(tmp_path, disks={"a": {"path": "a.img", "read_only": True}})
@@ -343,6 +349,7 @@ def test_resize_accepts_a_truncated_disk_without_a_server(tmp_path):
     assert not run_on_server_loop(reasons(tmp_path, disks))
 
 
+@pytest.mark.slow
 async def test_initiators_cannot_change_the_format_of_a_disk(tmp_path):
     """An initiator writes the header of an image to a raw disk. The disk stays raw."""
     config = config_of(tmp_path, disks={"a": {"path": "a.img", "size": SIZE}})
@@ -450,7 +457,7 @@ async def test_child_of_a_missing_golden_image_is_not_created(tmp_path):
     assert not (tmp_path / "a.vhdx").exists()
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 async def test_discard_on_exit_keeps_changes_private_and_temporary(tmp_path, suffix):
     """Two disks share one file."""

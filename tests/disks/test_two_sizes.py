@@ -59,6 +59,7 @@ def test_snapshot_size_is_readable_while_the_disk_is_locked(tmp_path):
         assert snapshot_size(image, snapshot) == SHOWN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new", [new_fixed, new_dynamic])
 def test_snapshot_from_before_the_first_start_keeps_the_size(tmp_path, new):
     """Until the snapshot is deleted, the served file has only one size."""

@@ -98,6 +98,7 @@ def test_links_between_pages_resolve():
     assert [f"{page.name}: {link}" for page, link in links if not resolves(link, page)] == []
 
 
+@pytest.mark.slow
 def test_pages_mentioned_in_messages_and_comments_exist():
     links = [(file, link) for file in (*SOURCES, *PAGES) for link in MENTION.findall(read(file))]
     code = [file for file in SOURCES if file.suffix == ".py"]

@@ -27,6 +27,7 @@ def files_in(lab):
     return found
 
 
+@pytest.mark.slow
 async def test_every_file_of_a_lab_is_listed(tmp_path):
     file = tmp_path / "config.toml"
     disks = {

@@ -11,6 +11,7 @@ from tests.support.system.qemu import QemuDisk, qemu_io
 KIB = 1 << 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["img", pytest.param("vhdx", marks=pytest.mark.slow)])
 def test_qemu_img_map_reports_whole_granules(serve, tmp_path, suffix):
     size = 8196 * KIB  # ends within a granule

@@ -62,7 +62,7 @@ GARBAGE = {
 }
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("garbage", GARBAGE)
 async def test_garbage_instead_of_a_login_closes_the_connection(server, garbage):
     with await Peer.connect(server.address) as peer:

@@ -155,6 +155,7 @@ def read_only_server(tmp_path):
         yield server
 
 
+@pytest.mark.slow
 def test_read_only_suite_passes_on_a_read_only_disk(read_only_server):
     report = run_suites([read_only_server.url()], "ALL.ReadOnly")
     assert report.outcomes.keys() == {"ReadOnly.ReadOnlySBC"}

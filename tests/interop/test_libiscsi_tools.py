@@ -47,6 +47,7 @@ def server(tmp_path_factory):
         yield server
 
 
+@pytest.mark.slow
 def test_discovery_names_the_target_and_its_luns(server):
     listed = run_tool(["iscsi-ls", "--show-luns", f"iscsi://{server.portal}"]).stdout
     assert f"Target:{TARGET} Portal:{server.portal},1" in listed
@@ -56,6 +57,7 @@ def test_discovery_names_the_target_and_its_luns(server):
     ]
 
 
+@pytest.mark.slow
 def test_discovery_hides_targets_that_the_initiator_may_not_use(serve, tmp_path):
     server = serve(setup(tmp_path, initiators=["iqn.2026-11.example.test:friend"]))
     command = ["iscsi-ls", f"iscsi://{server.portal}"]
@@ -84,6 +86,7 @@ def test_iscsi_inq_reads_every_vpd_page(server):
         assert "failed" not in done.stderr
 
 
+@pytest.mark.slow
 def test_identity_survives_a_restart_and_a_move(serve, tmp_path):
     state = {"state_dir": tmp_path / "state"}
     state["state_dir"].mkdir()
@@ -124,6 +127,7 @@ def swp(server, value):
     return run_tool(["iscsi-swp", server.url()]).stdout.strip()
 
 
+@pytest.mark.slow
 def test_mutual_chap_rejects_a_target_with_the_wrong_secret(serve, tmp_path):
     chap = {"user": "host", "secret_file": secret_file(tmp_path / "host", INITIATOR_SECRET)}
     back = {"user": "disks", "secret_file": secret_file(tmp_path / "back", TARGET_SECRET)}

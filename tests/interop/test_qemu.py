@@ -88,6 +88,7 @@ def test_image_round_trips_through_the_server(kind, server, tmp_path):
     assert filecmp.cmp(image, tmp_path / "disk.img", shallow=False)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("kind", ["chap"], indirect=True)
 @pytest.mark.parametrize("credentials", ["", f"{USER}%wrong-secret-12", f"nobody%{SECRET}"])
 def test_wrong_credentials_fail_the_login(server, credentials):
@@ -98,7 +99,7 @@ def test_wrong_credentials_fail_the_login(server, credentials):
 BLOCK_SIZES = [512, 4096]
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("block_size", BLOCK_SIZES)
 @pytest.mark.parametrize("write_cache", [True, False])
 def test_written_patterns_are_read_back(serve, tmp_path, block_size, write_cache):
@@ -115,6 +116,7 @@ def test_written_patterns_are_read_back(serve, tmp_path, block_size, write_cache
     qemu_io(where, [f"write -f -P 9 {16 * MIB} 64k", f"read -P 9 {16 * MIB} 64k", *reads])
 
 
+@pytest.mark.slow
 def test_discard_and_zeroes_read_back_as_zeroes(serve, tmp_path):
     where = QemuDisk(serve(Setup({"disk": disk(tmp_path / "disk.img")})).url())
     qemu_io(where, ["write -P 5 0 8M", "flush"])
@@ -126,6 +128,7 @@ def test_discard_and_zeroes_read_back_as_zeroes(serve, tmp_path):
     assert (tmp_path / "disk.img").stat().st_blocks < allocated
 
 
+@pytest.mark.slow
 def test_two_initiators_write_concurrently_without_corruption(serve, tmp_path):
     setup = Setup({"one": disk(tmp_path / "one.img"), "two": disk(tmp_path / "two.img")})
     server = serve(setup)

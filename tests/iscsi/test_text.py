@@ -28,6 +28,7 @@ values = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size
 
 
 class TestPairs:
+    @pytest.mark.slow
     @given(st.lists(st.tuples(names, values), max_size=10))
     def test_pairs_round_trip(self, pairs):
         assert decode_pairs(encode_pairs(pairs)) == pairs

@@ -172,6 +172,7 @@ def test_files_in_arguments_can_be_where_only_root_has_access(sandbox):
     sandbox.run("disk delete-snapshot first /srv/iscsi/roots.vhdx")
 
 
+@pytest.mark.slow
 @in_sandbox
 def test_root_declines_whatever_a_hostile_command_asks_beyond_its_arguments(sandbox):
     secret, disc = PRIVATE / "secret", Path("/mnt/isos/disc.iso")

@@ -81,6 +81,7 @@ def processes():
     return [(int(pid), status_of(pid)) for pid in os.listdir("/proc") if pid.isdecimal()]
 
 
+@pytest.mark.slow
 @in_sandbox
 def test_the_command_has_nothing_of_root_and_cannot_type_on_its_terminal(sandbox):
     def inspect():

@@ -8,6 +8,7 @@ from scripts.deletion import delete_tree
 from tests.privileges.sandbox import Drives, in_sandbox
 
 
+@pytest.mark.slow
 @in_sandbox
 def test_a_checkout_on_a_drive_is_read_only_and_is_never_deleted(sandbox):
     """The outer sandbox stands for a machine that has its checkout below /mnt."""

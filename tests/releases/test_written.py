@@ -36,6 +36,7 @@ def test_released_config_loads(written, tmp_path):
     assert load_config(config).targets
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("written", COMMANDS, ids=_name)
 def test_documented_commands_of_a_release_are_accepted(written, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -49,6 +50,7 @@ def test_documented_commands_of_a_release_are_accepted(written, tmp_path, monkey
         assert (ended.value.code, len(understood) > 1) == (0, True), line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("written", EXAMPLES, ids=_name)
 async def test_released_example_runs(written, tmp_path, capsys):
     async with serving(config_of(tmp_path), tmp_path) as live:

@@ -30,6 +30,7 @@ def third_party_imports(directory):
     return importers
 
 
+@pytest.mark.slow
 def test_every_imported_package_is_declared():
     """The dependency of a dependency can disappear with any of its releases."""
     providers = packages_distributions()

@@ -126,6 +126,7 @@ def test_limits_are_consistent_for_every_kind_of_store(open_kind, kind, block_si
     check_limits(LogicalUnit("disk", store, Identity.from_seed(SEED), settings))
 
 
+@pytest.mark.slow
 def test_write_same_of_the_reported_maximum_length_succeeds():
     for granularity in (4096, 32 * MIB):
         capabilities = Capabilities(deallocate_granularity_bytes=granularity)

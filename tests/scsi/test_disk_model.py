@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import permutations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -270,6 +271,7 @@ def outcomes(order):
     return bytes(model), codes
 
 
+@pytest.mark.slow
 @given(st.lists(exclusive, min_size=2, max_size=4))
 def test_concurrent_exclusive_commands_are_serializable(script):
     lu, store = make_disk(False, True, YieldingStore)

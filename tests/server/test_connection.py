@@ -71,6 +71,7 @@ async def read_slowly(live, content, commands):
     assert peer.finished[-commands:] == [tag for tag, _ in requests]
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_needs_limited_memory(tmp_path, monkeypatch, quiet_machine, fast_drive):
     # The bound is for inline reads, but RWF_NOWAIT can decline even a read that is cached.
     monkeypatch.setattr(inline, "takes_nowait", lambda fd: False)
@@ -122,6 +123,7 @@ async def test_unread_command_responses_use_limited_memory(tmp_path, monkeypatch
 # Time slices
 
 
+@pytest.mark.slow
 async def test_a_full_receive_buffer_does_not_block_other_connections(tmp_path, monkeypatch):
     monkeypatch.setattr(server_connection, "TIME_SLICE_S", -1.0)
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -137,6 +139,7 @@ async def test_a_full_receive_buffer_does_not_block_other_connections(tmp_path, 
         assert busy.finished[-5000:] == [tag for tag, _ in pings]
 
 
+@pytest.mark.slow
 async def test_very_short_time_slices_do_not_change_the_result(tmp_path, monkeypatch):
     """Commands that complete inline run in order, wherever a time slice ends."""
     monkeypatch.setattr(server_connection, "TIME_SLICE_S", -1.0)
@@ -297,6 +300,7 @@ async def test_lost_connection_is_kept_until_its_commands_complete(tmp_path):
         await live.until(lambda: not live.app.connections.open)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("sent_bytes", [0, 48, 48 + 4096])
 async def test_partial_burst_of_a_lost_connection_is_not_written(tmp_path, sent_bytes):
     content = fill(tmp_path, seed=7, length=8 * MIB)
@@ -363,6 +367,7 @@ async def test_discovery_without_a_logout_is_not_logged_as_lost(tmp_path):
         assert not live.events("connection_lost")
 
 
+@pytest.mark.slow
 async def test_commands_after_a_logout_are_not_executed(tmp_path):
     """RFC 7143 11.14: A logout terminates all pending commands of its session."""
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -505,6 +510,7 @@ async def send_random_pdus(live, source):
     peer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_random_pdus_cause_no_errors_or_leaks(tmp_path, monkeypatch, seed):
     """Other initiators are still served."""

@@ -41,6 +41,7 @@ async def test_a_session_has_one_connection_by_default(tmp_path):
         assert refused.value.status == LoginStatus.TOO_MANY_CONNECTIONS
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("cid", [1, 2])
 @pytest.mark.parametrize(
     ("rule", "status"),
@@ -171,6 +172,7 @@ async def test_faults_affect_all_connections(live, session):
     await second.wait_closed()
 
 
+@pytest.mark.slow
 async def test_status_and_reload_see_all_connections(live, session, tmp_path):
     first, second = await session.add(1), await session.add(2, source=SECOND_HOST)
     config = tmp_path / "config.toml"

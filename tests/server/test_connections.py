@@ -106,6 +106,7 @@ async def test_connections_over_the_total_limit_are_refused(tmp_path):
         assert len(live.events("connection_refused")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sources", [1, 20])
 async def test_connections_without_a_session_do_not_keep_hosts_out(tmp_path, sources):
     """Silent connections, unfinished logins, and discovery sessions."""
@@ -124,6 +125,7 @@ async def test_connections_without_a_session_do_not_keep_hosts_out(tmp_path, sou
         assert len(live.app.connections.open) <= 20
 
 
+@pytest.mark.slow
 async def test_burst_of_connections_is_trimmed_to_the_limit(tmp_path):
     """The burst is larger than one batch of accepts."""
     config = config_of(tmp_path, server={"max_connections_per_address": 70})

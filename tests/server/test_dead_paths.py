@@ -50,6 +50,7 @@ async def content(peer, lba):
     return (await peer.command(read_16(lba, 1), read_bytes=BLOCK)).data[:1]
 
 
+@pytest.mark.slow
 async def test_unread_write_of_a_dead_path_never_overwrites_newer_data(tmp_path, monkeypatch):
     """The server has no memory to read it while the disk is stalled."""
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 65536)
@@ -139,6 +140,7 @@ async def pause(live, monkeypatch, peer, pdu, first):
         connection._on_writable()
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("first", ["readable", "timer", "writable"])
 @pytest.mark.parametrize("answers_pings", [True, False])
 async def test_write_that_arrives_during_a_pause_must_be_retried(

@@ -1,5 +1,7 @@
 """A LUN that was remapped to another disk while its hosts were disconnected."""
 
+import pytest
+
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
 
@@ -21,6 +23,7 @@ async def attentions_of(live, lun):
     return attentions
 
 
+@pytest.mark.slow
 async def test_remapped_lun_raises_a_unit_attention(tmp_path):
     async with serving(config(tmp_path, l0="kept", l1="red"), tmp_path) as live:
         assert LUNS_CHANGED not in await attentions_of(live, 1)

@@ -12,6 +12,8 @@ from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
+import pytest
+
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi import fast_path
 from pyiscsi_target.scsi.commands.table import COMMANDS
@@ -247,6 +249,7 @@ async def run_all(directory, taken):
         return scenario.seen
 
 
+@pytest.mark.slow
 async def test_fast_path_and_general_path_give_the_same_results(tmp_path, monkeypatch):
     taken = {"all": 0}
 

@@ -110,6 +110,7 @@ async def stay(peer):
     """The login replaces the session."""
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("leave", [lose, close, stay, Peer.log_out])
 @pytest.mark.parametrize("continues", [False, True], ids=["new session", "same session"])
 async def test_new_login_waits_for_the_old_sessions_hung_write(tmp_path, leave, continues):
@@ -220,6 +221,7 @@ async def request(live, name, **arguments):
     return await asyncio.to_thread(ask, live.app.running.config.server.state_dir, name, **arguments)
 
 
+@pytest.mark.slow
 async def test_control_requests_time_out_on_a_hung_disk(tmp_path, monkeypatch):
     """Otherwise no disk could be changed. Hosts can still use the blocks that respond."""
     monkeypatch.setattr(task_set, "QUIESCE_TIMEOUT_S", 0.01)

@@ -79,7 +79,7 @@ async def hung(drive, mounted):
         os.close(fd)
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "first", "second", "lba"),
     [
@@ -149,7 +149,7 @@ async def reload_with(live, directory, disks):
     await live.until(lambda: len(live.events("reloaded")) > reloads)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [write, fua_write])
 async def test_a_write_during_a_hung_journal_commit_stalls_no_other_disk(
     tmp_path, fast_drive, command

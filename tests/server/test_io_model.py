@@ -106,6 +106,7 @@ async def run_node(peer, model, source, image, commands):
             checks.pop(tag)(done.data)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("name", "commands"),
     [
@@ -121,6 +122,7 @@ async def test_every_read_returns_a_current_write(tmp_path, monkeypatch, io_engi
     await run_model(tmp_path, monkeypatch, name, commands, "auto")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["disk.img", pytest.param("disk.vhdx", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("timeouts_s", [[60], [0, 1e-5, 1e-4]], ids=["in time", "missed"])
 async def test_batches_on_the_thread_route_return_current_writes(

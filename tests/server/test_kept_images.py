@@ -38,6 +38,7 @@ def forget(folder, *keys):
     store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("suffix", "scheme"), [(".vhd", ""), (".vhdx", ""), (".vhdx", "delay:0ms:")]
 )
@@ -62,6 +63,7 @@ def test_known_disk_keeps_its_parent_in_another_directory(tmp_path, suffix, sche
     assert "a directory where parents are not allowed" in str(serve(tmp_path, disk)[0])
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("was_detached", [False, True])
 def test_known_disk_keeps_the_size_of_its_geometry(tmp_path, was_detached):
     image, size = tmp_path / "a.vhd", 33 * MIB

@@ -305,6 +305,7 @@ async def test_each_initiator_sees_its_own_luns(tmp_path):
             assert done.asc == (0x25, 0x00), "LOGICAL UNIT NOT SUPPORTED"
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "variant",
     [TARGET.upper(), "Iqn" + TARGET[3:], TARGET.replace("disks", "di\u017fks")],

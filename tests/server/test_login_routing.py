@@ -44,6 +44,7 @@ async def test_a_redirection_is_followed(tmp_path):
         assert live.app.connections.logins["target_moved_temporarily"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

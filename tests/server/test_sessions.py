@@ -226,6 +226,7 @@ async def test_one_initiator_cannot_take_all_sessions(tmp_path):
             await live.log_in(isid=isid(path), initiator=INITIATOR, source="127.0.0.2")
 
 
+@pytest.mark.slow
 async def test_configured_limit_can_be_used_up_by_one_initiator(tmp_path):
     targets = {TARGET: {"limits": {"max_sessions": 20}}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
@@ -253,6 +254,7 @@ async def test_tsihs_are_unique_and_wrap(tmp_path):
 # Random sequences of events
 
 
+@pytest.mark.slow
 async def test_random_logins_and_disconnects_cause_no_errors_or_leaks(tmp_path):
     """A few initiator ports log in, disappear and replace each other."""
     for seed in range(2):

@@ -40,6 +40,7 @@ async def fill_up(peer, lun=0):
     return SIZE_BYTES // BLOCK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 async def test_disk_at_its_limit_rejects_only_writes_that_allocate(tmp_path, suffix):
     async with limited(tmp_path, suffix) as (live, peer):

@@ -141,6 +141,7 @@ async def test_a_write_back_write_waits_for_a_submitted_read_of_its_blocks(rig):
     assert (await rig.one.finish(tag)).data == bytes(BLOCK)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("how", ["preempt", "preempt and abort", "abort", "lost session"])
 @pytest.mark.parametrize("is_submitted", [True, False])
 async def test_a_hung_read_of_the_old_owner_does_not_block_a_write(rig, how, is_submitted):

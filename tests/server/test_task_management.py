@@ -270,7 +270,7 @@ MATRIX = [
 ]
 
 
-@pytest.mark.slow(after=4)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("tas", [False, True], ids=["TAS=0", "TAS=1"])
 @pytest.mark.parametrize("row", MATRIX, ids=lambda row: row.function.name)
 async def test_function_affects_each_of_three_sessions_as_specified(tmp_path, row, tas):

@@ -130,6 +130,7 @@ def forget_cached(file):
         os.posix_fadvise(opened_file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+@pytest.mark.slow(after=1)
 @formats
 async def test_anchored_is_zero_until_it_is_written(disk_format, tmp_path):
     await asyncio.to_thread(disk_format.create, tmp_path)
@@ -155,6 +156,7 @@ async def test_anchored_is_zero_until_it_is_written(disk_format, tmp_path):
         assert await read(store, 2 * MIB, 64 * KIB) == b"n" * 64 * KIB
 
 
+@pytest.mark.slow(after=1)
 @dynamic
 async def test_anchored_space_can_be_deallocated(disk_format, tmp_path):
     await asyncio.to_thread(disk_format.create, tmp_path)
@@ -241,7 +243,7 @@ async def write_elsewhere(store):
     await store.flush()
 
 
-@pytest.mark.slow(after=3)
+@pytest.mark.slow
 @dynamic
 async def test_anchored_range_is_writable_on_a_full_file_system(disk_format, small):
     await asyncio.to_thread(disk_format.create, small)
@@ -262,7 +264,7 @@ async def test_anchored_range_is_writable_on_a_full_file_system(disk_format, sma
             assert await read(store, START, LENGTH) == data
 
 
-@pytest.mark.slow(after=3)
+@pytest.mark.slow(after=1)
 @dynamic
 async def test_anchoring_fails_on_a_full_file_system(disk_format, small):
     await asyncio.to_thread(disk_format.create, small)

@@ -92,6 +92,7 @@ class Reader:
         return bytes(self.content)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(6))
 async def test_concurrent_writes_do_not_appear_in_the_copy(old, seed):
     """Writes of all kinds and sizes go to blocks before, at and after the reader's position."""
@@ -253,6 +254,7 @@ async def test_copy_is_unaffected_when_the_disk_is_expanded(old):
     assert store.size_bytes == SIZE + MIB
 
 
+@pytest.mark.slow
 async def test_scratch_file_stays_small_and_has_no_name(old, tmp_path):
     """The space of a block is reused once the backup has read it."""
     stores = [copied(filled(), old) for _ in range(3)]

@@ -108,7 +108,7 @@ def sharing(tmp_path):
         yield mounted
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".img", ".vhdx", ".vhd"])
 def test_copy_takes_no_space_with_reflinks(sharing, suffix):
     """The same holds for a copy within one disk."""
@@ -207,7 +207,7 @@ def test_backup_keeps_the_data_that_a_copy_overwrites(tmp_path):
     assert content_of(tmp_path / "two.vhdx")[: len(changed)] == changed
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".img", ".vhdx", ".vhd"])
 @pytest.mark.parametrize("file_system", ["xfs", "ext4"])
 def test_a_flushed_copy_survives_a_power_cut(tmp_path, suffix, file_system):

@@ -32,6 +32,7 @@ def name(image):
     return f"{image.format.name.lower()} {image.kind.value} {image.block_bytes}"
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("image", STANDALONE, ids=name)
 async def test_a_new_image_is_a_disk_of_zeroes(tmp_path, image):
     path = tmp_path / f"disk{image.format.value}"
@@ -76,6 +77,7 @@ def test_invalid_image_is_rejected_and_leaves_no_file(tmp_path, image):
     assert names(tmp_path) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("image", STANDALONE[2:], ids=name)
 async def test_chain_of_children_reads_through_all_parents(tmp_path, image):
     suffix = image.format.value

@@ -372,7 +372,7 @@ def test_the_log_of_a_parent_is_replayed_in_its_file(torn):
     opened.close_blocking()
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["in use", "read-only", "discard on exit", "dry run"])
 async def test_the_log_of_a_parent_is_replayed_in_memory(torn, why):
     child, parent = torn

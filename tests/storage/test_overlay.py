@@ -48,6 +48,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(STEPS, st.booleans())
 def test_overlay_matches_a_bytearray_model(steps, slow):
     asyncio.run(_compare_with_model(steps, slow))

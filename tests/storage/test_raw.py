@@ -78,7 +78,7 @@ async def test_more_buffers_than_iov_max_are_written(variant, opener):
     await store.close()
 
 
-@pytest.mark.slow(after=5)
+@pytest.mark.slow(after=1)
 async def test_durable_write_can_be_read_back(variant, opener):
     store = opener(variant.path, SIZE_BYTES)
     await store.write(4096, [b"d" * 512] * 2000, durable=True)
@@ -111,6 +111,7 @@ async def test_zeroing_changes_exactly_its_range(variant, opener):
     await store.close()
 
 
+@pytest.mark.slow(after=1)
 async def test_large_range_is_zeroed_completely(variant, opener):
     store = opener(variant.path, 4 * MIB)
     await write(store, 0, b"\xff" * 4 * MIB)
@@ -336,7 +337,7 @@ async def take_step(store, model, step, at, data):
     model[at : at + len(data)] = data
 
 
-@pytest.mark.slow(after=4)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("variant", VARIANTS, ids=lambda variant: variant.name)
 @settings(max_examples=settings().max_examples // 6)
 @given(steps=_steps)

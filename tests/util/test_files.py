@@ -81,6 +81,7 @@ async def test_retries_never_sleep_on_an_event_loop(file, pauses, monkeypatch):
     assert not pauses
 
 
+@pytest.mark.slow
 def test_package_renames_and_deletes_files_only_through_this_module():
     """A direct call fails on Windows whenever a virus scanner has the file open."""
     direct = re.compile(

@@ -57,6 +57,7 @@ async def test_harmless_write_carries_the_existing_data(live):
     await cluster.clean_up()
 
 
+@pytest.mark.slow
 async def test_a_fully_provisioned_disk_needs_no_unmap(cluster, breaker):
     cluster.found_disk = type(cluster.disk)(512, 8192, thin=False, reads_zeroes=False)
     breaker.answer(0x42, illegal_request)

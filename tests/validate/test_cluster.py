@@ -80,6 +80,7 @@ async def test_keys_are_marked_and_unique(live):
     assert not any(map(other.is_own, keys)), "another run has other keys"
 
 
+@pytest.mark.slow
 async def test_only_own_registrations_are_removed(live, cluster):
     await register_foreign_key(live)
     for node in cluster.nodes:
@@ -89,6 +90,7 @@ async def test_only_own_registrations_are_removed(live, cluster):
     assert await cluster.foreign_keys() == [FOREIGN_KEY]
 
 
+@pytest.mark.slow
 async def test_clear_is_not_sent_if_others_are_registered(live, cluster):
     await pr.register(cluster.first)
     await register_foreign_key(live)
@@ -98,6 +100,7 @@ async def test_clear_is_not_sent_if_others_are_registered(live, cluster):
     cluster.may_be_registered = True
 
 
+@pytest.mark.slow
 async def test_clean_up_reports_registrations_that_cannot_be_removed(cluster, breaker):
     await pr.register(cluster.first)
 
@@ -114,6 +117,7 @@ async def test_clean_up_reports_registrations_that_cannot_be_removed(cluster, br
     await gates.all_nodes(cluster)
 
 
+@pytest.mark.slow
 async def test_second_path_is_reused_and_reconnected(cluster, live):
     cluster.usable_portals = [Portal(*live.address(0)), Portal(*live.address(1))]
     path = await cluster.second_path(cluster.nodes[0])

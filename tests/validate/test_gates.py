@@ -27,6 +27,7 @@ async def cluster(live):
     assert await made.clean_up() == []
 
 
+@pytest.mark.slow
 async def test_the_first_disk_is_the_default(cluster):
     await gates.disk(cluster)
     assert cluster.disks == [0, 1]
@@ -39,6 +40,7 @@ async def test_the_first_disk_is_the_default(cluster):
     assert not cluster.nodes[1].nexus.connected, "one node is enough to inspect the disk"
 
 
+@pytest.mark.slow
 async def test_lun_option_selects_the_disk(live):
     cluster = Cluster(options_for(live, lun=1))
     await gates.disk(cluster)
@@ -89,6 +91,7 @@ async def test_failed_login_fails_one_gate_and_skips_later_ones(cluster, monkeyp
     assert skip.value.prevented
 
 
+@pytest.mark.slow
 async def test_every_check_begins_with_a_clean_disk(cluster, live):
     await gates.free_disk(cluster)
     await cluster.second_path(cluster.nodes[0])
@@ -114,6 +117,7 @@ async def test_foreign_reserve_6_prevents_the_check(cluster, live):
         assert skip.value.prevented
 
 
+@pytest.mark.slow
 async def test_leftovers_of_a_killed_run_are_removed(cluster, live):
     """The next run has the same nexuses, so they can unregister."""
     for node in cluster.nodes[:2]:
@@ -126,6 +130,7 @@ async def test_leftovers_of_a_killed_run_are_removed(cluster, live):
     assert not live.app._units["disk"].reservations.registrations
 
 
+@pytest.mark.slow
 async def test_leftovers_of_another_initiator_name_are_kept(cluster, live):
     async with Session.connect(
         Portal(*live.address()), TARGET, Initiator("iqn.2026-11.lab.example:other")
@@ -137,6 +142,7 @@ async def test_leftovers_of_another_initiator_name_are_kept(cluster, live):
     assert list(live.app._units["disk"].reservations.registrations.values()) == [OLD_KEY]
 
 
+@pytest.mark.slow
 async def test_session_limit_prevents_second_paths(cluster, monkeypatch):
     monkeypatch.setattr(
         sessions.SessionRegistry, "_new_tsih", _no_more_than(3, sessions.SessionRegistry._new_tsih)
@@ -156,6 +162,7 @@ def _no_more_than(count, real):
     return new_tsih
 
 
+@pytest.mark.slow
 async def test_third_nexus_uses_second_paths_only_with_two_nodes(live):
     two, three = (Cluster(options_for(live, initiator_names=node_names(n))) for n in (2, 3))
     for cluster, paths in ((two, [2, 2]), (three, [1, 1, 1])):
@@ -165,6 +172,7 @@ async def test_third_nexus_uses_second_paths_only_with_two_nodes(live):
         await cluster.clean_up()
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("offset", [510, 1 << 16, (128 << 10) - 1])
 async def test_disk_with_data_needs_the_idle_option(live, tmp_path, offset):
     """An unregistered host is invisible, but its file system is not."""
@@ -182,6 +190,7 @@ async def test_disk_with_data_needs_the_idle_option(live, tmp_path, offset):
         assert await cluster.clean_up() == []
 
 
+@pytest.mark.slow
 async def test_an_empty_disk_needs_no_idle_option(live):
     cluster = Cluster(options_for(live, idle=False))
     await gates.free_disk(cluster)
@@ -189,6 +198,7 @@ async def test_an_empty_disk_needs_no_idle_option(live):
     await cluster.clean_up()
 
 
+@pytest.mark.slow
 async def test_writes_gate_needs_allow_writes(live, cluster):
     await gates.free_disk(cluster)
     assert cluster.scratch_before is None
@@ -203,6 +213,7 @@ async def test_writes_gate_needs_allow_writes(live, cluster):
     await writing.clean_up()
 
 
+@pytest.mark.slow
 async def test_write_protected_disk_prevents_write_checks(live, breaker):
     cluster = Cluster(options_for(live, allow_writes=True))
     await gates.free_disk(cluster)

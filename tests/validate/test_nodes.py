@@ -45,6 +45,7 @@ async def test_endless_unit_attentions_fail_the_check(breaker, nexus):
     await nexus.log_out()
 
 
+@pytest.mark.slow
 async def test_commands_are_repeated_while_the_target_is_busy(breaker, nexus, monkeypatch):
     monkeypatch.setattr(nodes, "_BUSY_PAUSE_S", 0)
     attempts = []

@@ -20,6 +20,7 @@ async def nexus(live):
     await made.log_out()
 
 
+@pytest.mark.slow
 async def test_unexpected_keys_fail_the_check(nexus):
     await pr.register(nexus)
     with pytest.raises(Failed, match="READ KEYS by node 1: 0000000000000011h") as caught:
@@ -43,6 +44,7 @@ async def test_missing_reservation_fails_the_check(nexus):
     assert caught.value.expected == "key 0000000000000011h, type 5"
 
 
+@pytest.mark.slow
 async def test_good_instead_of_a_conflict_fails_the_check(nexus):
     await pr.register(nexus)
     with pytest.raises(Failed, match="RESERVE by node 1: GOOD") as caught:
@@ -51,12 +53,14 @@ async def test_good_instead_of_a_conflict_fails_the_check(nexus):
     await pr.refused(nexus, "RESERVE", nexus.reservations.reserve(OTHER, pr.WE_RO))
 
 
+@pytest.mark.slow
 async def test_other_status_instead_of_a_conflict_fails_the_check(nexus, breaker):
     breaker.answer(0x5F, lambda *_: Result(0x22))
     with pytest.raises(Failed, match="RESERVE by node 1: status 22h"):
         await pr.refused(nexus, "RESERVE", nexus.reservations.reserve(KEY, pr.WE_RO))
 
 
+@pytest.mark.slow
 async def test_short_response_fails_the_check(nexus, breaker):
     breaker.answer(0x5E, lambda *_: Result(data=b"\1"))
     with pytest.raises(Failed, match=r"READ KEYS by node 1: READ KEYS: short response \(1 bytes\)"):

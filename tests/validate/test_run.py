@@ -103,6 +103,7 @@ async def test_validation_passes_with_one_name_for_all_nodes(live):
     assert report.conclusion is Conclusion.READY
 
 
+@pytest.mark.slow
 async def test_report_describes_the_target(live):
     report = await run(live, "inquiry", lun=1)
     target = report.target
@@ -177,6 +178,7 @@ async def test_a_disk_in_use_is_not_touched(live):
     assert report.results[-1].verdict is Verdict.PASS
 
 
+@pytest.mark.slow
 async def test_foreign_registration_skips_the_remaining_checks_and_is_kept(live, breaker):
     other_nexus = ("iqn.2026-11.lab.example:other,i,0x400001370000", 1)
 
@@ -193,6 +195,7 @@ async def test_foreign_registration_skips_the_remaining_checks_and_is_kept(live,
     assert other_nexus in live.app._units["disk"].reservations.registrations
 
 
+@pytest.mark.slow
 async def test_a_failure_does_not_count_if_others_registered(live, breaker):
     other_nexus = ("iqn.2026-11.lab.example:other,i,0x400001370000", 1)
 
@@ -273,7 +276,7 @@ async def test_target_that_hangs_after_login_fails_the_validation(live, breaker)
     assert late
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_responses_cause_no_internal_error(live, breaker, seed):
     """Random data, statuses and sense data lead to verdicts, never to exceptions."""
@@ -297,6 +300,7 @@ async def test_random_responses_cause_no_internal_error(live, breaker, seed):
     assert report.conclusion is Conclusion.NOT_READY
 
 
+@pytest.mark.slow
 async def test_target_that_disappears_fails_one_check_and_skips_the_rest(live):
     def disconnect(check, result):
         if check.id == "register":
@@ -410,6 +414,7 @@ async def test_an_interrupted_validation_cleans_up(live, check_id, times):
     assert report.target.size_bytes == (None if check_id in ("discovery", "login") else 4 << 20)
 
 
+@pytest.mark.slow
 async def test_an_interrupted_write_is_undone(live, tmp_path, monkeypatch):
     """Cancel during a check, while the scratch blocks are changed."""
     image = tmp_path / "disk.img"
@@ -434,6 +439,7 @@ async def test_an_interrupted_write_is_undone(live, tmp_path, monkeypatch):
     assert "scratch blocks restored" in report.results[-1].seen
 
 
+@pytest.mark.slow
 async def test_a_failed_clean_up_is_reported(live, breaker):
     """The target denies all logins, so a registration remains."""
 

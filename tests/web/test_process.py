@@ -113,6 +113,7 @@ def test_the_stream_has_status_and_samples(page):
             assert answer.readline() == b"\n"
 
 
+@pytest.mark.slow
 def test_history_returns_the_samples_of_a_disk(page):
     history = page.json("/api/history?disk=data&span=hour")
     assert history["step_s"] == 15
@@ -152,6 +153,7 @@ def test_openapi_document_describes_the_routes(page):
     assert "null" in problem["description"]
 
 
+@pytest.mark.slow
 def test_the_api_document_keeps_what_generated_clients_use(page):
     schemas = page.json("/api/openapi.json")["components"]["schemas"]
     assert schemas["Grow"]["properties"] == schemas["Resize"]["properties"]

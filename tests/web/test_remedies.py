@@ -77,6 +77,7 @@ def sources(suffix: str) -> Iterator[tuple[str, str]]:
             yield path.relative_to(PACKAGE).as_posix(), path.read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_no_message_shows_a_command_that_the_web_ui_offers():
     """Give the alert or the error a `Remedy`, or else explain in `PERMITTED` why not."""
     found = [(name, re.sub(r"(?m)(^|\s)//.*", "", text)) for name, text in sources(".js")]

@@ -79,6 +79,7 @@ def routes_of(page):
     return {(method, re.sub(r"\{.*?\}", "1", path)) for method, path in found}
 
 
+@pytest.mark.slow
 async def test_every_route_but_sign_in_denies_remote_requests_without_credentials(page):
     ended = (await set_up(page))["token"]
     page.passwords.sign_out(ended)
@@ -93,6 +94,7 @@ async def test_every_route_but_sign_in_denies_remote_requests_without_credential
     assert all(re.fullmatch(r"/|.*\.(html|js|css|svg)", path) for path in PAGE)
 
 
+@pytest.mark.slow
 async def test_the_read_token_changes_nothing_but_faults(page):
     allowed = {
         path
@@ -104,6 +106,7 @@ async def test_the_read_token_changes_nothing_but_faults(page):
     assert allowed == {*faults, SIGN_IN}
 
 
+@pytest.mark.slow
 async def test_a_setup_link_sets_the_password_once(page):
     token = setup_token(page)
     assert (await remote(page, SIGN_IN, {"password": "too short", "setup": token}))[0] == 400
@@ -115,6 +118,7 @@ async def test_a_setup_link_sets_the_password_once(page):
     assert (await remote(page, SIGN_IN, {"password": PASSWORD, "setup": token}))[0] == 403
 
 
+@pytest.mark.slow
 async def test_a_replaced_or_expired_setup_link_fails(page, monkeypatch):
     replaced, token = setup_token(page), setup_token(page)
     for wrong in (replaced, "", ADMIN):
@@ -124,6 +128,7 @@ async def test_a_replaced_or_expired_setup_link_fails(page, monkeypatch):
     assert not page.passwords.has_password()
 
 
+@pytest.mark.slow
 async def test_a_damaged_password_file_admits_nobody_and_does_not_reopen_the_setup(page):
     token = (await set_up(page))["token"]
     (page.state_dir / "web" / "password.json").write_bytes(b"\xff{")
@@ -132,6 +137,7 @@ async def test_a_damaged_password_file_admits_nobody_and_does_not_reopen_the_set
     assert (await remote(page, SIGN_IN, {"password": OTHER, "setup": setup_token(page)}))[0] == 403
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("text", ["\ud800" + OTHER, "\0" + OTHER, OTHER.ljust(256, "é")])
 async def test_unusual_passwords_work(page, text):
     assert (await remote(page, SIGN_IN, {"password": text, "setup": setup_token(page)}))[0] == 200
@@ -139,6 +145,7 @@ async def test_unusual_passwords_work(page, text):
     assert await attempt(page, text[:-1] + "x") == 403
 
 
+@pytest.mark.slow
 async def test_invalid_requests_are_rejected_without_quoting_the_password(page):
     status, error = await remote(page, SIGN_IN, {"password": [PASSWORD]})
     assert (status, PASSWORD in str(error)) == (422, False)
@@ -147,6 +154,7 @@ async def test_invalid_requests_are_rejected_without_quoting_the_password(page):
     assert await attempt(page, origin="https://nas.example:8443") == 403
 
 
+@pytest.mark.slow
 async def test_passwords_and_chap_secrets_travel_only_over_https_or_loopback(page):
     await set_up(page)
     https = {"x_forwarded_proto": "https"}
@@ -171,6 +179,7 @@ async def test_passwords_and_chap_secrets_travel_only_over_https_or_loopback(pag
     assert (await remote(page, f"{ACCOUNT}/password", change, ADMIN, scheme="http"))[0] == 403
 
 
+@pytest.mark.slow
 async def test_a_sign_in_survives_a_restart_and_then_expires(page, monkeypatch):
     token = (await set_up(page))["token"]
     page.restart()
@@ -180,6 +189,7 @@ async def test_a_sign_in_survives_a_restart_and_then_expires(page, monkeypatch):
     assert not await is_admin(page, token)
 
 
+@pytest.mark.slow
 async def test_signing_in_and_out_works_on_a_full_disk(page, monkeypatch):
     earlier = (await set_up(page))["token"]
     monkeypatch.setattr(password, "write_secret", Mock(side_effect=OSError(errno.ENOSPC, "full")))
@@ -190,6 +200,7 @@ async def test_signing_in_and_out_works_on_a_full_disk(page, monkeypatch):
     assert not await is_admin(page, earlier)
 
 
+@pytest.mark.slow
 async def test_secrets_are_stored_only_as_private_hashes(page):
     link = setup_token(page)
     stored = (page.state_dir / "web" / "setup-link.json").read_text()
@@ -220,6 +231,7 @@ async def test_changing_the_password_requires_the_old_one_and_ends_all_sign_ins(
     assert [await attempt(page, text) for text in (PASSWORD, OTHER)] == [403, 200]
 
 
+@pytest.mark.slow
 async def test_failures_delay_only_their_own_source(page, monkeypatch):
     device = (await set_up(page))["device"]
     for name in ("FIRST_DELAY_S", "DELAY_MAX_S"):
@@ -237,6 +249,7 @@ async def test_failures_delay_only_their_own_source(page, monkeypatch):
     await asyncio.wait(waiting)
 
 
+@pytest.mark.slow
 async def test_several_failing_sources_cannot_fill_the_queue_for_a_new_one(page, monkeypatch):
     await set_up(page)
     for name, value in {
@@ -255,6 +268,7 @@ async def test_several_failing_sources_cannot_fill_the_queue_for_a_new_one(page,
     await asyncio.wait(waiting)
 
 
+@pytest.mark.slow
 async def test_typo_does_not_put_the_administrator_behind_parallel_guesses(page, monkeypatch):
     await set_up(page)
     for name in ("FIRST_DELAY_S", "DELAY_MAX_S"):
@@ -271,6 +285,7 @@ async def test_typo_does_not_put_the_administrator_behind_parallel_guesses(page,
     await asyncio.wait(waiting)
 
 
+@pytest.mark.slow
 async def test_chap_secret_is_shown_again_only_for_the_password_over_https(page):
     token, path = (await set_up(page))["token"], f"{ACCOUNT}/chap-secret"
     request = {"target": next(iter(load_config(page.config).targets)), "password": PASSWORD}
@@ -284,6 +299,7 @@ async def test_chap_secret_is_shown_again_only_for_the_password_over_https(page)
     assert (await remote(page, path, request, TOKEN))[0] == 401
 
 
+@pytest.mark.slow
 async def test_common_passwords_cannot_be_set(page):
     request = {"password": "1234567890", "setup": setup_token(page)}
     status, response = await remote(page, SIGN_IN, request)
@@ -295,6 +311,7 @@ async def test_common_passwords_cannot_be_set(page):
     assert await attempt(page) == 200
 
 
+@pytest.mark.slow
 async def test_proxy_without_forwarding_headers_is_logged_once(page, caplog):
     await page.ask()
     await page.ask(host="nas.example", x_forwarded_for="192.0.2.7")
@@ -305,12 +322,14 @@ async def test_proxy_without_forwarding_headers_is_logged_once(page, caplog):
     assert caplog.messages.count("proxy_header_missing") == 1
 
 
+@pytest.mark.slow
 async def test_the_right_password_succeeds_from_an_address_that_keeps_failing(page):
     await set_up(page)
     assert {await attempt(page, OTHER) for _ in range(20)} == {403}
     assert await attempt(page) == 200
 
 
+@pytest.mark.slow
 async def test_hashing_is_serialized_and_does_not_block_other_requests(page, monkeypatch):
     token = (await set_up(page))["token"]
     release, threads = threading.Event(), set()

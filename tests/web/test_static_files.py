@@ -4,6 +4,8 @@ import mimetypes
 import re
 from graphlib import TopologicalSorter
 
+import pytest
+
 from pyiscsi_target.web.app import MEDIA_TYPES, STATIC, web_app
 from pyiscsi_target.web.feed import Feed
 
@@ -28,6 +30,7 @@ async def content_type(app, path):
     return dict(sent[0]["headers"])[b"content-type"].decode().partition(";")[0]
 
 
+@pytest.mark.slow
 async def test_media_types_do_not_depend_on_the_registry(tmp_path, monkeypatch):
     mimetypes.init()
     for suffix in MEDIA_TYPES:

@@ -18,6 +18,7 @@ async def assert_both_fail(*words, message):
     assert message in real.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["served", "stopped", "file"])
 async def test_dry_run_rejects_or_previews_shrinking(tmp_path, how):
     image, file = tmp_path / "data.img", tmp_path / "config.toml"

@@ -94,6 +94,7 @@ async def test_a_reload_during_a_shrink_does_not_leave_the_disk_too_large(lab, m
     assert await lab.sizes() == (4 * MIB, 4 * MIB)
 
 
+@pytest.mark.slow
 async def test_the_config_keeps_the_new_size_if_the_response_is_lost(lab, monkeypatch):
     def lose_response():
         raise ControlError("the server closed the connection")
@@ -104,6 +105,7 @@ async def test_the_config_keeps_the_new_size_if_the_response_is_lost(lab, monkey
     assert await lab.sizes() == (12 * MIB, 12 * MIB)
 
 
+@pytest.mark.slow
 async def test_only_commands_for_the_same_disk_wait_for_a_clone(lab):
     async with lab.paused("clone", disk="data", name="copy"):
         detach = await lab.start_waiting("detach", disk=str(lab.file.with_name("data.vhdx")))
@@ -116,6 +118,7 @@ async def test_only_commands_for_the_same_disk_wait_for_a_clone(lab):
     assert [*load_config(lab.file).disks] == ["logs", "copy"]
 
 
+@pytest.mark.slow
 async def test_a_backup_waits_for_a_clone(lab, tmp_path):
     async with lab.paused("clone", disk="data", name="copy"):
         backup = await lab.start_waiting("backup", folder=str(tmp_path / "backups"))
@@ -154,6 +157,7 @@ async def test_a_backup_is_not_deleted_while_it_is_restored(lab, tmp_path):
     await deletion
 
 
+@pytest.mark.slow
 async def test_the_web_ui_is_told_that_a_disk_is_busy(lab, monkeypatch):
     monkeypatch.setattr(context_module, "MAX_WAIT_S", 0.0)
     async with lab.paused("clone", disk="data", name="copy"):

@@ -37,6 +37,7 @@ async def states(file):
     return {one["address"]: one["enabled"] for one in portals}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", [ALL_ADDRESSES, TWO_PORTALS], ids=["wildcard", "two portals"])
 async def test_disabled_address_is_unusable_and_reservations_are_kept(tmp_path, server):
     file = tmp_path / "config.toml"
@@ -69,6 +70,7 @@ async def test_disabled_address_is_unusable_and_reservations_are_kept(tmp_path, 
                     await other.write(0, 0, b"y" * 512)
 
 
+@pytest.mark.slow
 async def test_sessions_on_the_address_are_closed_only_with_force(tmp_path, monkeypatch):
     monkeypatch.setattr(connections, "LOGOUT_TIMEOUT_S", 0)
     file = tmp_path / "config.toml"

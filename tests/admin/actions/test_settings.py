@@ -172,6 +172,7 @@ def test_discovery_secrets_are_stored_in_files_and_deleted_with_chap(config):
     assert not tomllib.loads(config.read_text())["server"]
 
 
+@pytest.mark.slow
 async def test_setting_that_needs_a_restart_is_saved_and_blocks_no_other_change(tmp_path):
     async with serving_web_api(tmp_path, **SERVED) as page:
         running = page.live.app.running
@@ -193,6 +194,7 @@ async def test_setting_that_needs_a_restart_is_saved_and_blocks_no_other_change(
         assert not running.config.source.deferred
 
 
+@pytest.mark.slow
 async def test_making_a_disk_in_use_read_only_needs_force(tmp_path):
     disks = {"data": {"path": "data.img", "size": MIB}}  # new images then go to another directory
     async with serving_web_api(tmp_path, **{**SERVED, "disks": disks}) as page:
@@ -206,6 +208,7 @@ async def test_making_a_disk_in_use_read_only_needs_force(tmp_path):
         assert page.live.app._units["data"].read_only
 
 
+@pytest.mark.slow
 async def test_web_ui_cannot_widen_its_own_rights(tmp_path):
     async with serving_web_api(tmp_path, **SERVED) as page:
         (tmp_path / "disks/link").symlink_to(tmp_path)

@@ -3,6 +3,7 @@
 import asyncio
 import json
 
+import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
@@ -18,6 +19,7 @@ def rules_of(listing):
     return [rule["rule"] for rule in listing["targets"][0]["initiators"]]
 
 
+@pytest.mark.slow
 async def test_node_removed_from_the_file_is_listed_until_the_edit_is_applied(tmp_path):
     async with serving_web_api(
         tmp_path, targets={TARGET: {"initiators": [OTHER, INITIATOR]}}

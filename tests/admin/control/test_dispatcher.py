@@ -71,6 +71,7 @@ def test_every_request_that_can_wait_is_cancellable_and_described():
             assert row.activity, name
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("wrong", [{"dryrun": True}, {"dry_run": "no"}, {"max_wait_s": -1}])
 async def test_unknown_or_mistyped_argument_is_rejected(live, tmp_path, wrong):
     with pytest.raises(ControlError, match=next(iter(wrong))):
@@ -85,6 +86,7 @@ async def test_file_name_need_not_be_valid_text(live, tmp_path):
     assert response["problems"] == []
 
 
+@pytest.mark.slow
 async def test_request_waits_for_its_disk_and_reports_why(live, tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         async with restoring_a(tmp_path):
@@ -95,6 +97,7 @@ async def test_request_waits_for_its_disk_and_reports_why(live, tmp_path):
         assert (await receive())["snapshot"] == "one"
 
 
+@pytest.mark.slow
 async def test_cancelled_requests_never_run_and_free_their_connections(live, tmp_path):
     async with restoring_a(tmp_path):
         for count in range(1, dispatcher.LOCKING_MAXIMUM + 2):
@@ -112,6 +115,7 @@ async def test_request_that_was_cancelled_before_the_server_read_it_never_runs(l
     assert not list_snapshots(tmp_path / "a.img")
 
 
+@pytest.mark.slow
 async def test_waiting_requests_leave_room_for_status(live, tmp_path):
     async with restoring_a(tmp_path), contextlib.AsyncExitStack() as stack:
         for _ in range(dispatcher.LOCKING_MAXIMUM - 1):
@@ -123,6 +127,7 @@ async def test_waiting_requests_leave_room_for_status(live, tmp_path):
         assert await request(tmp_path, "status")
 
 
+@pytest.mark.slow
 async def test_busy_disk_delays_neither_reservations_nor_access_nor_other_disks(live, tmp_path):
     await reserve_out(await live.log_in(), REGISTER, 0, 7)
     async with restoring_a(tmp_path):

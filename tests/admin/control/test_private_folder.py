@@ -159,6 +159,7 @@ for access, path in ((socket.socket(socket.AF_UNIX).connect, "control"), (open, 
 """
 
 
+@pytest.mark.slow
 async def test_other_user_cannot_open_the_socket_or_the_token(state_dir, home):
     """Both the state directory and the directory with the real files are tried."""
     server = control_server(state_dir, {"status": echo})
@@ -196,6 +197,7 @@ def exfat(tmp_path, request):
     subprocess.run(["umount", "--lazy", mounted], check=True)
 
 
+@pytest.mark.slow(after=1)
 async def test_commands_work_in_a_container_without_unix_sockets(exfat, monkeypatch):
     monkeypatch.setattr(private_folder, "in_container", lambda: True)
     config = config_of(exfat, disks={"data": {"path": "data.img", "size": MIB}})

@@ -278,6 +278,7 @@ async def test_close_does_not_block_on_a_frozen_file_system(tmp_path):
 # A frozen server
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("others", [0, 150])
 async def test_request_is_not_sent_to_a_frozen_server(directory, monkeypatch, others):
     """It would run when the server resumes. `others` is the number of abandoned connections."""

@@ -21,6 +21,7 @@ async def request(live, name, **arguments):
     return await asyncio.to_thread(ask, live.app.running.config.server.state_dir, name, **arguments)
 
 
+@pytest.mark.slow
 async def test_disk_expands_while_sessions_are_connected(tmp_path):
     disks = {"disk": DISKS["disk"]}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -37,6 +38,7 @@ async def test_disk_expands_while_sessions_are_connected(tmp_path):
     assert (tmp_path / "disk.img").stat().st_size == 2 * SIZE
 
 
+@pytest.mark.slow
 async def test_a_disk_shrinks_if_its_end_is_empty(tmp_path):
     disks = {"disk": DISKS["disk"]}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -54,6 +56,7 @@ async def test_a_disk_shrinks_if_its_end_is_empty(tmp_path):
         assert (await peer.command(read_16(gone, 1), read_bytes=512)).asc == (0x21, 0x00)
 
 
+@pytest.mark.slow
 async def test_invalid_resize_is_rejected(tmp_path):
     (tmp_path / "fixed.img").write_bytes(bytes(SIZE))
     refused: list[tuple[dict[str, Any], str]] = [
@@ -72,6 +75,7 @@ async def test_invalid_resize_is_rejected(tmp_path):
                 await request(live, "resize", **arguments)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("file", "size_bytes", "reason"),
     [

@@ -136,7 +136,7 @@ def write_after_each_batch(lab, monkeypatch):
     monkeypatch.setattr(merge.Merge, "copy_all", with_writes)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @SUFFIXES
 async def test_host_writes_during_a_merge_are_served_and_kept(tmp_path, suffix, monkeypatch):
     """The chain is at its limit, so no temporary snapshot could be taken."""
@@ -194,6 +194,7 @@ async def test_cancelled_deletion_can_be_resumed_but_not_restored(tmp_path, suff
     await asyncio.to_thread(lab.check_files, lab.image, len(lab.acknowledged), "two")
 
 
+@pytest.mark.slow
 async def test_snapshot_that_is_in_use_is_left_intact(tmp_path):
     async with lab_with_snapshots(tmp_path, tmp_path / "data.vhdx") as lab:
         async with open_image(snapshot_path(lab.image, "two"), read_only=True):

@@ -60,6 +60,7 @@ async def test_work_for_each_disk_does_not_grow_with_the_number_of_disks(tmp_pat
         assert 0 < work[6][name] / 6 <= work[2][name] / 2 * 1.25, work
 
 
+@pytest.mark.slow
 async def test_smaller_size_is_stored_before_the_next_disk_is_restored(tmp_path, monkeypatch):
     config = config_with(tmp_path, 2, ".img")
     saved = []

@@ -107,7 +107,7 @@ async def test_pause_does_not_depend_on_size_use_or_depth(
         assert 0 < work["lines"] < small[step]["lines"] + 4 * 1500, step
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @SUFFIXES
 async def test_replaced_tables_are_freed_without_a_garbage_collection(tmp_path, suffix):
     await asyncio.to_thread(large_chain, tmp_path / f"data{suffix}", 8 * MIB, 2)

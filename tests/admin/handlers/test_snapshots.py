@@ -100,6 +100,7 @@ async def test_restore_error_names_the_reservation_holder_first(tmp_path):
             await request(live, "restore", disks=["quorum"], snapshot="start")
 
 
+@pytest.mark.slow
 async def test_restore_reverts_the_data_and_needs_force_with_sessions(tmp_path):
     async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
         peer = await live.log_in()
@@ -167,6 +168,7 @@ async def test_writes_that_wait_for_a_restore_do_not_change_the_restored_content
         assert not tasks.slow_path
 
 
+@pytest.mark.slow
 async def test_a_restore_also_restores_the_size(tmp_path):
     disks = {"data": BOTH["data"]}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -180,6 +182,7 @@ async def test_a_restore_also_restores_the_size(tmp_path):
         assert (await peer.command(read_16(MIB // 512, 1), read_bytes=512)).asc == (0x21, 0x00)
 
 
+@pytest.mark.slow
 async def test_invalid_snapshot_request_is_rejected(tmp_path):
     disks = {**BOTH, "memory": {"path": "ram:", "size": MIB}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -200,7 +203,7 @@ async def test_invalid_snapshot_request_is_rejected(tmp_path):
         assert not (tmp_path / "quorum@one.img").exists()
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 async def test_a_snapshot_is_taken_of_all_disks_or_of_none(tmp_path, suffix):
     """It fails for the second disk, so it is reverted on the first."""
@@ -225,6 +228,7 @@ async def test_a_snapshot_is_taken_of_all_disks_or_of_none(tmp_path, suffix):
         await request(live, "snapshot", disks=["quorum", "data"], snapshot="one")
 
 
+@pytest.mark.slow
 async def test_a_disk_works_after_a_failed_snapshot(tmp_path, monkeypatch):
     def fail(*arguments, **options):
         raise OSError(errno.EIO, "the copy failed")
@@ -240,7 +244,7 @@ async def test_a_disk_works_after_a_failed_snapshot(tmp_path, monkeypatch):
         assert await read(peer, 1) == 2
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
 async def test_vhd_and_vhdx_snapshots_preserve_data_under_load(tmp_path, suffix):
     """A session keeps writing. The image becomes a child of each snapshot."""
@@ -265,7 +269,7 @@ async def test_vhd_and_vhdx_snapshots_preserve_data_under_load(tmp_path, suffix)
             assert [await read(peer, 0, lba) for lba in range(6)] == [2, 1, 2, 0, 0, 0]
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
 async def test_snapshots_of_an_expanded_disk_can_be_deleted_online(tmp_path, suffix):
     disks = {"data": {"path": f"data{suffix}", "size": 8 * MIB}}
@@ -285,6 +289,7 @@ async def test_snapshots_of_an_expanded_disk_can_be_deleted_online(tmp_path, suf
     assert [name for name in os.listdir(tmp_path) if "@" in name] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("suffix", "becomes"), [(".vhdx", "replaced"), (".img", "gone")])
 async def test_request_for_a_replaced_file_is_rejected(tmp_path, suffix, becomes):
     """Otherwise hosts would silently get a different disk."""
@@ -333,6 +338,7 @@ async def test_a_request_for_a_disk_that_hangs_does_not_block_others(tmp_path, m
         assert came_back == [True]
 
 
+@pytest.mark.slow
 async def test_snapshot_works_after_the_state_files_are_lost(tmp_path):
     """The server has already read them."""
     async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
@@ -367,6 +373,7 @@ async def test_request_fails_if_the_file_is_replaced_while_it_waits(tmp_path):
         assert await read(peer, 1) == 2
 
 
+@pytest.mark.slow
 async def test_used_space_counts_the_whole_chain(tmp_path):
     disks = {"data": {"path": "data.vhd", "size": 8 * MIB}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -379,6 +386,7 @@ async def test_used_space_counts_the_whole_chain(tmp_path):
         assert disk["allocated_bytes"] == chain_bytes > 65536
 
 
+@pytest.mark.slow
 async def test_a_restore_preview_has_both_sizes(tmp_path):
     async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
         await request(live, "snapshot", disks=["data"], snapshot="small")
@@ -408,7 +416,7 @@ async def test_a_dry_run_rejects_what_the_real_run_rejects(tmp_path, monkeypatch
         await rejected("snapshot", "raw", "one", "too much to copy.*`disk convert`")
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhdx", ".img"])
 async def test_description_stays_with_its_snapshot_and_is_deleted_with_it(tmp_path, suffix):
     disks, text = {"data": {"path": f"data{suffix}", "size": 4 * MIB}}, 'Größe "1" <b>'

@@ -45,6 +45,7 @@ async def differencing_disk(directory):
     return {"server": {"parent_folders": ["golden"]}, "disks": {"data": {"path": image}}}
 
 
+@pytest.mark.slow
 async def test_removing_the_last_working_portal_needs_force(lab):
     async with lab(server={"portals": ["127.0.0.1:0", f"{MISSING}:3260"]}) as file:
         text, words = file.read_text(), (*SETTINGS, "--set", f"portals={MISSING}")
@@ -58,7 +59,7 @@ async def test_removing_the_last_working_portal_needs_force(lab):
         assert not await warnings_of(file, *SETTINGS, "--set", "max_connections=100")
 
 
-@pytest.mark.slow(after=4)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("setting", "fact"),
     [
@@ -81,6 +82,7 @@ async def test_a_setting_that_check_would_report_is_a_warning(lab, setting, fact
             assert not await warnings_of(file, *SETTINGS, "--set", "max_connections=100")
 
 
+@pytest.mark.slow
 async def test_a_disk_that_loses_its_parent_or_its_room_is_reported(lab, tmp_path):
     async with lab(**await differencing_disk(tmp_path)) as file:
         limit = ("disk", "change", "data", "--set")
@@ -93,6 +95,7 @@ async def test_a_disk_that_loses_its_parent_or_its_room_is_reported(lab, tmp_pat
         assert (await command("check", file)).exit_code == 1
 
 
+@pytest.mark.slow(after=1)
 async def test_a_hung_drive_blocks_no_change(lab, tmp_path, monkeypatch):
     responds, checked = threading.Event(), []
 
@@ -112,6 +115,7 @@ async def test_a_hung_drive_blocks_no_change(lab, tmp_path, monkeypatch):
             responds.set()
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("text", "entries"),
     [

@@ -97,6 +97,7 @@ async def ready(peer, count):
             pass
 
 
+@pytest.mark.slow
 async def test_all_disks_are_copied_at_the_same_point_in_time(tmp_path):
     """Meanwhile a host keeps writing a counter to each disk in turn."""
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
@@ -128,6 +129,7 @@ async def test_all_disks_are_copied_at_the_same_point_in_time(tmp_path):
         await writing
 
 
+@pytest.mark.slow
 async def test_point_in_time_includes_the_state_and_reports_missing_disks(tmp_path):
     disks = {
         "small": {"path": "small.img", "size": MIB, "block_size": 4096},
@@ -202,6 +204,7 @@ async def lose_disk(live):
     live.app._disks.by_name["raw"].mark_not_ready(OSError("unplugged"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "reason"),
     [(restore_snapshot, "was replaced"), (stop, "server"), (lose_disk, "unplugged")],

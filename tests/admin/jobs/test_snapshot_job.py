@@ -30,7 +30,7 @@ def test_job_runs_every_few_hours_around_its_time():
     assert hours == ["03:30", "09:30", "15:30", "21:30", "03:30"]
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("groups", [1, 2])
 async def test_job_deletes_only_its_own_snapshots_that_nothing_depends_on(
     tmp_path, monkeypatch, groups
@@ -179,6 +179,7 @@ async def test_renamed_disk_stays_in_its_job_and_the_preview_says_so(tmp_path):
     assert load_config(file).snapshot_jobs["auto"].disks == ("data", "journal")
 
 
+@pytest.mark.slow
 async def test_exempt_snapshot_is_neither_deleted_nor_counted(tmp_path):
     file = tmp_path / "config.toml"
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path):

@@ -46,6 +46,7 @@ def names(live):
     return [event["event"] for event in live.app._events.later_than(0)]
 
 
+@pytest.mark.slow
 async def test_events_failovers_and_graphs_survive_a_restart(tmp_path):
     mail = tmp_path / "mail"
     config = config_of(tmp_path, server={"on_problem": ["sh", "-c", f"cat >> {mail}"]})
@@ -93,6 +94,7 @@ def test_failover_that_df433d95_recorded_keeps_its_figures(began_s, was_busy):
     assert (failover.was_busy(200.0), failover.is_estimate) == (was_busy, False)
 
 
+@pytest.mark.slow
 async def test_a_crash_loop_is_reported_once_and_displaces_nothing(tmp_path):
     mail, full = tmp_path / "mail", Alert("disk_full", "No space.", "Free some.")
     config = config_of(tmp_path, server={"on_problem": ["sh", "-c", f"cat >> {mail}"]})
@@ -146,6 +148,7 @@ def test_later_crashes_are_reported_together_after_an_hour(tmp_path, monkeypatch
     assert not run.is_report_due()
 
 
+@pytest.mark.slow
 async def test_an_idle_server_writes_nothing_even_if_strangers_connect(tmp_path, monkeypatch):
     written = []
     monkeypatch.setattr(recorder, "write_records", lambda path, records: written.append([*records]))
@@ -170,6 +173,7 @@ def test_the_history_is_bounded_and_keeps_failovers():
     assert (first["event"], len(others), len(str(first)) < 2000) == ("failover", EVENTS_MAX, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "content",
     [b"", b"\x1f\x8b\x08garbage", gzip.compress(b'["event", {"time": 5}]\n[1]'), None],

@@ -103,6 +103,7 @@ async def test_per_lun_metrics_keep_their_released_labels(live):
     assert 'pyiscsi_commands_total{disk="disk"}' not in text
 
 
+@pytest.mark.slow
 async def test_promtool_accepts_the_metrics(live, tmp_path):
     path = tmp_path / "metrics.txt"
     path.write_text(await scrape(live), encoding="utf-8")
@@ -123,6 +124,7 @@ def test_promtool_accepts_the_alert_rules_and_dashboard_queries(tmp_path):
     run_tool(["promtool", "check", "rules", ALERTS, path])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("live", ["disk.vhdx"], indirect=True)
 async def test_a_snapshot_moves_the_allocated_space_to_the_parent(live, tmp_path):
     peer = await live.log_in()
@@ -135,6 +137,7 @@ async def test_a_snapshot_moves_the_allocated_space_to_the_parent(live, tmp_path
         assert float(value) == space_used(tmp_path / file, (tmp_path / file).stat())
 
 
+@pytest.mark.slow
 async def test_a_renamed_kind_of_alert_is_counted_under_both_names(live, monkeypatch):
     monkeypatch.setattr(live.app.status.alerts, "find", lambda: [Alert("local_writer", "", "")])
     lines = (await scrape(live)).splitlines()
@@ -142,6 +145,7 @@ async def test_a_renamed_kind_of_alert_is_counted_under_both_names(live, monkeyp
     assert 'pyiscsi_problems{kind="used_here"} 1.0' in lines
 
 
+@pytest.mark.slow
 async def test_all_metrics_of_dashboard_and_alerts_exist(live):
     used = re.findall(r"pyiscsi_\w+", "\n".join([*queries(), ALERTS.read_text(encoding="utf-8")]))
     families = re.findall(r"^# TYPE (\w+) (\w+)$", await scrape(live), re.MULTILINE)

@@ -81,6 +81,7 @@ async def test_notify_sends_a_test_notification(tmp_path):
     assert str(tmp_path) not in str(Cleaner(tmp_path / "config.toml").config())
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("host", ["bücher", "存储.example", "a\udcff", "(none)", "a b..c", ""])
 async def test_the_program_runs_whatever_the_host_name_is(tmp_path, monkeypatch, host):
     monkeypatch.setattr(socket, "gethostname", lambda: host)

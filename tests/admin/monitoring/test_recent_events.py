@@ -42,6 +42,7 @@ async def test_each_event_is_returned_once(events):
     assert [one["disk"] for one in events.last(2)] == ["disk2", "disk3"]
 
 
+@pytest.mark.slow
 def test_only_the_newest_events_are_kept(events):
     log(*range(EVENTS_MAX + 10))
     kept = events.later_than(1)

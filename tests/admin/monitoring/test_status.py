@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client.cdbs import read_16, write_16
 from tests.support.protocol.peer import INITIATOR, ISID
@@ -84,6 +86,7 @@ async def test_status_reports_the_steps_of_a_failover(tmp_path):
     assert failover["steps"][:2] == begun["steps"]
 
 
+@pytest.mark.slow
 async def test_stale_registration_is_reported_and_logged(tmp_path):
     """The log includes the command that removes it, whichever session closes first."""
     async with serving(config_of(tmp_path), tmp_path) as live:

@@ -40,6 +40,7 @@ async def write(peer, **more):
     return await peer.command(write_16(0, 1), data=BLOCK, immediate_bytes=len(BLOCK), **more)
 
 
+@pytest.mark.slow
 async def test_failover_shows_the_register_the_preempt_and_the_conflict(live):
     one, two = await live.log_in(initiator=NODE_1), await live.log_in(initiator=NODE_2)
     async with tracing(live) as trace:
@@ -109,6 +110,7 @@ async def test_sessions_and_task_management_are_shown(live):
     assert records[6]["details"]["referenced_tag"] == records[5]["tag"] == tag
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("target", "reason"),
     [
@@ -206,6 +208,7 @@ async def populate_token(session):
     return (await session.good("RECEIVE", 0, receive, read_length=1024))[-512:]
 
 
+@pytest.mark.slow
 async def test_stalled_client_loses_reads_first_and_is_told_how_many(live, monkeypatch):
     monkeypatch.setattr(streams, "SEND_BUFFER_BYTES", 1)
     monkeypatch.setattr(traces, "ROUTINE_QUEUE_LENGTH", 10)
@@ -222,6 +225,7 @@ async def test_stalled_client_loses_reads_first_and_is_told_how_many(live, monke
     assert dropped + shown == reads
 
 
+@pytest.mark.slow
 async def test_stalled_client_does_not_keep_the_server_from_stopping(live, monkeypatch):
     monkeypatch.setattr(streams, "SEND_BUFFER_BYTES", 1)
     monkeypatch.setattr(streams, "RESPONSE_TIMEOUT_S", 3600)

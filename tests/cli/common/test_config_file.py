@@ -79,6 +79,7 @@ def test_the_first_argument_is_the_config_only_if_it_names_one(tmp_path):
     assert "Using config.toml" in run("backup backups --dry-run").stderr
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("file", "content", "counts"),
     [
@@ -153,6 +154,7 @@ def test_a_config_that_is_mounted_as_a_single_file(tmp_path):
     assert sorted(os.listdir()) == ["config.toml", "mounted.toml"]
 
 
+@pytest.mark.slow
 def test_each_suggestion_names_a_command_that_exists():
     for words, suggestion in _SUGGESTIONS.items():
         result = run(words)

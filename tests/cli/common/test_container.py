@@ -80,6 +80,7 @@ def test_the_remedy_for_a_foreign_volume_never_suggests_running_as_root(volume, 
     assert f"--user {volume.stat().st_uid}:{volume.stat().st_gid}`" in reason(error)
 
 
+@pytest.mark.slow
 async def test_health_exits_with_1_unless_the_server_of_the_config_responds(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     await fails("health", status=1)  # no config
@@ -91,6 +92,7 @@ async def test_health_exits_with_1_unless_the_server_of_the_config_responds(tmp_
     assert "config.toml" in await fails("health", status=1)
 
 
+@pytest.mark.slow
 async def test_the_health_check_finds_the_served_config_even_after_a_bad_edit(volume, tmp_path):
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()

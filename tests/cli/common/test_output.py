@@ -59,6 +59,7 @@ def test_characters_missing_from_the_output_encoding_are_escaped(tmp_path):
     assert "[####" in printed_text
 
 
+@pytest.mark.slow
 def test_image_never_gets_the_descriptor_of_a_closed_stream(tmp_path):
     """Output from libraries would corrupt it. A service may start without standard streams."""
     code = """

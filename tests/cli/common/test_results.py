@@ -35,6 +35,7 @@ def check(words, **facts):
     return result
 
 
+@pytest.mark.slow
 def test_a_script_can_set_up_a_server_from_the_results_alone(tmp_path):
     file, image = str(tmp_path / "lab.toml"), str(tmp_path / "logs.vhdx")
     created = check("init lab.toml --disk data.vhdx=4MiB", config=file, disks=["data"])
@@ -88,6 +89,7 @@ def test_failure_is_also_reported_as_json(tmp_path, words, status, fact):
     assert fact in result_of(words, status)["errors"][0]
 
 
+@pytest.mark.slow
 async def test_commands_for_a_running_server_report_their_facts(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         await live.log_in()

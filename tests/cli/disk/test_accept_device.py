@@ -11,6 +11,7 @@ from tests.support.system.fake_devices import FakeDevices
 ACCEPTED = 'Accepted naa.5b as the device of disk "disk".\n'
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("runs", [False, True])
 async def test_replaced_device_is_accepted_with_and_without_a_server(tmp_path, monkeypatch, runs):
     devices, disk = FakeDevices(tmp_path, monkeypatch), tmp_path / "disk"

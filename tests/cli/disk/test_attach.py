@@ -88,6 +88,7 @@ def test_temporary_files_are_private(config, tmp_path, monkeypatch):
     assert steps == ["600", *["600", "640 with 0 bytes"] * 2]
 
 
+@pytest.mark.slow
 async def test_attached_image_is_served(config, tmp_path):
     path = image(tmp_path / "SQL data (1).vhdx", "--sector-size", "4096")
     result = disk("attach", path, "--config", config)
@@ -148,6 +149,7 @@ def test_detach_undoes_attach_and_keeps_the_image(config, tmp_path):
     assert "disks.data: no such disk; the config has: quorum" in refused.stderr
 
 
+@pytest.mark.slow
 def test_concurrent_attaches_get_distinct_luns(config, tmp_path):
     actions = [Attach(disk=str(tmp_path / f"{name}.img"), size="1 MiB") for name in "abcdef"]
     threads = [threading.Thread(target=one.run, args=[ActionContext(config)]) for one in actions]
@@ -184,6 +186,7 @@ def two_disks(config):
     return images
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_moved", [False, True])
 def test_disks_that_are_attached_again_keep_their_identities(config, tmp_path, is_moved):
     images = two_disks(config)
@@ -199,6 +202,7 @@ def test_disks_that_are_attached_again_keep_their_identities(config, tmp_path, i
     assert naa_of(config) == before
 
 
+@pytest.mark.slow
 def test_new_image_never_inherits_the_identity_of_an_old_disk(config, tmp_path):
     """This holds even if it has the same name or the same path."""
     red, _ = two_disks(config)
@@ -265,6 +269,7 @@ async def test_disk_that_no_host_has_used_is_detached_without_force(config, tmp_
         )  # the host has used this disk before
 
 
+@pytest.mark.slow
 async def test_used_lun_is_not_reassigned_while_the_server_is_stopped(config, tmp_path):
     """Hosts reconnect automatically, and must not mistake another disk for the one they used."""
     assert "LUN 1" in disk("attach", tmp_path / "a.img", "--size", "1M", "--config", config).stdout
@@ -312,6 +317,7 @@ def test_block_size_is_detected_from_the_partition_table(config, tmp_path):
     assert load_config(config).disks["data"].block_size == 4096
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", ["data.vhdx", "data.img"])
 def test_snapshot_cannot_be_attached(config, tmp_path, name):
     """The error includes the commands that attach a copy."""
@@ -330,6 +336,7 @@ def test_snapshot_cannot_be_attached(config, tmp_path, name):
     assert disk("attach", mine, "--config", config).exit_code == 0
 
 
+@pytest.mark.slow
 async def test_lun_above_255_is_served(config, tmp_path):
     """Hosts address it with flat space addressing (SAM-6 clause 4.7)."""
     path = image(tmp_path / "data.img")

@@ -32,6 +32,7 @@ def write_config(directory, **disks):
     return (directory / "config.toml").rename(directory / "lab.toml")
 
 
+@pytest.mark.slow
 def test_a_name_selects_the_image_unless_a_file_has_that_name(tmp_path):
     write_config(tmp_path, data={"path": "x.vhdx"})
     done("create x.vhdx --size 4MiB")
@@ -91,6 +92,7 @@ def test_a_lost_file_with_snapshots_is_not_taken_for_a_disk_of_the_same_name(tmp
     assert Path("data.img").read_bytes() == b"b" * MIB
 
 
+@pytest.mark.slow
 def test_a_snapshot_may_still_be_named_like_the_config(tmp_path):
     write_config(tmp_path, a={"path": "a.img"}, b={"path": "b.img"})
     for file in ("a.img", "b.img"):
@@ -104,6 +106,7 @@ def test_a_snapshot_may_still_be_named_like_the_config(tmp_path):
 ROUNDED = 50_000_003_072
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["x.vhdx", "x.img"])
 async def test_a_decimal_size_is_rounded_to_4096_byte_blocks(tmp_path, file):
     disks = {"data": {"path": file, "size": 4 * MIB, "block_size": 4096}}

@@ -14,6 +14,7 @@ def new_identity(*arguments):
     return CliRunner().invoke(main, ["disk", "new-identity", *map(str, arguments)])
 
 
+@pytest.mark.slow
 async def test_only_the_specified_disk_gets_a_new_identity(tmp_path):
     config, path = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
     assert '"a" has no identity yet' in new_identity("--all", "--config", path).stdout
@@ -34,6 +35,7 @@ async def test_only_the_specified_disk_gets_a_new_identity(tmp_path):
         assert getattr(after["a"], key) != getattr(before["a"], key)
 
 
+@pytest.mark.slow
 async def test_configured_serial_and_reservations_are_kept(tmp_path):
     disks = {"a": {**DISKS["a"], "serial": "S1"}}
     config, path = config_of(tmp_path, disks=disks), tmp_path / "config.toml"

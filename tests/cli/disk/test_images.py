@@ -26,6 +26,7 @@ MIB = 1 << 20
 # create
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx", ".img", ""])
 @pytest.mark.parametrize("kind", ["fixed", "dynamic"])
 def test_create_writes_an_image_that_qemu_reads(tmp_path, suffix, kind):
@@ -125,6 +126,7 @@ def test_a_failed_create_leaves_no_file(tmp_path):
 # info
 
 
+@pytest.mark.slow
 def test_info_shows_the_allocation_map(tmp_path):
     assert bar([0.0, 0.001, 0.3, 0.5, 0.51, 1.0]) == " ░▒▒▓█"
     path = tmp_path / "d.vhd"
@@ -161,6 +163,7 @@ def source(tmp_path):
     return path
 
 
+@pytest.mark.slow
 def test_convert_between_all_formats_and_kinds(source, tmp_path):
     before = source
     for number, (suffix, kind) in enumerate(
@@ -177,6 +180,7 @@ def test_convert_between_all_formats_and_kinds(source, tmp_path):
     assert len(names(tmp_path)) == 6
 
 
+@pytest.mark.slow
 def test_convert_refuses_an_image_that_looks_like_another_format(source, tmp_path):
     vhdx, foreign, copy = tmp_path / "a.raw", tmp_path / "b.img", tmp_path / "copy.img"
     done("convert", source, vhdx, "--format", "vhdx")
@@ -190,6 +194,7 @@ def test_convert_refuses_an_image_that_looks_like_another_format(source, tmp_pat
     assert copy.read_bytes()[: foreign.stat().st_size] == foreign.read_bytes()
 
 
+@pytest.mark.slow
 def test_converting_a_child_flattens_the_chain(source, tmp_path):
     parent, child, copy = (tmp_path / f"{name}.vhd" for name in ("parent", "child", "copy"))
     done("convert", source, parent)
@@ -221,6 +226,7 @@ def test_the_replaced_file_stays_locked(source, tmp_path, monkeypatch):
     open_image(target, read_only=False).close_blocking()
 
 
+@pytest.mark.slow
 def test_convert_overwrites_only_with_force(source, tmp_path):
     target = tmp_path / "target.vhd"
     target.write_bytes(b"precious")
@@ -272,6 +278,7 @@ def qemu_write(path, *commands):
 # resize
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx", ".img"])
 def test_resize_expands_and_shrinks_an_image(tmp_path, suffix):
     path = tmp_path / f"d{suffix}"
@@ -391,6 +398,7 @@ def test_missing_image_is_an_error(tmp_path, command):
 # compact
 
 
+@pytest.mark.slow
 def test_compact_shrinks_the_file_and_keeps_the_data(tmp_path):
     path = tmp_path / "d.vhd"
     done("create", path, "--size", "64M")
@@ -428,6 +436,7 @@ def test_compact_rejects_raw_and_fixed_images(tmp_path, name, kind):
 # merge
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 def test_merge_writes_the_child_into_its_parent_and_deletes_it(tmp_path, suffix):
     parent, child, source = tmp_path / f"p{suffix}", tmp_path / f"c{suffix}", tmp_path / "s.img"
@@ -450,6 +459,7 @@ def test_merge_rejects_an_image_without_a_parent(tmp_path):
 # parents
 
 
+@pytest.mark.slow
 def test_parent_in_another_directory_must_be_allowed(tmp_path):
     """An image can specify any file as its parent, including another user's disk."""
     for folder in ("golden", "mine"):
@@ -482,6 +492,7 @@ def test_parent_in_another_directory_must_be_allowed(tmp_path):
     assert names(tmp_path / "mine") == ["copy.img"]
 
 
+@pytest.mark.slow
 def test_deleting_a_snapshot_needs_allowed_parents(tmp_path):
     for folder in ("golden", "mine"):
         (tmp_path / folder).mkdir()
@@ -494,6 +505,7 @@ def test_deleting_a_snapshot_needs_allowed_parents(tmp_path):
     assert names(tmp_path / "mine") == ["c.vhdx"]
 
 
+@pytest.mark.slow
 def test_incomplete_copy_is_reported_and_repaired(tmp_path, caplog):
     """Some programs preallocate a copy, so that only its footer appears to be missing."""
     intact, copy = tmp_path / "whole.vhd", tmp_path / "copy.vhd"

@@ -19,6 +19,7 @@ def done(*arguments):
     assert result.exit_code == 0, result.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("served", [False, True])
 async def test_snapshot_with_a_child_image_cannot_be_deleted(tmp_path, served):
     """The child is not served, and is next to the snapshot or next to another disk."""

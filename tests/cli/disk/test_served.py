@@ -38,6 +38,7 @@ def disk(*arguments):
 SIZES = {"data": {"path": "data.img", "size": 2 * MIB}, "memory": {"path": "ram:", "size": MIB}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("running", [True, False])
 def test_shrunk_disk_is_still_served(tmp_path, running):
     """The config has no size, so the server compares with the stored size."""
@@ -129,7 +130,7 @@ def test_resize_and_snapshot_commands_work_with_and_without_a_server(tmp_path, r
     assert {path for path in tmp_path.iterdir() if path.suffix == suffix} == set(images)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [Path.unlink, lambda image: image.write_bytes(b"damaged")])
 def test_a_snapshot_replaces_a_disk_that_cannot_be_opened(tmp_path, run, damage):
     image = tmp_path / "data.vhdx"
@@ -151,6 +152,7 @@ def test_commands_do_not_create_a_missing_image(tmp_path, command):
     assert [path.name for path in tmp_path.iterdir()] == ["config.toml"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("more", "size_bytes", "message"),
     [
@@ -201,6 +203,7 @@ def test_resize_fails_if_the_config_cannot_be_written(tmp_path, size, options):
     assert (tmp_path / "data.img").stat().st_size == 2 * MIB
 
 
+@pytest.mark.slow
 def test_configured_size_is_never_smaller_than_the_image(tmp_path, monkeypatch):
     """The disk can then be served after a power failure between the two steps."""
     config_of(tmp_path, disks=SIZES)
@@ -253,6 +256,7 @@ def test_snapshot_commands_work_on_image_files(tmp_path):
     assert disk("snapshots", images[0]).stdout == f"{images[0]}: no snapshots\n"
 
 
+@pytest.mark.slow
 def test_an_interrupted_deletion_on_several_disks_can_be_repeated(tmp_path):
     images = [tmp_path / f"{name}.vhdx" for name in ("finished", "interrupted", "waiting")]
     for image in images:
@@ -265,6 +269,7 @@ def test_an_interrupted_deletion_on_several_disks_can_be_repeated(tmp_path):
     assert {*tmp_path.iterdir()} == {*images}
 
 
+@pytest.mark.slow
 async def test_snapshot_replays_the_log_of_an_unclean_image(tmp_path):
     """The log cannot be replayed later, because the snapshot is read-only."""
     served, image = tmp_path / "served.vhdx", tmp_path / "a.vhdx"
@@ -299,6 +304,7 @@ def test_an_error_is_one_line(tmp_path):
     assert list(tmp_path.iterdir()) == [image]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["snapshot", "restore", "delete-snapshot"])
 @pytest.mark.parametrize(
     ("more", "message"),

@@ -25,7 +25,7 @@ async def tree(image):
     return [line[start:end].rstrip() for line in lines[1:]]
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 async def test_tree_shows_the_branches_and_the_current_position(image):
     await run(image, "snapshot a", "snapshot b", "snapshot c")
     assert await tree(image) == ["a", "b", "c", "Now"]
@@ -37,6 +37,7 @@ async def test_tree_shows_the_branches_and_the_current_position(image):
     assert await tree(image) == ["a", "|- d", "`- Now"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("image", ["data.vhdx"], indirect=True)
 async def test_refused_deletion_names_the_snapshots_of_the_other_branch(image):
     await run(image, "snapshot a", "snapshot b", "snapshot c", "restore a", "snapshot d")

@@ -35,6 +35,7 @@ def written_image(path, *, is_killed=False):
     return path
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("name", "is_killed"), [("a.vhdx", 0), ("a.vhdx", 1), ("a.vhd", 0)])
 def test_a_truncated_image_opens_only_after_its_loss_is_accepted(tmp_path, name, is_killed):
     image = written_image(tmp_path / name, is_killed=is_killed)

@@ -292,6 +292,7 @@ def _order(pdu):
 
 
 class TestDelivery:
+    @pytest.mark.slow(after=1)
     @pytest.mark.parametrize("keys", [[], DIGESTS])
     @pytest.mark.parametrize("step", [1, 3, 47, 48, 49, 500])
     def test_small_fragments_give_the_same_responses(self, keys, step):
@@ -301,6 +302,7 @@ class TestDelivery:
         assert cut.closed
         assert len(cut.target.connection._framer.memory) == 0
 
+    @pytest.mark.slow
     @given(st.lists(st.integers(0, 20000), max_size=12), st.booleans())
     def test_arbitrary_fragments_give_the_same_responses(self, edges, digests):
         keys = DIGESTS if digests else []

@@ -91,6 +91,7 @@ def prepared(phase):
     return peer
 
 
+@pytest.mark.slow(after=1)
 @PHASES
 @given(data=st.binary(max_size=400), chunk=st.integers(1, 400))
 def test_random_bytes_get_only_well_formed_responses(phase, data, chunk):
@@ -100,6 +101,7 @@ def test_random_bytes_get_only_well_formed_responses(phase, data, chunk):
         assert peer.closed
 
 
+@pytest.mark.slow
 @PHASES
 @given(sent=st.lists(st.tuples(any_pdu(), st.binary(max_size=40)), max_size=8))
 def test_random_pdus_get_only_well_formed_responses(phase, sent):

@@ -63,6 +63,7 @@ def disk(monkeypatch):
     return Disk(monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", [(50, None), (None, 50 * BLOCK), (50, 99 * BLOCK), (99, 25600)])
 async def test_commands_complete_at_the_configured_rate(disk, limits):
     """A burst of 20 ms is allowed, and idle time earns no further credit."""
@@ -126,6 +127,7 @@ async def test_an_ordered_command_comes_after_older_ones(disk):
     assert disk.running[-2].result().data == b"w" * BLOCK
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("scope", ["disk", "initiator"])
 async def test_throttled_write_is_fenced_by_a_preempt_and_survives_a_reload(tmp_path, scope):
     """An initiator's limit is shared by all its sessions, and no session is closed."""

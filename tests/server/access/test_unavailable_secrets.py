@@ -127,6 +127,7 @@ async def test_no_weaker_rule_applies_instead(file):
             assert not await is_allowed(live, None, NODE, credentials)
 
 
+@pytest.mark.slow
 async def test_initiators_keep_retrying_and_log_in_once_the_file_is_restored(file):
     file.with_name("own").unlink()
     async with serving(load_config(file), file.parent) as live:
@@ -157,6 +158,7 @@ async def test_reload_keeps_a_secret_only_for_the_same_user_and_file(file):
         assert not await is_allowed(live, TARGET, OWN, Credentials("other", secret_of("own")))
 
 
+@pytest.mark.slow
 async def test_reload_fails_for_a_secret_that_was_just_written_wrong(file):
     async with serving(load_config(file), file.parent) as live:
         live.allowed_error = "reload_unfinished"

@@ -108,6 +108,7 @@ def test_machine_fingerprint_is_stable():
     assert this_machine() == this_machine()
 
 
+@pytest.mark.slow
 async def test_server_logs_one_warning_for_a_copied_directory(tmp_path):
     lab, copy = tmp_path / "lab", tmp_path / "copy"
     lab.mkdir()

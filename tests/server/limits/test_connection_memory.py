@@ -35,6 +35,7 @@ def free_buffers(live):
     return len(live.app.connections._arenas._free)
 
 
+@pytest.mark.slow
 async def test_unsent_responses_keep_their_buffers(tmp_path):
     content = fill(tmp_path)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
@@ -65,6 +66,7 @@ async def test_unsent_responses_keep_their_buffers(tmp_path):
             assert (await slow.finish(tag)).data == content[n]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("lost", [False, True], ids=["aborted", "lost connection"])
 async def test_abandoned_reads_keep_their_buffers(tmp_path, lost):
     """The disk still writes to them."""

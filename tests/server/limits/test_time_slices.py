@@ -2,12 +2,15 @@
 
 import asyncio
 
+import pytest
+
 from pyiscsi_target.server.limits import time_slices
 from tests.support.servers.live import config_of, serving
 
 CONNECTIONS = 100
 
 
+@pytest.mark.slow
 async def test_a_command_does_not_wait_for_many_logins(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         session = await live.log_in()
@@ -27,6 +30,7 @@ async def test_a_command_does_not_wait_for_many_logins(tmp_path):
         await asyncio.gather(*map(logged_in, peers))
 
 
+@pytest.mark.slow
 async def test_waiting_connections_can_be_closed(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peers = [await live.connect() for _ in range(CONNECTIONS)]

@@ -82,6 +82,7 @@ def state_files(directory):
     return {file: file.read_bytes() for file in files}
 
 
+@pytest.mark.slow
 async def test_a_change_that_costs_a_registration_needs_force(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         text, stored = cluster.file.read_text(), state_files(tmp_path)
@@ -112,6 +113,7 @@ async def test_a_change_that_costs_a_registration_needs_force(tmp_path):
             assert "ISID" not in alert
 
 
+@pytest.mark.slow
 async def test_an_order_of_portals_that_keeps_the_registration_needs_nothing(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         portals = f'portals=["{B}:{cluster.port}", "{A}:{cluster.port}"]'
@@ -121,6 +123,7 @@ async def test_an_order_of_portals_that_keeps_the_registration_needs_nothing(tmp
         await cluster.owner.write(0, 0, bytes(512))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["deny", "revocation in the file", "secret in the file"])
 async def test_a_revocation_is_not_held_up_by_another_edit(tmp_path, how):
     async with cluster_in(tmp_path) as cluster:
@@ -138,6 +141,7 @@ async def test_a_revocation_is_not_held_up_by_another_edit(tmp_path, how):
             await cluster.connect(OTHER, A)
 
 
+@pytest.mark.slow
 async def test_a_command_without_the_force_option_only_warns(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         cluster.split_in_the_file()
@@ -145,7 +149,7 @@ async def test_a_command_without_the_force_option_only_warns(tmp_path):
         assert ["registration" in one for one in result["warnings"]] == [True]
 
 
-@pytest.mark.slow(after=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "cause"),
     [
@@ -177,6 +181,7 @@ async def test_a_predicted_denial_happens_and_raises_an_alert(tmp_path, words, c
         assert await cluster.alerts("initiator_refused")
 
 
+@pytest.mark.slow
 async def test_the_alert_for_a_digest_clears_when_the_setting_is_reverted(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         await change(cluster.file, *TARGET_CHANGE, "--set", "header_digest=required")
@@ -198,6 +203,7 @@ async def test_a_denied_address_can_be_dismissed_but_not_allowed(tmp_path):
         assert not await cluster.alerts("initiator_refused")
 
 
+@pytest.mark.slow
 async def test_only_hosts_that_did_not_offer_a_digest_are_named(tmp_path):
     async with cluster_in(tmp_path, replace(OWNER, header_digest=True)) as cluster:
         result = await change(cluster.file, *TARGET_CHANGE, "--set", "header_digest=required")
@@ -205,6 +211,7 @@ async def test_only_hosts_that_did_not_offer_a_digest_are_named(tmp_path):
         await cluster.owner.reconnect()
 
 
+@pytest.mark.slow
 async def test_a_small_max_burst_length_locks_nobody_out(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         result = await change(cluster.file, *TARGET_CHANGE, "--set", "max_burst_length=65536")
@@ -212,6 +219,7 @@ async def test_a_small_max_burst_length_locks_nobody_out(tmp_path):
         await cluster.owner.reconnect()
 
 
+@pytest.mark.slow
 async def test_an_advertised_address_that_omits_a_path_is_reported(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         portals = f"portals={B}:{cluster.port},{A}:{cluster.port}"
@@ -221,6 +229,7 @@ async def test_an_advertised_address_that_omits_a_path_is_reported(tmp_path):
         assert "discovery" in warning
 
 
+@pytest.mark.slow
 async def test_a_lost_lun_is_reported(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         warnings = (await change(cluster.file, "disk", "unmap", "disk", "--force"))["warnings"]

@@ -63,6 +63,7 @@ def no_logout_timeout(monkeypatch):
     monkeypatch.setattr(connections, "LOGOUT_TIMEOUT_S", 0)
 
 
+@pytest.mark.slow
 async def test_new_lun_is_announced_only_to_its_sessions(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
         affected, other = await live.log_in(), await live.log_in(OTHER)
@@ -76,6 +77,7 @@ async def test_new_lun_is_announced_only_to_its_sessions(tmp_path):
         assert await attentions_of(other) == []
 
 
+@pytest.mark.slow
 async def test_removing_a_lun_waits_for_its_running_commands(tmp_path):
     """A write whose data is still being transferred is rejected."""
     luns = {"luns": {0: "a", 1: "b"}}
@@ -102,6 +104,7 @@ async def test_removing_a_lun_waits_for_its_running_commands(tmp_path):
         assert (tmp_path / "b.img").read_bytes() == (b"b" * BLOCK).ljust(8 * MIB, b"\0")
 
 
+@pytest.mark.slow
 async def test_reusing_a_lun_for_another_disk_needs_force(tmp_path):
     """A write for the old disk may still be in transit."""
     disks = {**DISKS, "c": {"path": "c.img", "size": 8 * MIB}}
@@ -123,6 +126,7 @@ async def test_reusing_a_lun_for_another_disk_needs_force(tmp_path):
         assert not any((tmp_path / "c.img").read_bytes())
 
 
+@pytest.mark.slow
 async def test_removed_initiator_is_disconnected_before_the_reload_returns(tmp_path):
     """Its last write has completed by then."""
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
@@ -147,6 +151,7 @@ async def test_removed_initiator_is_disconnected_before_the_reload_returns(tmp_p
         assert await attentions_of(other) == []
 
 
+@pytest.mark.slow
 async def test_old_hosts_write_never_follows_the_new_hosts_write(tmp_path, monkeypatch):
     """The old host is asked to log out, and meanwhile the new one can use the disk."""
     monkeypatch.setattr(connections, "LOGOUT_TIMEOUT_S", PATIENCE_S)
@@ -178,6 +183,7 @@ async def test_old_hosts_write_never_follows_the_new_hosts_write(tmp_path, monke
         assert (tmp_path / "a.img").read_bytes()[:BLOCK] == b"n" * BLOCK
 
 
+@pytest.mark.slow
 async def test_removing_a_disk_in_use_needs_force(tmp_path):
     """When it is added again, it has the same identity and reservations."""
     register = bytes([0x5F, 6, 0, 0, 0, 0, 0, 0, 24, 0])
@@ -206,6 +212,7 @@ async def test_removing_a_disk_in_use_needs_force(tmp_path):
         ]
 
 
+@pytest.mark.slow
 async def test_path_of_a_missing_disk_can_change_without_force(tmp_path):
     """Hosts that are waiting for the disk do not count as using it."""
     config = config_of(tmp_path, disks=DISKS, targets=TARGETS)
@@ -243,6 +250,7 @@ async def test_a_disk_that_hangs_does_not_stop_others(tmp_path, monkeypatch):
         monkeypatch.undo()
 
 
+@pytest.mark.slow
 async def test_hung_disk_can_be_removed(tmp_path, monkeypatch):
     """It is closed when its last command completes. Other changes do not wait for that."""
     monkeypatch.setattr(reloader, "END_TIMEOUT_S", 0)
@@ -265,6 +273,7 @@ async def test_hung_disk_can_be_removed(tmp_path, monkeypatch):
         assert (await reload(live, tmp_path, disks=DISKS, targets=TARGETS))["applied"]
 
 
+@pytest.mark.slow
 async def test_reload_expands_a_disk_but_never_shrinks_it(tmp_path):
     def resized(size_bytes):
         return {"disks": {**DISKS, "a": {"path": "a.img", "size": size_bytes}}, "targets": TARGETS}
@@ -287,6 +296,7 @@ async def test_reload_expands_a_disk_but_never_shrinks_it(tmp_path):
         assert f"disk resize a {16 * MIB}" in live.app.disks_not_ready()["a"]
 
 
+@pytest.mark.slow
 async def test_write_cache_change_raises_a_unit_attention(tmp_path):
     disks = {**DISKS, "a": {**DISKS["a"], "write_cache": False}}
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
@@ -297,6 +307,7 @@ async def test_write_cache_change_raises_a_unit_attention(tmp_path):
         assert not live.app._units["a"].mode.write_cache_enabled
 
 
+@pytest.mark.slow
 async def test_enabling_moves_disables_the_default_write_cache(tmp_path, monkeypatch):
     """Hosts then rely on every write being durable, so earlier writes are flushed too."""
     disks = {**DISKS, "a": {**DISKS["a"], "write_cache": True}}
@@ -364,6 +375,7 @@ async def test_new_disk_is_rejected_if_its_parent_is_served_writable(tmp_path):
         assert await write(peer, b"still served") == 0
 
 
+@pytest.mark.slow
 async def test_queued_writes_never_reach_the_new_file_of_a_disk(tmp_path):
     (tmp_path / "new.img").write_bytes(bytes(8 * MIB))
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
@@ -436,6 +448,7 @@ def full_state_directory(directory):
     return {"disks": {**DISKS, "x": {"path": "x.img", "size": MIB}}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "harm", [missing_disk, no_local_address, wrong_image, full_state_directory]
 )
@@ -469,6 +482,7 @@ async def test_queued_reload_is_rejected_when_the_server_stops(tmp_path):
         await drain
 
 
+@pytest.mark.slow
 async def test_disk_can_switch_between_file_and_ram(tmp_path):
     file, memory = {"a": DISKS["a"]}, {"a": {"path": "ram:", "size": 8 * MIB}}
     async with serving(config_of(tmp_path, disks=file), tmp_path) as live:
@@ -490,6 +504,7 @@ def replace_image(directory, text, size_bytes=8 * MIB):
     new.replace(directory / "a.img")
 
 
+@pytest.mark.slow
 async def test_replaced_file_is_served_only_when_no_host_uses_the_old_one(tmp_path):
     disks = {"a": DISKS["a"]}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:

@@ -80,7 +80,7 @@ def lab(tmp_path):
         yield Lab(tmp_path, port)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [A, B])
 async def test_a_reload_warns_of_a_disconnected_owner_that_gets_conflicts(lab, kept):
     async with lab.serving():
@@ -92,6 +92,7 @@ async def test_a_reload_warns_of_a_disconnected_owner_that_gets_conflicts(lab, k
         assert LOST not in await lab.warnings("settings", "change", "--set", "max_connections=9")
 
 
+@pytest.mark.slow
 async def test_a_stopped_server_warns_until_the_registration_is_removed(lab):
     async with lab.serving():
         await lab.reserve(B)
@@ -107,7 +108,7 @@ async def test_a_stopped_server_warns_until_the_registration_is_removed(lab):
     assert LOST not in await lab.warnings("check")
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [REGISTRANTS_ONLY, ReservationType.WRITE_EXCLUSIVE])
 async def test_retiring_a_path_needs_force_only_if_the_other_one_gets_conflicts(lab, kind):
     async with lab.serving():
@@ -145,7 +146,7 @@ async def test_an_edit_that_denies_a_disconnected_holder_is_reported(lab):
         assert not await lab.can_write(B, node=other)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("renames_file", [False, True])
 async def test_a_disk_that_is_renamed_in_an_editor_is_reported(lab, renames_file):
     async with lab.serving():
@@ -183,6 +184,7 @@ async def test_exchanged_images_are_reported_but_moved_and_properly_renamed_ones
     assert "WWN" not in await lab.warnings("check")
 
 
+@pytest.mark.slow
 async def test_another_state_dir_is_reported_until_the_state_is_moved_there(lab):
     assert "WWN" not in await lab.warnings("check")  # the images do not exist yet
     async with lab.serving():
@@ -211,7 +213,7 @@ async def test_copied_lab_reports_its_renamed_disk_but_not_a_known_or_a_new_one(
     assert not [*unknown_images(config, lab.directory)]
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("document", ["luns", "place", "identities", "portals", "target-ports"])
 async def test_check_fails_only_for_a_damaged_document_that_prevents_the_start(lab, document):
     async with lab.serving():

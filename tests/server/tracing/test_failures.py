@@ -112,6 +112,7 @@ async def test_repeats_share_a_row_but_different_pages_do_not(live):
     ]
 
 
+@pytest.mark.slow
 async def test_flood_of_different_probes_displaces_only_its_own_kind(live):
     quiet, noisy = await live.log_in(initiator=NODE_1), await live.log_in(initiator=NODE_2)
     await quiet.command(inquiry(64, 0xC0), read_bytes=64)

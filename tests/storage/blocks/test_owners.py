@@ -45,6 +45,7 @@ async def chain(directory, suffix):
     return open_image(paths[-1], read_only=True), content
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("suffix", "memory_bytes"), [(".vhdx", MIB), (".vhd", 0)])
 async def test_every_range_comes_from_its_nearest_layer(
     tmp_path, monkeypatch, suffix, memory_bytes
@@ -61,6 +62,7 @@ async def test_every_range_comes_from_its_nearest_layer(
         assert len(disk.owners._windows) == (4 if memory_bytes else 1)
 
 
+@pytest.mark.slow
 async def test_a_repeated_read_does_not_ask_the_layers_in_between(tmp_path):
     disk, content = await chain(tmp_path, ".vhdx")
     async with disk:

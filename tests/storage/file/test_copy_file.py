@@ -36,6 +36,7 @@ def test_a_copy_has_the_data_and_the_holes(source, tmp_path):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["source.img", "target.img"]
 
 
+@pytest.mark.slow
 def test_copy_is_not_written_to_an_existing_temporary_file(source, tmp_path):
     """Another user of the directory can predict the temporary name."""
     target, other = tmp_path / "target.img", tmp_path / "other"

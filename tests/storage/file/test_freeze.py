@@ -55,7 +55,7 @@ def probe_of(fd, method):
     return probe
 
 
-@pytest.mark.slow(after=3)
+@pytest.mark.slow(after=1)
 def test_probe_detects_a_frozen_file_system(mounted, method):
     fd = file_in(mounted)
     probe = probe_of(fd, method)
@@ -95,6 +95,7 @@ def test_each_probe_reports_its_own_file_system(tmp_path, method):
             os.close(fd)
 
 
+@pytest.mark.slow(after=1)
 async def test_frozen_writes_wait_in_threads_and_reads_continue(mounted, method):
     fd = file_in(mounted)
     probe_of(fd, method).close()

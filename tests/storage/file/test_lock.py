@@ -88,6 +88,7 @@ def in_another_process(image, how):
     return done.stderr.strip()
 
 
+@pytest.mark.slow
 def test_another_process_sees_the_lock(image):
     fd = open_image(image, shared=False)
     lock_image(fd, "disk", shared=False)
@@ -98,6 +99,7 @@ def test_another_process_sees_the_lock(image):
     assert in_another_process(image, "alone") == ""
 
 
+@pytest.mark.slow
 def test_readers_share_across_processes(image):
     fd = open_image(image, shared=True)
     lock_image(fd, "disk", shared=True)
@@ -106,6 +108,7 @@ def test_readers_share_across_processes(image):
     os.close(fd)
 
 
+@pytest.mark.slow
 def test_a_lock_does_not_outlive_its_process(image):
     assert in_another_process(image, "alone") == ""
     fd = open_image(image, shared=False)

@@ -35,6 +35,7 @@ async def test_data_in_the_write_back_cache_is_not_a_hole(tmp_path, name):
             assert extent.state is Provisioning.MAPPED
 
 
+@pytest.mark.slow
 def test_a_copy_has_the_cached_data_and_stays_thin(tmp_path):
     image = new_image(tmp_path / "share" / "disk.img")
     with (

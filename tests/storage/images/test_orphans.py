@@ -32,6 +32,7 @@ async def write(path):
         await disk.write(0, (b"\1" * 4096,))
 
 
+@pytest.mark.slow
 def test_snapshot_with_a_user_created_child_cannot_be_deleted(image):
     change_snapshots("snapshot", [image], "one")
     change_snapshots("snapshot", [image], "two")
@@ -102,6 +103,7 @@ async def test_compacted_parent_still_matches_its_child(image):
     open_image(child, read_only=True).close_blocking()
 
 
+@pytest.mark.slow
 def test_unrelated_files_are_not_reported_as_children(image):
     change_snapshots("snapshot", [image], "one")
     snapshot = image.with_stem("data@one")

@@ -45,7 +45,7 @@ def interrupt_as_earlier_releases(image, name, child):
     return snapshot
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @SUFFIXES
 def test_only_its_own_child_and_a_deletion_can_open_it(tmp_path, suffix):
     image, other = new_chain(tmp_path / "disk", suffix), tmp_path / "disk" / f"other{suffix}"

@@ -376,6 +376,7 @@ def test_deletion_changes_nothing_if_the_parent_cannot_grow(tmp_path, suffix, mo
     disk.check_files()
 
 
+@pytest.mark.slow
 def test_unreadable_snapshot_stops_the_deletion_of_what_may_be_its_parent(tmp_path, suffix):
     disk = new_disk(tmp_path / "disk", suffix)
     disk.take("one")
@@ -454,6 +455,7 @@ def test_failed_rename_after_the_merge_loses_no_data(tmp_path, suffix, monkeypat
     disk.check_files()
 
 
+@pytest.mark.slow
 def test_children_of_the_image_stay_valid_after_a_deletion(tmp_path, suffix):
     """This happens when a snapshot of a golden image is deleted."""
     disk = new_disk(tmp_path / "disk", suffix)
@@ -465,6 +467,7 @@ def test_children_of_the_image_stay_valid_after_a_deletion(tmp_path, suffix):
     assert content_of(child) == disk.content
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.skipif(not hasattr(os, "geteuid"), reason="needs POSIX permissions")
 def test_a_snapshot_is_writable_while_it_is_merged(tmp_path, suffix, monkeypatch):
     """Users other than root need that. The child is opened read-only."""

@@ -33,6 +33,7 @@ def without_holes(monkeypatch):
     monkeypatch.setattr(opening, "can_punch", lambda *_, **__: False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "kind", "is_thin", "physical_bytes"),
     [

@@ -33,6 +33,7 @@ async def image(request, tmp_path):
     return path
 
 
+@pytest.mark.slow
 def test_each_file_is_opened_once(image, monkeypatch):
     opened, open_locked = Counter(), opening.open_locked
 
@@ -46,6 +47,7 @@ def test_each_file_is_opened_once(image, monkeypatch):
     assert list(opened.values()) == [1, 1, 1, 1]
 
 
+@pytest.mark.slow
 def test_snapshot_whose_parent_is_missing_has_no_size(image):
     image.with_stem("data@b").unlink()
     assert snapshot_sizes(list_snapshots(image)).keys() == {"a", "d"}

@@ -84,6 +84,7 @@ def without_modes(request, tmp_path, monkeypatch):
     yield tmp_path
 
 
+@pytest.mark.slow(after=3)
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 def test_snapshots_work_on_a_file_system_without_permissions(without_modes, suffix):
     """The name alone identifies a snapshot, even if the image no longer descends from it."""
@@ -219,6 +220,7 @@ async def content(image, offset_bytes=0):
     return bytes(into).rstrip(b"\0")
 
 
+@pytest.mark.slow
 async def test_each_snapshot_in_a_chain_can_be_restored(dynamic_image):
     """Each is the parent of the next one, and a restore starts a new branch."""
     await change(dynamic_image, b"first")
@@ -241,6 +243,7 @@ async def test_each_snapshot_in_a_chain_can_be_restored(dynamic_image):
     assert len(list(dynamic_image.parent.iterdir())) == 5  # each snapshot has a label
 
 
+@pytest.mark.slow(after=1)
 async def test_deleting_all_snapshots_merges_them_into_the_image(dynamic_image):
     os.chmod(dynamic_image, 0o640)
     await change(dynamic_image, b"first")
@@ -319,6 +322,7 @@ def test_partial_copy_left_by_a_crash_is_removed_by_any_later_snapshot(tmp_path)
     }
 
 
+@pytest.mark.slow
 async def test_hard_link_left_by_a_crash_never_becomes_a_snapshot(dynamic_image):
     """It would look like one as soon as another file replaces the image."""
     await change(dynamic_image, b"first")
@@ -418,6 +422,7 @@ def test_snapshot_time_is_when_it_was_taken(dynamic_image):
     assert before_s - 2 <= snapshot.taken_s <= time.time() + 2
 
 
+@pytest.mark.slow
 async def test_image_is_locked_while_a_snapshot_is_being_taken(dynamic_image, monkeypatch):
     """Another process would mistake the image's second name for a crash leftover."""
     await change(dynamic_image, b"first")

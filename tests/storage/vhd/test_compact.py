@@ -58,6 +58,7 @@ async def test_compacting_shrinks_the_file_to_its_used_blocks():
     assert len(again.file.killed()) == len(short)
 
 
+@pytest.mark.slow
 async def test_power_loss_during_compaction_loses_no_data(monkeypatch):
     monkeypatch.setattr("pyiscsi_target.storage.vhd.compact.MOVE_BATCH_BLOCKS", 3)
     assert MOVE_BATCH_BLOCKS > 3
@@ -111,6 +112,7 @@ async def test_compacting_a_child_keeps_its_content():
     assert await read_all(open_blocks(RecordingFile(short), find)) == content
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("shrinks", [True, False])
 async def test_compacting_a_resized_disk_moves_its_table_to_the_front(shrinks):
     raw, content = await with_gaps(small_dynamic(SIZE, BLOCK))

@@ -76,6 +76,7 @@ async def write_randomly(path, seed, writes=30):
 # QEMU
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "force", "size"),
     [("dynamic", "on", SIZE), ("dynamic", "off", 40 * MIB), ("fixed", "off", SIZE)],
@@ -112,6 +113,7 @@ async def test_our_disks_are_read_and_written_by_qemu(tmp_path, new):
     await disk.close()
 
 
+@pytest.mark.slow
 async def test_blocks_of_another_size_are_read_by_qemu(tmp_path):
     image, raw = put(tmp_path / "d.vhd", new_dynamic(40 * MIB, 16 * MIB)), tmp_path / "disk.raw"
     raw.write_bytes(await write_randomly(image, 2))
@@ -121,6 +123,7 @@ async def test_blocks_of_another_size_are_read_by_qemu(tmp_path):
 # libvhdi
 
 
+@pytest.mark.slow
 async def test_libvhdi_reads_the_same_data_from_our_chains(tmp_path):
     (tmp_path / "base").mkdir()
     grand = put(tmp_path / "base" / "grand.vhd", new_fixed(SIZE))

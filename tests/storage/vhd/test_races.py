@@ -81,6 +81,7 @@ async def free_blocks(disk, spare, seed):
         assert await read_all(disk, block * BLOCK, BLOCK) == bytes(BLOCK)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("kind", ["dynamic", "child"])
 async def test_concurrent_requests_keep_each_others_data(kind, seed):
@@ -110,6 +111,7 @@ async def test_concurrent_requests_keep_each_others_data(kind, seed):
     assert await read_all(open_blocks(RecordingFile(file.killed()), find)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_write_that_races_with_freeing_its_block_never_hits_another_block(seed, monkeypatch):
     """That block's content depends on the order. All other blocks keep theirs."""

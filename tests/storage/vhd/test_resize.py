@@ -63,6 +63,7 @@ def empty(request):
     return contents(new_fixed(SIZE)) if is_fixed else small_dynamic(SIZE, BLOCK)
 
 
+@pytest.mark.slow
 async def test_a_disk_without_blocks_grows_beyond_its_table():
     """The table does not end on a sector boundary, but what follows it must start on one."""
     disk = open_raw(await filled(small_dynamic(SIZE, BLOCK), b""))
@@ -76,6 +77,7 @@ async def test_a_disk_without_blocks_grows_beyond_its_table():
     assert await read_all(disk) == bytes(SIZE) + b"z" * 512 + bytes(3000 * BLOCK - 512)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("more", [512, 3 * 512, BLOCK, 40 * BLOCK, 3000 * BLOCK])
 async def test_a_disk_grows_with_zeroes(empty, more):
     disk = open_raw(await filled(empty))
@@ -233,6 +235,7 @@ async def test_fixed_disk_can_be_expanded_after_an_interrupted_expansion(size):
             assert file_of(found).size_bytes == size + 512
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("kind", ["fixed", "dynamic", "child"])
 @pytest.mark.parametrize("size", [2 * BLOCK, SIZE + 2 * BLOCK])
 async def test_a_resize_that_fails_can_be_repeated(kind, size):
@@ -277,6 +280,7 @@ async def test_a_resize_that_fails_can_be_repeated(kind, size):
     assert 1 < failing < 19
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["fixed", "dynamic"])
 async def test_qemu_sees_the_new_size(tmp_path, kind):
     image = tmp_path / "d.vhd"

@@ -60,6 +60,7 @@ def footer_of(path):
     return parse_footer(path.read_bytes()[-512:])
 
 
+@pytest.mark.slow
 def test_info_and_convert_use_the_full_size(image):
     assert 0 < SIZE - SHOWN < 2 * MIB
     assert image_info(image)["size_bytes"] == SIZE
@@ -69,12 +70,14 @@ def test_info_and_convert_use_the_full_size(image):
     assert copy.read_bytes().endswith(LAST)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read_only", [True, False])
 def test_a_disk_that_was_served_keeps_its_size(image, read_only):
     assert size_of(image, read_only=read_only, served_bytes=0) == SHOWN  # by an older version
     assert size_of(image, read_only=read_only, served_bytes=SHOWN) == SHOWN
 
 
+@pytest.mark.slow
 def test_new_disk_is_served_with_its_full_size(image):
     assert size_of(image, read_only=False) == SIZE
     assert size_of(image, served_bytes=SIZE) == SIZE
@@ -88,6 +91,7 @@ def test_a_snapshot_of_a_served_disk_keeps_its_size(tmp_path):
     assert size_of(image) == SHOWN
 
 
+@pytest.mark.slow
 def test_backup_gpt_at_the_end_of_the_geometry_selects_the_geometry_size(image):
     """Windows and Linux treat a GPT as damaged unless its backup is in the last sector."""
     raw = bytearray(image.read_bytes())
@@ -106,6 +110,7 @@ def test_backup_gpt_at_the_end_of_the_geometry_selects_the_geometry_size(image):
     assert image_info(child)["size_bytes"] == SHOWN
 
 
+@pytest.mark.slow
 def test_file_that_ends_at_the_geometry_has_the_geometry_size(tmp_path):
     new = with_creator(b"vpc ", new_fixed(SHOWN))
     path = put(tmp_path / "data.vhd", new)
@@ -114,6 +119,7 @@ def test_file_that_ends_at_the_geometry_has_the_geometry_size(tmp_path):
     assert size_of(path) == SHOWN
 
 
+@pytest.mark.slow
 def test_after_a_write_every_program_shows_the_same_size(image):
     """This includes older versions of this program, which would otherwise truncate the data."""
     write(image, SIZE - 512, b"new".ljust(512))

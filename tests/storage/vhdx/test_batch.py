@@ -42,6 +42,7 @@ async def test_scattered_durable_writes_need_two_flushes_one_log_entry_and_no_co
     assert len([one for one in written if one != data and len(one) > 4 * KIB]) == 1
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("step", "writes_kib", "present_kib"),
     [
@@ -72,7 +73,7 @@ async def test_batch_of_write_back_writes_copies_only_around_those_with_a_neighb
     assert child.own_sectors(0, MIB) == mask(2 * 64, 2 * 128) | mask(2 * 520, 2 * 524)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["durable", "write"])
 async def test_a_crash_at_any_step_leaves_old_or_new_sectors(step):
     file, parent, model = await child_of_filled_parent()
@@ -123,6 +124,7 @@ async def test_a_write_that_finds_no_space_does_not_fail_the_rest_of_its_batch()
     assert await read(child, 0, 4 * MIB) == model.content
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sector_bytes", [512, 4096])
 def test_libvhdi_reads_a_chain_with_scattered_sectors(tmp_path, sector_bytes):
     base, child, source = tmp_path / "base.vhdx", tmp_path / "child.vhdx", random.Random(1)

@@ -168,6 +168,7 @@ async def test_our_log_is_replayed_by_qemu(tmp_path):
         await apply_step(disk, model, "deallocate", at, bytes(MIB))
 
 
+@pytest.mark.slow
 async def test_our_children_are_read_by_libvhdi(tmp_path):
     parent, child = tmp_path / "parent.vhdx", tmp_path / "child.vhdx"
     model = Model(bytearray(8 * MIB))

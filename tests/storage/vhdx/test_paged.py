@@ -25,6 +25,7 @@ from tests.support.storage.vhdx_disks import (
 TIB = 1 << 40
 
 
+@pytest.mark.slow
 async def test_disk_of_64_tib_is_written_and_reopened():
     for block_bytes in (MIB, 32 * MIB):
         file = SparseFile()

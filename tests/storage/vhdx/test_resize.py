@@ -26,6 +26,7 @@ from tests.support.storage.vhdx_disks import (
 TIB = 1 << 40
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
 async def test_a_disk_grows_and_shrinks(kind):
     file = new_file(2 * MIB + 512, kind)

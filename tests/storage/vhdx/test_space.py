@@ -100,6 +100,7 @@ async def test_punched_space_can_be_used_after_a_flush():
     assert await space.take_below(MIB, MIB) == first
 
 
+@pytest.mark.slow
 async def test_closing_truncates_the_unused_space():
     file = new_file(64 * MIB)
     disk = open_disk(file)
@@ -114,6 +115,7 @@ async def test_closing_truncates_the_unused_space():
     assert [finding.text for finding in await reopened(file.killed()).findings()] == []
 
 
+@pytest.mark.slow
 async def test_concurrent_allocations_share_a_log_entry():
     file = JitteryFile(new_file(64 * MIB).killed(), seed=1)  # so that they wait for one another
     disk = open_disk(file)
@@ -145,7 +147,7 @@ async def test_space_that_cannot_be_punched_is_punched_again_before_it_is_reused
     assert not any(file.durable)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reopened", [False, True])
 async def test_reused_space_exposes_no_old_data_after_a_power_cut_without_holes(is_reopened):
     file, model, moments = new_file(4 * MIB), Model(bytearray(4 * MIB)), []

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from pyiscsi_target.scsi.reservations import (
     Change,
     NexusKey,
@@ -83,6 +85,7 @@ def with_other_registrant(state):
     return replace(state, registrations={**state.registrations, OTHER_NEXUS: 0xF00D})
 
 
+@pytest.mark.slow
 async def test_the_owner_does_not_preempt_others(live, breaker):
     """Another initiator registers while the owner defends the disk."""
     breaker.reservations(
@@ -116,6 +119,7 @@ async def test_a_challenger_does_not_preempt_others(live, breaker):
     assert state.registrations == {OTHER_NEXUS: 0xF00D}
 
 
+@pytest.mark.slow
 async def test_report_names_all_winners(live, breaker):
     breaker.reservations(always_succeeds, RESERVE)
     result = await judge(live, "all-at-once")
@@ -123,6 +127,7 @@ async def test_report_names_all_winners(live, breaker):
     assert result.expected == "exactly one winner"
 
 
+@pytest.mark.slow
 async def test_the_failover_is_measured(live):
     result = await judge(live, "dead-defender")
     assert result.figures["failover_s"] >= result.figures["challenge_wait_s"] == 0.02

@@ -75,6 +75,7 @@ BROKEN: list[Breakage] = [
 ]
 
 
+@pytest.mark.slow
 async def test_report_names_a_denied_node(live, breaker):
     breaker.patch.setattr(Acl, "rule_for", deny("-3"))
     report = await run(live, "login", "read-keys")
@@ -86,6 +87,7 @@ async def test_report_names_a_denied_node(live, breaker):
     assert read_keys.seen == login.seen
 
 
+@pytest.mark.slow
 async def test_a_dead_portal_is_not_used(live, breaker):
     """Only one check fails because of a dead portal."""
     breaker.patch.setattr(PeerPolicy, "send_targets", lambda *_: [(TARGET, ["127.0.0.1:1,2"])])
@@ -105,6 +107,7 @@ async def test_a_dead_portal_is_not_used(live, breaker):
 CREDENTIALS = Credentials("node", b"twelve bytes")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protected", [False, True], ids=["open", "with CHAP"])
 async def test_validation_logs_in_with_chap(tmp_path, protected):
     """Discovery works with and without CHAP."""
@@ -122,12 +125,14 @@ async def test_validation_logs_in_with_chap(tmp_path, protected):
     assert "0201h: authentication failure" in report.results[1].seen
 
 
+@pytest.mark.slow
 async def test_portals_are_found(live):
     result = await judge(live, "portals")
     assert result.verdict is Verdict.PASS
     assert all(f":{live.address(portal)[1]}" in result.seen for portal in (0, 1))
 
 
+@pytest.mark.slow
 async def test_the_second_session_takes_another_portal(live):
     result = await judge(live, "second-session")
     assert result.verdict is Verdict.PASS
@@ -137,6 +142,7 @@ async def test_the_second_session_takes_another_portal(live):
 # Rejected logins
 
 
+@pytest.mark.slow
 async def test_validation_continues_if_only_some_nodes_are_denied(live, breaker):
     breaker.patch.setattr(Acl, "rule_for", deny("node-1"))
     report = await run(live, "login", "inquiry")
@@ -152,6 +158,7 @@ async def test_report_explains_when_every_login_is_denied(live, breaker):
     assert "--initiator-name" in report.refused
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "advice"),
     [
@@ -185,6 +192,7 @@ async def test_report_mentions_a_portal_without_targets(live, breaker, monkeypat
     assert "the portal offers no target" in report.refused
 
 
+@pytest.mark.slow
 async def test_redirection_is_followed_and_reported(live):
     """A gateway redirects when its partner owns the target."""
     here = redirect_to_second_portal(live)

@@ -116,6 +116,7 @@ BROKEN: list[Breakage] = [
 ]
 
 
+@pytest.mark.slow
 async def test_flush_check_is_skipped_without_a_write_cache(live, breaker):
     breaker.answer(SYNCHRONIZE_CACHE, illegal_request)
     breaker.answer(0x1A, lambda _, result: with_bytes(result, _14=0))
@@ -139,6 +140,7 @@ def content(tmp_path, live):
 WRITING = [check.id for check in area.checks if writes in check.gates]
 
 
+@pytest.mark.slow
 async def test_nothing_is_written_without_allow_writes(live, content):
     report = await run(live, *(check.id for check in area.checks))
     skipped = [r.check.id for r in report.results if r.verdict is Verdict.SKIP]
@@ -156,6 +158,7 @@ async def test_the_disk_is_restored(live, content):
     assert "scratch blocks restored" in report.results[-1].seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("breakage", BROKEN[5:-2], ids=names(BROKEN[5:-2]))
 async def test_the_disk_is_restored_after_a_failure(live, breaker, content, breakage):
     await assert_fails(live, breaker, breakage, allow_writes=True)

@@ -3,6 +3,8 @@
 import re
 import struct
 
+import pytest
+
 from pyiscsi_target.client import Result as Answered
 from pyiscsi_target.scsi.sense import Asc, ScsiError, SenseKey, Status, encode_sense
 from pyiscsi_target.scsi.task import Result
@@ -174,12 +176,14 @@ async def test_lun_that_windows_cannot_use_is_a_warning(live, breaker):
     assert result.seen == "LUN 100h"
 
 
+@pytest.mark.slow
 async def test_inquiry_error_for_an_absent_lun_is_a_warning(live, breaker):
     """Linux treats the error as "no disk"."""
     breaker.answer(INQUIRY, illegal_request, when=lambda task: task.lun == 255 << 48)
     assert (await judge(live, "one-lun")).verdict is Verdict.WARN
 
 
+@pytest.mark.slow
 async def test_unusual_block_size_is_a_warning(live, breaker):
     breaker.answer(READ_CAPACITY_10, lambda _, result: with_bytes(result, _6=4))
     breaker.answer(0x9E, lambda _, result: with_bytes(result, _10=4))
@@ -206,6 +210,7 @@ async def test_only_the_problems_of_other_disks_themselves_count(tmp_path, monke
             assert (found.verdict, re.findall(r"LUN (\d)", found.seen)) == (verdict, ["4", "5"])
 
 
+@pytest.mark.slow
 async def test_another_error_of_another_disk_is_a_warning(live, breaker):
     readiness(1, OTHER_ERROR)(breaker)
     assert (await judge(live, "other-disks")).verdict is Verdict.WARN

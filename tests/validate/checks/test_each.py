@@ -29,6 +29,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("breakage", CASES)
 async def test_check_fails_on_a_broken_target(live, breaker, breakage):
     await assert_fails(live, breaker, breakage, allow_writes=breakage in WRITING)

@@ -3,6 +3,8 @@
 import itertools
 from collections import defaultdict
 
+import pytest
+
 from pyiscsi_target.scsi.commands import vpd
 from pyiscsi_target.scsi.task import Nexus
 from pyiscsi_target.validate import Verdict
@@ -76,6 +78,7 @@ BROKEN: list[Breakage] = [
 ]
 
 
+@pytest.mark.slow
 async def test_same_relative_port_on_two_portals_is_a_warning(live, breaker):
     """Multipath I/O cannot tell such paths apart."""
     assert (await run(live, "second-session", "target-port")).counts[Verdict.PASS] == 4
@@ -94,6 +97,7 @@ async def test_comparisons_are_skipped_with_one_disk_and_one_portal(tmp_path):
     assert results["same-on-paths"] == (Verdict.SKIP, "there is only one path to the target", False)
 
 
+@pytest.mark.slow
 async def test_serial_number_with_a_trailing_nul_is_a_warning(live, breaker):
     breaker.page(0x80, lambda *_: b"S1\0")
     result = await judge(live, "serial-number")

@@ -2,6 +2,8 @@
 
 import struct
 
+import pytest
+
 from pyiscsi_target.scsi.task import Result
 from pyiscsi_target.validate import Verdict
 from pyiscsi_target.validate.checks.provisioning import area
@@ -110,6 +112,7 @@ BROKEN: list[Breakage] = [
 ]
 
 
+@pytest.mark.slow
 async def test_complete_copy_offload_passes(live, breaker):
     offering_copies(LIMITS + COMMANDS)(breaker)
     result = await judge(live, "odx")
@@ -119,6 +122,7 @@ async def test_complete_copy_offload_passes(live, breaker):
     )
 
 
+@pytest.mark.slow
 async def test_a_fully_provisioned_disk_passes(tmp_path):
     """The checks are skipped if the target does not support the features."""
     disk = {"path": "disk.img", "size": 4 * MIB, "thin": False}

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from pyiscsi_target.scsi import reservations as rules
 from pyiscsi_target.scsi.reservations import (
     Access,
@@ -174,6 +176,7 @@ BROKEN: list[Breakage] = [
 ]
 
 
+@pytest.mark.slow
 async def test_wrong_error_for_an_invalid_release_is_a_warning(live, breaker):
     """The disk stays reserved, so this is only a warning."""
     breaker.instead(PR_OUT, lambda task: CONFLICT if task.cdb[1:3] == bytes([RELEASE, 1]) else None)
@@ -182,6 +185,7 @@ async def test_wrong_error_for_an_invalid_release_is_a_warning(live, breaker):
     assert result.seen == "RELEASE with type 1: RESERVATION CONFLICT"
 
 
+@pytest.mark.slow
 async def test_report_lists_the_wrongly_accepted_commands(live, breaker):
     conflicts(lambda *_: False)(breaker)
     result = await judge(live, "outsiders-write")
@@ -195,6 +199,7 @@ async def test_an_unknown_mode_select_is_not_a_failure(live, breaker):
     assert (await judge(live, "outsiders-control")).verdict is Verdict.PASS
 
 
+@pytest.mark.slow
 async def test_known_commands_must_conflict(live, breaker):
     breaker.answer(0x2A, illegal_request)
     result = await judge(live, "outsiders-write")

@@ -97,6 +97,7 @@ async def paused(page, monkeypatch, step, action, **fields):
             resume.set()
 
 
+@pytest.mark.slow
 async def test_restore_needs_force_while_an_initiator_is_connected(page):
     await back_up(page)
     await write(page, NEW)
@@ -111,6 +112,7 @@ async def test_restore_needs_force_while_an_initiator_is_connected(page):
     assert (await page.ask(OPERATIONS))[1] == []
 
 
+@pytest.mark.slow
 async def test_restore_fails_instead_of_using_an_older_backup_than_the_preview(page):
     await back_up(page)
     await write(page, NEW)
@@ -122,6 +124,7 @@ async def test_restore_fails_instead_of_using_an_older_backup_than_the_preview(p
     assert await content(page) == (OLD, OLD)
 
 
+@pytest.mark.slow
 async def test_restore_that_is_cancelled_while_verifying_changes_nothing(page, monkeypatch):
     request = {"folder": str(await back_up(page)), "disk": "data"}
     await write(page, NEW)
@@ -132,6 +135,7 @@ async def test_restore_that_is_cancelled_while_verifying_changes_nothing(page, m
     assert await content(page) == (NEW, NEW)
 
 
+@pytest.mark.slow
 async def test_cancelled_restore_keeps_the_disk_offline_until_it_is_repeated(page, monkeypatch):
     page.live.allowed_error = "disk_not_ready"
     request = {"folder": str(await back_up(page)), "disk": "data"}
@@ -169,6 +173,7 @@ async def test_cancelled_backup_leaves_only_the_earlier_ones(page, monkeypatch):
     assert [one for one in page.folder.iterdir() if one.is_dir()] == [first]
 
 
+@pytest.mark.slow
 async def test_cancelled_clone_leaves_no_file(page, monkeypatch):
     before = {*page.config.parent.glob("*copy*")}
     async with paused(page, monkeypatch, "copying", "clone", disk="data", name="copy") as path:
@@ -178,6 +183,7 @@ async def test_cancelled_clone_leaves_no_file(page, monkeypatch):
     assert [*load_config(page.config).disks] == ["data"]
 
 
+@pytest.mark.slow
 async def test_backup_and_verify_respond_immediately_and_list_their_result(page):
     for action in ("backup", "verify-backups"):
         started = await page.do(await page.preview(action, folder=str(page.folder)))
@@ -187,6 +193,7 @@ async def test_backup_and_verify_respond_immediately_and_list_their_result(page)
     assert (directories_in(page.folder)[0] / "verified.json").exists()
 
 
+@pytest.mark.slow
 async def test_worker_applies_the_restrictions_of_the_web_ui(page, tmp_path):
     request = {"id": "a", "action": {"action": "backup", "folder": str(tmp_path / "other")}}
     await asyncio.to_thread(ask, page.state_dir, "start_operation", summary={}, **request)
@@ -197,12 +204,14 @@ async def test_worker_applies_the_restrictions_of_the_web_ui(page, tmp_path):
     assert not (tmp_path / "other").exists()
 
 
+@pytest.mark.slow
 async def test_long_action_works_under_a_server_without_operations(page):
     for name in [name for name in page.live.app.handlers if "operation" in name]:
         del page.live.app.handlers[name]
     assert (await back_up(page)).is_dir()
 
 
+@pytest.mark.slow
 async def test_deleting_a_base_keeps_the_later_backup_intact(page):
     first = await back_up(page, format="vhdx")
     await write(page, NEW)
@@ -255,6 +264,7 @@ async def test_paths_outside_the_config_are_rejected(page, tmp_path, monkeypatch
     await page.preview("delete-backup", folder=str(foreign))
 
 
+@pytest.mark.slow
 async def test_job_settings_can_be_changed_but_cannot_name_a_program(page):
     async def job_after(**fields):
         await page.do(await page.preview("change-backup-job", name="a", **fields))

@@ -71,6 +71,7 @@ async def test_previews_show_old_and_new_values_with_labels(tmp_path):
         assert "twelve letters" not in str(preview)
 
 
+@pytest.mark.slow
 async def test_only_a_plain_success_has_a_confirmation(tmp_path):
     async with serving_web_api(tmp_path, disks=DISKS) as page:
 

@@ -23,6 +23,7 @@ def allowed(page):
     return [str(rule) for rule in load_config(page.config).targets[TARGET].initiators]
 
 
+@pytest.mark.slow
 async def test_repeated_confirmation_runs_the_action_once(tmp_path):
     """It gets the result of the first one, even if that is still running."""
     async with serving_web_api(tmp_path, disks=DISKS) as page:
@@ -33,6 +34,7 @@ async def test_repeated_confirmation_runs_the_action_once(tmp_path):
         assert len(page.live.events("snapshot_taken")) == 1
 
 
+@pytest.mark.slow
 async def test_action_completes_after_the_client_disconnects(tmp_path):
     """The client can fetch the result later."""
     async with serving_web_api(tmp_path, disks=DISKS) as page:
@@ -52,6 +54,7 @@ async def outdated(page, preview):
     return str(answer["detail"])
 
 
+@pytest.mark.slow
 async def test_preview_is_outdated_after_another_action(tmp_path):
     async with serving_web_api(tmp_path, disks=DISKS) as page:
         first = await page.preview("grow", disk="data", size="16 MiB")
@@ -118,6 +121,7 @@ async def test_detach_is_outdated_after_a_host_logs_in(tmp_path):
         assert "nothing was changed" in await outdated(page, preview)
 
 
+@pytest.mark.slow
 async def test_preview_is_outdated_after_the_web_process_restarts(tmp_path):
     async with serving_web_api(tmp_path, disks=DISKS) as page:
         preview = await page.preview("grow", disk="data", size="16 MiB")
@@ -136,6 +140,7 @@ async def test_action_is_rejected_if_the_server_has_stopped(tmp_path):
         assert "no server is running" in await outdated(page, preview)
 
 
+@pytest.mark.slow
 async def test_failed_action_returns_the_cli_error(tmp_path):
     """A repeated confirmation gets the same error."""
     async with serving_web_api(tmp_path, disks=DISKS) as page:
@@ -153,6 +158,7 @@ async def test_failed_action_returns_the_cli_error(tmp_path):
 # Authorization
 
 
+@pytest.mark.slow
 async def test_read_only_token_cannot_run_actions(tmp_path):
     async with serving_web_api(tmp_path, disks=DISKS) as page:
         body = {"action": "detach", "disk": "data"}
@@ -166,6 +172,7 @@ async def test_read_only_token_cannot_run_actions(tmp_path):
         assert (await page.ask("/api/status", client="192.0.2.7"))[0] == 200  # with the admin token
 
 
+@pytest.mark.slow
 async def test_cross_site_requests_are_rejected(tmp_path):
     """This holds even if the other site knows the token."""
     async with serving_web_api(tmp_path, disks=DISKS) as page:
@@ -196,6 +203,7 @@ async def test_new_secret_warns_of_the_hosts_that_it_locks_out(tmp_path):
             await page.do(preview)
 
 
+@pytest.mark.slow
 async def test_new_secret_is_shown_once_and_only_locally(tmp_path):
     async with serving_web_api(tmp_path, disks=DISKS) as page:
         here, there = {}, {"client": "192.0.2.7"}
@@ -210,6 +218,7 @@ async def test_new_secret_is_shown_once_and_only_locally(tmp_path):
             assert secret not in str([record.__dict__ for record in page.live.records])
 
 
+@pytest.mark.slow
 async def test_long_change_of_one_disk_does_not_block_other_changes(tmp_path, monkeypatch):
     monkeypatch.setattr(previews_module, "EXCLUSIVE_S", 0)
     async with serving_web_api(tmp_path, disks=DISKS) as page:

@@ -90,6 +90,7 @@ async def test_any_input_gets_a_short_response_and_changes_nothing(tmp_path):
         assert answer["detail"] == "image: must not be empty"
 
 
+@pytest.mark.slow
 async def test_only_images_in_known_directories_can_be_attached(tmp_path):
     """The token must not give access to other files on the server through a disk."""
     async with serving_web_api(tmp_path, disks=DISKS) as page:
@@ -115,12 +116,14 @@ async def test_only_images_in_known_directories_can_be_attached(tmp_path):
                 assert "that the config uses" in error or "not an image file name" in error
 
 
+@pytest.mark.slow
 async def test_bare_file_name_is_placed_next_to_the_other_images(tmp_path):
     async with serving_web_api(tmp_path, disks=DISKS) as page:
         await page.do(await page.preview("attach", image="new.vhdx", size="8 MiB"))
     assert (tmp_path / "disks" / "new.vhdx").exists()
 
 
+@pytest.mark.slow
 async def test_choices_list_only_attachable_images(tmp_path):
     async with serving_web_api(tmp_path, disks=DISKS) as page:
         for name in ("b.img", "a.vhdx", "data@old.img", "notes.txt", "sql@lab.vhdx"):
@@ -151,6 +154,7 @@ async def test_free_previews_and_removes_the_registrations_of_a_node(tmp_path):
         assert not page.live.app._units["data"].reservations.registrations
 
 
+@pytest.mark.slow
 async def test_unusable_file_names_are_not_offered_or_accepted(tmp_path):
     (tmp_path / "disks" / os.fsdecode(b"caf\xe9.img")).write_bytes(bytes(MIB))
     async with serving_web_api(tmp_path, disks=DISKS) as page:

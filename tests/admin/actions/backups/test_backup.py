@@ -49,6 +49,7 @@ def host_visible_state(live, name):
     return unit.identity, unit.reservations.reservation, unit.store.size_bytes, settings
 
 
+@pytest.mark.slow
 async def test_restored_server_has_the_same_data_identities_and_reservations(tmp_path):
     old, new, backups = tmp_path / "old", tmp_path / "new", tmp_path / "backups"
     old.mkdir()
@@ -89,6 +90,7 @@ def saved_disks(tmp_path):
     return {path.stem for path in newest.glob("config.disks/*.img")}
 
 
+@pytest.mark.slow
 async def test_backup_uses_the_running_config_even_if_the_file_has_changed(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path):
         config_of(tmp_path, disks={"raw": DISKS["raw"], "new": {"path": "new.img", "size": MIB}})
@@ -117,6 +119,7 @@ async def test_a_hung_disk_stalls_no_other_and_the_rest_is_saved(tmp_path, monke
         await peer.finish(tag)
 
 
+@pytest.mark.slow
 async def test_an_unreadable_block_is_reported_and_the_rest_is_saved(tmp_path):
     def fault_for(operation, offset, length):
         return StorageFault.MEDIUM if operation is Operation.READ and offset == 0 else None
@@ -220,6 +223,7 @@ async def paused_backup(tmp_path, *options, status=0):
             await backup
 
 
+@pytest.mark.slow
 async def test_every_kind_of_write_is_tracked_and_hidden_from_a_running_backup(tmp_path):
     """FUA writes are submitted to the store, unlike others, and only if it can take them now."""
     (tmp_path / "disk.img").write_bytes(OLD)
@@ -255,6 +259,7 @@ async def test_an_exception_without_text_fails_the_backup_and_not_the_write(tmp_
         assert "MemoryError" in (await alerts(live))[0]
 
 
+@pytest.mark.slow
 async def test_a_backup_fails_if_the_server_leaves_out_a_piece(tmp_path, monkeypatch):
     async def without_block_one(copy, pieces=CopyBeforeWrite.pieces):
         async for batch in pieces(copy):
@@ -341,6 +346,7 @@ def test_a_nearly_empty_60_tib_disk_takes_little_space_and_is_not_scanned(tmp_pa
     assert sum(file.stat().st_blocks * 512 for file in lab.destination.rglob("*")) < 16 * MIB
 
 
+@pytest.mark.slow
 def test_automatic_format_is_that_of_a_job(tmp_path):
     lab = Lab(tmp_path)
     assert f"a {default_format(lab.destination)} backup" in lab.back_up(
@@ -350,6 +356,7 @@ def test_automatic_format_is_that_of_a_job(tmp_path):
     assert "a raw backup" in lab.back_up("--format", "automatic", "--dry-run")
 
 
+@pytest.mark.slow
 def test_backup_after_one_from_a_wrong_clock_shows_its_real_time(tmp_path):
     lab, this_year = Lab(tmp_path), time.strftime("%Y-")
     assert "made at" not in lab.back_up()

@@ -45,6 +45,7 @@ def served(lab):
     return bytes(data)
 
 
+@pytest.mark.slow
 def test_a_disk_in_use_needs_an_option_and_keeps_its_reservation(lab):
     expected = lab.disks["a"].copy()
 
@@ -95,6 +96,7 @@ def test_a_deleted_image_is_recreated(lab, is_open):
     assert read_image(lab.directory / "a.img") == lab.disks["a"]
 
 
+@pytest.mark.slow
 def test_a_damaged_copy_is_restored_only_on_request(lab):
     flip_bit(lab.backups()[0] / "config.disks" / "a.vhdx.sums", 20)
     (lab.directory / "a.img").write_bytes(bytes(SIZE))
@@ -104,6 +106,7 @@ def test_a_damaged_copy_is_restored_only_on_request(lab):
     assert read_image(lab.directory / "a.img") == lab.disks["a"]
 
 
+@pytest.mark.slow
 def test_hosts_never_see_a_partly_restored_disk(lab):
     def is_ready():
         async def test():
@@ -125,6 +128,7 @@ def test_hosts_never_see_a_partly_restored_disk(lab):
         assert served(lab) == lab.disks["a"]
 
 
+@pytest.mark.slow
 def test_a_disk_of_another_server_needs_force_and_gets_a_warning(lab, tmp_path):
     (tmp_path / "other").mkdir()
     other = Lab(tmp_path / "other")
@@ -139,6 +143,7 @@ def rename(lab, old, new):
     run("disk", "rename", old, new, "--config", lab.config)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", "c"])
 def test_a_renamed_disk_is_restored_under_either_name(lab, name):
     rename(lab, "a", "c")
@@ -168,7 +173,7 @@ def can_be_opened(lab, disk="a"):
     return CliRunner().invoke(main, [*map(str, command)], catch_exceptions=False).exit_code == 0
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_from_older_version", [False, True])
 def test_a_partly_restored_disk_stays_offline_when_it_is_renamed(lab, is_from_older_version):
     if is_from_older_version:
@@ -182,6 +187,7 @@ def test_a_partly_restored_disk_stays_offline_when_it_is_renamed(lab, is_from_ol
     assert not [*lab.state_dir.glob("*.restoring")]
 
 
+@pytest.mark.slow
 def test_a_partly_restored_disk_comes_online_when_its_file_is_recreated(lab):
     image = lab.directory / "a.img"
     interrupt_restore(lab)
@@ -225,6 +231,7 @@ def test_deleting_the_marker_serves_the_partly_restored_disk(lab):
     assert can_be_opened(lab)
 
 
+@pytest.mark.slow
 def test_the_config_is_not_locked_during_the_transfer(tmp_path, monkeypatch):
     lab = Lab(tmp_path, {"a": {"path": "a.img", "size": 2 * MIB}})
     (lab.directory / "a.img").write_bytes(bytes(2 * MIB))

@@ -64,6 +64,7 @@ async def test_alert_names_the_backup_and_its_command_restores_data_and_wwn(tmp_
     assert (lab.directory / "a.img").read_bytes() == lab.disks["a"]
 
 
+@pytest.mark.slow
 async def test_identity_that_was_served_does_not_yield_until_the_disk_is_detached(tmp_path):
     lab = await asyncio.to_thread(Loss, tmp_path)
     shutil.rmtree(lab.state_dir)
@@ -113,6 +114,7 @@ async def test_child_of_a_golden_image_is_restored_without_a_parent(tmp_path, lo
     assert seed(lab) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_newer", [True, False])
 async def test_alert_mentions_a_snapshot_only_if_it_is_newer_than_the_backup(tmp_path, is_newer):
     lab = Lab(tmp_path)
@@ -136,6 +138,7 @@ def test_image_whose_name_is_only_misspelled_needs_no_restore(tmp_path):
     assert [*lost_disks._lost_images(load_config(lab.config), {"a", "b"})] == ["b"]
 
 
+@pytest.mark.slow
 async def test_journal_of_a_lost_image_is_deleted_by_its_restore(tmp_path):
     lab = Lab(tmp_path, {"a": {"path": "a.vhdx", "size": "1MiB"}})
     async with running(lab):
@@ -149,6 +152,7 @@ async def test_journal_of_a_lost_image_is_deleted_by_its_restore(tmp_path):
     assert not journal.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete an open image")
 async def test_restore_warns_while_the_server_has_the_deleted_image_open(tmp_path):
     lab = Lab(tmp_path)

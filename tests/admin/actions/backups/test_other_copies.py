@@ -73,7 +73,7 @@ def lab(tmp_path, monkeypatch):
     return SizedLab(tmp_path)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["in place", "--as-copy", "deleted"])
 async def test_restore_uses_the_named_destination_and_warns_of_a_newer_copy(lab, how):
     await lab.fill()
@@ -91,6 +91,7 @@ async def test_restore_uses_the_named_destination_and_warns_of_a_newer_copy(lab,
     assert (lab.directory / restored.path).read_bytes() == DATA
 
 
+@pytest.mark.slow
 async def test_error_of_a_destination_without_the_disk_names_the_one_that_has_it(lab):
     lab.destination.mkdir()
     async with lab.running():
@@ -117,6 +118,7 @@ async def test_releasing_the_backups_of_a_recreated_disk_warns_until_it_is_dismi
     assert "created empty" not in await lab.run(*forget, "b")
 
 
+@pytest.mark.slow
 async def test_destination_that_hangs_does_not_prevent_a_restore(lab, monkeypatch, tmp_path):
     await lab.fill()
     await lab.run("backup", tmp_path / "nas")
@@ -135,6 +137,7 @@ async def test_destination_that_hangs_does_not_prevent_a_restore(lab, monkeypatc
         returns.set()
 
 
+@pytest.mark.slow
 async def test_lost_image_is_first_reported_with_its_backup(lab, monkeypatch):
     backup = await lab.fill()
     lab.image.unlink()
@@ -211,7 +214,7 @@ async def test_every_restore_names_the_earlier_disk_until_it_is_dismissed(lab, i
         assert (EARLIER in output) != is_dismissed or words[0] == "init"
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -230,7 +233,7 @@ async def test_disk_that_is_added_explicitly_raises_no_alert(lab, command):
     assert not [*lab.state_dir.glob("new-*")]
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("reloads_first", [False, True])
 async def test_disks_come_online_one_by_one_after_their_paths_are_edited(lab, reloads_first):
     await lab.fill()
@@ -336,6 +339,7 @@ async def search(live):
     return {alert.disk: alert for alert in live.app.alerts.find()}
 
 
+@pytest.mark.slow
 async def test_blank_backup_is_never_offered_in_place_of_the_real_disk(lab):
     """Disk "a" knows when it began. Disk "b" was created by a release that did not record it."""
     await lab.fill()
@@ -386,6 +390,7 @@ async def test_warning_survives_the_correction_of_a_clock_that_was_behind(lab, m
     assert alert["command"].endswith("--as-copy")
 
 
+@pytest.mark.slow
 async def test_lost_image_mentions_only_the_absent_destination_with_a_newer_backup(lab, tmp_path):
     older, newer = tmp_path / "older", tmp_path / "newer"
     await lab.fill(older)
@@ -442,6 +447,7 @@ async def test_every_restore_mentions_the_absent_destination_of_a_job(lab, tmp_p
         assert len(re.findall(f"{re.escape(str(usb))}.* its drive", output)) == 1
 
 
+@pytest.mark.slow
 async def test_warning_appears_when_a_destination_returns_and_stays_when_it_leaves(
     lab, monkeypatch, tmp_path
 ):

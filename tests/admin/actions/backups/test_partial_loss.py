@@ -33,6 +33,7 @@ def lab(tmp_path):
     return Loss(tmp_path)
 
 
+@pytest.mark.slow
 def test_surviving_images_are_kept_with_their_identities(lab):
     lab.change("a")
     lab.lose()
@@ -104,6 +105,7 @@ def test_fenced_key_never_returns_to_a_newer_image(lab, loses_state, keys):
     assert {disk: lab.keys(disk) for disk in "ab"} == keys
 
 
+@pytest.mark.slow
 def test_surviving_state_keeps_a_later_rename(lab):
     run("disk", "rename", "a", "c", "--config", lab.config)
     lab.lose(state=False)
@@ -112,6 +114,7 @@ def test_surviving_state_keeps_a_later_rename(lab):
     assert seeds_of(StateReader(lab.state_dir))["c"] == lab.seeds["a"]
 
 
+@pytest.mark.slow
 def test_lost_drive_is_restored_next_to_a_surviving_one(lab):
     lab.change("a", "b")
     lab.lose("b")
@@ -119,6 +122,7 @@ def test_lost_drive_is_restored_next_to_a_surviving_one(lab):
     assert (lab.paths(), lab.data()) == (lab.images, {**lab.disks, "b": lab.backed_up["b"]})
 
 
+@pytest.mark.slow
 def test_images_are_found_on_a_drive_that_is_mounted_elsewhere(lab, tmp_path):
     lab.lose(permitted="b")
     moved = lab.drives["a"].rename(tmp_path / "moved")
@@ -134,6 +138,7 @@ def test_image_outside_the_permitted_directories_is_neither_adopted_nor_ignored(
     assert lab.paths() == lab.images
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", [(), ("a=image",)])
 def test_web_ui_offers_only_the_choices_that_work_for_an_image_outside(lab, use):
     lab.lose(permitted="b")
@@ -169,7 +174,7 @@ def truncate(image):
     os.truncate(image, MIB)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", [replace_with_a_copy, roll_back, truncate])
 @pytest.mark.parametrize("use", ["backup", pytest.param("image", marks=pytest.mark.slow)])
 def test_doubtful_image_needs_a_decision_and_is_never_overwritten(lab, harm, use):
@@ -196,6 +201,7 @@ def test_idle_image_is_compared_with_a_backup_of_an_earlier_release(lab):
     assert ("older than the backup" in refusal, "--use b=" in refusal) == (True, False)
 
 
+@pytest.mark.slow
 def test_named_backup_is_used_as_given(lab):
     lab.change("a")
     lab.lose()
@@ -217,6 +223,7 @@ def test_copies_from_different_times_need_a_decision(lab, copies):
     assert str(lab.backups()[1]) in output
 
 
+@pytest.mark.slow
 def test_new_job_reports_that_it_keeps_the_last_copy_of_a_disk(lab):
     lab.images["b"].unlink()
     lab.back_up(status=1)
@@ -237,6 +244,7 @@ def test_damage_found_during_the_recovery_affects_only_that_disk(lab):
     assert lab.data() == {**lab.disks, "b": lab.backed_up["b"]}
 
 
+@pytest.mark.slow
 def test_each_disk_returns_to_its_directory_or_to_a_chosen_one(lab, tmp_path):
     lab.lose("a", "b")
     preview = lab.result("--dry-run")
@@ -249,6 +257,7 @@ def test_each_disk_returns_to_its_directory_or_to_a_chosen_one(lab, tmp_path):
     assert lab.paths() == {disk: lab.drives["b"] / f"{disk}.img" for disk in "ab"}
 
 
+@pytest.mark.slow
 def test_restore_points_out_a_program_and_a_surviving_image(tmp_path):
     lab = Lab(tmp_path, server={"on_problem": ["/bin/true", "x"]})
     lab.back_up()
@@ -256,7 +265,7 @@ def test_restore_points_out_a_program_and_a_surviving_image(tmp_path):
     assert ("/bin/true x" in lab.output, "restore-server" in lab.output) == (True, True)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_inside", [True, False])
 def test_newer_copy_in_another_destination_needs_a_decision(lab, is_inside):
     other = (lab.destination if is_inside else lab.directory) / "nightly"
@@ -294,6 +303,7 @@ def test_renamed_copy_of_a_lost_vhdx_needs_a_decision(tmp_path):
     assert read_image(lab.directory / load_config(lab.config).disks["a"].path).startswith(NEW)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", ["sql/sql.vhdx", "sql@lab.vhdx"])
 def test_image_in_a_subdirectory_or_named_like_a_snapshot_is_found_on_a_moved_drive(tmp_path, name):
     image = tmp_path / "drive" / name
@@ -312,6 +322,7 @@ def test_image_in_a_subdirectory_or_named_like_a_snapshot_is_found_on_a_moved_dr
     assert load_config(lab.config).disks["sql"].path == str(moved / name)
 
 
+@pytest.mark.slow
 def test_only_a_newer_image_that_is_large_enough_needs_a_decision(lab):
     lab.lose("a", "b")
     drive = lab.drives["a"]
@@ -327,6 +338,7 @@ def test_only_a_newer_image_that_is_large_enough_needs_a_decision(lab):
     assert lab.paths() == {**lab.images, "a": drive / "unknown"}
 
 
+@pytest.mark.slow
 def test_renamed_image_keeps_its_format(lab):
     renamed = lab.images["a"].rename(lab.images["a"].with_suffix(".vhdx"))
     lab.lose()
@@ -348,6 +360,7 @@ def test_search_reports_where_it_may_have_missed_an_image(lab, tmp_path, monkeyp
     assert lab.paths() == lab.images
 
 
+@pytest.mark.slow
 def test_preview_shows_the_age_of_the_config(lab):
     backup = Backup.load(lab.backups()[0])
     backup.manifest.time_s -= 3 * 86400
@@ -356,7 +369,7 @@ def test_preview_shows_the_age_of_the_config(lab):
     assert "(3 days ago), and lacks all later changes" in lab.recover("--dry-run")
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_state", [True, False])
 def test_dvd_drive_and_ram_disk_keep_their_identities(tmp_path, loses_state):
     disks = {"dvd": {"path": NO_DISC, "cdrom": True}, "ram": {"path": "ram:", "size": MIB}}

@@ -134,6 +134,7 @@ def test_an_image_that_a_restore_has_recreated_can_be_deleted(lab):
     assert not (lab.directory / "b.img").exists()
 
 
+@pytest.mark.slow
 def test_a_deleted_disk_gets_another_name_and_lun_if_a_new_disk_has_taken_them(lab):
     old = seeds(lab.config)["a"]
     delete(lab, "a")
@@ -160,6 +161,7 @@ def test_a_deleted_disk_returns_to_its_snapshot_jobs(tmp_path):
     assert load_config(lab.config).snapshot_jobs["both"].disks == ("b", "first")
 
 
+@pytest.mark.slow
 def test_a_deleted_disk_is_not_mapped_to_another_target(lab):
     delete(lab, "a")
     run("target", "remove", lab.config, TARGET)
@@ -168,6 +170,7 @@ def test_a_deleted_disk_is_not_mapped_to_another_target(lab):
     assert not any(target.luns for target in load_config(lab.config).targets.values())
 
 
+@pytest.mark.slow
 def test_the_wwn_of_a_configured_disk_is_never_restored_under_another_name(lab):
     before = files_in(lab.directory)
     assert "--as-copy" in restore(lab, "a", "--name", "twin", status=2)
@@ -175,6 +178,7 @@ def test_the_wwn_of_a_configured_disk_is_never_restored_under_another_name(lab):
     assert "twin" not in seeds(lab.config)
 
 
+@pytest.mark.slow
 def test_a_detached_image_is_kept_and_returns_with_a_new_wwn(lab):
     old = seeds(lab.config)["a"]
     change_disk(lab, "detach", "a")
@@ -184,6 +188,7 @@ def test_a_detached_image_is_kept_and_returns_with_a_new_wwn(lab):
     assert seeds(lab.config)["a"] == old != seeds(lab.config)["a-old"]
 
 
+@pytest.mark.slow
 def test_a_copy_has_a_new_identity_and_no_target(tmp_path):
     lab = Lab(tmp_path, {"a": {"path": "a.img", "serial": "ORIGINAL", "read_only": True}})
     (lab.directory / "a.img").write_bytes(b"old." * MIB)
@@ -196,6 +201,7 @@ def test_a_copy_has_a_new_identity_and_no_target(tmp_path):
     assert "a-copy" not in seeds(lab.config)  # the server generates it
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--as-copy",)])
 def test_a_dry_run_writes_nothing(lab, options):
     before = files_in(lab.destination), lab.config.read_bytes(), {*lab.directory.iterdir()}
@@ -207,6 +213,7 @@ def test_a_dry_run_writes_nothing(lab, options):
     ) == before
 
 
+@pytest.mark.slow
 def test_an_unknown_disk_is_reported_with_those_in_the_backups(lab, empty):
     output = run("backups", "restore", empty, lab.destination, "c", status=2)
     assert 'contains no copy of disk "c", only of: a, b' in output
@@ -229,6 +236,7 @@ def test_a_server_is_restored_only_into_an_empty_config(lab):
     assert "only into an empty config" in restore_server(lab, lab.config, status=2)
 
 
+@pytest.mark.slow
 def test_a_backup_cannot_set_a_program_a_path_or_a_cluster(lab, empty):
     hostile = 'on_problem = ["/bin/true"]\ndisk_folders = ["/etc"]\nceph_conf = "/x"\nfuture = 1'
     edit_backup(lab, "[server]", f"[server]\nmoves = true\nping_timeout_s = 7\n{hostile}")
@@ -257,6 +265,7 @@ def test_a_secret_outside_the_backup_is_never_read(lab, empty, tmp_path):
     assert not load_config(empty).targets
 
 
+@pytest.mark.slow
 def test_access_rules_and_secrets_are_restored(lab, empty):
     chap = "{ user = 'u', secret_file = 'config.secrets/s' }"
     rule = f"{{ name = 'iqn.2026-11.example.test:n', luns = {{ 0 = 'b' }}, chap = {chap} }}"
@@ -271,6 +280,7 @@ def test_access_rules_and_secrets_are_restored(lab, empty):
         assert one.secret.path.is_relative_to(empty.parent)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("garbage", ["disks = 1", "[disks.x]", "targets = { x = 1 }", "[[", ""])
 def test_an_invalid_config_in_a_backup_is_reported(lab, empty, garbage):
     edit_backup(
@@ -291,6 +301,7 @@ def test_a_damaged_disk_is_left_out_with_its_lun_and_from_its_job(tmp_path, empt
     assert (data_of(empty), luns(empty)) == ({"b": lab.disks["b"]}, {1: "b"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["rename", "announce_new_image"])
 def test_an_interrupted_recovery_can_be_repeated_and_leaves_the_backup_as_it_was(
     lab, empty, monkeypatch, step

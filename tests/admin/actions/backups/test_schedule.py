@@ -49,6 +49,7 @@ async def test_job_is_added_run_and_removed(tmp_path):
     assert backup.manifest.format == job["format"]
 
 
+@pytest.mark.slow
 async def test_job_runs_on_each_of_several_days(tmp_path):
     config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
     async with serving(config, tmp_path):
@@ -124,6 +125,7 @@ async def test_unusable_destination_needs_force_and_then_fails_its_job(tmp_path)
         assert not await alerts_of(config)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "words",
     [
@@ -149,6 +151,7 @@ async def test_invalid_command_changes_nothing(tmp_path, monkeypatch, words):
     assert (tmp_path / "config.toml").read_bytes() == before
 
 
+@pytest.mark.slow
 async def test_api_schedules_backups_only_within_backup_folder(tmp_path):
     allowed = tmp_path / "backups"
     allowed.mkdir()

@@ -16,7 +16,7 @@ from tests.support.system.small_file_system import small_file_system
 OLD, NEW = b"o" * 8192, b"n" * 8192
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "disk",
     [
@@ -58,6 +58,7 @@ async def test_clone_has_the_data_but_a_new_identity(tmp_path, disk):
     assert {(one["size_bytes"], one["block_size"]) for one in disks} == {(8 * MIB, block_size)}
 
 
+@pytest.mark.slow
 async def test_a_clone_inherits_the_tuning_settings_only(tmp_path):
     inherited = {
         "block_size": 4096,
@@ -103,6 +104,7 @@ async def test_a_clone_inherits_the_tuning_settings_only(tmp_path):
     assert tomllib.loads(file.read_text())["disks"]["copy"] == {"path": "copy.vhdx", **inherited}
 
 
+@pytest.mark.slow
 async def test_a_clone_leaves_space_for_the_other_disks(tmp_path):
     with small_file_system(tmp_path) as mounted:
         file = mounted / "config.toml"
@@ -126,6 +128,7 @@ async def test_a_clone_can_stay_without_a_target(tmp_path):
     assert "copy" not in config.targets[TARGET].disks
 
 
+@pytest.mark.slow
 async def test_sizes_are_written_as_typed(tmp_path):
     file = tmp_path / "config.toml"
     created = await succeeds("init", file, "--disk", f"{tmp_path}/a.vhdx=50GB")

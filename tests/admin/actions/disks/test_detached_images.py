@@ -41,6 +41,7 @@ async def command(*words):
     return await asyncio.to_thread(CliRunner().invoke, main, [*map(str, words)])
 
 
+@pytest.mark.slow
 async def test_image_is_deleted_only_after_its_name_is_typed(tmp_path):
     async with serving_web_api(tmp_path, disks={"data": DATA}) as page:
         assert await why_kept(page) == {}
@@ -73,6 +74,7 @@ async def test_listing_does_not_lock_an_image(tmp_path, monkeypatch):
     assert locked == [tmp_path / DATA["path"]]
 
 
+@pytest.mark.slow
 async def test_image_stays_deletable_after_it_was_served_under_another_name(tmp_path):
     async with serving_web_api(tmp_path, disks={"data": DATA}) as page:
         await act(page, "detach", disk="data")
@@ -81,6 +83,7 @@ async def test_image_stays_deletable_after_it_was_served_under_another_name(tmp_
         assert await why_kept(page) == {"other": None}
 
 
+@pytest.mark.slow
 async def test_image_that_the_server_did_not_create_is_kept(tmp_path):
     (tmp_path / "data.img").write_bytes(bytes(MIB))
     async with serving_web_api(tmp_path, disks={"data": {"path": "data.img", "size": MIB}}) as page:
@@ -186,7 +189,7 @@ async def test_attaching_a_formerly_read_only_image_warns_that_it_is_writable(tm
         assert "read_only" in " ".join((await page.preview("attach", image="base.img"))["warnings"])
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "typed"), [("disks/data.vhdx", "data.vhdx"), ("old/data.vhdx", "old/data.vhdx")]
 )
@@ -198,6 +201,7 @@ async def test_image_is_attached_after_the_only_target_was_removed(tmp_path, pat
         assert (result["disk"], result["path"]) == ("data", str(tmp_path / path))
 
 
+@pytest.mark.slow
 async def test_web_ui_creates_disks_only_in_permitted_directories(tmp_path):
     (tmp_path / "other").mkdir()
     server = {"disk_folders": ["ssd", "/no/such/directory"]}

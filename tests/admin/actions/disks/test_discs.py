@@ -47,6 +47,7 @@ async def disc(session, lun=1):
     return (await session.read(lun, 0, 1))[:6].rstrip(b"\0"), capacity.block_count * 2048
 
 
+@pytest.mark.slow
 async def test_disc_is_changed_and_ejected_in_a_session_that_has_locked_the_tray(tmp_path, file):
     async with serving(config_of(tmp_path, disks=DATA), tmp_path) as live:
         added = await change(file, "disk", "attach", tmp_path / "first.iso", "--cdrom")
@@ -80,6 +81,7 @@ async def test_disc_that_an_initiator_has_ejected_can_be_inserted_again(tmp_path
         assert await polls(session) == [CHANGED, None]
 
 
+@pytest.mark.slow
 async def test_disc_that_was_overwritten_in_place_is_a_new_disc(tmp_path, file):
     image = tmp_path / "first.iso"
     async with (
@@ -99,6 +101,7 @@ async def test_disc_that_was_overwritten_in_place_is_a_new_disc(tmp_path, file):
             assert await disc(session) == (name, MIB)
 
 
+@pytest.mark.slow
 async def test_new_lun_is_not_reported_by_a_drive_with_a_disc(tmp_path, file):
     """Linux treats any unit attention of a removable medium as a medium change."""
     async with (
@@ -134,6 +137,7 @@ async def test_hint_for_a_wrong_type_is_a_valid_value(tmp_path, file, setting, m
     assert result.stderr.endswith(message)
 
 
+@pytest.mark.slow
 async def test_unusable_disc_leaves_the_old_one_in_the_drive(tmp_path, file):
     async with (
         serving(config_of(tmp_path, disks=DATA | DRIVE), tmp_path) as live,
@@ -149,6 +153,7 @@ async def test_unusable_disc_leaves_the_old_one_in_the_drive(tmp_path, file):
         assert await disc(session) == (b"first", 2 * MIB)
 
 
+@pytest.mark.slow
 async def test_alerts_of_a_missing_disc_and_of_each_space_limit_have_their_buttons(tmp_path, file):
     limited = {
         name: {"path": f"{name}.vhdx", "size": 64 * MIB, "space_limit": MIB} for name in "ab"
@@ -190,6 +195,7 @@ async def test_drives_share_a_disc_and_leave_no_detached_image(tmp_path, file):
     assert json.loads((await succeeds("disk", "list", file, "--json")).stdout)["detached"] == []
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "words",
     [
@@ -235,6 +241,7 @@ async def test_backup_keeps_the_drive_but_not_its_disc(tmp_path, file):
         assert (new["format"], new["path"], new["luns"]) == ("dvd", "empty:", old["luns"])
 
 
+@pytest.mark.slow
 async def test_ambiguous_file_and_image_of_a_writable_disk_are_rejected(tmp_path, file):
     async with serving(config_of(tmp_path, disks=DATA | DRIVE | {"cd": DRIVE["dvd"]}), tmp_path):
         pass

@@ -22,6 +22,7 @@ def names(images):
     return [[snapshot.name for snapshot in list_snapshots(image)] for image in images]
 
 
+@pytest.mark.slow(after=1)
 def test_a_snapshot_is_taken_of_all_images_or_of_none(images):
     last = images[1]
     obstacles = [

@@ -29,6 +29,7 @@ def connect(live, target=TARGET, name=NODE1):
     return Session.connect(Portal(*live.address()), target, Initiator(name))
 
 
+@pytest.mark.slow
 async def test_unmapped_disk_is_unreachable_and_keeps_its_identity_and_reservation(tmp_path):
     file = tmp_path / "config.toml"
     async with (
@@ -152,6 +153,7 @@ async def test_initiator_whose_last_lun_is_unmapped_does_not_get_the_targets_lun
     assert load_config(file).targets[TARGET].initiators[0].luns == {}
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "words",
     [

@@ -24,6 +24,7 @@ CREATE = (*ATTACH, "--create")
 NAA = "60003ff44dc75adc8d1a5b4c3d2e1f00"
 
 
+@pytest.mark.slow
 async def test_created_disk_is_served_only_after_it_is_mapped(tmp_path):
     file, image = tmp_path / "config.toml", tmp_path / "new" / "it's $a \N{SNOWMAN}.VHDX"
     async with serving(config_of(tmp_path, disks={}), tmp_path) as live:

@@ -4,6 +4,8 @@ import errno
 import os
 import shutil
 
+import pytest
+
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.disks.reservations import KnownReservations, read_boot_id
@@ -26,6 +28,7 @@ def stored_state(folder, name):
     return seeds_of(state)[name], KnownReservations(state, read_boot_id()).load(name)
 
 
+@pytest.mark.slow
 async def test_renamed_disk_keeps_its_identity_and_reservations(tmp_path):
     config_of(tmp_path, disks=DISKS)
     config = tmp_path / "config.toml"

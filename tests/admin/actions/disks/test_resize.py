@@ -8,6 +8,7 @@ from tests.support.frontends.commands import fails, succeeds
 from tests.support.servers.live import MIB, config_of
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "warns"), [("data.vhd", True), ("data.vhdx", False)])
 async def test_expanding_a_vhd_with_a_snapshot_warns_about_hyper_v(tmp_path, name, warns):
     image = tmp_path / name
@@ -19,6 +20,7 @@ async def test_expanding_a_vhd_with_a_snapshot_warns_about_hyper_v(tmp_path, nam
         assert ("Hyper-V" in result.stderr) == warns
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_config", [True, False])
 async def test_shrinking_prints_the_command_that_undoes_it(tmp_path, has_config):
     image, size_bytes = tmp_path / "my data.img", 2 * MIB + 512

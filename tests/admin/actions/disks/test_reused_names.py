@@ -56,7 +56,7 @@ async def lab_with_detached_quorum(directory, *, is_running):
         yield lab
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False])
 @pytest.mark.parametrize("command", ["add", "clone", "attach"])
 async def test_new_disk_takes_the_name_and_the_detached_one_keeps_its_identity(
@@ -85,6 +85,7 @@ async def test_new_disk_takes_the_name_and_the_detached_one_keeps_its_identity(
         assert (seed != lab.former[0], keys) == (True, [])
 
 
+@pytest.mark.slow
 async def test_rebuilding_under_the_same_name_does_not_grow_the_state(tmp_path):
     async with lab_with_detached_quorum(tmp_path, is_running=True) as lab:
         seeds, sizes = {lab.former[0]}, []

@@ -65,6 +65,7 @@ async def lab(tmp_path, monkeypatch):
     return Lab(tmp_path, monkeypatch)
 
 
+@pytest.mark.slow
 async def test_restore_runs_when_the_sessions_have_closed(lab):
     async with lab.serving():
         restore = await lab.waiting_restore()
@@ -90,6 +91,7 @@ async def test_waiting_restore_holds_no_lock_and_repeats_its_checks(lab):
         assert not lab.live.events("snapshot_restored")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sign_of_life", ["response", "login"])
 async def test_wait_ends_with_a_refusal_if_a_host_is_running(lab, sign_of_life):
     async with lab.serving():
@@ -103,6 +105,7 @@ async def test_wait_ends_with_a_refusal_if_a_host_is_running(lab, sign_of_life):
     assert result["errors"][0].startswith(f'disks "a", "b" are in use by {NODE}')
 
 
+@pytest.mark.slow
 async def test_restore_does_not_wait_if_a_host_responds_to_the_ping(lab, monkeypatch):
     monkeypatch.setattr(handlers, "PING_WAIT_S", 60)
     async with lab.serving():
@@ -112,6 +115,7 @@ async def test_restore_does_not_wait_if_a_host_responds_to_the_ping(lab, monkeyp
     assert lab.notices.empty()
 
 
+@pytest.mark.slow
 async def test_refusal_names_only_the_hosts_that_respond(lab, monkeypatch):
     monkeypatch.setattr(
         Session, "is_responding", property(lambda self: self.nexus.initiator_name == OTHER)
@@ -130,12 +134,14 @@ async def test_interrupted_wait_says_that_nothing_was_restored(lab, monkeypatch)
     assert lab.notices.get_nowait() == "Nothing was restored."
 
 
+@pytest.mark.slow
 async def test_restore_does_not_wait_for_a_long_timeout(lab):
     async with lab.serving(ping_interval_s=3000):
         assert (await lab.restore())["error_kind"] == "in_use"
     assert lab.notices.empty()
 
 
+@pytest.mark.slow
 async def test_dry_run_force_and_older_server_do_not_wait(lab):
     async with lab.serving():
         preview = await lab.restore("--dry-run")

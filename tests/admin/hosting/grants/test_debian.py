@@ -136,6 +136,7 @@ def test_a_general_purpose_directory_is_not_searched_for_a_users_files(drive, mo
     assert remedy.endswith(f"run: sudo chown -h service {image}")
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("options", "remedy"),
     [
@@ -173,6 +174,7 @@ def test_a_file_to_read_is_granted_alone_even_in_a_system_directory(
     assert permissions(key) == before[1]
 
 
+@pytest.mark.slow
 def test_an_acl_entry_revives_no_masked_one(drive):
     iso = create(drive / "a.iso", 0o600)
     posix_acl.allow(iso, OTHER, posix_acl.READ)
@@ -193,6 +195,7 @@ def test_a_file_in_a_home_directory_is_copied_instead(drive, monkeypatch):
     assert not can(SERVICE, "x", iso.parent)
 
 
+@pytest.mark.slow
 def test_a_private_directory_is_not_opened_if_that_exposes_other_files(drive):
     image = create(drive / "a.img", 0o644)
     drive.chmod(0o700)
@@ -203,6 +206,7 @@ def test_a_private_directory_is_not_opened_if_that_exposes_other_files(drive):
         lacking(image)
 
 
+@pytest.mark.slow
 def test_the_previous_owner_of_an_image_keeps_access_and_is_named(drive):
     image = create(drive / "a.img", 0o600, OTHER)
     before = permissions(image)
@@ -214,6 +218,7 @@ def test_the_previous_owner_of_an_image_keeps_access_and_is_named(drive):
     assert permissions(image) == before
 
 
+@pytest.mark.slow
 def test_without_acls_only_the_administrator_takes_an_image_from_a_user(drive, without_acls):
     image = create(drive / "a.img", 0o600, OTHER)
     with pytest.raises(ExpectedError, match='from user "daemon"') as error:
@@ -263,6 +268,7 @@ def test_another_users_directory_is_left_to_a_command_that_works(drive, owner, h
     assert lacking(drive / "a.img") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fs_type", "source", "remedy"),
     [

@@ -117,6 +117,7 @@ def tree(directory):
     return [directory, *directory.rglob("*")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--create"]])
 def test_new_directory_is_previewed_created_and_granted(machine, tmp_path, options):
     directory = tmp_path / "iSCSIVirtualDisks"
@@ -165,6 +166,7 @@ def test_moved_image_that_kept_its_acl_is_granted(machine):
     assert can(SERVICE, MODIFY, image)
 
 
+@pytest.mark.slow
 def test_commands_grant_nothing_that_only_the_config_names(machine, tmp_path):
     scripts = tmp_path / "scripts"
     scripts.mkdir()
@@ -235,6 +237,7 @@ def test_upgrade_only_repairs_what_the_service_was_granted(machine, tmp_path):
     assert scripts in [one.path for one in grants.for_install("iscsi", config, machine.config)]
 
 
+@pytest.mark.slow
 def test_disk_in_a_drives_root_is_granted_without_the_rest_of_the_drive(machine, tmp_path):
     root, image = tmp_path / "drive-e", tmp_path / "drive-e/quorum.vhdx"
     (root / "private").mkdir(parents=True)

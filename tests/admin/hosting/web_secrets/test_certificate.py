@@ -63,6 +63,7 @@ def test_a_damaged_self_signed_file_is_replaced(tmp_path, name):
     assert certificate.load().fingerprint != before
 
 
+@pytest.mark.slow
 async def test_check_names_an_unusable_certificate_or_key_and_changes_neither(tmp_path):
     own, other = generated(tmp_path / "own"), generated(tmp_path / "other")
     encrypted, both = tmp_path / "encrypted.pem", tmp_path / "both.pem"

@@ -75,6 +75,7 @@ async def test_healthy_server_has_no_alerts(live):
         assert (f'pyiscsi_problems{{kind="{name}"}} 0.0' in lines) != kind.is_advisory
 
 
+@pytest.mark.slow
 async def test_health_is_the_highest_level_and_leads_the_notification(live, tmp_path):
     alerts: list[Alert] = []
     live.app.alerts.add(lambda _: alerts)
@@ -147,6 +148,7 @@ async def test_missing_disk_raises_an_alert(tmp_path):
         assert not found["disks"][0]["ready"]
 
 
+@pytest.mark.slow
 async def test_disconnected_reservation_holder_raises_an_alert(live):
     """Its command releases the disk. There is no alert while the host has another path."""
     peer = await live.log_in()
@@ -164,6 +166,7 @@ async def test_disconnected_reservation_holder_raises_an_alert(live):
     assert await alerts(live) == []
 
 
+@pytest.mark.slow
 async def test_alerts_for_the_disks_of_one_host_are_summarized(tmp_path):
     """The summary has one entry with one command, and the full list has one for each disk."""
     names = [f"disk{number}" for number in range(8)]
@@ -212,6 +215,7 @@ async def test_stale_registration_raises_an_alert_with_a_purge_command(live):
     assert await alerts(live) == []
 
 
+@pytest.mark.slow
 async def test_denied_initiator_raises_an_alert_until_it_is_allowed(tmp_path):
     config = config_of(tmp_path, targets={TARGET: {"initiators": [INITIATOR]}})
     async with serving(config, tmp_path) as live:
@@ -405,6 +409,7 @@ async def test_image_that_cannot_be_reopened_raises_an_alert(live):
     assert "it was cut short; make it longer" in alert.text
 
 
+@pytest.mark.slow
 async def test_unavailable_portal_raises_an_alert_and_is_not_advertised(tmp_path):
     """The connection commands and discovery list only the other portals."""
     portals = ["192.0.2.1:3260", "127.0.0.1:0"]

@@ -70,6 +70,7 @@ async def checked_alerts(live):
     return alerts(live, LOST)
 
 
+@pytest.mark.slow
 async def test_backup_to_an_empty_drive_raises_an_alert_until_the_old_one_returns(
     site, monkeypatch
 ):
@@ -115,6 +116,7 @@ async def test_script_that_moves_each_backup_away_raises_no_lasting_alert(site):
         assert alerts(live, CHANGED)
 
 
+@pytest.mark.slow
 async def test_deleting_the_last_backup_raises_no_alert(site):
     async with site.serving() as live:
         await site.back_up()
@@ -123,6 +125,7 @@ async def test_deleting_the_last_backup_raises_no_alert(site):
         assert not alerts(live, CHANGED)
 
 
+@pytest.mark.slow
 async def test_destination_recorded_by_an_earlier_release_is_expected(site):
     async with site.serving():
         await site.back_up()
@@ -137,6 +140,7 @@ async def test_destination_recorded_by_an_earlier_release_is_expected(site):
         assert alerts(live, CHANGED)
 
 
+@pytest.mark.slow
 async def test_lost_identities_are_reported_and_restored_without_changing_the_data(site):
     before = await site.lose_state()
     newer = b"new." * (MIB // 4)

@@ -76,6 +76,7 @@ async def shared_name_alerts(live):
     return [one["text"] for one in report["problems"] if one["kind"] == "name_shared"]
 
 
+@pytest.mark.slow
 async def test_alert_lists_both_addresses(tmp_path):
     """It appears in `status`, and once in the log."""
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -91,6 +92,7 @@ async def test_alert_lists_both_addresses(tmp_path):
         assert "Set-InitiatorPort" in event["hint"]
 
 
+@pytest.mark.slow
 async def test_multipath_raises_no_alert(tmp_path):
     """Each path has its own ISID, and may fail and reconnect."""
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -113,6 +115,7 @@ async def test_clones_behind_one_address_are_detected(tmp_path, monkeypatch):
         assert "link" in text, "one host whose link drops looks the same"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ends", ["silence", "logout"])
 async def test_one_host_that_keeps_reconnecting_is_not_a_clone(tmp_path, ends):
     async with serving(config_of(tmp_path), tmp_path) as live:

@@ -43,6 +43,7 @@ def levels(live):
     return [(alert.kind, alert.disk, alert.level) for alert in summary(live.app.alerts.find())]
 
 
+@pytest.mark.slow
 async def test_absent_holder_is_critical_only_if_a_connected_path_cannot_write(live):
     assert levels(live) == [
         ("holder_gone", "first", "warning"),

@@ -89,6 +89,7 @@ async def test_failed_renewal_raises_an_alert_until_it_succeeds(tmp_path, monkey
         assert not kinds(live)
 
 
+@pytest.mark.slow
 async def test_copied_state_directory_raises_an_alert(tmp_path):
     original, copy = tmp_path / "original", tmp_path / "copy"
     original.mkdir()

@@ -38,6 +38,7 @@ async def drop(live, session):
         pass
 
 
+@pytest.mark.slow
 async def test_path_is_lost_until_it_is_used_again(live):
     await drop(live, await connect(live))
     assert await lost(live) == [(NODE, "127.0.0.1")]
@@ -45,6 +46,7 @@ async def test_path_is_lost_until_it_is_used_again(live):
     assert await lost(live) == []
 
 
+@pytest.mark.slow
 async def test_path_is_not_lost_while_another_session_uses_it(live):
     other = await connect(live, bytes([0x80, 0, 0, 0, 0, 2]))
     await drop(live, await connect(live))

@@ -52,6 +52,7 @@ async def connect(live):
     await live.until(lambda: not wanted["hosts"] or store.load(DOCUMENT) == wanted)
 
 
+@pytest.mark.slow
 async def test_host_that_reconnects_after_a_power_failure_raises_an_alert(start):
     """The alert remains until the operator clears it."""
     async with start("first", killed=True) as live:
@@ -75,6 +76,7 @@ async def test_host_that_reconnects_after_a_power_failure_raises_an_alert(start)
         live.app.status.measure(0)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", [INITIATOR.upper(), INITIATOR.partition(":")[2].title()])
 async def test_the_alert_is_cleared_by_any_form_of_the_name(start, tmp_path, name):
     async with start("first", killed=True) as live:
@@ -87,6 +89,7 @@ async def test_the_alert_is_cleared_by_any_form_of_the_name(start, tmp_path, nam
         assert await alerts(live) == []
 
 
+@pytest.mark.slow
 async def test_alert_expires_after_a_day(start, monkeypatch):
     async with start("first", killed=True) as live:
         await connect(live)
@@ -99,6 +102,7 @@ async def test_alert_expires_after_a_day(start, monkeypatch):
         assert await alerts(live) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("killed", "boot_id", "write_cache"),
     [(False, "second", True), (True, "first", True), (True, "second", False)],
@@ -114,6 +118,7 @@ async def test_no_alert_is_raised_if_no_write_can_have_been_lost(
         assert await alerts(live) == []
 
 
+@pytest.mark.slow
 async def test_writes_that_a_journal_has_lost_raise_the_alert_once(start, tmp_path):
     """The drive has lost its cache without a reboot. A run without hosts keeps the evidence."""
     child, page = tmp_path / "child.vhdx", b"lost" * 1024

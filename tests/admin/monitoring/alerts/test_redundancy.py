@@ -92,6 +92,7 @@ async def test_vanished_node_is_one_warning_after_the_grace_period(cluster, monk
     assert (cluster.alerts(), cluster.notified()) == ([], (1, 1))
 
 
+@pytest.mark.slow
 async def test_losing_the_last_path_is_reported_and_resolves_nothing(cluster, monkeypatch):
     await cluster.connect(A)
     for session in [await cluster.connect(B, portal) for portal in (0, 1)]:
@@ -100,6 +101,7 @@ async def test_losing_the_last_path_is_reported_and_resolves_nothing(cluster, mo
     assert (cluster.alerts(), cluster.notified()) == ([("redundancy_lost", B)], (2, 0))
 
 
+@pytest.mark.slow
 async def test_lone_host_has_a_warning_only_if_some_paths_work(cluster, monkeypatch):
     monkeypatch.setattr(redundancy, "GRACE_S", 3600)
     for session in [await cluster.connect(A, portal) for portal in (0, 1)]:
@@ -144,6 +146,7 @@ async def test_a_new_address_replaces_only_a_silent_one(cluster, monkeypatch, us
     assert bool(cluster.alerts()) == uses_both
 
 
+@pytest.mark.slow
 async def test_node_with_one_path_may_return_through_another_portal(cluster):
     await cluster.connect(A)
     await cluster.end(await cluster.connect(B, 0))
@@ -151,6 +154,7 @@ async def test_node_with_one_path_may_return_through_another_portal(cluster):
     assert (cluster.alerts(), cluster.notified()) == ([], (1, 1))
 
 
+@pytest.mark.slow
 async def test_vanished_owner_has_one_alert_before_and_after_the_failover(cluster):
     owner, standby = await cluster.connect(A), await cluster.connect(B)
     await Reservations(owner, 0).register(1)
@@ -171,6 +175,7 @@ async def test_missing_portal_explains_its_lost_paths(cluster):
     assert cluster.alerts() == [("portal_missing", None), ("restart_required", None)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [f"deny {B}", "portal disable 127.0.0.2"])
 async def test_warning_ends_if_the_config_excludes_the_path(cluster, tmp_path, command):
     await cluster.connect(A)
@@ -231,6 +236,7 @@ async def test_warning_survives_restarts_until_it_is_dismissed(config, tmp_path,
         await survivor.logout()
 
 
+@pytest.mark.slow
 async def test_only_the_node_that_was_missing_before_a_pause_is_reported_again(
     config, tmp_path, monkeypatch
 ):
@@ -251,6 +257,7 @@ async def test_only_the_node_that_was_missing_before_a_pause_is_reported_again(
         await owner.logout()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["together", "dismissal", "logout"])
 async def test_warning_does_not_return_after_a_pause(cluster, monkeypatch, ending):
     monkeypatch.setattr(redundancy, "RESUMED_S", 0)
@@ -292,6 +299,7 @@ async def test_alert_has_ended_for_lack_of_nodes_if_any_of_its_paths_is_off(clus
     assert not cluster.live.app._redundancy.is_off(B)
 
 
+@pytest.mark.slow
 async def test_cluster_is_off_even_if_another_one_is_running(tmp_path, monkeypatch):
     """They share only a read-only disk."""
     monkeypatch.setattr(redundancy, "GRACE_S", 0)

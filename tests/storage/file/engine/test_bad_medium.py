@@ -27,6 +27,7 @@ def half_bad(tmp_path):
         yield device, medium
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("little_bytes", [LITTLE_BYTES, 0])
 async def test_write_error_is_reported_only_to_the_failing_write(
     half_bad, io_engine, monkeypatch, little_bytes

@@ -77,6 +77,7 @@ async def another_program(file):
     await asyncio.to_thread(os.fdatasync, file.fd)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("fill", [durable_writes, flush, another_program])
 async def test_a_full_queue_does_not_stall_the_event_loop(tmp_path, monkeypatch, fill):
     if fill is another_program:  # the others need no sampling

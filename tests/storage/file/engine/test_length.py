@@ -106,6 +106,7 @@ async def test_truncated_image_does_not_allocate_over_its_lost_blocks(
     await close(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", [True, False])
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])

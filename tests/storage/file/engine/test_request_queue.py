@@ -87,6 +87,7 @@ async def test_a_write_does_not_hide_a_truncation(tmp_path, io_engine):
     await asyncio.gather(file.close(), return_exceptions=True)
 
 
+@pytest.mark.slow(after=1)
 async def test_a_full_file_system_fails_only_writes_that_need_space(tmp_path, io_engine):
     with small_file_system(tmp_path) as mounted:
         file = cold_file(mounted)
@@ -100,6 +101,7 @@ async def test_a_full_file_system_fails_only_writes_that_need_space(tmp_path, io
         await asyncio.gather(file.close(), return_exceptions=True)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("device", [False, True], ids=["file", "device"])
 async def test_a_write_to_a_bad_medium_fails_and_so_do_later_flushes(tmp_path, io_engine, device):
     """The medium is a loop device whose file cannot get more space."""
@@ -359,7 +361,7 @@ async def test_a_differencing_disk_submits_to_the_file_that_has_the_data(tmp_pat
         assert not submitted(disk.submit_write, MIB, [b"d" * PAGE], True)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["disk.img", "disk.vhd", "disk.vhdx"])
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
 def test_cached_uncached_and_durable_io_in_shared_pages(

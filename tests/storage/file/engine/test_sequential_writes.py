@@ -34,6 +34,7 @@ def allocated(file):
     return list(data_runs(file.fd, 0, 2 * SIZE))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["holes", "cached pages"])
 async def test_few_writes_of_a_log_need_a_thread(thin_file, monkeypatch, obstacle):
     if obstacle == "cached pages":

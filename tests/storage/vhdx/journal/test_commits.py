@@ -58,6 +58,7 @@ async def test_failing_callback_does_not_stall_another_write_of_its_batch(drive)
     assert [type(context["exception"]) for context in reported] == [RuntimeError]
 
 
+@pytest.mark.slow
 async def test_log_with_a_flush_after_each_write_needs_about_one_sync_for_each(drive):
     async with drive.open() as disk:
         for number in range(100):
@@ -66,6 +67,7 @@ async def test_log_with_a_flush_after_each_write_needs_about_one_sync_for_each(d
         assert drive.image.flushes < 115
 
 
+@pytest.mark.slow
 async def test_copying_around_a_fua_write_spares_a_write_in_flight(drive):
     async with drive.open() as disk:
         for offset in SCATTERED:
@@ -86,6 +88,7 @@ async def test_idle_disk_commits_and_removes_its_journal(drive, monkeypatch):
         assert await read(drive.after_power_cut().open(), 0, PAGE) == DATA
 
 
+@pytest.mark.slow
 async def test_pending_marks_are_bounded(drive, monkeypatch):
     for name in ("LOAD_MIN", "LOAD_INITIAL", "LOAD_MAX"):
         monkeypatch.setattr(commits, name, 4 * (commits.load_per_write(MIB) + PAGE))
@@ -97,6 +100,7 @@ async def test_pending_marks_are_bounded(drive, monkeypatch):
             assert pages <= 2 * 4 + 1  # two commits, and a write that was in flight before them
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [lambda disk: disk.resize(8 * MIB), lambda disk: disk.begin_merge(), lambda disk: disk.close()],
@@ -110,6 +114,7 @@ async def test_maintenance_leaves_nothing_pending(drive, change):
         assert await read(drive.after_power_cut().open(), 0, PAGE) == DATA
 
 
+@pytest.mark.slow
 async def test_failed_sync_fails_the_pending_pages_until_recovery(drive):
     disk = drive.open()
     await write(disk, 0, DATA)

@@ -172,7 +172,7 @@ async def run(seed, tmp_path, monkeypatch):
             await run.disk.close()
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.exhaustive(after=5)
 @pytest.mark.parametrize("seed", range(1, 61))
 async def test_no_crash_loses_more_than_it_may(run):

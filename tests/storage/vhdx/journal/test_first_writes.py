@@ -107,6 +107,7 @@ async def test_write_that_the_image_declines_is_not_marked(drive, disk):
     assert await after_kill(drive, PAGE, PAGE) == SECOND
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("offset_bytes", "length_bytes"),
     [(PAGE, 512), (2 * PAGE - 512, 512), (MIB - PAGE, 2 * PAGE), (0, 512)],
@@ -122,6 +123,7 @@ async def test_fast_path_declines_all_but_whole_pages_of_one_block(
     assert await after_kill(drive, offset_bytes, length_bytes) == data
 
 
+@pytest.mark.slow
 async def test_first_write_loads_an_evicted_bitmap_inline(drive, disk, monkeypatch):
     monkeypatch.setattr(bitmaps, "_SECTORS_MAX", 0)
     monkeypatch.setattr(bitmaps, "_PINNED_MAX", 0)
@@ -135,6 +137,7 @@ async def test_first_write_loads_an_evicted_bitmap_inline(drive, disk, monkeypat
     assert await after_kill(drive, 0, 3 * PAGE) == FIRST + SECOND + INHERITED
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("image_accepts", ["inline", "submitted", "neither"])
 async def test_submitted_rewrite_survives_a_kill(drive, disk, image_accepts):
     drive.image.slow = image_accepts != "inline"

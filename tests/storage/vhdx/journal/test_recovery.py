@@ -49,6 +49,7 @@ async def test_reader_sees_the_writes_without_changing_anything(killed):
     assert [finding.remedy for finding in findings if "journal" in finding.text] == [Remedy.REPAIR]
 
 
+@pytest.mark.slow
 async def test_opening_through_a_link_applies_and_removes_the_journal(killed):
     link = killed.with_stem("link")
     link.symlink_to(killed)
@@ -57,6 +58,7 @@ async def test_opening_through_a_link_applies_and_removes_the_journal(killed):
     assert await state_of(killed, read_only=True) == (WRITTEN, False)
 
 
+@pytest.mark.slow
 async def test_child_of_a_killed_image_inherits_its_writes(killed):
     create_child(grandchild := killed.with_stem("grandchild"), killed)
     assert await state_of(grandchild, read_only=True) == (WRITTEN, False)
@@ -69,6 +71,7 @@ async def test_snapshot_includes_the_writes(killed):
     assert await state_of(snapshot.path, read_only=True) == (WRITTEN, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "expected"), [(restore_snapshot, INHERITED), (delete_snapshot, WRITTEN)]
 )
@@ -104,6 +107,7 @@ async def test_journal_is_not_applied_to_an_earlier_copy_with_the_same_guid(chil
     assert await state_of(child) == (INHERITED, True)
 
 
+@pytest.mark.slow
 async def test_lost_page_is_reported_until_the_image_is_repaired(killed):
     killed.write_bytes(killed.read_bytes().replace(fill(1, PAGE), fill(1, 512).ljust(PAGE, b"\0")))
     for _ in range(2):
@@ -115,6 +119,7 @@ async def test_lost_page_is_reported_until_the_image_is_repaired(killed):
     assert await state_of(killed) == ([200, 2, 200], False)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "damage",
     [
@@ -130,6 +135,7 @@ async def test_damaged_journal_reports_lost_writes(killed, damage):
     assert await state_of(killed) == (INHERITED, True)
 
 
+@pytest.mark.slow
 async def test_forged_records_cannot_expose_or_overwrite_the_structures(killed):
     image = killed.read_bytes()
     first = records.parse(journal_path(killed).read_bytes()).records[0]
