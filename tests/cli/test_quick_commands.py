@@ -37,4 +37,4 @@ def test_commands_do_not_import_what_only_others_need(tmp_path):
     imported = map(json.loads, output.stderr.splitlines())
     for (command, unwanted), modules in zip(NOT_IMPORTED.items(), imported, strict=True):
         assert ".cli" in modules
-        assert set(unwanted).isdisjoint(modules), command
+        assert set(unwanted) & set(modules) == set(), command
