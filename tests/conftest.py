@@ -50,6 +50,9 @@ def pytest_configure(config):
     # A shell's background job ignores Ctrl-C, and so would the commands that the tests interrupt.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    # The same applies to `nohup` and SIGHUP. Unlike SIG_IGN, a handler is not inherited.
+    if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda number, frame: None)
     is_quick = any(f"not {name}" in config.option.markexpr for name in ("slow", "exhaustive"))
     settings.load_profile("quick" if is_quick else "thorough")
 
