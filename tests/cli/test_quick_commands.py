@@ -17,7 +17,8 @@ NOT_IMPORTED = {
     ),
     "disk snapshot first data": (
         *("cryptography", "fastapi", "prometheus_client", ".client", ".validate", ".admin.jobs"),
-        *(".admin.actions.backups", ".admin.actions.targets", ".cli.disk.images"),
+        *(".admin.actions.all", ".admin.actions.backups", ".admin.actions.targets"),
+        ".cli.disk.images",
     ),
 }
 PROGRAM = """
@@ -34,6 +35,7 @@ for command in sys.argv[2:]:
 def test_commands_do_not_import_what_only_others_need(tmp_path):
     with serving(Setup({"data": {"path": "data.vhdx", "size": "8MiB"}}), tmp_path):
         output = run_tool([sys.executable, "-c", PROGRAM, tmp_path / "config.toml", *NOT_IMPORTED])
+    assert '"targets"' in output.stdout
     imported = map(json.loads, output.stderr.splitlines())
     for (command, unwanted), modules in zip(NOT_IMPORTED.items(), imported, strict=True):
         assert ".cli" in modules

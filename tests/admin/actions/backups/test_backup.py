@@ -223,7 +223,6 @@ async def paused_backup(tmp_path, *options, status=0):
             await backup
 
 
-@pytest.mark.slow
 async def test_every_kind_of_write_is_tracked_and_hidden_from_a_running_backup(tmp_path):
     """FUA writes are submitted to the store, unlike others, and only if it can take them now."""
     (tmp_path / "disk.img").write_bytes(OLD)
