@@ -1,4 +1,4 @@
-"""Finds a group's commands, and helps users to: sections, related commands and other names."""
+"""Command groups: imports on demand, help sections, related commands, and suggestions."""
 
 from collections.abc import Iterable, Mapping, MutableMapping
 from pkgutil import resolve_name

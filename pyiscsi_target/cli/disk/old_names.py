@@ -1,4 +1,4 @@
-"""`disk import`, which earlier releases had instead of `disk attach`."""
+"""`disk import`, a deprecated alias of `disk attach`."""
 
 import click
 

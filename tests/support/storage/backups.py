@@ -14,7 +14,7 @@ from pyiscsi_target.cli import main
 from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.storage.open import open_image
 from tests.support.servers.server import TARGET, Setup, serving
-from tests.support.storage.images import KIB, MIB, read_all
+from tests.support.storage.images import KIB, MIB, content_of_open
 
 SIZE = 3 * MIB + 20 * KIB  # ends within a block and within a chunk
 
@@ -38,7 +38,7 @@ def content(seed, size_bytes=SIZE):
 def read_image(path):
     """Return the content of an image in any format."""
     with open_image(path, read_only=True, parent_folders=None) as store:
-        return read_all(store)
+        return content_of_open(store)
 
 
 def images_in(directory):

@@ -36,10 +36,10 @@ def random_image(path: Path, size_bytes: int, *, seed: int = 1, holes: bool = Fa
 def content_of(path: Path) -> bytes:
     """Return the content of the disk. Needs a thread without an event loop."""
     with open_image(path, read_only=True) as disk:
-        return bytes(read_all(disk))
+        return bytes(content_of_open(disk))
 
 
-def read_all(disk: BackingStore) -> bytearray:
+def content_of_open(disk: BackingStore) -> bytearray:
     """Return the content of an open disk. Needs a thread without an event loop."""
     into = bytearray(disk.size_bytes)
     # As the task's result, the data would be slow: Python 3.11's `asyncio.run` computes its repr.

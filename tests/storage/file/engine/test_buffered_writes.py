@@ -1,4 +1,4 @@
-"""On the thread route, the thread of a sync first makes the durable writes of a short queue."""
+"""On the thread route, one thread both writes and syncs durable data at a low queue depth."""
 
 import asyncio
 import errno
