@@ -110,7 +110,6 @@ async def test_list_is_the_same_with_and_without_a_server(tmp_path):
     assert stored == running
 
 
-@pytest.mark.slow
 async def test_purge_removes_one_port_while_the_server_runs(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         first, second = await two_sessions_of_one_initiator(live)

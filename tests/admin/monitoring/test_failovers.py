@@ -64,7 +64,6 @@ async def test_failover_starts_when_an_idle_owner_resets_its_connection(tmp_path
         assert (failover["began"], failover["was_busy"]) == (disconnected["time"], False)
 
 
-@pytest.mark.slow
 async def test_watching_pings_only_holders_and_changes_only_the_display(tmp_path, monkeypatch):
     async with serving(config_of(tmp_path, server={"poll_us": 0}), tmp_path) as live:
         owner, other = [await live.log_in(initiator=f"{INITIATOR}{key}") for key in (1, 2)]

@@ -118,7 +118,6 @@ def test_reserve_and_release_are_no_ops_for_nexuses_with_full_access(cdb, kind):
     assert lu.reservations == state
 
 
-@pytest.mark.slow
 def test_persistent_reservation_allows_only_the_listed_commands():
     for (name, cdb, _, write_exclusive, exclusive_access), kind in product(ACCESS, ReservationType):
         passes = exclusive_access if "EXCLUSIVE_ACCESS" in kind.name else write_exclusive

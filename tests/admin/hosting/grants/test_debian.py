@@ -195,7 +195,6 @@ def test_a_file_in_a_home_directory_is_copied_instead(drive, monkeypatch):
     assert not can(SERVICE, "x", iso.parent)
 
 
-@pytest.mark.slow
 def test_a_private_directory_is_not_opened_if_that_exposes_other_files(drive):
     image = create(drive / "a.img", 0o644)
     drive.chmod(0o700)

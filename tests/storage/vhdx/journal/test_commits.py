@@ -67,7 +67,6 @@ async def test_log_with_a_flush_after_each_write_needs_about_one_sync_for_each(d
         assert drive.image.flushes < 115
 
 
-@pytest.mark.slow
 async def test_copying_around_a_fua_write_spares_a_write_in_flight(drive):
     async with drive.open() as disk:
         for offset in SCATTERED:
