@@ -54,6 +54,21 @@ async def test_one_flush_is_one_sync(durability, medium):
     assert medium.begun == 2
 
 
+async def test_writes_are_passed_to_one_sync_and_not_kept_for_later_ones():
+    writes_of_syncs = []
+
+    def start_sync(synced, writes):
+        writes_of_syncs.append(list(writes))
+        asyncio.get_running_loop().call_soon(synced, None)
+
+    durability = Durability(start_sync, "/a/disk")
+    first, second, third = (Job(lambda: None) for _ in range(3))
+    for write in (first, second, third):
+        durability.request_flush(lambda error: None, [write])
+    await durability.flush()
+    assert writes_of_syncs == [[first], [second, third]]
+
+
 async def test_concurrent_flushes_share_a_sync(durability, medium):
     await asyncio.gather(*(durability.flush() for _ in range(10)))
     assert medium.begun == 2  # the first does not wait for the others
