@@ -1,5 +1,6 @@
 """`python -m bench` from its command line to the tables of the manual."""
 
+import re
 import signal
 import sys
 
@@ -43,10 +44,10 @@ def test_results_of_another_system_are_not_updated(tmp_path, capsys):
     assert "will not be updated" in capsys.readouterr().err
 
 
-def skip_if_left_out(results):
-    for row in benchmark_results.read_tables(results).get("Not measured", ()):
-        if row["reason"].startswith("skipped"):
-            pytest.skip(row["reason"].removeprefix("skipped: "))
+def skip_if_left_out(log):
+    """Only the log has the reason, because a run without any result does not write its file."""
+    if skipped := re.search(": skipped: (.*)", log):
+        pytest.skip(skipped[1])
 
 
 @pytest.mark.exhaustive
@@ -63,10 +64,9 @@ def test_partial_runs_reach_the_manual_although_a_measurement_fails(
     options = [*SHORT, f"--directory={tmp_path}", f"--output={output}", "--only"]
     assert bench.main([*options, "cost-oltp", "digests"]) == 1
     assert bench.main([*options, name]) == 0
-    skip_if_left_out(output)
+    skip_if_left_out(capsys.readouterr().err)
     assert list(tmp_path.iterdir()) == [output]
 
-    capsys.readouterr()
     benchmark_results.headlines()
     benchmark_results.snapshot_cost()
     benchmark_results.machine()

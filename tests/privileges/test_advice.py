@@ -49,10 +49,15 @@ def sshfs(point, *options):
             process.wait()
 
 
-@pytest.mark.skipif(
-    not (shutil.which("sshfs") and os.path.exists(SFTP_SERVER) and os.path.exists("/dev/fuse")),
-    reason="needs sshfs, openssh-sftp-server and FUSE",
-)
+@pytest.fixture
+def _sshfs_tools():
+    """Look for the tools outside the sandbox, in which a test cannot be skipped."""
+    tool("sshfs")
+    tool(SFTP_SERVER)
+
+
+@pytest.mark.skipif(not os.path.exists("/dev/fuse"), reason="needs FUSE")
+@pytest.mark.usefixtures("_sshfs_tools")
 @in_sandbox
 def test_an_sshfs_mount_needs_the_options_that_the_errors_name(sandbox):
     with sandbox.service():
