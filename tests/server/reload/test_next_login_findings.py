@@ -106,11 +106,13 @@ def test_session_limit_counts_only_the_sessions_of_its_target(layout):
 
 
 @pytest.mark.parametrize("shared", ["name", "address"])
-def test_host_with_many_sessions_is_told_that_the_last_ones_are_left_for_others(layout, shared):
+def test_host_with_many_sessions_is_told_that_the_last_ones_are_left_for_others(
+    layout, shared, monkeypatch
+):
     before = layout(target={"limits": {"max_sessions": 1000}})
     after = layout()
     limits = after.config.targets[TARGET].limits
-    vars(limits)["max_sessions"] = OWN_SESSIONS + 2  # as if this were the default
+    monkeypatch.setitem(vars(limits), "max_sessions", OWN_SESSIONS + 2)  # the shared default
     hosts = []
     for number in range(OWN_SESSIONS + 1):
         if shared == "name":
