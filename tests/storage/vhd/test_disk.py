@@ -44,7 +44,11 @@ def open_path(path, *, read_only=False, chain=None):
         parent = chain.to_parent(paths)
         return open_path(parent.path, read_only=True, chain=parent)
 
-    return open_vhd(file, find_parent=find)
+    try:
+        return open_vhd(file, find_parent=find)
+    except StorageError:
+        file.close_blocking()
+        raise
 
 
 def footer_of(path):
