@@ -63,7 +63,11 @@ async def file(tmp_path, medium):
     opened = FileIo(os.open(path, os.O_RDWR), path.name, io_route=IoRoute.THREADS)
     yield opened
     medium.may_end.set()
-    await asyncio.gather(opened.close(), return_exceptions=True)
+    closing = asyncio.gather(opened.close(), return_exceptions=True)
+    # `wait_for` would hang on a lost request, because a cancelled `close` still waits for it.
+    _, pending = await asyncio.wait([closing], timeout=TIMEOUT_S)
+    closing.cancel()
+    assert not pending, "a request never completed"
 
 
 def write(file, block, *, durable=True):
@@ -118,7 +122,7 @@ async def test_after_a_failed_sync_each_write_is_synced_alone_and_flushes_fail(f
     waiting = write(file, 1)
     await end_round(file)
     medium.may_end.set()
-    await asyncio.gather(covered, waiting)
+    await asyncio.wait_for(asyncio.gather(covered, waiting), TIMEOUT_S)
     assert medium.calls == [0, SYNC, 0, SYNC, 1, SYNC]
     with pytest.raises(FlushFailed):
         await file.flush()
