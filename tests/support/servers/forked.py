@@ -13,7 +13,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 CONTEXT = get_context("forkserver") if hasattr(os, "fork") else get_context()
-CONTEXT.set_forkserver_preload(["pyiscsi_target.app", "pyiscsi_target.cli.serve"])
+CONTEXT.set_forkserver_preload(["tests.support.servers.preload"])
 
 
 def _run(arguments: list[str], folder: Path, env: dict[str, str], stderr: Connection) -> None:
