@@ -1,14 +1,11 @@
 """Commands of this version, while the server of an earlier release is still running."""
 
-import sys
-
 import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
-from tests.releases.test_going_back import source_of
+from tests.releases.sources import server_of, source_of
 from tests.support.servers.live import MIB, config_of
-from tests.support.system.process import child
 
 NODE = "iqn.2026-11.example.test:node"
 
@@ -16,7 +13,7 @@ NODE = "iqn.2026-11.example.test:node"
 @pytest.mark.slow
 @pytest.mark.parametrize("release", ["e1dec89", "651490b", "c9a2225"])
 def test_an_old_server_never_performs_a_dry_run(tmp_path, monkeypatch, release):
-    source, directory = source_of(release, tmp_path / "source"), tmp_path / "served"
+    source, directory = source_of(release), tmp_path / "served"
     directory.mkdir()
     monkeypatch.chdir(directory)
     config_of(directory, server={"web": False}, disks={"d": {"path": "d.img", "size": MIB}})
@@ -27,8 +24,7 @@ def test_an_old_server_never_performs_a_dry_run(tmp_path, monkeypatch, release):
     def files():
         return {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
 
-    command = [sys.executable, "-m", "pyiscsi_target", "serve", "config.toml"]
-    with child(command, cwd=directory, env={"PYTHONPATH": str(source)}) as server:
+    with server_of(source, directory) as server:
         server.wait_for_line(r"event=ready\b")
         assert run("disk snapshot a d").exit_code == 0
         with open("d.img", "r+b") as image:

@@ -17,7 +17,6 @@ from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.state.store import StateReader, StateStore
 from tests.privileges.commands import NODE, all_commands
 from tests.support.servers.live import config_of, serving
-from tests.support.servers.server import serve_command
 from tests.support.storage.backups import run
 from tests.support.system.process import child
 
@@ -145,7 +144,7 @@ def run_lines(lab, lines):
 
 
 def served(lab, lines):
-    with child(serve_command(lab / "config.toml")) as server:
+    with child(["serve", lab / "config.toml"], is_forked=True) as server:
         server.wait_for_line("event=ready")
         return run_lines(lab, lines)
 

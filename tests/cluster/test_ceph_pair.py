@@ -25,7 +25,7 @@ from pyiscsi_target.client.connection import open_connection
 from pyiscsi_target.client.reservations import Reservations
 from pyiscsi_target.iscsi.chap import Credentials
 from pyiscsi_target.scsi.reservations import ReservationType
-from tests.releases.test_going_back import source_of
+from tests.releases.sources import source_of
 from tests.support.ceph.cluster import running_ceph
 from tests.support.ceph.pair import ACTIVE, STANDBY, Pair, block, write_until_lost
 from tests.support.protocol.peer import PATIENCE_S
@@ -217,7 +217,7 @@ async def test_the_standby_serves_a_disk_that_was_resized(pair):
 @pytest.mark.slow  # tests/pair also covers the messages of this release
 async def test_gateways_of_two_versions_take_over_from_each_other(pair, tmp_path):
     """This is the situation during a rolling upgrade."""
-    release = source_of(RELEASE, tmp_path / "release")
+    release = source_of(RELEASE)
     old = pair.start("a", source=release)
     old.wait_for_line(ACTIVE)
     new = pair.start("b")

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.releases import served
-from tests.releases.test_going_back import source_of
+from tests.releases.sources import server_of, source_of
 from tests.support.servers.server import ROOT, TARGET, portals_of
 from tests.support.storage.backups import run
 from tests.support.system.process import child
@@ -105,11 +105,6 @@ for command in json.loads(sys.argv[2]):
 """
 
 
-@pytest.fixture(scope="module")
-def previous(tmp_path_factory):
-    return source_of(PREVIOUS, tmp_path_factory.mktemp("source"))
-
-
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     monkeypatch.setattr(served, "DISKS", DISKS)
@@ -141,8 +136,7 @@ def run_commands(source, folder, commands):
 
 def serve(source, folder, cli=None, commands=()):
     """Write to the disks and run `cli`'s commands, if any. Return what hosts then see."""
-    command = [sys.executable, "-m", "pyiscsi_target", "serve", "config.toml"]
-    with child(command, cwd=folder, env={"PYTHONPATH": str(source)}) as server:
+    with server_of(source, folder) as server:
         server.wait_for_line(r"event=ready\b", timeout_s=120)
         if cli is not None:
             asyncio.run(served.use(portals_of(server)))
@@ -160,21 +154,20 @@ def serve(source, folder, cli=None, commands=()):
 
 
 @pytest.mark.parametrize("release", COMMANDS)
-def test_older_commands_control_the_new_server(tmp_path, folder, release):
-    serve(ROOT, folder, source_of(release, tmp_path / "source"), commands_of(release))
+def test_older_commands_control_the_new_server(folder, release):
+    serve(ROOT, folder, source_of(release), commands_of(release))
 
 
 @pytest.mark.parametrize("release", [*COMMANDS][-2:])
-def test_new_commands_control_an_older_server(tmp_path, folder, release):
-    serve(source_of(release, tmp_path / "source"), folder, ROOT, commands_of(release))
+def test_new_commands_control_an_older_server(folder, release):
+    serve(source_of(release), folder, ROOT, commands_of(release))
 
 
-def test_new_commands_ask_to_restart_the_first_release(tmp_path, folder):
-    source = source_of("1aff784", tmp_path / "source")
+def test_new_commands_ask_to_restart_the_first_release(folder):
+    source = source_of("1aff784")
     adapt_config(source, folder)
     program = [sys.executable, "-m", "pyiscsi_target"]
-    environment = {"PYTHONPATH": str(source)}
-    with child([*program, "serve", "config.toml"], cwd=folder, env=environment) as server:
+    with server_of(source, folder) as server:
         server.wait_for_line(r"event=ready\b", timeout_s=120)
         with child([*program, "stop", "config.toml"], cwd=folder) as command:
             assert command.wait(timeout_s=120) == 1
@@ -182,11 +175,10 @@ def test_new_commands_ask_to_restart_the_first_release(tmp_path, folder):
         assert server.stop() == 0
 
 
-def test_older_server_refuses_to_restore_reservations(tmp_path, folder):
-    older = source_of("eb8296e2", tmp_path / "source")
-    command = [sys.executable, "-m", "pyiscsi_target", "serve", "config.toml"]
+def test_older_server_refuses_to_restore_reservations(folder):
+    older = source_of("eb8296e2")
     config = "--config", folder / "config.toml"
-    with child(command, cwd=folder, env={"PYTHONPATH": str(older)}) as server:
+    with server_of(older, folder) as server:
         server.wait_for_line(r"event=ready\b", timeout_s=120)
         run("disk", "snapshot", "old", "raw", *config)
         restore = "disk", "restore", "old", "raw", "--with-reservations", *config
@@ -204,7 +196,8 @@ def test_older_server_refuses_to_restore_reservations(tmp_path, folder):
     assert "no readable record" in run(*restore, status=1)
 
 
-def test_downgrade_keeps_disks_snapshots_and_backups(previous, folder):
+def test_downgrade_keeps_disks_snapshots_and_backups(folder):
+    previous = source_of(PREVIOUS)
     commands = [*commands_of(PREVIOUS), "disk snapshot kept vhdx raw --config config.toml"]
     seen = serve(ROOT, folder, ROOT, commands)
     commands = [

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.releases.test_going_back import source_of
+from tests.releases.sources import source_of
 from tests.support.servers.server import serving
 from tests.support.storage.backups import Lab, images_in, run
 from tests.support.storage.images import KIB
@@ -61,7 +61,7 @@ class Job:
     ("release", "options"), [("c9a2225", ()), ("ea69f716", ("--format", "vhdx"))]
 )
 def test_a_job_with_retention_keeps_every_backup_restorable(tmp_path, release, options):
-    old, lab = source_of(release, tmp_path / "source"), Lab(tmp_path)
+    old, lab = source_of(release), Lab(tmp_path)
     job = Job(lab, *options, "--keep", "2")
     with job.installed(old):
         job.night()
@@ -82,7 +82,7 @@ def test_a_job_with_retention_keeps_every_backup_restorable(tmp_path, release, o
 
 
 def test_a_job_that_moves_each_backup_away_keeps_working(tmp_path):
-    old, lab = source_of("c9a2225", tmp_path / "source"), Lab(tmp_path)
+    old, lab = source_of("c9a2225"), Lab(tmp_path)
     job = Job(lab)
     for number, source in enumerate((old, None, old, None)):
         with job.installed(source):

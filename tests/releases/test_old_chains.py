@@ -6,14 +6,14 @@ import sys
 
 import pytest
 
-from tests.releases.test_going_back import source_of
+from tests.releases.sources import source_of
 from tests.support.storage.backups import Lab
 
 pytestmark = pytest.mark.slow
 
 
-def old_backup(tmp_path, lab, *options):
-    source = source_of("c9a2225", tmp_path / "source")
+def old_backup(lab, *options):
+    source = source_of("c9a2225")
     command = [sys.executable, "-P", "-m", "pyiscsi_target", "backup", lab.config, lab.destination]
     done = subprocess.run(
         [*command, *options],
@@ -32,7 +32,7 @@ def test_its_retention_does_not_delete_the_base_of_a_chain(tmp_path):
     for _ in range(2):
         lab.back_up("--format", "vhdx")
     backups = lab.backups()
-    old_backup(tmp_path, lab, "--keep", "2")
+    old_backup(lab, "--keep", "2")
     assert lab.backups() == backups
     assert lab.restored() == lab.disks
 
@@ -40,5 +40,5 @@ def test_its_retention_does_not_delete_the_base_of_a_chain(tmp_path):
 def test_its_command_is_refused_by_the_current_server_with_an_alert(tmp_path):
     lab = Lab(tmp_path)
     with lab.serving():
-        assert "upgrade" in old_backup(tmp_path, lab)
+        assert "upgrade" in old_backup(lab)
         assert "upgrade" in lab.alerts()[0]

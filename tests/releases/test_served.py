@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import sys
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,6 @@ from tests.releases.served import NODES, look
 from tests.support.servers.live import serving
 from tests.support.storage.backups import run
 from tests.support.system.archives import unpack
-from tests.support.system.process import run_tool
 
 RELEASES = sorted(file.parent for file in Path(__file__).parent.glob("*/served.tar.xz"))
 WITH_BACKUP = [release for release in RELEASES if (release / "backup.tar.xz").exists()]
@@ -66,7 +64,7 @@ async def test_snapshot_of_a_release_restores_its_reservations(tmp_path):
 async def test_a_backup_restores_the_same_disks(release, tmp_path):
     backups, restored = tmp_path / "backups", tmp_path / "restored"
     unpack(release / "backup.tar.xz", backups)
-    run_tool([sys.executable, "-m", "pyiscsi_target", "restore", "--yes", backups, restored])
+    await asyncio.to_thread(run, "restore", "--yes", backups, restored)
     await _assert_same_disks(release, restored)
 
 

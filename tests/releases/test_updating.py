@@ -7,10 +7,11 @@ import pytest
 
 from pyiscsi_target.storage.vhd.create import NewVhd, new_dynamic, new_fixed
 from tests.releases import served
-from tests.releases.test_going_back import BEFORE, source_of
+from tests.releases.sources import server_of, source_of
+from tests.releases.test_going_back import BEFORE
 from tests.support.servers.server import ROOT, portals_of
 from tests.support.storage.vhd_files import put, with_creator
-from tests.support.system.process import child, run_tool
+from tests.support.system.process import run_tool
 
 MIB = 1 << 20
 # These programs round 33 MiB down to whole cylinders, and so did the old release.
@@ -30,7 +31,7 @@ DISKS["read-only"]["read_only"] = True
 @pytest.mark.slow
 def test_hosts_see_the_same_disks_in_every_version(tmp_path, monkeypatch):
     monkeypatch.setattr(served, "DISKS", DISKS)
-    old, new, folder = source_of(BEFORE, tmp_path / "source"), ROOT, tmp_path / "served"
+    old, new, folder = source_of(BEFORE), ROOT, tmp_path / "served"
     folder.mkdir()
     config = served.write_config(folder)
     for name, image in ROUNDED.items():
@@ -42,8 +43,7 @@ def test_hosts_see_the_same_disks_in_every_version(tmp_path, monkeypatch):
         run_tool(command, env={"PYTHONPATH": str(source)})
 
     def seen(source, use=lambda portals: None):
-        command = [sys.executable, "-m", "pyiscsi_target", "serve", config]
-        with child(command, cwd=folder, env={"PYTHONPATH": str(source)}) as server:
+        with server_of(source, folder) as server:
             server.wait_for_line(r"event=ready\b")
             use(portals_of(server))
             found = asyncio.run(served.look(portals_of(server)))

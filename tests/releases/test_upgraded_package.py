@@ -8,7 +8,7 @@ import pytest
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, token_of
-from tests.releases.test_going_back import source_of
+from tests.releases.sources import source_of
 from tests.releases.test_mixed_versions import PREVIOUS
 from tests.support.frontends.https import WebClient, web_url
 from tests.support.servers.server import ROOT, Setup, serving
@@ -44,7 +44,7 @@ MAY_BE_LATE = (
 @pytest.mark.parametrize("release", ["756d7015", "eb8296e2", PREVIOUS])
 def test_job_and_web_ui_work_after_the_package_is_replaced(tmp_path, release):
     installed, config = tmp_path / "installed", tmp_path / "config.toml"
-    installed.symlink_to(source_of(release, tmp_path / "source"))
+    installed.symlink_to(source_of(release))
     settings = {"web": "127.0.0.1:0", "backup_folder": tmp_path / "backups"}
     disks = {"data": {"path": "data.vhdx", "size": "8MiB"}}
     setup = Setup(disks, target={"initiators": ["*", NODE]}, server=settings)
@@ -75,7 +75,7 @@ def test_job_and_web_ui_work_after_the_package_is_replaced(tmp_path, release):
 @pytest.mark.exhaustive
 def test_first_ceph_disk_is_attached_after_the_package_is_replaced(ceph, tmp_path):
     installed, config = tmp_path / "installed", tmp_path / "config.toml"
-    installed.symlink_to(source_of(PREVIOUS, tmp_path / "source"))
+    installed.symlink_to(source_of(PREVIOUS))
     ceph.rbd("create", "first", "--size", "8M")
     setup = Setup({"data": {"path": "data.img", "size": "8MiB"}}, server={"ceph_conf": ceph.conf})
     with serving(setup, tmp_path, source=installed):

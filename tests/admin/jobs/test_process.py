@@ -16,7 +16,7 @@ from pyiscsi_target.admin.jobs.process import Run, run_in_process
 from pyiscsi_target.backup.destination import backups_in, locked
 from pyiscsi_target.cli import main
 from tests.support.ceph.pair import ACTIVE, Pair
-from tests.support.servers.server import Setup, serve_command, serving
+from tests.support.servers.server import Setup, serving
 from tests.support.system.clock import FakeClock
 from tests.support.system.process import child, run_tool
 
@@ -105,7 +105,7 @@ def test_killed_job_raises_an_alert_that_survives_a_restart(tmp_path):
         os.kill(worker, signal.SIGKILL)
         server.process.wait_for_line(r"event=backup_job_failed\b")
         assert alerts(tmp_path) == ["backup_failed"]
-    with child(serve_command(tmp_path / "config.toml")) as process:
+    with child(["serve", tmp_path / "config.toml"], is_forked=True) as process:
         process.wait_for_line(r"event=ready\b")
         assert alerts(tmp_path) == ["backup_failed"]
 

@@ -1,0 +1,39 @@
+"""The packages of earlier releases, from the repository's history."""
+
+import subprocess
+import tempfile
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from scripts.bundling import cached
+from tests.support.servers.server import ROOT, serve_command
+from tests.support.system.archives import unpack
+from tests.support.system.process import NO_HISTORY, child
+
+
+def source_of(release):
+    """Return the directory with a release's package. Do not change it.
+
+    All tests share it, because Python takes seconds to compile a new copy.
+    """
+    return cached(f"release-{release}", release, partial(_extract, release))
+
+
+def server_of(source, directory):
+    """Return a context manager that runs this source's server on the directory's config."""
+    if source == ROOT:
+        return child(["serve", "config.toml"], cwd=directory, is_forked=True)
+    return child(serve_command("config.toml"), cwd=directory, env={"PYTHONPATH": str(source)})
+
+
+def _extract(release, directory):
+    command = ["git", "-C", str(ROOT), "archive", release, "pyiscsi_target"]
+    try:
+        archive = subprocess.run(command, capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(NO_HISTORY)
+    with tempfile.NamedTemporaryFile(buffering=0) as file:
+        file.write(archive)
+        unpack(Path(file.name), directory)
