@@ -78,8 +78,8 @@ dev: .venv/dev
 	@touch $@ .venv/runtime
 
 .venv/dev: .venv/bin/python pyproject.toml
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test,check]'
-	@touch $@ .venv/runtime .venv/test
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test,check,docs]'
+	@touch $@ .venv/runtime .venv/test .venv/docs
 
 .venv/docs: .venv/bin/python pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
