@@ -215,7 +215,7 @@ async def test_the_standby_serves_a_disk_that_was_resized(pair):
 
 
 @pytest.mark.slow  # tests/pair also covers the messages of this release
-async def test_gateways_of_two_versions_take_over_from_each_other(pair, tmp_path):
+async def test_gateways_of_two_versions_take_over_from_each_other(pair):
     """This is the situation during a rolling upgrade."""
     release = source_of(RELEASE)
     old = pair.start("a", source=release)

@@ -22,7 +22,10 @@ def source_of(release):
 
 
 def server_of(source, directory):
-    """Return a context manager that runs this source's server on the directory's config."""
+    """Return a context manager that runs the server in `source` on the directory's config.toml.
+
+    Unlike `serving`, this forks the current version if `source` is `ROOT`.
+    """
     if source == ROOT:
         return child(["serve", "config.toml"], cwd=directory, is_forked=True)
     return child(serve_command("config.toml"), cwd=directory, env={"PYTHONPATH": str(source)})
