@@ -15,7 +15,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "df433d95"
+PREVIOUS = "9e989069"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -85,10 +85,11 @@ COMMANDS = {
         "disk change config.toml raw --set io_route=threads",
         "settings list config.toml --disk raw --json",
     ],
-    PREVIOUS: [
+    "df433d95": [
         "disk snapshot four vhdx raw --config config.toml",
         "disk restore four vhdx raw --with-reservations --force --config config.toml",
     ],
+    PREVIOUS: ["disk restore four vhdx raw --config config.toml"],
 }
 # One process runs them all, because starting each release's program takes seconds.
 DRIVER = """
