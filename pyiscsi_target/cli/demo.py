@@ -23,6 +23,7 @@ from ..demo.server import DemoServer, demo_server
 from ..demo.shared_log import DemoFailed
 from ..demo.timeline import LiveTimeline, print_event
 from ..demo.web_demo import WEB_TIMING, WebDemo
+from ..util.event_loop import ReconnectingEventLoop
 from .common.output import echo
 
 EXIT_FAILED = 1
@@ -75,7 +76,7 @@ def failover(plain: bool, web: bool, seed: int, windows_timing: bool) -> None:
             seed, WINDOWS if windows_timing else Timing(), Console(), plain=plain
         )
     # The server owns its sockets and needs add_reader, which Windows' default loop lacks.
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+    with asyncio.Runner(loop_factory=ReconnectingEventLoop) as runner:
         sys.exit(runner.run(_with_status(running)))
 
 

@@ -18,8 +18,8 @@ _EVENT_LENGTH = 8192
 def device_events(on_change: Callable[[int], object]) -> Iterator[None]:
     """During the block, call `on_change` with the number (`st_rdev`) of each changed device."""
     try:
-        events = socket.socket(getattr(socket, "AF_NETLINK", -1), socket.SOCK_RAW, _KOBJECT_UEVENT)
-    except OSError:
+        events = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _KOBJECT_UEVENT)
+    except (AttributeError, OSError):  # only Linux has AF_NETLINK
         yield
         return
 

@@ -78,6 +78,17 @@ $lastSteps = @(
         Do = {
             param($lab)
             $null = Invoke-Program $lab $lab.Python @((Join-Path $PSScriptRoot 'ctrl_break.py'), $lab.Program, 'proof.toml')
+            Copy-Item (Join-Path $lab.Work 'err.txt') (Join-Path $lab.Folder 'server-ctrl-break.log')
+        }
+    }
+    @{
+        Name = 'No server has logged an internal error'
+        Needs = 'Serve disks'
+        Do = {
+            param($lab)
+            $logs = Get-ChildItem -LiteralPath $lab.Folder -Filter 'server-*'
+            $failed = $logs | Where-Object { (Get-Content -LiteralPath $_.FullName) -match 'event=internal_error' }
+            if ($failed) { throw "See internal_error in $($failed.Name -join ', ')" }
         }
     }
 )

@@ -81,7 +81,12 @@ $installSteps = @(
             Add-Undo $lab 'the installation' {
                 param($lab)
                 if (Test-Path $programDirectory) { $null = Invoke-Target $lab @('uninstall') }
-                if (Test-Path $dataDirectory) { Remove-Tree $dataDirectory }
+                if (Test-Path $dataDirectory) {
+                    foreach ($log in Get-ChildItem $dataDirectory -Filter 'config.log*') {
+                        Copy-Item $log.FullName (Join-Path $lab.Folder "server-service-$($log.Name)")
+                    }
+                    Remove-Tree $dataDirectory
+                }
             }
             # Explorer marks each file of a downloaded zip like this.
             Set-Content (Join-Path $lab.Package 'README.txt') '[ZoneTransfer]', 'ZoneId=3' -Stream Zone.Identifier

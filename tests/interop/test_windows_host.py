@@ -9,7 +9,10 @@ import os
 import struct
 import subprocess
 import sys
+import time
 import urllib.request
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -23,8 +26,8 @@ from tests.interop.test_lifecycle import (
 from tests.interop.test_reservations import NODE_1, test_failover_works_after_the_server_was_killed
 from tests.server.test_anchored_disks import DEALLOCATED, MAPPED, unmap, write_same
 from tests.support.servers import server as test_server
-from tests.support.servers.like_windows import CTRL_BREAK
-from tests.support.servers.server import ROOT, TARGET, Setup
+from tests.support.servers.like_windows import CTRL_BREAK, PROFILE, SLEEP
+from tests.support.servers.server import ROOT, TARGET, Setup, serving
 from tests.support.system.process import run_tool
 
 __all__ = [
@@ -189,3 +192,65 @@ def test_secrets_are_kept_in_a_private_directory(tmp_path):
     names = {"lab.chap-secret", "lab.chap-secret-2", "lab.mutual-secret"}
     assert {*os.listdir(secrets)} == names
     assert {*os.listdir(tmp_path)} == {"lab.toml", "lab.secrets"}
+
+
+def test_disk_in_a_profile_is_served_and_watched(tmp_path):
+    lab = tmp_path / PROFILE / "lab"
+    lab.mkdir(parents=True)
+    with serving(Setup({"data": {"path": "new/data.vhdx", "size": "4 MiB"}}), lab) as server:
+        assert ask(lab / "state", "status")["disks"][0]["ready"]
+        server.process.send_signal(CTRL_BREAK)
+        assert server.process.wait() == 0
+        assert not server.process.matches("internal_error")
+
+
+@pytest.mark.exhaustive
+def test_commands_and_alerts_work_in_a_profile(tmp_path):
+    lab = tmp_path / PROFILE / "lab"
+    lab.mkdir(parents=True)
+    with serving(Setup({"data": {"path": "data.vhdx", "size": "4 MiB"}}), lab) as server:
+        for command in (
+            f"disk attach {lab}/new/more.vhdx --size 4MiB --create",
+            "disk add third 4MiB",
+            "disk snapshot start",
+            "disk restore start data",
+            "disk clone data copy",
+            f"schedule add nightly {lab}/backups",
+            "schedule run nightly",
+            f"backups restore {lab}/backups data",
+            "target secret",
+            "check",
+        ):
+            done = run_like_windows(*command.split(), "--config", lab / "config.toml")
+            assert done.returncode == 0, done.stderr
+        (lab / "lab.conf").write_text("[server]\n")
+        assert run_like_windows("check", lab / "lab.conf").returncode == 0
+        (lab / "data.vhdx").unlink()
+        assert server.process.wait_for_line("disk_file_lost")
+
+
+def unix_sockets(pid):
+    inodes = {line.split()[6] for line in Path("/proc/net/unix").read_text().splitlines()}
+    found = set()
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            found.add(os.readlink(link).removeprefix("socket:[").removesuffix("]"))
+    return found & inodes
+
+
+@pytest.mark.slow
+def test_server_and_web_process_replace_their_wake_up_connections_after_sleep(serve):
+    disks = {"data": {"path": "ram:", "size": "1 MiB"}}
+    server = serve(Setup(disks, server={"web": "127.0.0.1:0"}))
+    url = f"http://{server.web()}/api/status"
+    urllib.request.urlopen(url, timeout=60).close()
+    web_pid = int(run_tool(["pgrep", "-P", str(server.process.pid)]).stdout)
+    for pid in (server.process.pid, web_pid):
+        before = unix_sockets(pid)
+        os.kill(pid, SLEEP)
+        while unix_sockets(pid) <= before:
+            time.sleep(0.05)
+    with urllib.request.urlopen(url, timeout=30) as response:
+        assert json.load(response)["disks"][0]["ready"]
+    server.process.send_signal(CTRL_BREAK)
+    assert server.process.wait() == 0

@@ -100,6 +100,7 @@ function Uninstall-Package {
 
 function Start-Installed {
     if ((Get-Content (Get-ServiceConfig)) -match 'misspelled_key') { throw 'The service did not start' }
+    if (Test-Broken 'the watcher') { 'level=error event=internal_error' | Set-Content ((Get-ServiceConfig) -replace 'toml$', 'log') }
     if (-not $env:PYTHON) { return }
     $ready = Join-Path (Split-Path $env:ProgramData) 'service.json'
     $run = @{ ArgumentList = '-m', 'pyiscsi_target', 'serve', (Get-ServiceConfig), '--ready-file', $ready; RedirectStandardError = "$ready.log" }

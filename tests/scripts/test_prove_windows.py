@@ -84,6 +84,7 @@ INDEPENDENT_FAULTS = {
     "the lock": "A served image is locked",
     "Test-VHD": "Mount the image in Windows",
     "ctrl_break": "Stop the server with Ctrl-Break",
+    "the watcher": "No server has logged an internal error",
     "the account": "Check the service's settings",
     "the profiles": "Check the firewall rules",
     "the warning": "Report a portal that the firewall blocks",
@@ -124,6 +125,7 @@ REMARKS = {
     "the lock": "Windows mounted it, so a virtual machine could damage it",
     "the recovery": "Timed out after 90 s waiting for the service to restart",
     "the event": "The event does not give the reason",
+    "the watcher": "See internal_error in server-1.log, server-service-config.log",
     "the checksum": "package.zip.sha256",
     "Test-VHD": "Test-VHD reports that the image is invalid",
 }

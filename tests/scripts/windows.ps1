@@ -140,7 +140,12 @@ function Start-Process {
             "</Latency><Thread><Target><IOCount>$count</IOCount></Target></Thread></TimeSpan></Results>"
         }
         '--version' { 'pyiscsi-target of the tests' }
-        'serve' { '{"pid": 2147483000}' | Set-Content (Join-Path $WorkingDirectory 'ready.json') }
+        'serve' {
+            '{"pid": 2147483000}' | Set-Content (Join-Path $WorkingDirectory 'ready.json')
+            if ((Test-Broken 'the watcher') -and $RedirectStandardError -like '*-1.log') {
+                'level=error event=internal_error' | Set-Content $RedirectStandardError
+            }
+        }
         'report' { 'bundle' | Set-Content $words[-1] }
         'stop' { Remove-Item (Join-Path $WorkingDirectory 'ready.json') }
         'disk' {

@@ -2,9 +2,11 @@
 
 import asyncio
 import os
+import signal
 import socket
 import sys
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 
@@ -225,3 +227,28 @@ def test_the_reactor_reports_whether_other_callbacks_follow():
 @pytest.mark.parametrize(("latency_s", "polled"), [(0, [5, 5]), (1, [0, 0])])
 def test_only_a_fast_disk_is_polled_for(monkeypatch, latency_s, polled):
     assert polls_after((1, 1), monkeypatch, lambda it: it.expect_interrupt(latency_s)) == polled
+
+
+@pytest.mark.parametrize("failures", [0, 2])
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_closed_wake_up_connection_is_replaced(monkeypatch, is_reset, failures):
+    async def main():
+        loop, signalled = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_signal_handler(signal.SIGUSR1, signalled.set)
+        attempts = [*[OSError()] * failures, socket.socketpair()]
+        monkeypatch.setattr(socket, "socketpair", Mock(side_effect=attempts))
+        monkeypatch.setattr(event_loop, "RECONNECT_S", 0)
+        old = loop._ssock
+        if is_reset:
+            old.send(b"unread")
+        loop._csock.close()
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert old.fileno() == -1
+        assert [*loop.reactor.get_map()] == [loop._ssock.fileno()]
+        assert not loop.reactor.select(0)
+        await asyncio.to_thread(os.kill, os.getpid(), signal.SIGUSR1)
+        await signalled.wait()
+
+    with asyncio.Runner(loop_factory=PollingEventLoop) as runner:
+        runner.run(asyncio.wait_for(main(), 30))

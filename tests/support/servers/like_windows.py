@@ -10,8 +10,11 @@ as they do there:
 - Holes can be punched only in a file that is marked as sparse.
 - Directories cannot be opened.
 - Writing to a closed pipe fails with EINVAL.
+- A socket of the family -1 is an IP socket, even a raw one, as in an elevated console.
+- A directory called `PROFILE` can be traversed but not examined, as by a service.
+- The signal `SLEEP` closes the wake-up connections of all event loops.
 
-Paths, sockets and other errors still behave as on Linux.
+Paths and other errors still behave as on Linux.
 """
 
 import _socket
@@ -21,6 +24,7 @@ import contextlib
 import ctypes
 import errno
 import fcntl
+import gc
 import importlib
 import io
 import os
@@ -44,6 +48,8 @@ from tests.support.servers import like_windows_security
 
 O_BINARY = 1 << 30  # never passed to Linux
 CTRL_BREAK = signal.SIGUSR1
+SLEEP = signal.SIGUSR2
+PROFILE = "profile"
 _LAST_BYTE = 1 << 40  # Linux file systems have a lower maximum size
 _SHARES_DELETE = os.O_NONBLOCK  # has no effect on a file, but other processes can see it
 _ACCESS_DENIED, _SHARING_VIOLATION = 5, 32
@@ -66,6 +72,8 @@ def install() -> None:
     for name in _LIBRARIES:
         importlib.import_module(name)
     _restrict_files()
+    _restrict_profiles()
+    signal.signal(SLEEP, _close_wake_up_connections)
     sys.modules["os"] = _os()
     sys.modules["pyiscsi_target.windows.files"] = _windows()
     sys.modules["pyiscsi_target.windows.security"] = like_windows_security.security()
@@ -99,7 +107,15 @@ class _Library(ctypes.CDLL):
 
 
 def _restrict_sockets() -> None:
-    del asyncio.start_unix_server
+    del asyncio.start_unix_server, socket.AF_NETLINK
+    create = socket.socket.__init__
+
+    def create_elevated(self, family=-1, type=-1, proto=-1, fileno=None):
+        if (family, type) == (-1, socket.SOCK_RAW):  # a real one would need root
+            type, proto = socket.SOCK_DGRAM, 0
+        create(self, family, type, proto, fileno)
+
+    _put(socket.socket, "__init__", create_elevated)
     _put(socket, "SO_EXCLUSIVEADDRUSE", socket.SO_KEEPALIVE)  # Linux refuses a second bind anyway
 
     def missing(_: object) -> None:
@@ -109,6 +125,13 @@ def _restrict_sockets() -> None:
     _put(asyncio.selector_events, "_HAS_SENDMSG", False)
     _put(selectors, "DefaultSelector", selectors.SelectSelector)
     _put(asyncio.SelectorEventLoop, "add_signal_handler", asyncio.BaseEventLoop.add_signal_handler)
+
+
+def _close_wake_up_connections(*_: object) -> None:
+    gc.unfreeze()
+    for loop in gc.get_objects():
+        if issubclass(type(loop), asyncio.SelectorEventLoop) and loop.is_running():
+            loop._csock.shutdown(socket.SHUT_RDWR)
 
 
 def _restrict_processes() -> None:
@@ -149,6 +172,7 @@ def _restrict_processes() -> None:
 
     _put(subprocess, "Popen", Popen)
     _put(subprocess, "CREATE_NEW_PROCESS_GROUP", 0x200)
+    _put(subprocess, "BELOW_NORMAL_PRIORITY_CLASS", 0x4000)
     _put(socket.socket, "share", share)
     _put(socket, "fromshare", from_share)
 
@@ -216,6 +240,19 @@ def _restrict_files() -> None:
         ("rename", rename_closed),
     ):
         _put(os, name, call)
+
+
+def _restrict_profiles() -> None:
+    def restricted(call):
+        def examine(path=".", **options):
+            if isinstance(path, str | Path) and os.path.basename(path) == PROFILE:
+                raise _windows_error(_ACCESS_DENIED, path)
+            return call(path, **options)
+
+        return examine
+
+    for name in ("stat", "lstat", "scandir", "listdir"):
+        _put(os, name, restricted(getattr(os, name)))
 
 
 def _os() -> ModuleType:
