@@ -423,11 +423,13 @@ def test_ctrl_c_stops_the_script_after_the_current_change(config, tmp_path):
 
 
 @pytest.mark.exhaustive
-async def test_restore_waits_for_silent_sessions(tmp_path):
+@pytest.mark.parametrize("event", ["nothing", "login", "kill"])
+async def test_restore_waits_for_silent_sessions_and_then_for_a_login(tmp_path, event):
     script = tmp_path / "restore.ps1"
     script.write_text(
         "Import-Module $args[0]; Set-Location $PSScriptRoot\n"
-        "Get-IscsiVirtualDiskSnapshot | Restore-IscsiVirtualDisk"
+        "Get-IscsiVirtualDiskSnapshot | Restore-IscsiVirtualDisk -Verbose -ErrorVariable failure\n"
+        '"outcome=$($failure.CategoryInfo.Category)."'
     )
     disks = {"data": {"path": "data.vhdx", "size": 16 * MIB}}
     # The session must outlast the start of PowerShell, so the test closes it before it times out.
@@ -439,4 +441,15 @@ async def test_restore_waits_for_silent_sessions(tmp_path):
         with child(command, merge=True, env=environment()) as pwsh:
             await asyncio.to_thread(pwsh.wait_for_line, "Waiting up to")
             node.close()
-            assert await asyncio.to_thread(server.process.wait_for_line, "event=snapshot_restored")
+            if event == "kill":
+                server.process.kill()
+            if event == "login":
+                previews = len(pwsh.matches("--dry-run"))
+                while len(pwsh.matches("--dry-run|outcome=")) < previews + 2:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+                node = await (await Peer.connect(server.address)).log_in()
+            await asyncio.to_thread(pwsh.wait)
+            node.close()
+        category = {"nothing": "", "login": "ResourceBusy", "kill": "ResourceUnavailable"}[event]
+        assert f"outcome={category}." in pwsh.output
+        assert bool(server.process.matches("event=snapshot_restored")) == (event == "nothing")

@@ -10,6 +10,7 @@ class FilePath {
     FilePath([string] $Text) { $this.Text = $Text }
 }
 
+$script:ForceNote = 'In PowerShell, the equivalent of --force is -Force.'
 $script:ErrorCategories = @{
     not_found         = 'ObjectNotFound'
     exists            = 'ResourceExists'
@@ -113,7 +114,7 @@ function Receive-Result($Cmdlet, [hashtable] $Run) {
     }
     $lines = @($json.errors | ForEach-Object { Get-Text $_ })
     if ($json.error_kind -eq 'in_use' -and $Cmdlet.MyInvocation.MyCommand.Parameters.ContainsKey('Force')) {
-        $lines += 'In PowerShell, the equivalent of --force is -Force.'
+        $lines += $ForceNote
     }
     Write-Failure $Cmdlet $json.error_kind ($lines -join [Environment]::NewLine)
 }

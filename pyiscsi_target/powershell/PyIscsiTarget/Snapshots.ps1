@@ -134,7 +134,7 @@ function Restore-IscsiVirtualDisk {
     process {
         $snapshot = Find-Snapshot $PSCmdlet $SnapshotId $InputObject
         if (-not $snapshot) { return }
-        if ($snapshot.IsConnected -and -not $Force) { Wait-SilentSession $PSCmdlet $snapshot }
+        if ($snapshot.IsConnected -and -not $Force -and -not (Wait-SilentSession $PSCmdlet $snapshot)) { return }
         $null = Invoke-Cli $PSCmdlet 'disk restore' $snapshot.Arguments @{ config = $snapshot.Config; force = $Force }
     }
 }
@@ -197,16 +197,31 @@ function Invoke-Deletion($Cmdlet, [hashtable] $Snapshot, [switch] $MayPostpone) 
 }
 
 function Wait-SilentSession($Cmdlet, [hashtable] $Snapshot) {
-    <# Waits as long as `disk restore` would. Ctrl-C could not cancel the command's own wait. #>
-    $end = $null
-    do {
-        $preview = Get-CliRun $Cmdlet 'disk restore' $Snapshot.Arguments @{ config = $Snapshot.Config; 'dry-run' = $true }
-        $sessions = Get-Fact $preview silent_sessions
-        if (-not $sessions -or -not $sessions.waiting) { return }
-        if (-not $end) {
+    <# Waits as `disk restore` would, and returns whether to restore. Ctrl-C could not cancel the command's own wait. #>
+    $announced = $null  # the silent sessions of the first preview
+    $end = $null  # of the grace period, once they have closed
+    while ($true) {
+        $run = Get-CliRun $Cmdlet 'disk restore' $Snapshot.Arguments @{ config = $Snapshot.Config; 'dry-run' = $true }
+        $sessions = Get-Fact $run silent_sessions
+        $harmful = Get-Fact $run harmful
+        if ($sessions -and $sessions.waiting -and -not $announced) {
             Write-Stream $Cmdlet Warning $sessions.waiting
-            $end = [datetime]::UtcNow.AddSeconds($sessions.closes_in_s)
+            $announced = $sessions
+            $clock = [Diagnostics.Stopwatch]::StartNew()
         }
+        $areStillSilent = $announced -and $sessions -and -not $end
+        if ($areStillSilent -and $clock.Elapsed.TotalSeconds -lt $announced.closes_in_s + $announced.grace_s) {
+            Start-Sleep -Seconds 1
+            continue
+        }
+        if ($harmful) { return Write-Failure $Cmdlet in_use ((@($harmful) + $ForceNote) -join [Environment]::NewLine) }
+        if (-not (Get-Fact $run ok)) { return $run -and (Receive-Result $Cmdlet $run) }
+        if (-not $announced) { return $true }
+        if (-not (Get-Fact $run running)) {
+            return Write-Failure $Cmdlet not_running 'Nothing was restored, because the server has stopped, and the nodes may still be running.'
+        }
+        if (-not $end) { $end = [Math]::Min($clock.Elapsed.TotalSeconds + $announced.grace_s, [double] $announced.closes_in_s) }
+        if ($clock.Elapsed.TotalSeconds -ge $end) { return $true }
         Start-Sleep -Seconds 1
-    } while ([datetime]::UtcNow -lt $end)
+    }
 }

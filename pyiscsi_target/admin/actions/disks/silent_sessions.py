@@ -1,16 +1,23 @@
 """The sessions that a node leaves behind when it is saved or turned off.
 
-They stay open until they time out, and keep a restore from running. All functions block.
+They stay open until they time out, and keep a restore from running. A session that closes earlier
+may belong to a running node whose network has returned, and which is about to log in again, so a
+grace period follows it. All functions block.
 """
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from ...control import NotRunning, OutdatedServer, ask
+from ...control import ControlError, Json, OutdatedServer, ask
 
 MAX_WAIT_S = 60
+GRACE_S = 10  # an initiator logs in 2 to 5 s after it has closed its old connection
+PAUSED_NODES = (
+    "A node that is paused or saved must be restarted, or returned to its checkpoint, because"
+    " resuming it would corrupt the restored data."
+)
 _POLL_S = 0.25
 
 
@@ -22,6 +29,8 @@ class SilentSessions(NamedTuple):
     """How long nothing has arrived on any of them."""
     closes_in_s: int
     """When the server will have closed the last one."""
+    grace_s: float
+    """How long to wait for a login if they close earlier."""
 
     @property
     def waiting_message(self) -> str | None:
@@ -31,40 +40,55 @@ class SilentSessions(NamedTuple):
         return (
             f"Waiting up to {self.closes_in_s} s for the sessions of"
             f" {' and '.join(self.initiators)} to time out, because they are not responding."
-            " Ctrl-C cancels."
+            f" {PAUSED_NODES} Ctrl-C cancels."
         )
 
 
-def find_silent_sessions(state_dir: Path, disks: Sequence[str]) -> SilentSessions | None:
-    """Ping the disks' sessions. Return None if there are none, or if one responds.
+def find_silent_sessions(state_dir: Path, dry_run: Json) -> SilentSessions | None:
+    """Ping the sessions that the dry run of a restore has found. Raises ControlError.
 
-    Also returns None if the server cannot ping them. Raises ControlError.
+    Returns None if it has found none, if one responds, or if the server cannot ping them.
     """
+    users = sorted(set().union(*dry_run["users"].values()))
+    if not users:
+        return None
     try:
-        response = ask(state_dir, "ping_sessions", disks=disks)
-    except (NotRunning, OutdatedServer):
+        ping = ask(state_dir, "ping_sessions", disks=dry_run["disks"])
+    except OutdatedServer:
         return None
-    if response["has_responded"] or not response["initiators"]:
+    if ping["has_responded"]:
         return None
-    return SilentSessions(response["initiators"], response["silent_s"], response["closes_in_s"])
+    if not ping["initiators"]:  # they have just closed
+        return SilentSessions(users, silent_s=0, closes_in_s=GRACE_S, grace_s=GRACE_S)
+    return SilentSessions(ping["initiators"], ping["silent_s"], ping["closes_in_s"], GRACE_S)
 
 
 def wait_for_silent_sessions(
-    state_dir: Path, disks: Sequence[str], announce: Callable[[str], None]
-) -> None:
-    """Wait until the disks' sessions have timed out, unless a host turns out to be running.
+    state_dir: Path, disks: Sequence[str], sessions: SilentSessions
+) -> bool:
+    """Wait until the sessions have closed, and return False if a host turns out to be running.
 
-    The caller must hold no lock, and check afterwards whether the disks are still in use.
+    The caller must hold no lock. Raises ControlError if the server stops.
     """
-    sessions = find_silent_sessions(state_dir, disks)
-    if sessions is None or sessions.waiting_message is None:
-        return
-    announce(sessions.waiting_message)
-    end_s = time.monotonic() + MAX_WAIT_S
-    while time.monotonic() < end_s:
-        time.sleep(_POLL_S)
-        latest = find_silent_sessions(state_dir, disks)
+    began_s = time.monotonic()
+    silent_s = sessions.silent_s
+    while (ping := _poll(state_dir, disks))["initiators"]:
         # A shorter silence means that a host has responded late, or has logged in.
-        if latest is None or latest.silent_s < sessions.silent_s:
-            return
-        sessions = latest
+        is_running = ping["has_responded"] or ping["silent_s"] < silent_s
+        if is_running or time.monotonic() > began_s + MAX_WAIT_S:
+            return False
+        silent_s = ping["silent_s"]
+    end_s = min(time.monotonic() + sessions.grace_s, began_s + sessions.closes_in_s)
+    while time.monotonic() < end_s:
+        if _poll(state_dir, disks)["initiators"]:
+            return False
+    return True
+
+
+def _poll(state_dir: Path, disks: Sequence[str]) -> Json:
+    time.sleep(_POLL_S)
+    try:
+        return ask(state_dir, "ping_sessions", disks=disks)
+    except ControlError as error:
+        message = f"nothing was restored, because the nodes may still be running: {error}"
+        raise ControlError(message) from error

@@ -14,11 +14,12 @@ from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....config.values import format_size
 from ....server.reload.change import Detail, Difference, Fact, Predicate, Subject
+from ....state.store import is_in_use
 from ....storage.base import StorageError, StorageFault
 from ....storage.formats import ImageFormat
 from ....storage.images.snapshots import Snapshot, existing_snapshot, list_snapshots, snapshot_size
 from ....storage.schemes import image_path, is_in_ceph
-from ....util.errors import ErrorKind, UsageError, kind_of
+from ....util.errors import ErrorKind, UsageError
 from ....util.times import time_in_message
 from ...control import ControlError, Json, OutdatedServer
 from ...control.command_line import command_line
@@ -30,7 +31,7 @@ from ..configs import reject_drive, require_disk
 from ..context import ActionContext, Outcome, change
 from .image_files import ImageFiles
 from .resize import check_sizes_in_config, sizes_in_config
-from .silent_sessions import find_silent_sessions, wait_for_silent_sessions
+from .silent_sessions import PAUSED_NODES, find_silent_sessions, wait_for_silent_sessions
 from .snapshot_selection import warn_of_ambiguous_name, warn_of_omitted_disks
 
 _ONE_OR_MORE = BeforeValidator(
@@ -83,7 +84,7 @@ class _SnapshotAction(Action):
         changes = tuple(
             self.preview(disk, config, _format_time(taken_s[disk]), response) for disk in images
         )
-        facts |= self.preview_facts(config, response)
+        facts |= self.preview_facts(context, config, response)
         return Outcome(
             changes=changes, harmful=tuple(response["harmful"]), based_on=str(taken_s), result=facts
         )
@@ -127,7 +128,7 @@ class _SnapshotAction(Action):
     def warn(self, context: ActionContext, config: Config, response: Json) -> None:
         """Report the warnings, given the response to the request or to its dry run."""
 
-    def preview_facts(self, config: Config, response: Json) -> Json:
+    def preview_facts(self, context: ActionContext, config: Config, response: Json) -> Json:
         """Return further entries for `Outcome.result`, given the response to the dry run."""
         return {}
 
@@ -228,7 +229,7 @@ class RevertToSnapshot(_SnapshotAction):
         "image", "Restore", 'Restore disk "{disk}" from a snapshot', "Restore", destructive=True
     )
     result = 'Restored disk "{disk}" from snapshot "{snapshot}".'
-    advice = "To keep the current data, create a snapshot first."
+    advice = f"To keep the current data, create a snapshot first. {PAUSED_NODES}"
 
     __qualname__ = "Restore"  # the released name of its schema in the API
 
@@ -247,29 +248,48 @@ class RevertToSnapshot(_SnapshotAction):
         self, context: ActionContext, announce: Callable[[str], None]
     ) -> Outcome:
         """Like `run`, but wait for the sessions of nodes that were saved or turned off."""
-        try:
-            return self.run(context)
-        except ControlError as error:
-            if self.force or context.dry_run or kind_of(error) is not ErrorKind.IN_USE:
+        if not (self.force or context.dry_run):
+            try:
+                self._wait_until_unused(context, announce)
+            except KeyboardInterrupt:
+                announce("Nothing was restored.")
                 raise
-        config = context.load()
-        disks = [*images_with_snapshots(config, context.file, self.disks)]
-        try:
-            wait_for_silent_sessions(config.server.state_dir, disks, announce)
-        except KeyboardInterrupt:
-            announce("Nothing was restored.")
-            raise
         return self.run(context)
 
-    def preview_facts(self, config: Config, response: Json) -> Json:
-        """Report the `silent_sessions`, if the restore will need no `force` once they close."""
+    def _wait_until_unused(self, context: ActionContext, announce: Callable[[str], None]) -> None:
+        """Raise ControlError if a host is running, even if it has disconnected in the meantime."""
+        config = context.load()
+        state_dir = config.server.state_dir
+        if not _has_server(context, config):
+            return
+        disks = [*images_with_snapshots(config, context.file, self.disks)]
+        try:
+            response = self._ask(context, config, disks, dry_run=True)
+        except OutdatedServer:
+            return
+        if not self._is_only_in_use(response):
+            return
+        sessions = find_silent_sessions(state_dir, response)
+        if sessions is not None and sessions.waiting_message is not None:
+            announce(sessions.waiting_message)
+            if wait_for_silent_sessions(state_dir, disks, sessions):
+                return
+        latest = self._ask(context, config, disks, dry_run=True)  # it knows who has responded
+        reasons = latest["harmful"] or response["harmful"]
+        raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
+
+    def _is_only_in_use(self, response: Json) -> bool:
+        """Return whether a dry run needs `force`, but only as long as the disks are in use."""
         reports = response["reservations"].values() if self.with_reservations else ()
-        sessions = None
-        if response["harmful"] and all(report["is_recorded"] for report in reports):
-            sessions = find_silent_sessions(config.server.state_dir, response["disks"])
-        if sessions is None:
-            return {"silent_sessions": None}
-        return {"silent_sessions": {**sessions._asdict(), "waiting": sessions.waiting_message}}
+        return bool(response["harmful"]) and all(report["is_recorded"] for report in reports)
+
+    def preview_facts(self, context: ActionContext, config: Config, response: Json) -> Json:
+        """Report what other front ends need to wait for the `silent_sessions`."""
+        state_dir = config.server.state_dir
+        silent = None
+        if self._is_only_in_use(response) and (found := find_silent_sessions(state_dir, response)):
+            silent = {**found._asdict(), "waiting": found.waiting_message}
+        return {"silent_sessions": silent, "running": _has_server(context, config)}
 
     def _ask(
         self, context: ActionContext, config: Config, disks: list[str], **options: object
@@ -367,6 +387,10 @@ class RevertToSnapshot(_SnapshotAction):
             details += _reservation_details(response["reservations"][disk])
         sessions = [f"{user} must discard its cached data" for user in response["users"][disk]]
         return change("changed", Subject("disk", disk), details, sessions)
+
+
+def _has_server(context: ActionContext, config: Config) -> bool:
+    return not isinstance(context, ImageFiles) and is_in_use(config.server.state_dir)
 
 
 def _reservation_details(report: Json) -> list[str]:

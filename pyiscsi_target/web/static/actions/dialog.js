@@ -96,6 +96,7 @@ function begin(form, subject, about) {
     step: null,
     retry: null, // repeats the request that failed or needed a token
     preview: null,
+    silence: null, // see `withGracePeriod`
     operation: null, // the last report about an action that is still running
     result: null,
     tested: null, // the result of a successful test of the form's values
@@ -241,7 +242,8 @@ function requestPreview(error) {
     current.isSwitchedOn = false;
     requestPreview(error);
   };
-  call("POST", PATH, request, (preview) => {
+  call("POST", PATH, request, (response) => {
+    const preview = withGracePeriod(response);
     if (isTrial && needsForce(preview)) return switchOff();
     if (isTrial) current.isSwitchedOn = true;
     Object.assign(current, { preview, error, operation: null, title: titleOf(current.form, request) });
@@ -249,6 +251,19 @@ function requestPreview(error) {
     else show("preview");
     if (isRestore(current.form)) refreshUntilAvailable(request, preview);
   }, isTrial ? switchOff : (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
+}
+
+// Keep a restore unavailable if silent sessions have closed early, because their hosts may log in again.
+function withGracePeriod(preview) {
+  const nowS = performance.now() / 1000;
+  const { id, harmful, silent_sessions: sessions } = preview;
+  if (sessions) current.silence = { harmful, sessions, endS: nowS + sessions.closes_in_s };
+  const { silence, isForced } = current;
+  if (!id || !silence || isForced) return preview;
+  silence.endS = Math.min(silence.endS, nowS + silence.sessions.grace_s);
+  if (nowS >= silence.endS) return preview;
+  const remaining = { ...silence.sessions, closes_in_s: Math.ceil(silence.endS - nowS) };
+  return { ...preview, id: null, harmful: silence.harmful, silent_sessions: remaining };
 }
 
 function needsForce(preview) {
@@ -265,9 +280,10 @@ async function refreshUntilAvailable(request, preview) {
   while (!preview.id) {
     await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
     if (!isShown()) return;
-    const latest = await send("POST", PATH, request).catch(() => null);
+    const response = await send("POST", PATH, request).catch(() => null);
     if (!isShown()) return;
-    if (!latest) return loadPreview(); // which shows the error
+    if (!response) return loadPreview(); // which shows the error
+    const latest = withGracePeriod(response);
     if (current.isSwitchDefault && needsForce(latest) !== needsForce(preview)) {
       current.isSwitchedOn = null;
       return loadPreview();

@@ -20,6 +20,7 @@ NODE, OTHER = (f"iqn.2026-11.example.test:{name}" for name in ("node", "other"))
 def short_waits(monkeypatch):
     monkeypatch.setattr(handlers, "PING_WAIT_S", 0)
     monkeypatch.setattr(silent_sessions, "_POLL_S", 0.01)
+    monkeypatch.setattr(silent_sessions, "GRACE_S", 0)
 
 
 class Lab:
@@ -52,8 +53,22 @@ class Lab:
     async def waiting_restore(self):
         task = asyncio.create_task(self.restore())
         task.add_done_callback(lambda _: self.notices.put_nowait("it has ended without waiting"))
-        assert NODE in await self.notices.get()
+        notice = await self.notices.get()
+        assert NODE in notice
+        assert "paused" in notice
         return task
+
+    async def polls(self, count):
+        """Wait until the command has pinged the sessions this many more times."""
+        pings, ping = asyncio.Queue(), self.live.app.handlers["ping_sessions"]
+
+        async def counted(request):
+            pings.put_nowait(request)
+            return await ping(request)
+
+        self.live.app.handlers["ping_sessions"] = counted
+        for _ in range(count):
+            await asyncio.wait_for(pings.get(), 20)
 
     def time_out(self):
         for connection in [*self.live.app.connections.open]:
@@ -76,7 +91,8 @@ async def test_restore_runs_when_the_sessions_have_closed(lab):
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-async def test_restore_outlasts_the_real_timeout(lab):
+async def test_restore_outlasts_the_real_timeout(lab, monkeypatch):
+    monkeypatch.setattr(silent_sessions, "GRACE_S", 3000)  # the announced time comes first
     async with lab.serving(ping_interval_s=1, ping_timeout_s=1):
         assert (await lab.restore())["ok"]
         assert len(lab.live.events("connection_lost")) == 1
@@ -147,7 +163,47 @@ async def test_dry_run_force_and_older_server_do_not_wait(lab):
         preview = await lab.restore("--dry-run")
         assert len(preview["harmful"]) == 1
         assert preview["silent_sessions"]["initiators"] == [NODE]
+        assert preview["running"]
         assert (await lab.restore("--force"))["ok"]
         del lab.live.app.handlers["ping_sessions"]
         assert (await lab.restore())["error_kind"] == "in_use"
     assert lab.notices.empty()
+
+
+@pytest.mark.parametrize("closes_during_first_ping", [False, True])
+async def test_restore_does_not_run_while_a_node_reconnects(
+    lab, monkeypatch, closes_during_first_ping
+):
+    async def close_instead(*_):
+        monkeypatch.setattr(handlers, "_ping", ping)
+        lab.time_out()
+        return False
+
+    ping = handlers._ping
+    monkeypatch.setattr(silent_sessions, "GRACE_S", 60)
+    if closes_during_first_ping:
+        monkeypatch.setattr(handlers, "_ping", close_instead)
+    async with lab.serving():
+        restore = await lab.waiting_restore()
+        lab.time_out()
+        await lab.polls(3)
+        await lab.log_in(NODE)
+        assert (await restore)["error_kind"] == "in_use"
+
+
+async def test_restore_is_refused_if_a_node_responds_and_then_disconnects(lab, monkeypatch):
+    async def respond_and_close(*_):
+        lab.time_out()
+        return True
+
+    monkeypatch.setattr(handlers, "_ping", respond_and_close)
+    async with lab.serving():
+        assert (await lab.restore())["error_kind"] == "in_use"
+
+
+async def test_restore_is_refused_if_the_server_stops(lab, monkeypatch):
+    monkeypatch.setattr(silent_sessions, "GRACE_S", 60)
+    async with lab.serving():
+        restore = await lab.waiting_restore()
+    (error,) = (await restore)["errors"]
+    assert "nothing was restored" in error
