@@ -130,6 +130,16 @@ class Catalog:
                 found.setdefault(copy.seed, EarlierDisk(copy, is_certain=order is Order.EARLIER))
         return [*found.values()]
 
+    def is_of_later_disk(self, copy: Image, disk: str, copies: Copies) -> bool:
+        """Return whether a lookalike is certainly of a blank disk that began after `disk`."""
+        other = copy.backup.records[copy.disk]
+        if not other.began_empty or copy in self._same_file:
+            return False
+        if _plausible_beginning(other, [copy]) is None:
+            return False
+        began_s = _plausible_beginning(self.records[disk], copies.own)
+        return _order_of([copy], began_s) is Order.LATER
+
     def alternatives(self, copy: Image, current: Records) -> Iterator[str]:
         """Yield warnings about the copies that the user may want instead. See `replaced_disks`."""
         newest = self.newest_elsewhere(copy.disk, copy.backup.path.parent)
@@ -147,7 +157,11 @@ class Catalog:
             return
         same_disk = (record for record in current.values() if record.seed == copy.seed)
         record = next(same_disk, self.records[disk])
-        for earlier in self.earlier_disks(disk, copy.entry.was, record)[:_EARLIER_DISKS_SHOWN]:
+        earlier_disks = self.earlier_disks(disk, copy.entry.was, record)
+        if any(one.is_certain and _has_survived(one.copy, current) for one in earlier_disks):
+            yield f'This backup is of a blank disk that was served in place of disk "{disk}".'
+            return
+        for earlier in earlier_disks[:_EARLIER_DISKS_SHOWN]:
             which, advice = "An earlier disk", "To use that, restore from its directory."
             if not earlier.is_certain:
                 which, advice = "Another disk", "To check that, restore it as a separate disk."
@@ -158,8 +172,14 @@ class Catalog:
             )
 
 
+def _has_survived(copy: Image, current: Records) -> bool:
+    """Return whether the server still has the disk of a copy, including its image."""
+    same_disk = (record for record in current.values() if record.seed == copy.seed)
+    return any(os.path.exists(record.last_image.path or copy.entry.was) for record in same_disk)
+
+
 def _plausible_beginning(record: IdentityRecord, own: Iterable[Image]) -> float | None:
-    """Return when a disk began empty, unless the clock or its own backups contradict that."""
+    """Return when a disk began, unless the clock or its own backups contradict that."""
     if record.began_s is None or not _is_plausible(record.began_s):
         return None
     for copy in own:
@@ -337,6 +357,8 @@ def lost_identities(
         disk = config.disks[name]
         copies = catalog.copies(name, disk.path)
         for copy in copies.namesakes if by_name else copies.lookalikes:
+            if not by_name and catalog.is_of_later_disk(copy, name, copies):
+                continue
             record = copy.backup.records[copy.disk]
             with suppress(StateError):
                 former = identity_of(name, record, disk)

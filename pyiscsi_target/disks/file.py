@@ -317,6 +317,8 @@ class File(Backend):
         is_wanted = served is None and take_new_disk_note(self.name, self.records.store.directory)
         if is_new and entry.unconfirmed and not is_wanted:
             changes |= IdentityRecord(began_empty=True, began_s=time.time())
+        elif served is None and entry.unconfirmed and not is_created:
+            changes |= IdentityRecord(began_s=time.time())
         return changes | IdentityRecord(detached=None) if entry.detached else changes
 
     def record_detachment(self) -> None:

@@ -9,10 +9,11 @@ from pyiscsi_target.admin.monitoring.alerts.last_backups import Results, absent_
 from pyiscsi_target.backup.catalog import Catalog, Order, newest_first, without_backups
 from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.backup.manifest import DiskEntry, Manifest
-from pyiscsi_target.disks.identity.document import IdentityRecord
+from pyiscsi_target.disks.identity.document import IdentityRecord, ImageRecord
 from pyiscsi_target.util.times import utc_datetime
 
 IMAGE = "/data/a.img"
+FILE = ImageRecord(path=IMAGE, file="1")
 USB, LOCAL = Path("/usb"), Path("/local")
 NOW_S = time.time()
 YEAR_1970 = -NOW_S / 86400 + 1
@@ -86,6 +87,40 @@ def test_only_the_dismissal_of_the_restored_disk_ends_its_warning(dismissed):
     current[dismissed] |= IdentityRecord(began_empty=False)
     warnings = Catalog(backups, backups[0].records).replaced_disks(backups[0].images["a"], current)
     assert any(warnings) == (dismissed != "own")
+
+
+@pytest.mark.parametrize("has_image", [True, False])
+def test_backup_of_an_earlier_disk_is_advised_only_if_its_image_is_lost(tmp_path, has_image):
+    backups = [backup(-1, "blank", began=-2), backup(-3, "older blank"), backup(-6, "real")]
+    image = tmp_path / "a.img"
+    if has_image:
+        image.touch()
+    current = {"a": IdentityRecord(seed="real", image=ImageRecord(path=str(image)))}
+    catalog = Catalog(backups, backups[0].records)
+    warnings = " ".join(catalog.replaced_disks(backups[0].images["a"], current))
+    assert ("blank disk" in warnings) == has_image
+    assert ("restore from" in warnings) != has_image
+
+
+@pytest.mark.parametrize(
+    ("began", "other", "changes", "is_later"),
+    [
+        pytest.param(-5, backup(-3, began=-4), {}, True, id="blank"),
+        pytest.param(-5, backup(-6, began=-7), {}, False, id="lost"),
+        pytest.param(None, backup(-3, began=-4), {}, False, id="not recorded"),
+        pytest.param(-5, backup(-3), {}, False, id="not recorded in the backup"),
+        pytest.param(YEAR_1970, backup(-3, began=-4), {}, False, id="reset clock"),
+        pytest.param(-5, backup(-3, began=4), {}, False, id="began in the future"),
+        pytest.param(-5, backup(-3, began=-4), {"began_empty": False}, False, id="had data"),
+        pytest.param(-5, backup(-3, began=-4), {"image": FILE}, False, id="same file"),
+    ],
+)
+def test_only_a_later_blank_disk_is_ruled_out_as_a_lost_identity(began, other, changes, is_later):
+    other.records["a"] |= IdentityRecord(**changes)
+    own = IdentityRecord(seed="own", began_s=at(began), image=FILE)
+    catalog = Catalog([other], {"a": own})
+    copies = catalog.copies("a", IMAGE)
+    assert catalog.is_of_later_disk(copies.lookalikes[0], "a", copies) == is_later
 
 
 def test_destinations_are_merged_by_time_but_each_keeps_its_order():

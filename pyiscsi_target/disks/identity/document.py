@@ -98,7 +98,9 @@ class IdentityRecord(_Stored):
     # The server created the image unasked, so it may have replaced a lost disk. This lasts until
     # that is dismissed, or the identity is confirmed or changed.
     began_empty: bool = False
-    began_s: float | None = None  # when that was; None if it is unknown or the clock was wrong
+    # When that was, or when an existing image was first served with an unconfirmed identity. None
+    # if it is unknown or the clock was wrong.
+    began_s: float | None = None
     detached: Detachment | None = None  # None once it is served again
     restore: RestoreRecord | None = None
 

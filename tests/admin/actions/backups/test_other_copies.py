@@ -357,6 +357,17 @@ async def test_blank_backup_is_never_offered_in_place_of_the_real_disk(lab):
     assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
 
 
+async def test_existing_image_is_not_offered_the_identity_of_a_blank_disk(lab):
+    lab.image.write_bytes(DATA)
+    await lab.fill()
+    blank = await serve_blank_disks_for_a_night(lab)
+    async with lab.running():
+        assert not await lab.alerts()
+        output = await lab.run("backups", "restore", blank, "a", "--as-copy", "--dry-run")
+    assert "blank disk" in output
+    assert EARLIER not in output
+
+
 @pytest.mark.slow
 async def test_remedy_for_an_unknown_beginning_adds_a_disk_and_changes_no_other(lab):
     await lab.fill()
