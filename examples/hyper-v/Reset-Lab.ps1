@@ -11,14 +11,14 @@ No machine is started unless everything was restored. After an error, run the sc
 This script has been tested with stand-ins for Hyper-V's cmdlets, but has not run on Hyper-V.
 
 .EXAMPLE
-.\Reset-Lab.ps1 -VMName dc, node1, node2 -Disk quorum, data -Checkpoint demo
+.\Reset-Lab.ps1 -VMName dc, node1, node2 -Checkpoint demo
 #>
 [CmdletBinding(SupportsShouldProcess, ConfirmImpact = 'High')]
 param(
     # The exact names of the virtual machines, including all that use the disks.
     [Parameter(Mandatory)] [string[]] $VMName,
-    # The names of the disks in the server's config.
-    [Parameter(Mandatory)] [string[]] $Disk,
+    # The names of the disks in the server's config. The default is all writable image files.
+    [ValidateNotNullOrEmpty()] [string[]] $Disk,
     # The name of the checkpoints and snapshots.
     [Parameter(Mandatory)] [string] $Checkpoint,
     # The server's config, unless pyiscsi-target finds it automatically.
@@ -46,6 +46,27 @@ function Get-Machine {
     }
 }
 
+function Get-LabDisk {
+    # Returns the names of the lab's disks, the other disks of their targets, and whether the server is running.
+    try { $list = Invoke-Disk 'list', '--json' @() | Out-String | ConvertFrom-Json }
+    catch {
+        if ($Config -or $global:LASTEXITCODE -ne 2) { throw }
+        throw "No usable config was found. Specify the server's config with -Config."
+    }
+    $names = $Disk
+    if (-not $Disk) {
+        $images = $list.disks | Where-Object { $_.supports_snapshots -and -not $_.read_only -and -not $_.discard_on_exit }
+        $names = @($images | ForEach-Object name)
+        if (-not $names) { throw "$($list.config) has no writable image file." }
+    }
+    $targets = @($list.disks | Where-Object name -cin $names | ForEach-Object luns | ForEach-Object target | Sort-Object -Unique)
+    if (-not $Disk -and $targets.Count -gt 1) {
+        throw "The disks $($names -join ', ') belong to several targets. Specify those of the lab with -Disk."
+    }
+    $others = $list.disks | Where-Object { $_.name -cnotin $names -and ($_.luns | Where-Object target -in $targets) }
+    @{ Names = $names; Others = @($others); IsServed = $list.running }
+}
+
 $labState = 'This run has changed nothing.'
 try {
     $checkpoints = foreach ($machine in Get-Machine) {
@@ -55,10 +76,19 @@ try {
         }
         $found
     }
-    $snapshots = Invoke-Disk 'snapshots', '--json' $Disk | Out-String | ConvertFrom-Json
-    foreach ($name in $Disk) {
+    $disks = Get-LabDisk
+    foreach ($other in $disks.Others) {
+        if ($other.snapshots | Where-Object name -ceq $Checkpoint) {
+            throw "Disk `"$($other.name)`" of the same target also has the snapshot `"$Checkpoint`". Include it in -Disk."
+        }
+    }
+    $snapshots = Invoke-Disk 'snapshots', '--json' $disks.Names | Out-String | ConvertFrom-Json
+    foreach ($name in $disks.Names) {
         $snapshot = $snapshots.$name | Where-Object { $_.name -ceq $Checkpoint -and $_.whole }
-        if (-not $snapshot) { throw "Disk `"$name`" has no complete snapshot `"$Checkpoint`"." }
+        if (-not $snapshot) {
+            throw ("Disk `"$name`" has no complete snapshot `"$Checkpoint`". " +
+                'If the machines did not use it when the lab was saved, specify only the other disks with -Disk.')
+        }
         if (-not $snapshot.has_reservations) {
             throw "Snapshot `"$Checkpoint`" of disk `"$name`" has no record of its reservations. Save the lab under a new name."
         }
@@ -68,7 +98,8 @@ try {
     foreach ($saved in $checkpoints) {
         Write-Host "    the memory and virtual disks of `"$($saved.VMName)`" (checkpoint of $($saved.CreationTime.ToString('g')))"
     }
-    foreach ($name in $Disk) { Write-Host "    the data and reservations of disk `"$name`"" }
+    foreach ($name in $disks.Names) { Write-Host "    the data and reservations of disk `"$name`"" }
+    if (-not $disks.IsServed) { Write-Warning 'The server is not running. Start it first, or the machines will start without their disks.' }
     if (-not $PSCmdlet.ShouldProcess($VMName -join ', ', "Turn off and reset to `"$Checkpoint`"")) { return }
     $ConfirmPreference = 'None'  # or -Confirm would ask again at every step
 
@@ -77,7 +108,7 @@ try {
 
     # The disks come first, so that no machine holds the checkpoint's memory while a disk has newer data.
     $labState = 'The machines are stopped, and the disks may be partly restored. Do not start a machine; run this script again.'
-    Invoke-Disk 'restore', '--with-reservations' (@($Checkpoint) + $Disk)
+    Invoke-Disk 'restore', '--with-reservations' (@($Checkpoint) + $disks.Names)
 
     $labState = 'The disks were restored, but not all checkpoints. Do not start a machine; run this script again.'
     foreach ($saved in $checkpoints) { Restore-VMSnapshot -VMSnapshot $saved -Confirm:$false }

@@ -10,14 +10,14 @@ The checkpoint type of each machine is changed to Standard.
 This script has been tested with stand-ins for Hyper-V's cmdlets, but has not run on Hyper-V.
 
 .EXAMPLE
-.\Save-Lab.ps1 -VMName dc, node1, node2 -Disk quorum, data -Checkpoint demo
+.\Save-Lab.ps1 -VMName dc, node1, node2 -Checkpoint demo
 #>
 [CmdletBinding()]
 param(
     # The exact names of the virtual machines, including all that use the disks.
     [Parameter(Mandatory)] [string[]] $VMName,
-    # The names of the disks in the server's config.
-    [Parameter(Mandatory)] [string[]] $Disk,
+    # The names of the disks in the server's config. The default is all writable image files.
+    [ValidateNotNullOrEmpty()] [string[]] $Disk,
     # The name of the new checkpoints and snapshots.
     [Parameter(Mandatory)] [string] $Checkpoint,
     # The server's config, unless pyiscsi-target finds it automatically.
@@ -45,6 +45,27 @@ function Get-Machine {
     }
 }
 
+function Get-LabDisk {
+    # Returns the names of the lab's disks, and the other disks of their targets.
+    try { $list = Invoke-Disk 'list', '--json' @() | Out-String | ConvertFrom-Json }
+    catch {
+        if ($Config -or $global:LASTEXITCODE -ne 2) { throw }
+        throw "No usable config was found. Specify the server's config with -Config."
+    }
+    $names = $Disk
+    if (-not $Disk) {
+        $images = $list.disks | Where-Object { $_.supports_snapshots -and -not $_.read_only -and -not $_.discard_on_exit }
+        $names = @($images | ForEach-Object name)
+        if (-not $names) { throw "$($list.config) has no writable image file." }
+    }
+    $targets = @($list.disks | Where-Object name -cin $names | ForEach-Object luns | ForEach-Object target | Sort-Object -Unique)
+    if (-not $Disk -and $targets.Count -gt 1) {
+        throw "The disks $($names -join ', ') belong to several targets. Specify those of the lab with -Disk."
+    }
+    $others = $list.disks | Where-Object { $_.name -cnotin $names -and ($_.luns | Where-Object target -in $targets) }
+    @{ Names = $names; Others = @($others) }
+}
+
 $labState = 'This run has changed nothing.'
 $cleanup = @()
 try {
@@ -58,7 +79,12 @@ try {
             throw "`"$($machine.Name)`" already has a checkpoint `"$Checkpoint`". Choose another name."
         }
     }
-    $null = Invoke-Disk 'snapshot', '--dry-run' (@($Checkpoint) + $Disk)  # rejects a used or invalid name
+    $disks = Get-LabDisk
+    # This rejects a used or invalid name. Without -Disk, it also rejects disks that must be named explicitly.
+    $null = Invoke-Disk 'snapshot', '--dry-run' @(@($Checkpoint) + $Disk | Where-Object { $_ })
+    foreach ($other in $disks.Others) {
+        Write-Warning "Disk `"$($other.name)`" of the same target is left out, so Reset-Lab.ps1 will not restore it."
+    }
 
     # Saving takes a while, during which a running node would evict the saved one.
     $labState = 'The lab was not saved, and its machines may be paused or saved. Resume them, or run this script again.'
@@ -70,11 +96,11 @@ try {
         $cleanup += "Get-VM -Id $($machine.Id) | Remove-VMSnapshot -Name '$Checkpoint'  # $($machine.Name)"
         Checkpoint-VM -VM $machine -SnapshotName $Checkpoint
     }
-    foreach ($name in $Disk) {
+    foreach ($name in $disks.Names) {
         $quoted = $configOption + $Checkpoint + $name | ForEach-Object { "'" + $_.Replace("'", "''") + "'" }
         $cleanup += "pyiscsi-target disk delete-snapshot $quoted"
     }
-    Invoke-Disk 'snapshot' (@($Checkpoint) + $Disk)
+    Invoke-Disk 'snapshot' (@($Checkpoint) + $disks.Names)
     $cleanup = @()
 
     # Without -AsJob, each machine would run alone while the next one loads its memory.

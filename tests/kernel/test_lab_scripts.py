@@ -16,7 +16,7 @@ from tests.support.servers.server import serving
 
 pytestmark = [pytest.mark.hosts, pytest.mark.slow, pytest.mark.exhaustive]
 
-LAB = "-VMName owner, survivor -Disk shared -Checkpoint demo -Config $config"
+LAB = "-VMName owner, survivor -Checkpoint demo -Config $config"
 ALERT_TIMEOUT_S = 60  # much less than the ten minutes for which lost connections are remembered
 
 

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 DISKS = ("quorum", "data")
 SAVE, RESET = "Save-Lab @lab", "Reset-Lab @lab -Confirm:$false"
-CHECKS = {"Get-VM", "Get-VMSnapshot", "disk snapshots"}
+CHECKS = {"Get-VM", "Get-VMSnapshot", "disk list", "disk snapshots"}
 SAVED_KEY = 1
 
 
@@ -49,9 +49,8 @@ def host(powershell, server, config):
     """Two running nodes, of which the second has a name that looks like a wildcard."""
     with hyper_v(powershell, [Machine("node1"), Machine("node[2]")]) as host:
         powershell.run(
-            "$lab = @{ VMName = $names; Disk = $disks; Checkpoint = 'demo'; Config = $file }",
+            "$lab = @{ VMName = $names; Checkpoint = 'demo'; Config = $file }",
             names=[machine.name for machine in host.machines],
-            disks=DISKS,
             file=config,
         )
         yield host
@@ -136,7 +135,7 @@ def test_running_lab_is_saved_and_reset_after_a_failover(host, cluster):
 
     host.machines[0].turn_off()
     cluster.take_over(2)
-    assert host.attempt(RESET, failing_step=6).errors
+    assert host.attempt(RESET, failing_step=7).errors
     assert changes(host) == ["Stop-VM", "disk restore"]
     host.runs_commands_in_process = False
     response = host.run(RESET)
@@ -282,4 +281,52 @@ def test_reset_changes_nothing_without_confirmation(host):
 def test_missing_program_is_an_error_despite_an_earlier_exit_code(host):
     response = host.attempt(f"$program = 'missing'; $global:LASTEXITCODE = 0; {SAVE}")
     assert response.errors
-    assert changes(host) == ["disk snapshot"]
+    assert not changes(host)
+
+
+@pytest.mark.exhaustive
+def test_default_disks_are_those_of_a_snapshot_of_all_disks(host, config):
+    host.runs_commands_in_process = True
+    run("disk", "add", config, "csv2", "4MiB")
+    run("disk", "add", config, "unmapped", "4MiB", "--no-target")
+    run("disk", "create", config.with_name("base.vhdx"), "--size", "4MiB")
+    with config.open("a") as file:
+        file.write(
+            '[disks.ram]\npath = "ram:"\nsize = "1 MiB"\n'
+            '[disks.base]\npath = "base.vhdx"\nread_only = true\n'
+            '[disks.scratch]\npath = "scratch.vhdx"\nsize = "4 MiB"\ndiscard_on_exit = true\n'
+        )
+    run("reload", config)
+    run("disk", "snapshot", "all", "--config", config)
+    host.run(SAVE)
+    found = json.loads(run("disk", "snapshots", "--json", "--config", config))
+    counts = {disk: len(snapshots) for disk, snapshots in found.items()}
+    assert counts == {"quorum": 2, "data": 2, "csv2": 2, "unmapped": 2, "base": 0, "scratch": 0}
+    assert 'Restored disk "csv2"' in str(host.run(RESET))
+
+
+@pytest.mark.exhaustive
+def test_only_disks_of_the_same_target_count_as_left_out(host, config):
+    host.runs_commands_in_process = True
+    run("target", "add", config, "other", "--allow", "127.0.0.1")
+    run("disk", "add", config, "foreign", "4MiB", "--target", "other")
+    run("disk", "snapshot", config, "demo", "foreign")
+    assert "several targets" in host.attempt(SAVE).errors[0]["message"]
+    (warning,) = host.run(f"{SAVE} -Disk data").warnings
+    assert '"quorum"' in warning
+    assert "several targets" in host.attempt(RESET).errors[0]["message"]
+    host.run(f"{RESET} -Disk data")
+    run("disk", "snapshot", config, "demo", "quorum")
+    assert '"quorum"' in host.attempt(f"{RESET} -Disk data").errors[0]["message"]
+    assert not changes(host)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.usefixtures("saved")
+def test_reset_reports_a_missing_config_and_a_stopped_server(host, server, tmp_path):
+    host.powershell.run("Push-Location -LiteralPath $directory", directory=tmp_path)
+    response = host.attempt("try { Reset-Lab node1 -Checkpoint demo } finally { Pop-Location }")
+    assert "-Config" in response.errors[0]["message"]
+    server.process.stop()
+    (warning,) = host.run(RESET).warnings
+    assert "not running" in warning

@@ -95,6 +95,7 @@ class DiskInfo(TypedDict):
     """The space that the image and its snapshots use."""
     block_size: int
     read_only: bool
+    discard_on_exit: bool
     serial: str | None
     wwn: str | None
     """The NAA identifier in hexadecimal."""
@@ -192,6 +193,7 @@ def _configured_disk(
         "allocated_bytes": None,
         "block_size": disk.block_size,
         "read_only": disk.read_only,
+        "discard_on_exit": disk.discard_on_exit,
         "serial": disk.serial if identity is None else identity.serial,
         "wwn": identity.naa.hex().upper() if identity is not None and identity.naa else None,
         "luns": luns,

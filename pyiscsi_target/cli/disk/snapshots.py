@@ -7,6 +7,7 @@ import click
 
 from ...admin.actions.context import ActionContext
 from ...admin.actions.disks.image_files import ImageFiles
+from ...admin.actions.disks.snapshot_selection import images_supporting_snapshots
 from ...admin.actions.disks.snapshots import images_with_snapshots
 from ...admin.control import Json
 from ...config.values import format_size
@@ -17,25 +18,27 @@ from ...storage.images.snapshot_tree import NOW, Parents, snapshot_parents
 from ...storage.images.snapshots import Snapshot, list_snapshots, mapped_errors, snapshot_sizes
 from ...util.printable import one_line
 from ..common import completion
-from ..common.config_file import config_for_disks, image_config_argument
+from ..common.config_file import config_for_disks, default_config, image_config_argument
 from ..common.output import echo, echo_json, json_option, local_time, print_table
 
 
 @click.command(short_help="List the snapshots of disks.")
 @image_config_argument
-@click.argument(
-    "disks", nargs=-1, required=True, metavar="DISK...", shell_complete=completion.disks_or_files
-)
+@click.argument("disks", nargs=-1, metavar="[DISK]...", shell_complete=completion.disks_or_files)
 @json_option
 def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> None:
     """List the snapshots of each DISK as a tree, in which "Now" is the disk's current data.
 
-    Each snapshot descends from the one above it, unless it starts a branch. Restoring an older
-    snapshot creates a branch.
+    Without DISK, it lists all disks in the config that support snapshots. Each snapshot descends
+    from the one above it, unless it starts a branch. Restoring an older snapshot creates a branch.
     """
-    config = config or config_for_disks(disks)
-    context = ImageFiles(Path(), names=disks) if config is None else ActionContext(config)
-    images = images_with_snapshots(context.load(), context.file, disks)
+    if disks:
+        config = config or config_for_disks(disks)
+        context = ImageFiles(Path(), names=disks) if config is None else ActionContext(config)
+        images = images_with_snapshots(context.load(), context.file, disks)
+    else:
+        config = config or default_config()
+        images = images_supporting_snapshots(ActionContext(config).load(), config)
     neighbors = Neighbors()
     found = {disk: _describe_all(image, neighbors) for disk, image in images.items()}
     if as_json:
@@ -44,6 +47,8 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
     rows = [(disk, *row) for disk, ones in found.items() if ones for row in _rows(ones)]
     if rows:
         print_table(("Disk", "Snapshot", "Created", "Size", "Used", "Description"), rows)
+    if not found:
+        echo("No disk supports snapshots.")
     for disk, ones in found.items():
         if not ones:
             echo(f"{disk}: no snapshots")

@@ -51,7 +51,7 @@ def disks_to_snapshot(name: str, context: ActionContext) -> list[str]:
 def _require_snapshot_name(name: str, config: Config) -> None:
     """Raise UsageError if a command's only argument is probably not meant as a snapshot's name."""
     if name == "list":
-        raise UsageError("to list snapshots, use `disk snapshots DISK...`")
+        raise UsageError("to list snapshots, use `disk snapshots`")
     if kind := _other_meaning(name, config):
         raise UsageError(f'"{name}" is a {kind}; specify a name for the snapshot first')
 
@@ -69,9 +69,21 @@ def _why_left_out(disk: DiskConfig, image: Path | None) -> str | None:
         return "it is a DVD drive"
     if not disk.is_in_target_snapshots:
         return "it is read-only" if disk.read_only else "its data is lost when the server stops"
-    if image is None or (os.path.exists(image) and not os.path.isfile(image)):
+    if image is None or _is_device(image):
         return "it is not stored in an image file"
     return None
+
+
+def _is_device(image: Path) -> bool:
+    return os.path.exists(image) and not os.path.isfile(image)
+
+
+def images_supporting_snapshots(config: Config, file: Path) -> dict[str, Path]:
+    """Return the image of each disk that can have snapshots."""
+    images = _image_files(config, file).items()
+    return {
+        disk: image for disk, image in images if not (config.disks[disk].cdrom or _is_device(image))
+    }
 
 
 def warn_of_ambiguous_name(
