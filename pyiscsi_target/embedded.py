@@ -34,6 +34,7 @@ from .config.pipe import base_dir_of
 from .config.values import Endpoint
 from .storage.schemes import image_path, resolve_path
 from .util.errors import ExpectedError
+from .util.event_loop import ReconnectingEventLoop
 from .util.tasks import run_inline
 
 TARGET = "iqn.2026-11.org.pyiscsi-target:disks"
@@ -261,7 +262,8 @@ class ServerProcess:
     The child exits with its parent, even if the parent is killed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, cwd: Path | None = None) -> None:
+        self._cwd = cwd
         self._process: Popen[str] | None = None
 
     @contextmanager
@@ -269,7 +271,7 @@ class ServerProcess:
         """Run a server during the block. Raises StartError."""
         if self._process is None:
             command = [sys.executable, "-m", __name__]
-            self._process = Popen(command, stdin=PIPE, stdout=PIPE, encoding="utf-8")
+            self._process = Popen(command, stdin=PIPE, stdout=PIPE, cwd=self._cwd, encoding="utf-8")
         process = self._process
         started = self._send(asdict(request))
         if "error" in started:
@@ -343,5 +345,5 @@ async def _serve_parent() -> None:
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     log.configure("kv", logging.WARNING)
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+    with asyncio.Runner(loop_factory=ReconnectingEventLoop) as runner:
         runner.run(_serve_parent())

@@ -11,10 +11,11 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(scope="session")
-def _iscsi_server_process() -> "Iterator[ServerProcess]":
+def _iscsi_server_process(pytestconfig: pytest.Config) -> "Iterator[ServerProcess]":
     from .embedded import ServerProcess
 
-    with closing(ServerProcess()) as process:
+    # The process outlives the first test, which may delete its own working directory.
+    with closing(ServerProcess(pytestconfig.invocation_params.dir)) as process:
         yield process
 
 

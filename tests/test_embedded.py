@@ -248,3 +248,16 @@ def test_actions_attach_and_detach_disks_while_serving(tmp_path):
     with serve() as target:
         change(target)
     asyncio.run(in_the_loop())
+
+
+@pytest.mark.slow
+def test_fixture_works_if_each_test_deletes_its_working_directory(tmp_path):
+    (tmp_path / "test_deleting.py").write_text("""if True:
+        import contextlib, tempfile, pytest
+
+        @pytest.mark.parametrize("number", range(2))
+        def test_deleting(request, number):
+            with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
+                assert request.getfixturevalue("iscsi_target").url
+    """)
+    assert "2 passed" in run_tool([sys.executable, "-m", "pytest", tmp_path]).stdout
