@@ -17,6 +17,7 @@ import click
 
 from .. import __version__
 from ..storage.file_names import why_unusable
+from ..util import shell
 from ..util.errors import ExpectedError, UsageError
 from .common.container import unlock_new_volume
 from .common.group import Group, overridden_options, prepare
@@ -159,11 +160,16 @@ class _Main(Group):
 
 
 def _suggest_init(error: ExpectedError) -> None:
-    """Mention `init` after several errors in a config, which was probably written from memory."""
+    """Mention `init` if the config is missing, or was probably written from memory."""
     from ..config.load import ConfigError
 
     # A subclass reports the problems of this machine with a valid config.
-    if type(error) is ConfigError and len(error.problems) > 1:
+    if type(error) is not ConfigError:
+        return
+    if isinstance(error.__cause__, FileNotFoundError):
+        command = shell.join(("pyiscsi-target", "init", str(error.__cause__.filename)))
+        inform(ERROR, f"To create it, run: {command}")
+    elif len(error.problems) > 1:
         inform(ERROR, "To start from a valid config, run: pyiscsi-target init example.toml")
 
 

@@ -341,6 +341,10 @@ SecretFile = Annotated[InstanceOf[Secret], BeforeValidator(_read_secret_file)]
 Portal = Annotated[
     InstanceOf[Endpoint], BeforeValidator(lambda v: parse_endpoint(_as_text(v), ISCSI_PORT))
 ]
+SpecificPortal = Annotated[  # initiators are sent to it, so its errors must not suggest a wildcard
+    InstanceOf[Endpoint],
+    BeforeValidator(lambda v: parse_endpoint(_as_text(v), ISCSI_PORT, "192.0.2.1:3260")),
+]
 WebAddress = Annotated[InstanceOf[Endpoint] | None, BeforeValidator(_read_web_address)]
 AddressRule = Annotated[
     InstanceOf[ipaddress.IPv4Network] | InstanceOf[ipaddress.IPv6Network],

@@ -15,7 +15,7 @@ from .authentication import ChapConfig as ChapConfig
 from .backup_jobs import BackupJobConfig as BackupJobConfig
 from .backup_jobs import JobConfig, SnapshotJobConfig, require_distinct_destinations
 from .disk import DiskConfig as DiskConfig
-from .fields import Local, Portal, Rebuilt, Restored, Saved, SectionName, TargetName, Trait
+from .fields import Local, Rebuilt, Restored, Saved, SectionName, SpecificPortal, TargetName, Trait
 from .notifications import NotificationConfig as NotificationConfig
 from .section import Section
 from .server import MIN_MEMORY_LIMIT_BYTES as MIN_MEMORY_LIMIT_BYTES
@@ -29,7 +29,7 @@ from .target_limits import TargetLimits as TargetLimits
 class GatewayConfig(Section):
     """[gateways.NAME]: one of a pair of servers that share Ceph disks."""
 
-    portals: tuple[Portal, ...] = Field(
+    portals: tuple[SpecificPortal, ...] = Field(
         min_length=1,
         examples=["192.0.2.1:3260"],
         description="Addresses to listen on, instead of `portals` in [server]. Both gateways need"

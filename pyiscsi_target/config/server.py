@@ -25,6 +25,7 @@ from .fields import (
     Restored,
     Saved,
     Size,
+    SpecificPortal,
     Trait,
     WebAddress,
 )
@@ -48,7 +49,7 @@ class ServerConfig(Section):
         " a free port.",
     )
     advertise: Annotated[
-        Saved[tuple[Portal, ...]],
+        Saved[tuple[SpecificPortal, ...]],
         Display(
             "Advertised addresses",
             Group.NETWORK,

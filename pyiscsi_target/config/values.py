@@ -187,13 +187,13 @@ class Endpoint:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def parse_endpoint(text: str, default_port: int | None = None) -> Endpoint:
+def parse_endpoint(text: str, default_port: int | None = None, example: str = "") -> Endpoint:
     """Parse `192.0.2.1:3260`, `[2001:db8::1]:3260` or `[fe80::1%eth0]:3260`.
 
     The port is optional if there is a default. `localhost` means 127.0.0.1.
     """
-    example = "0.0.0.0:3260" if default_port == ISCSI_PORT else f"127.0.0.1:{default_port or 9860}"
-    wanted = f"write an address and a port, like '{example}'"
+    usual = "0.0.0.0:3260" if default_port == ISCSI_PORT else f"127.0.0.1:{default_port or 9860}"
+    wanted = f"write an address and a port, like '{example or usual}'"
     if "://" in text:
         raise ValueError(f"is a URL; {wanted}")
     _require_one(text, "address")

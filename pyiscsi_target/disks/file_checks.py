@@ -14,6 +14,7 @@ from pathlib import Path
 
 from ..config.messages import Message
 from ..config.model import Config, DiskConfig
+from ..state.store import StateReader
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.block_sizes import partitioned_block_size
 from ..storage.blocks.content import require_no_data
@@ -45,7 +46,7 @@ from ..util.remedy import Remedy
 from ..util.similar_names import SimilarNames
 from ..util.threads import run_in_thread
 from .identity.detached import is_announced, known_raw_image
-from .identity.document import ImageRecord
+from .identity.document import ImageRecord, load_records
 from .identity.records import DiskRecord
 
 
@@ -104,6 +105,17 @@ def require_right_file(
             raise StorageError(StorageFault.MISSING, message)
     elif served is None:
         _require_plausible_content(image, disk, state_dir)
+
+
+def require_created(image: Path, name: str, config: Config) -> None:
+    """Raise StorageError if the server has yet to create a new disk's image. Raises StateError."""
+    disk = config.disks[name]
+    if os.path.lexists(image) or (disk.size_bytes is None and disk.differencing_of is None):
+        return
+    record = load_records(StateReader(config.server.state_dir)).get(name)
+    if record is None or not record.was_served:
+        message = f"{image}: no such file; the server creates this image when it starts"
+        raise StorageError(StorageFault.MISSING, message)
 
 
 def _require_plausible_content(image: Path, disk: DiskConfig, state_dir: Path | None) -> None:

@@ -76,6 +76,7 @@ def test_config_errors_exit_with_status_2(tmp_path, command):
 def test_missing_config_exits_with_status_2(tmp_path):
     result = CliRunner().invoke(main, ["check", str(tmp_path / "none.toml")])
     assert result.exit_code == 2
+    assert f"pyiscsi-target init {tmp_path}/none.toml" in result.stderr
     assert "none.toml: cannot be read: No such file" in result.stderr
 
 

@@ -167,3 +167,9 @@ def test_hint_never_suggests_exposing_the_web_ui(directory):
     web, portals = load(directory / "config.toml", text)
     assert "like '127.0.0.1:9860'" in web
     assert "like '0.0.0.0:3260'" in portals
+
+
+@pytest.mark.parametrize("key", ["server.advertise", "gateways.a.portals"])
+def test_hint_suggests_no_wildcard_where_that_is_rejected(directory, key):
+    (message,) = load(directory / "config.toml", f'{key} = ["lab1"]\n')
+    assert "like '192.0.2.1:3260'" in message

@@ -27,6 +27,7 @@ from ...backup.offline_lock import is_offline_backup, is_server_waiting
 from ...config.model import Config
 from ...config.pipe import base_dir_of
 from ...disks.disk import ServedDisk
+from ...disks.file_checks import require_created
 from ...disks.served import ServedDisks
 from ...disks.state_router import StateRouter, state_to_change
 from ...state.store import is_in_use
@@ -187,6 +188,7 @@ async def _open(disk: ServedDisk, *, may_be_missing: bool) -> None:
 
 def _require_file(disk: ServedDisk) -> None:
     if disk.path is not None and not os.path.lexists(disk.path):
+        require_created(disk.path, disk.name, disk.full_config)
         raise StorageError(StorageFault.MISSING, f"{disk.path}: no such file")
 
 

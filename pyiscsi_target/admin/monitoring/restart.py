@@ -19,8 +19,12 @@ def if_stopped(
     """Return the effects of a stop, given the connected initiators and all current alerts."""
     return {
         "lines": [*_hosts(sorted(hosts), disks, gateways), *_reservations(disks), *_memory(disks)],
-        "harmful": [f"{one.text} {one.remedy}" for one in alerts if one.kind in _LOST_BY_STOP],
+        "harmful": [_with_rescue(one) for one in alerts if one.kind in _LOST_BY_STOP],
     }
+
+
+def _with_rescue(alert: Alert) -> str:
+    return f"{alert.text} {alert.remedy} {alert.command or ''}".rstrip()
 
 
 def _hosts(

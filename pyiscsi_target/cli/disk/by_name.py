@@ -12,6 +12,7 @@ from ...admin.actions.configs import listed
 from ...config.load import config_error, load_config
 from ...config.model import Config
 from ...config.pipe import base_dir_of
+from ...disks.file_checks import require_created
 from ...disks.identity.detached import known_raw_image
 from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.ceph.image import Login
@@ -99,6 +100,7 @@ def find_image(
         # Initiators can write anything to a raw disk, so it must never be opened as a VHD or VHDX.
         message = f"this command requires a file whose extension matches its format: {path}"
         raise config_error(file, ("disks", name), message)
+    require_created(path, name, config)
     notice(f'Disk "{name}" is {path}.', is_routine=True)
     folders = disk.parent_folders((*parent_folders, *config.server.parent_folders))
     format_name = disk.format or _known_format(path, config)

@@ -124,3 +124,28 @@ def test_a_decimal_size_is_rounded_to_the_sectors_of_an_image_file():
     assert disk(f"resize d.vhdx {50 * 10**9}").exit_code == 1  # a byte count is never rounded
     done("resize d.vhdx 50GB")
     assert {done(f"info {name}.vhdx")["size_bytes"] for name in "acd"} == {ROUNDED}
+
+
+async def test_only_a_new_image_is_reported_as_created_at_the_next_start(tmp_path):
+    disks = {name: {"path": f"{name}.vhdx", "size": 4 * MIB} for name in ("lost", "new")}
+    async with serving(config_of(tmp_path, disks={"lost": disks["lost"]}), tmp_path):
+        pass
+    (tmp_path / "lost.vhdx").unlink()
+    write_config(tmp_path, **disks)
+    for words in ("snapshot one {}", "resize {} 8MiB", "clone {} copy", "info {}"):
+        for name in disks:
+            result = await asyncio.to_thread(disk, words.format(name))
+            assert result.exit_code == 1
+            assert ("when it starts" in result.stderr) == (name == "new")
+
+
+def test_snapshots_without_a_name_lists_the_disks_that_support_them(tmp_path):
+    assert disk("snapshots").exit_code == 2
+    write_config(
+        tmp_path,
+        data={"path": "data.vhdx"},
+        ram={"path": "ram:", "size": MIB},
+        device={"path": "/dev/null"},
+        dvd={"path": "disc.iso", "cdrom": True},
+    )
+    assert done("snapshots") == {"data": []}

@@ -148,7 +148,8 @@ def test_commands_do_not_create_a_missing_image(tmp_path, command):
     """Its file system may not be mounted."""
     config_of(tmp_path, disks=DISKS)
     result = disk(*command, "--config", tmp_path / "config.toml")
-    assert (result.exit_code, result.stderr) == (1, f"{tmp_path}/data.img: no such file\n")
+    assert result.exit_code == 1
+    assert result.stderr.startswith(f"{tmp_path}/data.img: no such file; the server creates")
     assert [path.name for path in tmp_path.iterdir()] == ["config.toml"]
 
 

@@ -14,6 +14,7 @@ from ....config.edit import ConfigEdit, add_disk
 from ....config.fields import Reach, keys_reaching
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
+from ....disks.file_checks import require_created
 from ....disks.identity.detached import announce_new_image, take_announcement
 from ....disks.reserves import least_reserves
 from ....storage.base import ImageKind
@@ -137,6 +138,7 @@ class CloneDisk(Action):
         only_source = config.model_copy(update={"disks": {source: config.disks[source]}})
         (info,) = list_disks(only_source, context.file, status)
         if status is None and info["supports_snapshots"] and info["allocated_bytes"] is None:
+            require_created(Path(info["path"]), source, config)
             raise ControlError(f"{info['path']}: no such file")
         is_ready = status is None or any(
             d["name"] == source and d["ready"] for d in status["disks"]
