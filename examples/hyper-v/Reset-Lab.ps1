@@ -61,7 +61,7 @@ function Get-LabDisk {
     }
     $targets = @($list.disks | Where-Object name -cin $names | ForEach-Object luns | ForEach-Object target | Sort-Object -Unique)
     if (-not $Disk -and $targets.Count -gt 1) {
-        throw "The disks $($names -join ', ') belong to several targets. Specify those of the lab with -Disk."
+        throw 'The disks belong to several targets, as "pyiscsi-target disk list" shows. Specify those of the lab with -Disk.'
     }
     $others = $list.disks | Where-Object { $_.name -cnotin $names -and ($_.luns | Where-Object target -in $targets) }
     @{ Names = $names; Others = @($others); IsServed = $list.running }
@@ -77,16 +77,16 @@ try {
         $found
     }
     $disks = Get-LabDisk
+    $snapshots = Invoke-Disk 'snapshots', '--json' $disks.Names | Out-String | ConvertFrom-Json
     foreach ($other in $disks.Others) {
         if ($other.snapshots | Where-Object name -ceq $Checkpoint) {
             throw "Disk `"$($other.name)`" of the same target also has the snapshot `"$Checkpoint`". Include it in -Disk."
         }
     }
-    $snapshots = Invoke-Disk 'snapshots', '--json' $disks.Names | Out-String | ConvertFrom-Json
     foreach ($name in $disks.Names) {
         $snapshot = $snapshots.$name | Where-Object { $_.name -ceq $Checkpoint -and $_.whole }
         if (-not $snapshot) {
-            throw ("Disk `"$name`" has no complete snapshot `"$Checkpoint`". " +
+            throw ("Disk `"$name`" has no complete snapshot `"$Checkpoint`" (the name is case-sensitive). " +
                 'If the machines did not use it when the lab was saved, specify only the other disks with -Disk.')
         }
         if (-not $snapshot.has_reservations) {
@@ -99,7 +99,7 @@ try {
         Write-Host "    the memory and virtual disks of `"$($saved.VMName)`" (checkpoint of $($saved.CreationTime.ToString('g')))"
     }
     foreach ($name in $disks.Names) { Write-Host "    the data and reservations of disk `"$name`"" }
-    if (-not $disks.IsServed) { Write-Warning 'The server is not running. Start it first, or the machines will start without their disks.' }
+    if (-not $disks.IsServed) { Write-Warning 'The server is not running, so the machines will have no disks until you start it.' }
     if (-not $PSCmdlet.ShouldProcess($VMName -join ', ', "Turn off and reset to `"$Checkpoint`"")) { return }
     $ConfirmPreference = 'None'  # or -Confirm would ask again at every step
 

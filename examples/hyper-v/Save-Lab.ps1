@@ -60,7 +60,7 @@ function Get-LabDisk {
     }
     $targets = @($list.disks | Where-Object name -cin $names | ForEach-Object luns | ForEach-Object target | Sort-Object -Unique)
     if (-not $Disk -and $targets.Count -gt 1) {
-        throw "The disks $($names -join ', ') belong to several targets. Specify those of the lab with -Disk."
+        throw 'The disks belong to several targets, as "pyiscsi-target disk list" shows. Specify those of the lab with -Disk.'
     }
     $others = $list.disks | Where-Object { $_.name -cnotin $names -and ($_.luns | Where-Object target -in $targets) }
     @{ Names = $names; Others = @($others) }

@@ -167,7 +167,7 @@ async def test_restore_becomes_available_when_silent_sessions_close(tmp_path, br
             for text in ("will be lost", "must discard", "paused or saved"):
                 await expect(dialog.get_by_text(text)).to_have_count(1)
             node.close()
-            await expect(dialog).to_contain_text("within 10 s")  # it may log in again
+            await expect(dialog).not_to_contain_text("must discard")  # it may log in again
             await expect(dialog.get_by_role("button", name="Restore")).to_be_disabled()
             await expect(dialog.get_by_role("button", name="Restore")).to_be_enabled()
             await expect(dialog.get_by_role("switch")).to_be_checked()

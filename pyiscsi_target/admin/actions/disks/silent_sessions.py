@@ -90,5 +90,5 @@ def _poll(state_dir: Path, disks: Sequence[str]) -> Json:
     try:
         return ask(state_dir, "ping_sessions", disks=disks)
     except ControlError as error:
-        message = f"nothing was restored, because the nodes may still be running: {error}"
-        raise ControlError(message) from error
+        message = "nothing was restored, because the server stopped or changed during the wait"
+        raise ControlError(f"{message}; make sure that the nodes are off, and try again") from error

@@ -262,7 +262,7 @@ function withGracePeriod(preview) {
   if (!id || !silence || isForced) return preview;
   silence.endS = Math.min(silence.endS, nowS + silence.sessions.grace_s);
   if (nowS >= silence.endS) return preview;
-  const remaining = { ...silence.sessions, closes_in_s: Math.ceil(silence.endS - nowS) };
+  const remaining = { ...silence.sessions, closes_in_s: Math.round(silence.endS - nowS) };
   return { ...preview, id: null, harmful: silence.harmful, silent_sessions: remaining };
 }
 
@@ -435,7 +435,7 @@ const STEPS = {
       switchOf(form) && h("label.switched", { key: "switch" },
         h("input", { type: "checkbox", role: "switch", checked: isSwitchedOn, onclick: ignoreIfBusy, onchange: toggle }), switchOf(form).label),
       isRestore(form) ? drawChangeOfDisks(changes) : drawChanges(changes),
-      form.may_affect_sessions && changes.every(({ sessions }) => !sessions.length) && h("p.soft", reassurance),
+      form.may_affect_sessions && !preview.silent_sessions && changes.every(({ sessions }) => !sessions.length) && h("p.soft", reassurance),
       firstFew("div.notes", warnings.map((text) => h("p", withCode(sentence(text))))),
       drawObstacles(preview),
       (harmful.length > 0 || isForced) && h("label.check", { key: "force" },
