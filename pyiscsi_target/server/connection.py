@@ -43,7 +43,7 @@ from .limits.connection_memory import ConnectionMemory
 from .limits.memory_budget import OWN_LENGTH, MemoryBudget
 from .limits.stalls import StallWatch
 from .portal import Peer
-from .transport.liveness import DOUBT_S, PING_S, PathLiveness
+from .transport.liveness import DOUBT_S, PathLiveness
 from .transport.sendmsg import bytes_moved, send_all_now, send_nothing, sender_of
 from .transport.tcp_info import TcpState, tcp_state
 
@@ -124,10 +124,9 @@ class Connection:
             self.close(CloseReason.CLOSED_BY_INITIATOR)
             return
         now_s = self._slice_began_s = self._loop.time()
-        if now_s - self.received_at_s < PING_S:
-            self.received_at_s = now_s
-        elif self._liveness.ends_silence(memory[:length], self.received_at_s):
-            self.received_at_s = now_s
+        was_silent = now_s - self.received_at_s > DOUBT_S
+        self.received_at_s = now_s
+        if was_silent:
             self._check_liveness(now_s)
         self._process(length)
 

@@ -7,7 +7,7 @@ from the story alone.
 
 import asyncio
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -16,6 +16,7 @@ import pytest
 from pyiscsi_target.admin.control.requests import LiveRequest
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from pyiscsi_target.iscsi.constants import RESERVED_TAG
+from pyiscsi_target.server.close_reason import CloseReason
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
 from tests.support.system.clock import ManualClock
@@ -25,7 +26,8 @@ PREFIX = "iqn.2026-11.example.test:node"
 FAILURES = ("reset", "killed service", "hang", "power", "move", "network", "reconnection")
 SILENCING = ("power", "reset", "network")  # the owner's sessions fall silent when it fails
 BUSY_S, CHECK_S, KEEPALIVE_S = 1, 3, 5  # the intervals of a node
-PING_INTERVAL_S = 30  # the server's default
+PING_INTERVAL_S, PING_TIMEOUT_S = 30, 15  # the server's defaults
+POLL_S = 1  # while someone watches
 SHOWN_WITHIN_S = 7
 
 
@@ -43,7 +45,7 @@ class Story:
 
     failure: str
     checks: str | None  # the command with which an owner checks its reservation, as Windows does
-    has_keepalives: bool  # the kernel sends a command every few seconds
+    has_keepalives: bool  # like Linux, it pings after it has received nothing for `KEEPALIVE_S`
     paths: int
     nodes: int
     keeps_isids: bool
@@ -75,7 +77,7 @@ class Story:
         return cls(
             failure=failure,
             checks=rng.choice(("read", "reserve", None, None)),
-            has_keepalives=failure == "hang" or rng.random() < 0.3,
+            has_keepalives=failure == "hang" or rng.random() < 0.5,
             paths=rng.randint(1, 2),
             nodes=rng.randint(2, 3),
             keeps_isids=rng.random() < 0.5,
@@ -95,6 +97,7 @@ class Node:
         self.boots = 0
         self.owned = set()  # the LUNs whose reservation it checks
         self.mounted = {}  # by LUN: when it started to write
+        self.received_s = {}  # by session: when anything last arrived
 
     async def log_in(self):
         for path in range(self.story.paths):
@@ -102,8 +105,18 @@ class Node:
             session = await Session.connect(self.lab.portal, TARGET, Initiator(self.name, isid))
             self.sessions.append(session)
             self.lab.sessions.append(session)
+            self.note_arrivals(session)
         for lun in self.lab.luns:
             await self.disk(lun)
+
+    def note_arrivals(self, session):
+        receive = session._connected.buffer_updated
+
+        def note_and_receive(length):
+            self.received_s[session] = self.lab.clock.elapsed_s
+            receive(length)
+
+        session._connected.buffer_updated = note_and_receive
 
     async def disk(self, lun):
         for session in self.sessions:
@@ -179,7 +192,10 @@ class Node:
                     await disk.read_reservation()
                 else:
                     await disk.reserve(self.key, TYPE)
-        if self.story.has_keepalives and now_s % KEEPALIVE_S == 0:
+        for session in self.sessions:
+            if self.story.has_keepalives and now_s - self.received_s[session] >= KEEPALIVE_S:
+                await session.ping()
+        if self.story.failure == "hang" and now_s % KEEPALIVE_S == 0:  # a path checker still runs
             await self.disk(0)
 
     def owes_ping_reply(self):
@@ -201,7 +217,7 @@ class Lab:
         self.nodes = [Node(self, key) for key in range(1, story.nodes + 1)]
         self.sessions = []
         self.alerts = set()
-        self.session_counts = []  # of the owner, in each second
+        self.timed_out_s = None  # when the server first closed a session for its silence
         self.silent_from_s = None  # when the status first showed that the owner does not respond
         self.failovers = []
 
@@ -251,7 +267,9 @@ class Lab:
                 await self.watch()
             await self.live.until(lambda: not any(node.owes_ping_reply() for node in self.nodes))
             self.alerts.update((one.kind, one.subject) for one in self.live.app.alerts.find())
-            self.session_counts.append(len(self.sessions_of(self.nodes[0])))
+            reasons = [event["reason"] for event in self.live.events("connection_lost")]
+            if self.timed_out_s is None and CloseReason.PING_TIMEOUT in reasons:
+                self.timed_out_s = now_s
         self.failovers = self.live.app.status.report()["failovers"]
 
     async def watch(self):
@@ -297,7 +315,8 @@ def check_times(story, failovers):
         elif story.checks:
             assert 0 <= duration_s - true_s <= CHECK_S
         else:
-            assert duration_s - true_s <= PING_INTERVAL_S + 1  # pings are due once a second
+            interval_s = KEEPALIVE_S if story.has_keepalives else PING_INTERVAL_S
+            assert duration_s - true_s <= interval_s + 1  # pings are due once a second
             if story.failure in SILENCING:
                 assert duration_s >= true_s
         assert failover["was_busy"] == (disk.writes == "busy")
@@ -305,11 +324,27 @@ def check_times(story, failovers):
         assert failover["is_move"] == (story.failure == "move")
 
 
-def summary(lab):
-    """Return what must not depend on whether someone watches."""
-    keys = "disk", "from", "to", "duration_s", "gap_s", "was_busy", "is_estimate", "is_move"
-    failovers = [[failover[key] for key in keys] for failover in lab.failovers]
-    return failovers, lab.alerts, lab.session_counts
+def notifications(lab):
+    """Count the logged events that are sent as notifications."""
+    alerts = [(event["kind"], event["initiator"]) for event in lab.live.events("problem")]
+    takeovers = [(event["disk"], event["to"]) for event in lab.live.events("takeover")]
+    return Counter(alerts + takeovers)
+
+
+def check_watching(story, watched, unwatched):
+    """Watching makes no time less accurate, closes no session early and adds no notification."""
+    for seen, unseen in zip(watched.failovers, unwatched.failovers, strict=True):
+        for key in ("disk", "from", "to", "gap_s"):
+            assert seen[key] == unseen[key]
+        true_s = story.disks[int(seen["disk"].removeprefix("disk"))].taken_s - story.failed_s
+        if not seen["is_estimate"]:
+            assert seen["duration_s"] == unseen["duration_s"]
+        elif story.failure in SILENCING:  # otherwise no sign of life tells when it failed
+            assert true_s <= seen["duration_s"] <= min(unseen["duration_s"], true_s + POLL_S)
+    if watched.timed_out_s is not None:
+        assert watched.timed_out_s >= story.failed_s - POLL_S + PING_INTERVAL_S + PING_TIMEOUT_S
+    assert watched.alerts <= unwatched.alerts
+    assert notifications(watched) <= notifications(unwatched)
 
 
 @pytest.mark.slow(after=1)
@@ -341,7 +376,7 @@ async def test_reported_times_agree_with_the_story(seed, tmp_path, monkeypatch):
 
     watched = await played(story, tmp_path / "watched", monkeypatch, is_watched=True)
     check_times(story, watched.failovers)
-    assert summary(watched) == summary(unwatched)
+    check_watching(story, watched, unwatched)
     if story.failure in SILENCING and not story.closes_sockets:
         assert story.failed_s < watched.silent_from_s <= story.failed_s + SHOWN_WITHIN_S
     else:

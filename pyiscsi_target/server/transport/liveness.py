@@ -18,15 +18,12 @@ A ping waits behind the responses that were sent before it, which can take long 
 initiator that is still reading those is neither reported as not responding nor timed out.
 
 While someone watches the status, reservation holders are *polled*: pinged after `PING_S` of
-silence. A missing reply is only displayed, and a reply does not end the silence, so that timeouts,
-alerts and failovers do not depend on who is watching.
+silence. A reply is a sign of life, and must count as one, because Linux sends no keepalives while
+it receives pings. A missing reply is only displayed: it starts no timeout and raises no alert.
 """
 
 import socket
 
-from ...iscsi.constants import BHS_LENGTH, OPCODE_MASK, RESERVED_TAG, Opcode
-from ...iscsi.digest import DIGEST_LENGTH
-from ...iscsi.pdu import NopOut
 from .tcp_info import tcp_state
 
 PING_S = 1.0  # of uncertainty, after which the server pings
@@ -108,15 +105,6 @@ class PathLiveness:
         if self._polled_at_s <= received_at_s:
             self._polled_at_s = now_s
 
-    def ends_silence(self, data: memoryview, received_at_s: float) -> bool:
-        """Record data that follows a silence. Return False if it only replies to a poll."""
-        was_polled = self._polled_at_s > received_at_s
-        self._polled_at_s = float("-inf")
-        return not was_polled or self._was_asked(received_at_s) or not _is_ping_reply(data)
-
-    def _was_asked(self, received_at_s: float) -> bool:
-        return self._asked_at_s > received_at_s or self.timeout_began_s is not None
-
     def extend_timeout(self, now_s: float) -> None:
         """Restart the ping timeout if it is running, because the initiator could not reply yet."""
         if self.timeout_began_s is not None:
@@ -130,7 +118,7 @@ class PathLiveness:
 
         Without TCP_INFO, the only sign of that is a full socket that becomes writable.
         """
-        was_asked = self._was_asked(received_at_s)
+        was_asked = self._asked_at_s > received_at_s or self.timeout_began_s is not None
         was_polled = self._polled_at_s > received_at_s
         if not (was_asked or was_polled):
             self._acknowledged_bytes = None
@@ -172,13 +160,6 @@ class PathLiveness:
         if self._unread_since_s is not None:
             return now_s - self._unread_since_s
         return now_s - received_at_s if waits else 0.0
-
-
-def _is_ping_reply(data: memoryview) -> bool:
-    if len(data) not in (BHS_LENGTH, BHS_LENGTH + DIGEST_LENGTH):
-        return False
-    header = NopOut.unpack(data)
-    return header.opcode & OPCODE_MASK == Opcode.NOP_OUT and header.itt == RESERVED_TAG
 
 
 def _is_overdue(pinged_at_s: float, now_s: float, received_at_s: float) -> bool:

@@ -64,7 +64,7 @@ async def test_failover_starts_when_an_idle_owner_resets_its_connection(tmp_path
         assert (failover["began"], failover["was_busy"]) == (disconnected["time"], False)
 
 
-async def test_watching_pings_only_holders_and_changes_only_the_display(tmp_path, monkeypatch):
+async def test_watching_pings_only_holders_and_starts_no_timeout(tmp_path, monkeypatch):
     async with serving(config_of(tmp_path, server={"poll_us": 0}), tmp_path) as live:
         owner, other = [await live.log_in(initiator=f"{INITIATOR}{key}") for key in (1, 2)]
         await reserve_out(owner, REGISTER, 0, 1)
@@ -98,4 +98,4 @@ async def test_watching_pings_only_holders_and_changes_only_the_display(tmp_path
             await owner.receive_one()  # and reply
             await live.until(lambda: not any(pinged()))
             assert sessions[0].appears_alive
-            assert sessions[0].silent_s > 20
+            assert sessions[0].silent_s == 0

@@ -4,7 +4,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from pyiscsi_target.iscsi.pdu import NopOut
 from pyiscsi_target.server.transport import liveness
 from pyiscsi_target.server.transport.liveness import DOUBT_S, PING_S, PathLiveness
 from pyiscsi_target.server.transport.tcp_info import TcpState
@@ -87,24 +86,3 @@ def seconds_until_timeout(monkeypatch, acknowledged_bytes):
 )
 def test_ping_timeout_waits_only_for_a_host_that_reads(monkeypatch, acknowledged_bytes, expected):
     assert seconds_until_timeout(monkeypatch, acknowledged_bytes) == expected
-
-
-@pytest.mark.parametrize(
-    ("data", "was_asked", "ends_silence"),
-    [
-        pytest.param(NopOut(ttt=1).pack(), False, False, id="reply"),
-        pytest.param(NopOut(ttt=1).pack() + bytes(4), False, False, id="reply with a digest"),
-        pytest.param(NopOut(ttt=1).pack(), True, True, id="reply to a real ping"),
-        pytest.param(NopOut(itt=1).pack(), False, True, id="ping of the initiator"),
-        pytest.param(NopOut(opcode=1).pack(), False, True, id="command"),
-        pytest.param(NopOut(ttt=1).pack() * 2, False, True, id="reply and more"),
-    ],
-)
-def test_only_the_reply_to_a_poll_does_not_end_a_silence(data, was_asked, ends_silence):
-    contact = PathLiveness(0.0)
-    contact.polled(1.0, 0.0)
-    if was_asked:
-        contact.asked(9.0, 0.0)
-    assert not contact.appears_alive(10.0, 0.0)
-    assert contact.ends_silence(memoryview(data), 0.0) == ends_silence
-    assert contact.appears_alive(10.0, 0.0)
