@@ -11,17 +11,20 @@ import sys
 import threading
 import traceback
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import wraps
 from logging.handlers import QueueHandler, QueueListener
 from queue import SimpleQueue
-from typing import Literal, TextIO
+from typing import Literal, ParamSpec, TextIO, TypeVar
 
 from .util.times import utc_datetime
 
 LogFormat = Literal["kv", "json"]
 Field = str | int | float | bool | None
+P = ParamSpec("P")
+T = TypeVar("T")
 
 # Rate limits, so that one peer or one full disk cannot flood the log and hide other events.
 WINDOW_S = 10.0
@@ -38,6 +41,7 @@ FORMER_NAMES = {
 }
 
 _log = logging.getLogger(__name__)
+_logged_bugs: set[tuple[str, int]] = set()  # the file and the line that raised each
 
 _BARE = re.compile(r"[^\s\"=\\]+")
 
@@ -72,6 +76,29 @@ def log_event(
         if getattr(fields.get("peer"), "is_validator", False):
             fields["validator"] = True
         logger.log(level, event, exc_info=exc, extra={"event_fields": fields})
+
+
+def log_bug_once(error: Exception) -> None:
+    """Log an internal error, unless the same line has raised one before."""
+    *_, (frame, line) = traceback.walk_tb(error.__traceback__)
+    origin = frame.f_code.co_filename, line
+    if origin not in _logged_bugs:
+        _logged_bugs.add(origin)
+        log_event(_log, logging.ERROR, "internal_error", exc=error)
+
+
+def never_raises(observe: Callable[P, T]) -> Callable[P, T | None]:
+    """Make a function that only monitors return None if it fails, so that its caller continues."""
+
+    @wraps(observe)
+    def guarded(*args: P.args, **kwargs: P.kwargs) -> T | None:
+        try:
+            return observe(*args, **kwargs)
+        except Exception as error:
+            log_bug_once(error)
+            return None
+
+    return guarded
 
 
 def is_not_validation(record: logging.LogRecord) -> bool:

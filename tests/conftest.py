@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import settings
 
+from pyiscsi_target import log
 from pyiscsi_target.server.transport import liveness
 from pyiscsi_target.storage.file.engine import (
     blocking_budget,
@@ -86,6 +87,14 @@ def _freeze_earlier_objects():
 def _unmount_after_shared_fixtures(tmp_path_factory):
     yield
     unmount_all(tmp_path_factory.getbasetemp())
+
+
+@pytest.fixture(autouse=True)
+def monitoring_bugs():
+    """Fail a test in which `never_raises` has caught an error, unless the test clears this set."""
+    log._logged_bugs.clear()
+    yield log._logged_bugs
+    assert not log._logged_bugs
 
 
 @pytest.fixture

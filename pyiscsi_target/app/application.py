@@ -367,7 +367,7 @@ class Application:
             self.alerts.notifier.dismissed.add(("disk_recreated", request.recreated_disk))
         elif request.disk is not None:
             if request.disk in self._units:
-                self._units[request.disk].writing_hosts.dismiss()
+                self._units[request.disk].monitor.writing_hosts.dismiss()
             self.alerts.notifier.dismissed.add(("two_writers", request.disk))
         elif (initiator := request.unsteady_initiator) is not None:
             self._host_alerts.flapping.forget(lambda name: name == initiator)

@@ -198,7 +198,7 @@ class ServedDisk:
             return True
         if self.is_file_lost and not self.is_replaced:  # the open file may be the only copy
             return False
-        _, is_permanent, _ = self.unit.last_failure or ("", False, 0.0)
+        _, is_permanent, _ = self.unit.monitor.last_failure or ("", False, 0.0)
         return is_permanent
 
     # Change

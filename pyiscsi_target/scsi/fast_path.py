@@ -169,9 +169,9 @@ class FastPath:
             return outcome
         statistics.write_commands += 1
         statistics.write_bytes += length
-        if nexus.initiator_name is not lu.writing_hosts.last:
-            lu.notice_writer(nexus)
-        lu.failover_watch.last_write_s = time()
+        if nexus.initiator_name is not lu.monitor.writing_hosts.last:
+            lu.monitor.wrote(nexus, lu.settings)
+        lu.monitor.failover_watch.last_write_s = time()
         return outcome
 
     def _submit(

@@ -8,8 +8,6 @@ needs no locks. The exception is reservation changes, which wait for a file and 
 import asyncio
 import logging
 from contextlib import nullcontext
-from math import inf
-from time import time
 
 from ..log import log_event
 from ..storage.base import BackingStore, StorageError, StorageFault
@@ -17,9 +15,7 @@ from ..storage.unavailable import AbsentStore
 from . import limits
 from .identifiers import Identity
 from .mode_pages import ModeState
-from .monitoring.failovers import Failover, FailoverWatch
-from .monitoring.multi_writer import WritingHosts
-from .monitoring.owner_activity import SessionTimes
+from .monitoring.disk_monitor import DiskMonitor
 from .monitoring.statistics import Statistics
 from .reservations import (
     NOTHING,
@@ -30,7 +26,6 @@ from .reservations import (
     Request,
     ReservationsNotSaved,
     ReservationStore,
-    ServiceAction,
     State,
     change,
     clear_lost,
@@ -46,18 +41,9 @@ from .sense import Asc, ReservationConflict, ScsiError, SenseKey, medium_not_pre
 from .settings import DiskSettings
 from .storage_failures import not_ready, sense_of
 from .task import Nexus, Result, Task, TaskAborted
-from .transport_ids import device_name
 from .unit_attention import UnitAttentions
 
 logger = logging.getLogger(__name__)
-
-_TWO_WRITERS = (
-    "both initiators write to this disk without a reservation, which corrupts file systems such as"
-    " ext4, XFS and NTFS. Use the disk from one host at a time. If it is shared by design, as"
-    " with sbd or a cluster file system (GFS2, OCFS2, VMFS), or if a cluster manager decides"
-    " which node writes, set multi_writer = true for the disk"
-)
-_RESERVING = (ServiceAction.RESERVE, ServiceAction.PREEMPT, ServiceAction.PREEMPT_AND_ABORT)
 
 
 class LogicalUnit:
@@ -88,10 +74,7 @@ class LogicalUnit:
         self.mode = ModeState(settings)
         self.attentions = UnitAttentions()
         self.statistics = Statistics()
-        self.last_failure: tuple[str, bool, float] | None = None  # reason, permanent, Unix time
-        self.last_out_of_space: tuple[str, float] | None = None  # reason, Unix time
-        self.writing_hosts = WritingHosts()
-        self.failover_watch = FailoverWatch(name)
+        self.monitor = DiskMonitor(name, self.attentions, self.statistics)
         self.tasks = TaskSet()
         self.slow_path = self.tasks.slow_path
         self.faults = Faults(self.tasks)
@@ -131,8 +114,8 @@ class LogicalUnit:
         returns = store.is_ready and not self.store.is_ready
         before, was_thin = self.settings, self.thin
         if store is not self.store:
-            self.last_failure = None
-            self.last_out_of_space = None
+            self.monitor.last_failure = None
+            self.monitor.last_out_of_space = None
         if store is not self.store or settings != before:
             self.ranges.tokens.revoke_all()
         self._use_store(store, settings)
@@ -206,50 +189,9 @@ class LogicalUnit:
                 self.attentions.establish_for_others(Asc.THIN_PROVISIONING_SOFT_THRESHOLD_REACHED)
         self.space_is_low = low
 
-    def notice_writer(self, nexus: Nexus) -> None:
-        """Record a write by a different host than the previous one.
-
-        Logs a failover if this ends one, and a warning if both write without a reservation.
-        """
-        if nexus.is_validator:
-            return
-        host = nexus.initiator_name
-        self.failover_watch.wrote(host, time())
-        reserved = self._reserved_by is not None or self._reservations.reservation is not None
-        agreed = reserved or self.settings.multi_writer
-        for other in self.writing_hosts.wrote(host, agreed=agreed):
-            log_event(
-                logger,
-                logging.WARNING,
-                "two_writers",
-                disk=self.name,
-                initiators=f"{host}, {other}",
-                hint=_TWO_WRITERS,
-            )
-
-    def notice_check(self, nexus: Nexus, *, reserves: bool = False) -> None:
-        """Record a successful PERSISTENT RESERVE command, by which an owner shows that it works."""
-        if not nexus.is_validator:
-            now_s = time()
-            session = _times_of(nexus, now_s)
-            self.failover_watch.checked(nexus.initiator_name, session, now_s, reserves=reserves)
-
-    def current_failover(self) -> Failover | None:
-        """Return the failover in progress, if there is one."""
-        live = (nexus.initiator_name for nexus in self.attentions.nexuses if nexus.is_live_host)
-        return self.failover_watch.current(self._reservations, live)
-
     def storage_failure(self, error: StorageError, *, writing: bool) -> ScsiError:
         """Count and log a failed read or write of the store, and return its sense data."""
-        if writing:
-            self.statistics.write_errors += 1
-        else:
-            self.statistics.read_errors += 1
-        log_event(logger, logging.ERROR, "disk_error", disk=self.name, reason=error)
-        if error.fault is StorageFault.OUT_OF_SPACE and not error.is_permanent:
-            self.last_out_of_space = str(error), time()
-        elif self.last_failure is None or not self.last_failure[1]:
-            self.last_failure = str(error), error.is_permanent, time()
+        self.monitor.store_failed(error, writing=writing)
         sense_key, asc = sense_of(error.fault, writing=writing)
         information = None
         if sense_key is SenseKey.MEDIUM_ERROR and error.offset_bytes is not None:
@@ -287,35 +229,19 @@ class LogicalUnit:
         """The names of the connected initiators, except the validator."""
         return {one.initiator_name for one in self.attentions.nexuses if not one.is_validator}
 
-    @property
-    def is_off(self) -> bool:
-        """Whether no host is connected. The sessions of a host without power linger for a while."""
-        return not any(nexus.is_live_host for nexus in self.attentions.nexuses)
-
     def attach(self, nexus: Nexus, attention: Asc) -> None:
         """Let a nexus use the logical unit; `attention` is its first unit attention."""
-        if self.is_off:
-            self.failover_watch.reset()
+        self.monitor.connecting(nexus, self._reservations)
         self.attentions.attach(nexus)
         self.attentions.establish(nexus, attention)
-        if not nexus.is_validator:
-            self.failover_watch.connected(nexus.initiator_name, self._reservations, time())
 
     def detach(self, nexus: Nexus) -> None:
         """Remove a lost nexus (SAM-6 clause 6.3.4). The caller has aborted its tasks."""
         self.attentions.detach(nexus)
-        host = nexus.initiator_name
-        if not nexus.is_validator:
-            now_s = time()
-            was_last = host not in self.hosts
-            self.failover_watch.disconnected(
-                host, _times_of(nexus, now_s), now_s, was_last=was_last
-            )
-            if was_last:
-                self.writing_hosts.left(host)
         self.prevented_by.discard(nexus)
         if self.reserved_by is nexus:
             self.reserved_by = None
+        self.monitor.disconnected(nexus, self.hosts)
 
     def reset(self, attention: Asc) -> None:
         """Reset the logical unit (SAM-6 clause 6.3.3), and notify every nexus."""
@@ -351,7 +277,7 @@ class LogicalUnit:
         self._reserved_by = nexus
         self._update_unrestricted()
         if nexus is not None and not nexus.is_validator:
-            self.writing_hosts.reserved()
+            self.monitor.writing_hosts.reserved()
 
     @property
     def reservations(self) -> State:
@@ -360,6 +286,7 @@ class LogicalUnit:
     def _update_unrestricted(self) -> None:
         reserved = self._reserved_by is not None
         self.unrestricted = frozenset[NexusKey]() if reserved else self._reservations.unrestricted
+        self.monitor.is_reserved = reserved or self._reservations.reservation is not None
 
     def conflicts(self, nexus: Nexus, access: Access) -> bool:
         """Return whether a reservation of either kind forbids this access by the nexus."""
@@ -395,16 +322,16 @@ class LogicalUnit:
             before = self._reservations
             result = change(before, task.nexus.key, request, self.target_ports)
             try:
-                await self._commit(result)
+                await self._persist(result.state)
             except ReservationsNotSaved as error:
                 log_event(
                     logger, logging.ERROR, "reservations_not_saved", disk=self.name, reason=error
                 )
                 raise ScsiError(SenseKey.HARDWARE_ERROR, Asc.INTERNAL_TARGET_FAILURE) from error
-            self._log_change(before, request.name, task.nexus)
-            self.notice_check(task.nexus, reserves=request.action in _RESERVING)
+            self._commit(result)
             ending = self._abort_preempted(result.aborts, task) + self._fenced_tasks()
             self.tasks.mark_stale(ending)
+            self.monitor.reserved_out(task.nexus, request, before, result.state)
         await self.tasks.stopped([it for it in ending if not it.is_stale_read], by=task)
         return Result()
 
@@ -417,10 +344,11 @@ class LogicalUnit:
         async with self.reservations_changing:
             before = self._reservations
             result = purge(before, initiator)
-            await self._commit(result)
-            self._log_change(before, "purge")
+            await self._persist(result.state)
+            self._commit(result)
             self._abort_preempted(result.aborts)
             self.tasks.mark_stale(self._fenced_tasks())
+            self.monitor.purged(before, result.state)
         return len(result.aborts)
 
     async def clear_lost_reservations(self) -> bool:
@@ -431,7 +359,9 @@ class LogicalUnit:
         async with self.reservations_changing:
             was_lost = self._reservations.lost
             attached = [nexus.key for nexus in self.attentions.nexuses]
-            await self._commit(clear_lost(self._reservations, attached))
+            result = clear_lost(self._reservations, attached)
+            await self._persist(result.state)
+            self._commit(result)
         return was_lost
 
     async def restore_reservations(self, recorded: State) -> None:
@@ -441,67 +371,23 @@ class LogicalUnit:
         """
         async with self.reservations_changing:
             before = self._reservations
-            await self._commit(restore(before, recorded))
+            result = restore(before, recorded)
+            await self._persist(result.state)
+            self._commit(result)
             if recorded.registrations:
                 self.reserved_by = None  # a RESERVE would let its holder write although fenced
-            self._log_change(before, "restore")
-            self.failover_watch.reset()  # the operator has moved the disk, not the cluster
-            for host in self.hosts:
-                self.failover_watch.connected(host, self._reservations, time())
-            self.writing_hosts.last = None
+            self.monitor.restored(before, result.state, self.hosts)
 
-    async def _commit(self, result: Change) -> None:
-        if self._reservation_store is not None and result.state != self._reservations:
-            await self._reservation_store.save(self.name, result.state)
+    async def _persist(self, state: State) -> None:
+        if self._reservation_store is not None and state != self._reservations:
+            await self._reservation_store.save(self.name, state)
+
+    def _commit(self, result: Change) -> None:
         self._reservations = result.state
         self._update_unrestricted()
         for nexus in self.attentions.nexuses:
             if (asc := result.attentions.get(nexus.key)) is not None:
                 self.attentions.establish(nexus, asc)
-
-    def _log_change(self, before: State, action: str, nexus: Nexus | None = None) -> None:
-        """Record and log a change by a nexus or else the operator, ignoring repeats."""
-        now = self._reservations
-        if (now.registrations, now.reservation) == (before.registrations, before.reservation):
-            return
-        self.statistics.reservation_changes += 1
-        by, isid, is_validator = "operator", None, False
-        if nexus is not None:
-            by = nexus.initiator_name
-            isid = nexus.initiator_port_name.rpartition(",i,0x")[2]
-            is_validator = nexus.is_validator
-        gone = {device_name(port) for port, _ in before.registrations.keys() - now.registrations}
-        lost = sorted(gone - {by})
-        log_event(
-            logger,
-            logging.WARNING if lost else logging.INFO,
-            "reservation_changed",
-            disk=self.name,
-            action=action,
-            by=by,
-            removed=", ".join(lost) or None,
-            holder=now.holder_name,
-            isid=isid,
-            validator=is_validator or None,
-        )
-        if is_validator:
-            self.failover_watch.reset()
-        else:
-            self._notice_change(before, by, lost)
-
-    def _notice_change(self, before: State, by: str, preempted: list[str]) -> None:
-        """Update what is reported about the hosts after a reservation change."""
-        watch = self.failover_watch
-        nexuses = [nexus for nexus in self.attentions.nexuses if not nexus.is_validator]
-        now_s = time()
-        sessions = [_times_of(one, now_s) for one in nexuses if one.initiator_name == watch.user]
-        watch.reservations_changed(before, self._reservations, by, now_s, sessions)
-        self.writing_hosts.last = None  # the next write tells who uses the disk now
-        if self._reservations.reservation is not None:
-            self.writing_hosts.reserved()
-        for nexus in nexuses:
-            if nexus.initiator_name in preempted and nexus.transport is not None:
-                nexus.transport.probe()  # a host is usually preempted because it has failed
 
     def _abort_preempted(
         self, preempted: frozenset[NexusKey], by: Task | None = None
@@ -525,12 +411,6 @@ class LogicalUnit:
             if (task.row.writes or task.row.accesses_blocks)
             and self._reservations.conflicts(task.nexus.key, Access.WRITES)
         ]
-
-
-def _times_of(nexus: Nexus, now_s: float) -> SessionTimes:
-    if nexus.transport is None:
-        return SessionTimes(-inf, now_s)
-    return SessionTimes(now_s - nexus.transport.age_s, now_s - nexus.transport.silent_s)
 
 
 class MappedNexus(Nexus):

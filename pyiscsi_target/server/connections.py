@@ -20,7 +20,7 @@ from ..iscsi.framing import RECEIVE_BUFFER_LENGTH, BufferPool
 from ..iscsi.target.connection import TargetConnection
 from ..iscsi.target.events import LoginFailed, LoginHeld
 from ..iscsi.target.login import LoginError, LoginResult, TargetMoved
-from ..log import log_event
+from ..log import log_event, never_raises
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.target_device import TargetDevice
 from ..util import shell
@@ -290,7 +290,7 @@ class Connections:
             warn_of_stale_registrations(session.nexus, self._running.validations)
             is_frozen = session.login_result.initiator_name in self._cut_cables
             if not (session.connection.closing or is_frozen):
-                self.on_lost(session, session.connection, reason)
+                never_raises(self.on_lost)(session, session.connection, reason)
 
     def connection_closed(self, connection: Connection) -> None:
         self.limits.remove(connection)

@@ -7,7 +7,7 @@ through a different portal, its old registration remains, and can prevent it fro
 
 import logging
 
-from ..log import log_event
+from ..log import log_event, never_raises
 from ..scsi.logical_unit import LogicalUnit, MappedNexus
 from ..scsi.reservations import Access
 from ..scsi.transport_ids import device_name
@@ -43,6 +43,7 @@ def why_left(unit: LogicalUnit, port: str) -> str:
     return "with a different ISID"
 
 
+@never_raises
 def warn_of_stale_registrations(nexus: MappedNexus, validations: Validations) -> None:
     """Log the stale registrations of an initiator whose session has just started or ended."""
     initiator = device_name(nexus.initiator_port_name)

@@ -96,7 +96,7 @@ class TestIncidents:
         assert (takeover.old, takeover.new, takeover.unfinished) == ("A", "B", True)
         assert takeover.first_record - takeover.last_record in (1, 2)
         assert takeover.challenge_s >= FAST.challenge_s
-        assert takeover.gap_s == pytest.approx(scenario.unit.failover_watch.past[-1].gap_s)
+        assert takeover.gap_s == pytest.approx(scenario.unit.monitor.failover_watch.past[-1].gap_s)
         assert min(takeover.noticed_s, takeover.target_s) > 0
         records = [int(event.disk) for event in scenario.events if event.type == "record"]
         unacknowledged = set(
@@ -194,7 +194,7 @@ async def test_consecutive_simulations_each_record_one_failover(scenario):
         outcome = await scenario.run(POWER_OF_A)
         assert len(outcome.results) == 1
     names = [node.session.initiator.name for node in (scenario.a, scenario.b)]
-    assert [[one.old, one.new] for one in scenario.unit.failover_watch.past] == [names] * 2
+    assert [[one.old, one.new] for one in scenario.unit.monitor.failover_watch.past] == [names] * 2
 
 
 class TestFaultyServers:

@@ -187,7 +187,9 @@ CHANGES: Mapping[str, Change] = {
     "write protection": setting(lambda scenario: scenario.lu.mode, "software_write_protect", True),
     "no write cache": setting(lambda scenario: scenario.lu.mode, "write_cache_enabled", False),
     "a path in doubt": setting(lambda scenario: scenario.nexus, "in_doubt", lambda _: bool),
-    "another host has written": setting(lambda scenario: scenario.lu.writing_hosts, "last", OTHER),
+    "another host has written": setting(
+        lambda scenario: scenario.lu.monitor.writing_hosts, "last", OTHER
+    ),
     "a fault": fault,
     "a limit": limit,
     "a quiesce": quiesce_case,
@@ -242,7 +244,7 @@ async def run_all(directory, taken):
             async with change(scenario):
                 await scenario.run(*commands(peer))
             taken[name] = taken["all"] - before
-            scenario.lu.writing_hosts.last = scenario.nexus.initiator_name
+            scenario.lu.monitor.writing_hosts.last = scenario.nexus.initiator_name
         scenario.nexus.luns[0x0100] = scenario.lu  # only flat addressing reaches it
         for request in unusual_commands(peer):
             await scenario.run(request)

@@ -13,7 +13,7 @@ from enum import Enum, auto
 from itertools import takewhile
 
 from ...iscsi.target.login import NO_TARGET
-from ...log import RateLimitFilter, fields_of, is_not_validation, iso_time, log_event
+from ...log import RateLimitFilter, fields_of, is_not_validation, iso_time, log_event, never_raises
 from ..control import Json
 from ..control.requests import EventsRequest, RecordEventRequest
 from ..control.schema import Event
@@ -69,6 +69,7 @@ class RecentEvents(logging.Handler):
     def stop(self) -> None:
         _logger.removeHandler(self)
 
+    @never_raises
     def emit(self, record: logging.LogRecord) -> None:
         self._retain(fields_of(record), self._count + 1)
 

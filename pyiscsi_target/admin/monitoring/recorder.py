@@ -233,7 +233,7 @@ class History:
 
     def _collect_failovers(self) -> None:
         for disk, unit in self._units.items():
-            past = unit.failover_watch.past
+            past = unit.monitor.failover_watch.past
             if past and past[-1] is not self._newest.get(disk):
                 self._failovers.update({(disk, one.takeover): one for one in past})
                 self._newest[disk] = past[-1]

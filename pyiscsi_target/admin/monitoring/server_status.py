@@ -130,7 +130,7 @@ class ServerStatus:
         self.samples.add(now_s, time.time())
         self._rates.sample(now_s)
         for unit in self._disks.units.values():
-            unit.failover_watch.sample_writes()
+            unit.monitor.failover_watch.sample_writes()
         sessions = self._host_sessions()
         self._learn_aliases(sessions)
         self._redundancy.paths.update(sessions)
@@ -151,7 +151,7 @@ class ServerStatus:
         unit = self._disks.units.get(str(alert.disk))
         if alert.kind != "holder_gone" or unit is None:
             return False
-        return unit.is_off and unit.reservations.reservation is not None
+        return unit.monitor.is_off and unit.reservations.reservation is not None
 
     def _learn_aliases(self, sessions: Iterable[Session]) -> None:
         for session in sessions:
@@ -342,8 +342,9 @@ class ServerStatus:
         disks = self._running.config.disks
         found = [(name, one) for name, one in self._history.all_failovers() if name in disks]
         for name, unit in self._disks.units.items():
+            current = unit.monitor.current_failover(unit.reservations)
             # The initiators of a disabled target log out one by one, which looks like a failover.
-            if name not in self._running.offline and (current := unit.current_failover()):
+            if name not in self._running.offline and current is not None:
                 found.append((name, current))
         found.sort(key=lambda item: (item[1].takeover.time_s, item[0]))
         return [_describe(failover, name) for name, failover in found[-KEPT:]]

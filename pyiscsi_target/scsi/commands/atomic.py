@@ -55,7 +55,7 @@ def compare_and_write(lu: LogicalUnit, task: Task) -> Outcome:
         raise wrong_data_out_length(length)
     if not length:
         return Result(data_out_length=0)
-    lu.writing_hosts.locked(task.nexus.initiator_name)
+    lu.monitor.writing_hosts.locked(task.nexus.initiator_name)
     return _compare_and_write(lu, task, length)
 
 

@@ -258,9 +258,9 @@ class _Side(Task):
         ):
             raise copy_aborted(Asc.COPY_TARGET_DEVICE_NOT_REACHABLE)
         if self.row.writes:
-            if self.nexus.initiator_name is not lu.writing_hosts.last:
-                lu.notice_writer(self.nexus)
-            lu.failover_watch.last_write_s = time()
+            if self.nexus.initiator_name is not lu.monitor.writing_hosts.last:
+                lu.monitor.wrote(self.nexus, lu.settings)
+            lu.monitor.failover_watch.last_write_s = time()
         async with lu.ranges.hold(self, lba, lba + blocks):
             await self._work()
         return Result()

@@ -203,9 +203,9 @@ def _write(lu: LogicalUnit, task: Task, fua: int, lba: int, blocks: int) -> Outc
     if (len(data[0]) if len(data) == 1 else sum(map(len, data))) != length:
         data = whole_blocks(data, length, size)
     if length:
-        if task.nexus.initiator_name is not lu.writing_hosts.last:
-            lu.notice_writer(task.nexus)
-        lu.failover_watch.last_write_s = time()
+        if task.nexus.initiator_name is not lu.monitor.writing_hosts.last:
+            lu.monitor.wrote(task.nexus, lu.settings)
+        lu.monitor.failover_watch.last_write_s = time()
     statistics = lu.statistics
     statistics.write_commands += 1
     statistics.write_bytes += length

@@ -74,7 +74,7 @@ _TYPE_MASK = _type_mask()
 
 def _respond(lu: LogicalUnit, task: Task, data: bytes) -> Result:
     """Complete a PERSISTENT RESERVE IN with as much of the data as was requested."""
-    lu.notice_check(task.nexus)
+    lu.monitor.checked(task.nexus)
     return Result(data=data[: task.cdb[7] << 8 | task.cdb[8]])
 
 

@@ -1,5 +1,7 @@
 """Detects two hosts writing to a disk without a reservation, which corrupts most file systems."""
 
+from ...log import never_raises
+
 LOCKING_MAX = 256  # twice the hosts that can share a VMFS volume
 
 
@@ -29,6 +31,7 @@ class WritingHosts:
                 hosts.update((host, other))
         return sorted(hosts)
 
+    @never_raises
     def locked(self, host: str) -> None:
         """Record that a host has sent COMPARE AND WRITE."""
         self._locking[host] = None
@@ -69,6 +72,7 @@ class WritingHosts:
         if self.last == host:
             self.last = None
 
+    @never_raises
     def reserved(self) -> None:
         """Record a reservation, which decides who writes from now on."""
         self.last = None

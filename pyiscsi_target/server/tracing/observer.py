@@ -33,7 +33,7 @@ from ...iscsi.target.data_out import Command
 from ...iscsi.target.login import NO_TARGET, LoginResult
 from ...iscsi.target.observer import Observer
 from ...iscsi.text import ProtocolError
-from ...log import Field
+from ...log import Field, never_raises
 from ...scsi.logical_unit import MappedNexus
 from ...scsi.target_device import unit_at
 from ...storage.base import Buffer
@@ -147,6 +147,7 @@ class ConnectionObserver(Observer):
 
     # Login and disconnection
 
+    @never_raises
     def login_accepted(self, login_result: LoginResult) -> None:
         self._source = Source(
             self._source.address,
@@ -166,6 +167,7 @@ class ConnectionObserver(Observer):
         }
         self._publish_login(LoginStatus.SUCCESS, details)
 
+    @never_raises
     def login_denied(self, initiator_name: str, target_name: str, error: ProtocolError) -> None:
         self._identify(initiator_name, target_name)
         self._publish_login(error.status, {"reason": str(error)})
@@ -190,6 +192,7 @@ class ConnectionObserver(Observer):
     def protocol_violated(self, error: ProtocolError) -> None:
         self._violation = f"protocol error: {error}"
 
+    @never_raises
     def closed(self, reason: CloseReason | str, initiator_name: str, target_name: str) -> None:
         """Report the end of the connection, unless a logout or a denied login has explained it."""
         if self._source.initiator is None:
@@ -204,6 +207,7 @@ class ConnectionObserver(Observer):
 
     # Requests and responses
 
+    @never_raises
     def request_received(self, header: bytes, data: memoryview | None) -> None:
         parameters = b""
         if data and header[_CDB_OFFSET] == _PERSISTENT_RESERVE_OUT:
@@ -213,6 +217,7 @@ class ConnectionObserver(Observer):
         if len(requests) > REQUESTS_MAX:
             del requests[next(iter(requests))]
 
+    @never_raises
     def command_ended(
         self, command: Command, status: int | None, sense: bytes = b"", data_in_length: int = 0
     ) -> None:
@@ -237,6 +242,7 @@ class ConnectionObserver(Observer):
             self._failures.add_command(record)
         self._publish(record)
 
+    @never_raises
     def pdu_rejected(self, reason: RejectReason, header: bytes, detail: str | None) -> None:
         # If the initiator has sent a wrong length, the rest of this "header" is disk data.
         name = in_words(Opcode, header[0] & OPCODE_MASK)
@@ -250,6 +256,7 @@ class ConnectionObserver(Observer):
     def no_targets_found(self, reason: str) -> None:
         self._why_no_targets = reason
 
+    @never_raises
     def pdu_sent(self, pdu: TargetPdu, data: Buffer) -> None:
         if not self._traces:
             return

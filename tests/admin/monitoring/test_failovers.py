@@ -55,7 +55,7 @@ async def test_failover_starts_when_an_idle_owner_resets_its_connection(tmp_path
         await owner.command(write_16(0, 1), data=bytes(512))
         sessions = live.app.connections.sessions.by_key
         next(iter(sessions.values())).connection.received_at_s -= 20
-        live.app._units["disk"].failover_watch.last_write_s -= 20
+        live.app._units["disk"].monitor.failover_watch.last_write_s -= 20
         owner.close()
         await live.until(lambda: len(sessions) == 1)
         await reserve_out(other, PREEMPT, 2, 1)

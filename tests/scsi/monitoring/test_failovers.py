@@ -280,14 +280,14 @@ def test_takeover_and_first_write_are_logged_once(caplog):
     for writer in (a, a):
         assert run(lu, writer, WRITE, [bytes(512)]).status == Status.GOOD
     lu.detach(a)
-    in_progress = lu.current_failover()
+    in_progress = lu.monitor.current_failover(lu.reservations)
     assert [step.type for step in in_progress.steps] == ["last_write", "disconnected"]
     lu.attach(a, Asc.POWER_ON_OCCURRED)  # a reconnects
-    assert not lu.current_failover()
+    assert not lu.monitor.current_failover(lu.reservations)
     reserve_out(b, ServiceAction.PREEMPT, 2, 1)
     for _ in range(2):
         assert run(lu, b, WRITE, [bytes(512)]).status == Status.GOOD
-    (failover,) = lu.failover_watch.past
+    (failover,) = lu.monitor.failover_watch.past
     fields = {"disk": "disk", "from": "a", "to": "b", "duration_s": failover.duration_s}
     fields |= {"was_busy": False, "is_estimate": True, "is_move": False}
     records = [record for record in caplog.records if record.msg != "reservation_changed"]

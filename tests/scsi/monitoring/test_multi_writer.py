@@ -63,7 +63,7 @@ class Hosts:
 
     @property
     def together(self):
-        return self.lu.writing_hosts.together
+        return self.lu.monitor.writing_hosts.together
 
     @property
     def warned(self):
@@ -101,7 +101,7 @@ def test_alert_ends_and_returns_at_the_next_alternation(hosts, end):
     elif end == "persistent reservation":
         hosts.reserve_and_clear("a")
     else:
-        hosts.lu.writing_hosts.dismiss()
+        hosts.lu.monitor.writing_hosts.dismiss()
     hosts.write("a")
     assert hosts.together == []
     hosts.write("b", "a")

@@ -89,8 +89,8 @@ class _Steps(threading.local):
         self._wrap_sync()
         commit = LogicalUnit._commit
 
-        async def run(*args: Any) -> None:
-            await commit(*args)
+        def run(*args: Any) -> None:
+            commit(*args)
             self.reach("committed")
 
         _put(LogicalUnit, "_commit", run)

@@ -34,7 +34,7 @@ class FakeClock:
 class ManualClock:
     """The monotonic clock and the wall clock of this process, which only the test advances."""
 
-    IMPORTS_TIME = ("logical_unit", "fast_path", "commands.read_write")
+    IMPORTS_TIME = ("monitoring.disk_monitor", "fast_path", "commands.read_write")
 
     def __init__(self, patch):
         self.elapsed_s = 0

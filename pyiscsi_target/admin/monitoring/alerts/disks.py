@@ -138,10 +138,11 @@ class DiskAlerts:
 
     def _io_errors(self, disk: ServedDisk, *, is_full: bool) -> Iterator[Alert]:
         """Yield an alert for failed I/O, unless another alert already explains it."""
-        if disk.unit.last_failure is None or disk.why_not_ready is not None or disk.is_disconnected:
+        failure = disk.unit.monitor.last_failure
+        if failure is None or disk.why_not_ready is not None or disk.is_disconnected:
             return
         action: Remedy | str | None = None
-        reason, is_permanent, time_s = disk.unit.last_failure
+        reason, is_permanent, time_s = failure
         remedy = f"Check the kernel log, and the health and free space of {_storage_of(disk)}."
         if is_permanent:
             harm = "every flush fails"
@@ -165,7 +166,7 @@ class DiskAlerts:
         The free space alone does not tell, because an image grows by whole blocks, and because of
         quotas.
         """
-        reason, time_s = disk.unit.last_out_of_space or (None, 0.0)
+        reason, time_s = disk.unit.monitor.last_out_of_space or (None, 0.0)
         if time.time() - time_s >= ERRORS_S:
             self._shortages.pop(disk.name, None)
             return None
@@ -175,7 +176,7 @@ class DiskAlerts:
         shortage.free_bytes = min(shortage.free_bytes, free_bytes)
         has_gained = free_bytes >= shortage.free_bytes + FULL_BYTES
         if has_gained or limit_bytes != shortage.limit_bytes:
-            disk.unit.last_out_of_space = None
+            disk.unit.monitor.last_out_of_space = None
             del self._shortages[disk.name]
             return None
         return reason
@@ -230,7 +231,7 @@ class DiskAlerts:
 
     def _unreserved_writers(self, disk: ServedDisk) -> Iterator[Alert]:
         unit = disk.unit
-        hosts = unit.writing_hosts.together
+        hosts = unit.monitor.writing_hosts.together
         if not hosts or unit.settings.multi_writer:
             return
         yield Alert(
@@ -278,7 +279,7 @@ class DiskAlerts:
         holders = {device_name(port) for port in ports}
         removed = held_by_denied(holders, disk.name, self._running.targets, self._config_file)
         if removed is not None:
-            if not (unit.is_off or _blocks_a_host(unit)):
+            if not (unit.monitor.is_off or _blocks_a_host(unit)):
                 # The cause keeps it apart from the critical ones in the summary.
                 yield replace(removed, is_harmless=True, cause="harmless")
             else:
@@ -308,7 +309,7 @@ class DiskAlerts:
                 initiator=holder,
                 extent=_BLOCKING,
             )
-        elif not unit.is_off:
+        elif not unit.monitor.is_off:
             # Offer no purge, which would release the reservation and let fenced nodes write.
             yield Alert(
                 "holder_gone",

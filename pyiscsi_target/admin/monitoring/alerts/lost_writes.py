@@ -96,7 +96,7 @@ class LostWrites:
 
     def _find_journal_losses(self, now_s: float) -> None:
         for name, disk in self._disks.by_name.items():
-            if disk.unit.read_only or disk.unit.is_off:
+            if disk.unit.read_only or disk.unit.monitor.is_off:
                 continue
             image = next(image_chain(disk.store), None)
             if isinstance(image, VhdxDisk) and image.has_lost_writes:

@@ -105,7 +105,7 @@ class Redundancy:
             luns = self._running.luns_for(target, path.initiator, path.address) or {}
             for unit in luns.values():
                 is_relevant = not unit.read_only or path.initiator in unit.hosts
-                if is_relevant and not unit.is_off:
+                if is_relevant and not unit.monitor.is_off:
                     return True
         return False
 
