@@ -3,6 +3,7 @@
 It sends the same control requests as the commands do, so it waits for a busy disk like them.
 """
 
+import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -62,11 +63,12 @@ def _run(name: str, config: Config, file: Path, stopped: Event) -> RunResult:
     job, result = config.snapshot_jobs[name], RunResult(errors=[], output=[])
     if job.target is not None and job.target not in config.targets:
         result.errors.append(f"its target {job.target} is not in the config")
-    disks, used = config.disks_of_job(job), set[str]()
+    disks = config.disks_of_job(job)
+    existing: list[Snapshot] = []
     for disk in disks:
         with suppress(StorageError):  # reported below
-            used.update(one.name for one in snapshots_of(disk))
-    new = _new_name(name, used)
+            existing += snapshots_of(disk)
+    new = _new_name(name, existing)
     if _take([*disks], partial(request, "snapshot", snapshot=new), result.errors):
         result.output.append(f'Created snapshot "{new}".')
     delete = partial(request, "delete-snapshot")
@@ -137,14 +139,25 @@ def _take(disks: list[str], request: Callable[..., None], errors: list[str]) -> 
     return bool(disks) and not why
 
 
-def _new_name(job: str, used: set[str]) -> str:
-    stem = f"{job[:40]}-{time.strftime('%Y%m%d-%H%M')}"
-    names = (stem if number == 1 else f"{stem}-{number}" for number in count(1))
+def _position(snapshot: Snapshot) -> tuple[str, int]:
+    """Return the time and the number in the name of a job's snapshot, which give its order."""
+    match = re.search(r"-(\d{8}-\d{4})(?:-(\d+))?$", snapshot.name)
+    return (match[1], int(match[2] or 1)) if match else ("", 0)
+
+
+def _new_name(job: str, existing: list[Snapshot]) -> str:
+    """Return a name that follows the job's earlier ones, even if the clock has been set back."""
+    used = {snapshot.name for snapshot in existing}
+    earlier = [_position(snapshot) for snapshot in existing if snapshot.label.taken_by == job]
+    minute, last_number = max([(time.strftime("%Y%m%d-%H%M"), 0), *earlier])
+    stem = f"{job[:40]}-{minute}"
+    names = (stem if number == 1 else f"{stem}-{number}" for number in count(last_number + 1))
     return next(name for name in names if name not in used)
 
 
 def _expired(name: str, job: SnapshotJobConfig, snapshots: list[Snapshot]) -> list[str]:
     """Return the job's partly deleted snapshots, and those beyond `keep`, oldest first."""
     own = [one for one in snapshots if one.label.job == name]
+    own.sort(key=_position)
     kept = [one for one in own if one.is_intact][-job.keep :]
     return [one.name for one in own if one not in kept]

@@ -1,7 +1,9 @@
 """Scheduled snapshots, through the command line and a real server."""
 
 import json
+import time
 from datetime import datetime
+from unittest.mock import Mock
 
 import pytest
 
@@ -195,3 +197,25 @@ async def test_exempt_snapshot_is_neither_deleted_nor_counted(tmp_path):
         await change(file, "schedule", "run", "auto")
         assert len(left := snapshot_names(tmp_path, "data")) == 1
         assert first not in left
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize(
+    ("keep", "offsets_h"), [(1, [0, -8]), (2, [0, 1, -8, -7, 2]), (2, [0, 9000, 9001, 1, 2, 3])]
+)
+async def test_job_keeps_its_newest_snapshots_after_the_clock_was_set(
+    tmp_path, monkeypatch, keep, offsets_h
+):
+    file, taken, start_s = tmp_path / "config.toml", [], time.time()
+    clock = Mock()
+    for module in ("admin.jobs.snapshot_job", "storage.images.snapshot_marks"):
+        monkeypatch.setattr(f"pyiscsi_target.{module}.time", clock)
+    clock.strftime = lambda pattern: time.strftime(pattern, time.localtime(clock.time()))
+    async with serving(config_of(tmp_path, disks={"data": DISKS["data"]}), tmp_path):
+        await change(file, "schedule", "add-snapshots", "auto", "data", "--keep", keep)
+        for offset_h in offsets_h:
+            clock.time.return_value = start_s + 3600 * offset_h
+            taken.append(clock.time())
+            await change(file, "schedule", "run", "auto")
+            kept = list_snapshots(tmp_path / "data.vhdx")
+            assert {snapshot.taken_s for snapshot in kept} == {*taken[-keep:]}
