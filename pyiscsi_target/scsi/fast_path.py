@@ -13,7 +13,7 @@ nothing, and `device_server.execute` runs the command instead. Otherwise there a
 import logging
 from collections.abc import Sequence
 from struct import Struct
-from time import monotonic, time
+from time import monotonic
 from typing import Protocol, final
 from weakref import WeakSet
 
@@ -171,7 +171,7 @@ class FastPath:
         statistics.write_bytes += length
         if nexus.initiator_name is not lu.monitor.writing_hosts.last:
             lu.monitor.wrote(nexus, lu.settings)
-        lu.monitor.failover_watch.last_write_s = time()
+        lu.monitor.failover_watch.last_write_s = monotonic()
         return outcome
 
     def _submit(

@@ -7,8 +7,10 @@ from the story alone.
 
 import asyncio
 import random
+import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import partial
 
 import pytest
@@ -29,6 +31,8 @@ BUSY_S, CHECK_S, KEEPALIVE_S = 1, 3, 5  # the intervals of a node
 PING_INTERVAL_S, PING_TIMEOUT_S = 30, 15  # the server's defaults
 POLL_S = 1  # while someone watches
 SHOWN_WITHIN_S = 7
+NIGHT_S = 8 * 3600
+CLOCK_STEPS_S = (0, 20, -20, NIGHT_S, -NIGHT_S)
 
 
 @dataclass
@@ -54,6 +58,7 @@ class Story:
     failed_s: int
     returned_s: int  # after a reset
     disks: list[DiskStory]
+    clock_step: tuple[int, int]  # when the wall clock jumps, and by how much
     settle_s: int = 90  # at the end, for sessions to time out and alerts to be raised
 
     @classmethod
@@ -86,6 +91,7 @@ class Story:
             failed_s=failed_s,
             returned_s=failed_s + delay_s - rng.randint(1, min(20, max(1, delay_s - 8))),
             disks=disks,
+            clock_step=(rng.randint(1, failed_s + delay_s - 1), rng.choice(CLOCK_STEPS_S)),
         )
 
 
@@ -233,6 +239,7 @@ class Lab:
             steps[0] += [partial(owner.reserve, lun), partial(owner.mount, lun)]
             if not story.checks:  # as with fence_scsi
                 steps[0] += [partial(node.register, lun) for node in others]
+        steps[story.clock_step[0]].append(self.step_clock)
         if story.outage:
             steps[story.outage[0]].append(owner.hang_up)
             steps[story.outage[1]].append(owner.log_in)
@@ -253,6 +260,9 @@ class Lab:
             steps[max(steps) + 1].append(owner.boot)
         return steps
 
+    async def step_clock(self):
+        self.clock.wall_step_s = self.story.clock_step[1]
+
     async def play(self):
         steps = self.schedule()
         for now_s in range(max(steps) + self.story.settle_s):
@@ -271,6 +281,10 @@ class Lab:
             if self.timed_out_s is None and CloseReason.PING_TIMEOUT in reasons:
                 self.timed_out_s = now_s
         self.failovers = self.live.app.status.report()["failovers"]
+        for failover in self.failovers:
+            disk = self.story.disks[int(failover["disk"].removeprefix("disk"))]
+            first_write = datetime.fromisoformat(failover["steps"][-1]["time"])
+            assert time.time() - first_write.timestamp() == self.clock.elapsed_s - disk.resumed_s
 
     async def watch(self):
         status = (await self.live.app.handlers["live"](LiveRequest(after=1e12)))["status"]
@@ -359,6 +373,7 @@ async def test_owner_that_was_reset_and_returns_is_ignored(checks, writes, tmp_p
         failed_s=7,
         returned_s=15,
         disks=[disk],
+        clock_step=(7, NIGHT_S),
         settle_s=1,
     )
     lab = await played(story, tmp_path / "lab", monkeypatch, is_watched=False)

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from time import monotonic, time
+from time import monotonic
 
 from ...storage.base import StorageError
 from ...storage.filters import FilterStore
@@ -260,7 +260,7 @@ class _Side(Task):
         if self.row.writes:
             if self.nexus.initiator_name is not lu.monitor.writing_hosts.last:
                 lu.monitor.wrote(self.nexus, lu.settings)
-            lu.monitor.failover_watch.last_write_s = time()
+            lu.monitor.failover_watch.last_write_s = monotonic()
         async with lu.ranges.hold(self, lba, lba + blocks):
             await self._work()
         return Result()

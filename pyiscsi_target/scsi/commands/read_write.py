@@ -7,7 +7,7 @@ coroutine only if the store would block or a range lock conflicts.
 
 import struct
 from collections.abc import Iterator, Sequence
-from time import time
+from time import monotonic
 
 from ...storage.base import StorageError
 from ..logical_unit import LogicalUnit
@@ -205,7 +205,7 @@ def _write(lu: LogicalUnit, task: Task, fua: int, lba: int, blocks: int) -> Outc
     if length:
         if task.nexus.initiator_name is not lu.monitor.writing_hosts.last:
             lu.monitor.wrote(task.nexus, lu.settings)
-        lu.monitor.failover_watch.last_write_s = time()
+        lu.monitor.failover_watch.last_write_s = monotonic()
     statistics = lu.statistics
     statistics.write_commands += 1
     statistics.write_bytes += length

@@ -2,7 +2,7 @@
 
 import logging
 from math import inf
-from time import time
+from time import monotonic, time
 
 from ...log import log_bug_once, log_event, never_raises
 from ...storage.base import StorageError, StorageFault
@@ -57,14 +57,14 @@ class DiskMonitor:
         if self.is_off:
             self.failover_watch.reset()
         if not nexus.is_validator:
-            self.failover_watch.connected(nexus.initiator_name, state, time())
+            self.failover_watch.connected(nexus.initiator_name, state, monotonic())
 
     @never_raises
     def disconnected(self, nexus: Nexus, remaining_hosts: set[str]) -> None:
         if nexus.is_validator:
             return
         host = nexus.initiator_name
-        now_s = time()
+        now_s = monotonic()
         was_last = host not in remaining_hosts
         self.failover_watch.disconnected(host, _times_of(nexus, now_s), now_s, was_last=was_last)
         if was_last:
@@ -79,7 +79,7 @@ class DiskMonitor:
             return
         try:  # `never_raises` would add a call to the fast path
             host = nexus.initiator_name
-            self.failover_watch.wrote(host, time())
+            self.failover_watch.wrote(host, monotonic())
             agreed = self.is_reserved or settings.multi_writer
             for other in self.writing_hosts.wrote(host, agreed=agreed):
                 log_event(
@@ -109,7 +109,7 @@ class DiskMonitor:
     def checked(self, nexus: Nexus, *, reserves: bool = False) -> None:
         """Record a successful PERSISTENT RESERVE command, by which an owner shows that it works."""
         if not nexus.is_validator:
-            now_s = time()
+            now_s = monotonic()
             session = _times_of(nexus, now_s)
             self.failover_watch.checked(nexus.initiator_name, session, now_s, reserves=reserves)
 
@@ -128,7 +128,7 @@ class DiskMonitor:
         self._log_change(before, now, "restore", nexus=None)
         self.failover_watch.reset()  # the operator has moved the disk, not the cluster
         for host in hosts:
-            self.failover_watch.connected(host, now, time())
+            self.failover_watch.connected(host, now, monotonic())
         self.writing_hosts.last = None
 
     def _log_change(self, before: State, now: State, action: str, nexus: Nexus | None) -> None:
@@ -164,7 +164,7 @@ class DiskMonitor:
         """Update what is reported about the hosts after a reservation change."""
         watch = self.failover_watch
         nexuses = [nexus for nexus in self._attentions.nexuses if not nexus.is_validator]
-        now_s = time()
+        now_s = monotonic()
         sessions = [_times_of(one, now_s) for one in nexuses if one.initiator_name == watch.user]
         watch.reservations_changed(before, now, by, now_s, sessions)
         self.writing_hosts.last = None  # the next write tells who uses the disk now

@@ -15,6 +15,7 @@ or a cluster validation, which passes a reservation around quickly without writi
 """
 
 import logging
+import time
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
@@ -140,6 +141,8 @@ _IN_USE = _Phase.IN_USE  # looking up an enum member is slow
 class FailoverWatch:
     """Detects and logs the failovers of one disk.
 
+    It measures in monotonic time, because the wall clock can jump, and reports in Unix time.
+
     - `last_write_s`: the time of the most recent write, updated by every write
     - `past`: the most recent completed failovers, newest last
     - `user`: the host that uses the disk, or None if no host has since the cluster was off
@@ -149,6 +152,7 @@ class FailoverWatch:
         "_activity",
         "_awaits_write",
         "_disk",
+        "_offset_s",
         "_pending",
         "_phase",
         "_since_s",
@@ -169,6 +173,7 @@ class FailoverWatch:
         self._activity = OwnerActivity()
         self._writer: str | None = None  # the host that wrote last, unless it has lost the disk
         self._awaits_write = False  # the newest past failover lacks only its first write
+        self._offset_s = 0.0  # from monotonic to Unix time, at that failover's takeover
 
     def reset(self) -> None:
         """Forget who uses the disk, so that its next user does not count as taking it over."""
@@ -193,9 +198,9 @@ class FailoverWatch:
             self._complete(host)
         if self._awaits_write and host == self.user:
             failover = self.past[-1]
-            first_write = Step(time_s, StepType.FIRST_WRITE, host)
+            first_write = Step(time_s + self._offset_s, StepType.FIRST_WRITE, host)
             self.past[-1] = replace(failover, steps=(*failover.steps, first_write))
-            self._log_newest("failover", time_s)
+            self._log_newest("failover", first_write.time_s)
         self._awaits_write = False
         self._activity.writes.add(time_s)
         self._continue()
@@ -261,7 +266,7 @@ class FailoverWatch:
         others = {device_name(port) for port, _ in state.registrations} - {self.user}
         if self._phase is not expected or others.isdisjoint(connected):
             return None
-        return self._pending
+        return _shifted(self._pending, time.time() - time.monotonic())
 
     def _advance(self, now_s: float) -> None:
         """Make the transitions that only depend on the time."""
@@ -314,10 +319,11 @@ class FailoverWatch:
 
     def _complete(self, new: str) -> None:
         assert self._pending is not None
-        failover = replace(self._pending, new=new)
+        self._offset_s = time.time() - time.monotonic()
+        failover = _shifted(replace(self._pending, new=new), self._offset_s)
         self.past.append(failover)
         was_written = failover.steps[0].type is StepType.LAST_WRITE
-        self._give_to(new, failover.takeover.time_s, is_proven=was_written)
+        self._give_to(new, self._pending.takeover.time_s, is_proven=was_written)
         self._awaits_write = was_written
         self._writer = None
         self._log_newest("takeover", failover.takeover.time_s)
@@ -337,6 +343,12 @@ class FailoverWatch:
             is_estimate=failover.is_estimate,
             is_move=failover.is_move,
         )
+
+
+def _shifted(failover: Failover, offset_s: float) -> Failover:
+    assert failover.began_s is not None
+    steps = tuple(replace(step, time_s=step.time_s + offset_s) for step in failover.steps)
+    return replace(failover, steps=steps, began_s=failover.began_s + offset_s)
 
 
 class _Rights(IntEnum):

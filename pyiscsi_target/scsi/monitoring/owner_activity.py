@@ -25,7 +25,7 @@ SETTLED_S = 30.0  # after which a host that has logged in again is evidently not
 
 
 class SessionTimes(NamedTuple):
-    """When a session was opened, and when the initiator last sent anything, in Unix time."""
+    """When a session was opened, and when the initiator last sent anything, in monotonic time."""
 
     opened_s: float
     heard_s: float
@@ -48,7 +48,7 @@ class _Series:
     last_s: float = -inf
 
     def add(self, time_s: float) -> None:
-        if abs(time_s - self.last_s) > self.pause_s:  # the clock may have been set back
+        if time_s - self.last_s > self.pause_s:
             self.first_s = time_s
         self.last_s = time_s
 

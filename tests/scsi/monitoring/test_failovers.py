@@ -190,7 +190,7 @@ def test_duration_excludes_idle_time_before_and_after():
     (failover,) = disk.watch.past
     assert (failover.duration_s, failover.gap_s) == (46, 203)
     assert failover.is_estimate
-    assert not failover.was_busy(disk.now_s)
+    assert not failover.was_busy(failover.takeover.time_s)
 
 
 def test_disk_stops_counting_as_busy_if_the_new_owner_does_not_write():
@@ -198,8 +198,8 @@ def test_disk_stops_counting_as_busy_if_the_new_owner_does_not_write():
     disk.write(*"aaa")
     disk.reserve_out("b", ServiceAction.PREEMPT, "a")
     (failover,) = disk.watch.past
-    assert failover.was_busy(disk.now_s + RESUMES_S)
-    assert not failover.was_busy(disk.now_s + RESUMES_S + 1)
+    assert failover.was_busy(failover.takeover.time_s + RESUMES_S)
+    assert not failover.was_busy(failover.takeover.time_s + RESUMES_S + 1)
 
 
 def test_owner_that_has_not_written_since_the_server_started_can_fail_over():

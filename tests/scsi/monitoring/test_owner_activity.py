@@ -97,7 +97,3 @@ def test_checks_on_a_new_session_count_only_if_the_owner_carries_on(checks, rese
         session = SessionTimes(opened_s=checks[0] - 1, heard_s=time_s)
         activity.checked(session, time_s, reserves=reserves)
     assert activity.failure([session]) == exact(stopped_s)
-
-
-def test_writes_before_the_clock_was_set_back_do_not_make_a_disk_busy():
-    assert owner(writes=(*range(101), 50)).failure([old(60)]) == estimate(60)

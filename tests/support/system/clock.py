@@ -34,12 +34,14 @@ class FakeClock:
 class ManualClock:
     """The monotonic clock and the wall clock of this process, which only the test advances."""
 
-    IMPORTS_TIME = ("monitoring.disk_monitor", "fast_path", "commands.read_write")
+    IMPORTS_MONOTONIC = ("monitoring.disk_monitor", "fast_path", "commands.read_write")
 
     def __init__(self, patch):
         self.elapsed_s = 0
+        self.wall_step_s = 0  # as after a sleep, or when the clock has been set
         monotonic_s, wall_s = round(time.monotonic()) + 1.0, round(time.time()) + 1.0
         patch.setattr(time, "monotonic", lambda: monotonic_s + self.elapsed_s)
-        patch.setattr(time, "time", lambda: wall_s + self.elapsed_s)
-        for module in self.IMPORTS_TIME:
-            patch.setattr(f"pyiscsi_target.scsi.{module}.time", time.time)
+        patch.setattr(time, "time", lambda: wall_s + self.elapsed_s + self.wall_step_s)
+        for module in self.IMPORTS_MONOTONIC:
+            patch.setattr(f"pyiscsi_target.scsi.{module}.monotonic", time.monotonic)
+        patch.setattr("pyiscsi_target.scsi.monitoring.disk_monitor.time", time.time)
