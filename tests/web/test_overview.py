@@ -124,6 +124,52 @@ async def test_picture_shows_an_idle_failover_a_silent_node_and_a_cluster_that_i
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("options", [[], ["--with-reservations"]])
+async def test_previous_failover_is_collapsed_for_a_silent_owner_and_after_a_restore(
+    tmp_path, browser, options
+):
+    disks = {"data": {"path": "data.vhdx", "size": "4 MiB"}}
+    config = "--config", tmp_path / "config.toml"
+    with serving(Setup(disks, server={"web": "127.0.0.1:0"}), tmp_path) as server:
+        owner, standby = Node(server, "a", 1), Node(server, "b", 2)
+        for node in (owner, standby):
+            await node.join()
+        await owner.reservations.reserve(owner.key, TYPE)
+        await succeeds("disk", "snapshot", "demo", *config)
+
+        async def fail_over(old, new):
+            await old.write()
+            await new.reservations.register_and_ignore(new.key)
+            await new.reservations.preempt(new.key, old.key, TYPE)
+            await new.write()
+
+        async with open_page(browser, f"http://{server.web()}/") as page:
+            figure = page.locator(".gap-text")
+            await fail_over(owner, standby)
+            await expect(figure).to_be_visible()
+            standby.session._connected._transport.pause_reading()
+            await expect(page.locator(".host.lost")).to_contain_text("No response")
+            await expect(figure).to_be_hidden()
+            standby.session._connected._transport.resume_reading()
+            await expect(figure).to_be_visible()
+
+            for node in (owner, standby):
+                await node.session.close()
+            await succeeds("disk", "restore", "demo", "data", "--force", *options, *config)
+            for node in (owner, standby):
+                await node.session.reconnect()
+                await node.session.ready(0)
+            await expect(page.locator(".state")).to_have_text("Healthy")
+            await expect(figure).to_be_hidden()
+            if not options:
+                owner, standby = standby, owner
+            await fail_over(owner, standby)
+            await expect(figure).to_be_visible()
+        for node in (owner, standby):
+            await node.session.close()
+
+
+@pytest.mark.exhaustive
 async def test_silent_owner_is_marked_in_every_view(tmp_path, browser):
     disks = {"data": {"path": "ram:", "size": "1 MiB"}}
     settings = {"web": "127.0.0.1:0", "ping_interval_s": 1, "ping_timeout_s": 600}

@@ -2,6 +2,7 @@
 
 import { draw, h, redraw } from "../dom.js";
 import { clock, day, zone } from "../format.js";
+import { isUndone } from "../model.js";
 import { nameOf } from "../names.js";
 import { panel } from "../widgets.js";
 import { drawTimeline, headlineOf, isInProgress, startOf } from "./timeline.js";
@@ -10,6 +11,7 @@ const FEW = 3; // disks shown initially; many can fail over together
 
 let showsAll = false;
 const chosen = new Map(); // by disk: the start of the failover that is shown instead of the latest
+const rewound = new Map(); // by disk: the start of its latest failover when a snapshot was last restored
 
 export function anyInProgress(status, now) {
   return lastOfEachDisk(status).some((failover) => isInProgress(failover, now));
@@ -30,7 +32,18 @@ function sharesDisks({ disks, sessions, failovers }) {
     || disks.some((disk) => disk.reservations.registrations.length > 0);
 }
 
-export function drawFailovers(status, now) {
+// Whether the figure of a completed failover would be mistaken for that of the next one.
+function isOutdated(failover, disk, { events }) {
+  if (!disk || failover.to === null) return false;
+  const latest = events.findLast(({ event, disk: name, disks = name }) =>
+    ["takeover", "snapshot_restored"].includes(event) && disks.split(", ").includes(disk.name));
+  if (latest?.event === "snapshot_restored") rewound.set(disk.name, startOf(failover));
+  const isLost = (owner) => !disk.users.has(owner) || disk.silentOwners.includes(owner);
+  const isOrphaned = disk.users.size > 0 && disk.owners.length > 0 && disk.owners.every(isLost);
+  return isOrphaned || isUndone(failover, disk.owners) || rewound.get(disk.name) === startOf(failover);
+}
+
+export function drawFailovers({ status, disks: byName, now }) {
   if (!sharesDisks(status)) return null;
   const disks = lastOfEachDisk(status);
   const onclick = () => { showsAll = !showsAll; redraw(); };
@@ -40,7 +53,8 @@ export function drawFailovers(status, now) {
     disks.slice(0, showsAll ? undefined : FEW).map((last, index) => {
       const all = status.failovers.filter((one) => one.disk === last.disk).reverse();
       const shown = all.find((one) => startOf(one) === chosen.get(last.disk)) ?? last;
-      return h("details.failover", { key: last.disk, open: index === 0 },
+      const open = index === 0 && !isOutdated(last, byName.get(last.disk), status);
+      return h("details.failover", { key: last.disk, open },
         h("summary",
           h("h3", last.disk),
           h("span", `${nameOf(shown.from)} → ${nameOf(shown.to)}`),

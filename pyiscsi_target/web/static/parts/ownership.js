@@ -5,7 +5,7 @@
 
 import { h, redraw } from "../dom.js";
 import { clock, count, list, number, wait } from "../format.js";
-import { addressesOf, compareNames, connectionsOf, isResponding, isSilent, sum } from "../model.js";
+import { addressesOf, compareNames, connectionsOf, isResponding, isSilent, isUndone, sum } from "../model.js";
 import { nameOf } from "../names.js";
 import { badge, capacity, icon, link, panel } from "../widgets.js";
 import { wrappable } from "../wrapping.js";
@@ -185,9 +185,8 @@ function failoverNote(failover, owners, now) {
     const activity = failover.is_move ? "Moving" : "Failing over";
     return isInProgress(failover, now) ? h("p.problem.note", `${activity} for ${wait(durationOf(failover, now))}`) : null;
   }
-  const isUndone = owners.includes(failover.from) && !owners.includes(failover.to); // as by a restore
   const isRecent = now - startOf(failover) - 1000 * (finalDurationOf(failover) ?? 0) < RECENT_MS;
-  if (!isRecent || isUndone) return null;
+  if (!isRecent || isUndone(failover, owners)) return null;
   // A longer note would wrap, and push the timeline off the screen. That has the time without writes.
   const verb = failover.is_move ? "Moved" : "Failed over";
   if (finalDurationOf(failover) === null) return h("p.soft.note", `${verb}, no writes yet`);

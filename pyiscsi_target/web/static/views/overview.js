@@ -27,11 +27,11 @@ const RECENT_MS = 600000; // the failovers follow the picture for this long afte
 export function overviewView(context) {
   const { status, disks, initiators, samples, now, request } = context;
   if (status.demo) { // without alerts, because the demo causes them deliberately
-    return [drawDemoTitle(status.demo), drawDemo(status, request), drawFailovers(status, now), drawFaults(status, request)];
+    return [drawDemoTitle(status.demo), drawDemo(status, request), drawFailovers(context), drawFaults(status, request)];
   }
   const setup = drawSetup(context);
   const picture = drawOwnership(context);
-  const failovers = drawFailovers(status, now);
+  const failovers = drawFailovers(context);
   const hasRecentFailover = status.failovers.some(({ steps }) => now - Date.parse(steps.at(-1).time) < RECENT_MS);
   const isPictureFirst = picture && (!setup || hasRecentFailover); // then an alert must not push it down during a failover
   return [
