@@ -43,7 +43,7 @@ from .limits.connection_memory import ConnectionMemory
 from .limits.memory_budget import OWN_LENGTH, MemoryBudget
 from .limits.stalls import StallWatch
 from .portal import Peer
-from .transport.liveness import DOUBT_S, PathLiveness
+from .transport.liveness import DOUBT_S, PING_S, PathLiveness, has_full_window, limit_lingering
 from .transport.sendmsg import bytes_moved, send_all_now, send_nothing, sender_of
 from .transport.tcp_info import TcpState, tcp_state
 
@@ -489,6 +489,8 @@ class Connection:
         if self.closed or self.closing:
             return
         self._engine.request_logout(within_s)
+        self._liveness.asked(self._loop.time(), self.received_at_s)
+        self._loop.call_later(PING_S, self.probe)  # a live initiator may ignore the request
         self._flush()
 
     def announce_drop(self) -> None:
@@ -643,8 +645,10 @@ class Connection:
         """
         if self.closed:
             return
-        if reason in ABANDONED or not self.is_responding:
+        if reason in ABANDONED or not (self.is_responding or has_full_window(self._socket)):
             reset_on_close(self._socket)
+        else:
+            limit_lingering(self._socket)
         self.closed = True
         self._stop_reading()
         if self._writing:

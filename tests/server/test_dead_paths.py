@@ -12,10 +12,19 @@ from functools import partial
 import pytest
 
 from pyiscsi_target.client.cdbs import read_16, write_16
+from pyiscsi_target.iscsi.constants import RESERVED_TAG
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.server.limits import memory_budget
+from pyiscsi_target.server.transport.liveness import (
+    LINGER_MS,
+    NO_RESPONSE_S,
+    PING_S,
+    has_full_window,
+)
 from pyiscsi_target.storage.base import THREADS_PER_STORE
 from tests.support.servers.live import config_of, serving
+from tests.support.storage.logical_unit import settle
+from tests.support.system.clock import ManualClock
 
 BLOCK = 512
 OTHER_ISID = bytes(5) + b"\x01"
@@ -254,3 +263,42 @@ async def test_only_abandoned_connections_are_reset(tmp_path):
         live.app.connections.close("an administrator's command")
         assert await is_reset(silent)
         assert not await is_reset(responding)
+
+
+async def test_shutdown_resets_only_the_connection_of_a_host_that_is_off(tmp_path, monkeypatch):
+    """Neither host logs out, but the live one replies to a ping."""
+    async with serving(config_of(tmp_path, server={"poll_us": 0}), tmp_path) as live:
+        off, alive = await live.log_in(), await live.log_in(isid=OTHER_ISID)
+        connections = live.app.connections
+        connection = connections.sessions.by_tsih[alive.tsih].connection
+        with monkeypatch.context() as patch:
+            clock = ManualClock(patch)
+            connections.request_logout(NO_RESPONSE_S)
+            await alive.receive_one()
+            clock.elapsed_s = PING_S
+            await settle()
+            assert connection._engine._ping_ttt != RESERVED_TAG
+            await alive.receive_one()
+            await live.until(lambda: connection.silent_s == 0)
+            clock.elapsed_s = NO_RESPONSE_S
+            with connection._socket.dup() as closed:
+                connections.close("the server is stopping")
+                assert closed.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == LINGER_MS
+        assert await is_reset(off)
+        assert not await is_reset(alive)
+
+
+async def test_host_that_reads_only_after_the_shutdown_gets_its_responses(tmp_path, monkeypatch):
+    async with serving(config_of(tmp_path, server={"poll_us": 0}), tmp_path) as live:
+        peer = await (await live.connect(receive_buffer=8192)).log_in()
+        await peer.ready()
+        (connection,) = live.app.connections.open
+        tag, pdu = peer.scsi(read_16(0, 64), read_bytes=64 * BLOCK)
+        await peer.send(pdu)
+        await live.until(lambda: has_full_window(connection._socket))
+        with monkeypatch.context() as patch:
+            clock = ManualClock(patch)
+            live.app.connections.request_logout(NO_RESPONSE_S)
+            clock.elapsed_s = NO_RESPONSE_S
+            live.app.connections.close("the server is stopping")
+        assert (await peer.finish(tag)).data == bytes(64 * BLOCK)

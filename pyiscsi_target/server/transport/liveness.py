@@ -23,6 +23,7 @@ it receives pings. A missing reply is only displayed: it starts no timeout and r
 """
 
 import socket
+from contextlib import suppress
 
 from .tcp_info import tcp_state
 
@@ -30,6 +31,7 @@ PING_S = 1.0  # of uncertainty, after which the server pings
 PATH_TIMEOUT_S = 5.0  # the shortest path timeout of a multipath initiator
 DOUBT_S = PATH_TIMEOUT_S - 1.0  # because the server checks each connection once a second
 NO_RESPONSE_S = 3.0  # after a ping; the initiator is then reported as not responding
+LINGER_MS = 15_000  # without an acknowledgement, after a close; the default of ping_timeout_s
 READING_BYTES = 4096  # far more than the pings that the kernel of a hung initiator acknowledges
 
 
@@ -96,7 +98,7 @@ class PathLiveness:
             self._unread_since_s = max(self._unread_since_s, self._pinged_at_s)
 
     def asked(self, now_s: float, received_at_s: float) -> None:
-        """Record that the initiator owes a reply to a ping, for `is_responding`."""
+        """Record that the initiator owes a reply, for `is_responding`."""
         if self._asked_at_s <= received_at_s:
             self._asked_at_s = now_s
 
@@ -160,6 +162,18 @@ class PathLiveness:
         if self._unread_since_s is not None:
             return now_s - self._unread_since_s
         return now_s - received_at_s if waits else 0.0
+
+
+def has_full_window(connection: socket.socket) -> bool:
+    """Return whether the peer has acknowledged everything, but has no room for the rest."""
+    state = tcp_state(connection)
+    return state is not None and state.unsent_bytes > 0 and not state.unacknowledged
+
+
+def limit_lingering(connection: socket.socket) -> None:
+    """Let Linux discard a closed socket whose peer turns out to be off (see `ABANDONED`)."""
+    with suppress(AttributeError, OSError):
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, LINGER_MS)
 
 
 def _is_overdue(pinged_at_s: float, now_s: float, received_at_s: float) -> bool:

@@ -8,8 +8,8 @@ from typing import NamedTuple
 _HEADERS = {socket.AF_INET: 40, socket.AF_INET6: 60}  # of IP and TCP, without options
 _TIMESTAMPS, _TIMESTAMPS_LENGTH = 1, 12  # the option that nearly all connections have
 
-# backoff, options, snd_mss, unacked, sacked, bytes_acked and bytes_received in Linux' tcp_info
-_INFO = struct.Struct("=4xBB10xI4xII88xQQ")
+# backoff, options, snd_mss, unacked, sacked, bytes_acked, bytes_received and notsent_bytes
+_INFO = struct.Struct("=4xBB10xI4xII88xQQ8xI")  # Linux' tcp_info
 
 
 class TcpState(NamedTuple):
@@ -21,6 +21,7 @@ class TcpState(NamedTuple):
     overtaken: int  # unacknowledged packets that arrived ahead of earlier ones (SACK)
     acknowledged_bytes: int
     received_bytes: int
+    unsent_bytes: int = 0
 
 
 def tcp_state(connection: socket.socket) -> TcpState | None:
