@@ -150,6 +150,7 @@ async def test_previous_failover_is_collapsed_for_a_silent_owner_and_after_a_res
             standby.session._connected._transport.pause_reading()
             await expect(page.locator(".host.lost")).to_contain_text("No response")
             await expect(figure).to_be_hidden()
+            await expect(page.locator(".note")).to_have_count(0)
             standby.session._connected._transport.resume_reading()
             await expect(figure).to_be_visible()
 

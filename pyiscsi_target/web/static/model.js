@@ -125,9 +125,6 @@ export const isResponding = ({ sessions }) => sessions.some(({ responding = true
 // Whether an initiator is logged in, but replies on none of its sessions.
 export const isSilent = ({ sessions }) => sessions.length > 0 && !isResponding({ sessions });
 
-// Whether a disk has returned to the node that it failed over from, as after a restore.
-export const isUndone = ({ from, to }, owners) => owners.includes(from) && !owners.includes(to);
-
 export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 
 export const iopsOf = ({ per_second: rate }) => rate.read_commands + rate.write_commands;

@@ -2,7 +2,6 @@
 
 import { draw, h, redraw } from "../dom.js";
 import { clock, day, zone } from "../format.js";
-import { isUndone } from "../model.js";
 import { nameOf } from "../names.js";
 import { panel } from "../widgets.js";
 import { drawTimeline, headlineOf, isInProgress, startOf } from "./timeline.js";
@@ -33,14 +32,15 @@ function sharesDisks({ disks, sessions, failovers }) {
 }
 
 // Whether the figure of a completed failover would be mistaken for that of the next one.
-function isOutdated(failover, disk, { events }) {
+export function isOutdated(failover, disk, { events }) {
   if (!disk || failover.to === null) return false;
   const latest = events.findLast(({ event, disk: name, disks = name }) =>
     ["takeover", "snapshot_restored"].includes(event) && disks.split(", ").includes(disk.name));
   if (latest?.event === "snapshot_restored") rewound.set(disk.name, startOf(failover));
   const isLost = (owner) => !disk.users.has(owner) || disk.silentOwners.includes(owner);
   const isOrphaned = disk.users.size > 0 && disk.owners.length > 0 && disk.owners.every(isLost);
-  return isOrphaned || isUndone(failover, disk.owners) || rewound.get(disk.name) === startOf(failover);
+  const isUndone = disk.owners.includes(failover.from) && !disk.owners.includes(failover.to); // as by a restore
+  return isOrphaned || isUndone || rewound.get(disk.name) === startOf(failover);
 }
 
 export function drawFailovers({ status, disks: byName, now }) {

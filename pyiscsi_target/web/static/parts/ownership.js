@@ -5,10 +5,11 @@
 
 import { h, redraw } from "../dom.js";
 import { clock, count, list, number, wait } from "../format.js";
-import { addressesOf, compareNames, connectionsOf, isResponding, isSilent, isUndone, sum } from "../model.js";
+import { addressesOf, compareNames, connectionsOf, isResponding, isSilent, sum } from "../model.js";
 import { nameOf } from "../names.js";
 import { badge, capacity, icon, link, panel } from "../widgets.js";
 import { wrappable } from "../wrapping.js";
+import { isOutdated } from "./failovers.js";
 import { diskState } from "./lists.js";
 import { durationOf, finalDurationOf, headlineOf, isInProgress, startOf } from "./timeline.js";
 
@@ -173,20 +174,20 @@ function drawDisk(disk, nodes, { status, now }) {
   return h("li", { key: name, class: `box ${isOrphaned || disk.problem || !disk.ready ? "lost" : isHeld ? "holder" : ""}` },
     icon("disks"),
     // The note takes the place of the size, so that the rows keep their height during a failover.
-    h("div.row", h("b", link("disks", name)), diskState(disk), failoverNote(failover, owners, now) ?? h("div.soft.size", capacity(disk))),
+    h("div.row", h("b", link("disks", name)), diskState(disk), failoverNote(failover, disk, status, now) ?? h("div.soft.size", capacity(disk))),
     h("p.held.soft", owners.length ? ["Reserved by ", h("b", wrappable(list(owners.map(nameOf))))] : unowned(disk)));
 }
 
 const unowned = (disk) => (disk.isValidatorHolder ? "Reserved by the validator" : "Not reserved");
 
-function failoverNote(failover, owners, now) {
+function failoverNote(failover, disk, status, now) {
   if (!failover) return null;
   if (!failover.to) {
     const activity = failover.is_move ? "Moving" : "Failing over";
     return isInProgress(failover, now) ? h("p.problem.note", `${activity} for ${wait(durationOf(failover, now))}`) : null;
   }
   const isRecent = now - startOf(failover) - 1000 * (finalDurationOf(failover) ?? 0) < RECENT_MS;
-  if (!isRecent || isUndone(failover, owners)) return null;
+  if (!isRecent || isOutdated(failover, disk, status)) return null;
   // A longer note would wrap, and push the timeline off the screen. That has the time without writes.
   const verb = failover.is_move ? "Moved" : "Failed over";
   if (finalDurationOf(failover) === null) return h("p.soft.note", `${verb}, no writes yet`);
