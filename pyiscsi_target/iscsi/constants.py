@@ -1,6 +1,6 @@
 """Names for the numbers of RFC 7143: opcodes, flags, response codes and reasons."""
 
-from enum import IntEnum, IntFlag
+from enum import IntEnum
 
 BHS_LENGTH = 48  # bytes in a Basic Header Segment (RFC 7143 section 11.2)
 RESERVED_TAG = 0xFFFFFFFF  # in place of a task tag: no task, or no transfer
@@ -39,14 +39,15 @@ CONTINUE = 0x40  # C bit of login and text PDUs: the text continues in the next 
 TRANSIT = 0x80  # T bit of login PDUs: go to the next stage
 
 
-class CommandFlag(IntFlag):
+# The flags are not IntFlags, whose operators take microseconds each.
+class CommandFlag(IntEnum):
     """SCSI Command, section 11.3.1."""
 
     READ = 0x40
     WRITE = 0x20
 
 
-class DataInFlag(IntFlag):
+class DataInFlag(IntEnum):
     """SCSI Data-In, section 11.7. A SCSI Response has the same bits for residuals."""
 
     ACKNOWLEDGE = 0x40

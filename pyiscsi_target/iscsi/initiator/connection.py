@@ -74,7 +74,7 @@ Header = tuple[memoryview, int]  # the receive buffer, and the offset of a heade
 
 CDB_IN_HEADER_LENGTH = 16
 FRAMES_PER_ROUND = 256
-RECEIVE_BUFFER_LENGTH = 128 * 1024  # bytes
+RECEIVE_BUFFER_LENGTH = 1 << 20  # bytes; a PDU that does not fit needs a newly mapped buffer
 _EXTENDED_CDB = Struct(">HBx")
 _SENSE_LENGTH = Struct(">H")
 _LOGIN_TAG = 0
