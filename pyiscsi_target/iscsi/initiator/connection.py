@@ -71,6 +71,7 @@ from .login import InitiatorLogin, InitiatorSettings, LoginRefused
 from .requests import RequestWriter
 
 Header = tuple[memoryview, int]  # the receive buffer, and the offset of a header in it
+FastPath = Callable[[memoryview, int, memoryview], bool]  # takes those two and the data segment
 
 CDB_IN_HEADER_LENGTH = 16
 FRAMES_PER_ROUND = 256
@@ -141,7 +142,7 @@ class InitiatorConnection:
         assert not (len(data_out) and read_length), "bidirectional commands are not supported"
         itt = self._next_tag()
         view = memoryview(data_out)
-        inline, unsolicited_end = self._unsolicited(len(view))
+        inline, unsolicited_end = self.unsolicited(len(view))
         flags = attribute | (CommandFlag.WRITE if len(view) else 0)
         flags |= CommandFlag.READ if read_length else 0
         flags |= FINAL if unsolicited_end == inline else 0
@@ -212,7 +213,7 @@ class InitiatorConnection:
         self._last_tag = (self._last_tag + 1) % RESERVED_TAG
         return self._last_tag
 
-    def _unsolicited(self, expected: int) -> tuple[int, int]:
+    def unsolicited(self, expected: int) -> tuple[int, int]:
         """Return where the immediate data and all unsolicited data end (section 4.2.5.2)."""
         agreed = self.parameters
         burst = min(expected, agreed.first_burst_length)
@@ -236,14 +237,22 @@ class InitiatorConnection:
         """Return the free part of the receive buffer, for the next bytes."""
         return self._framer.writable()
 
-    def receive(self, length: int) -> list[InitiatorEvent]:
-        """Read `length` new bytes in `writable()`. Return their events, in order."""
+    def receive(self, length: int, fast_path: FastPath | None = None) -> list[InitiatorEvent]:
+        """Read `length` new bytes in `writable()`. Return their events, in order.
+
+        Each PDU is first offered to `fast_path`, which returns whether it has handled it.
+        """
         framer = self._framer
         framer.received(length)
         try:
             while frames := framer.frames(FRAMES_PER_ROUND if self.login.done else 1):
                 for position, data, _ in frames:
-                    self._dispatch((framer.memory, position), data)
+                    if data is None:
+                        data = _NO_DATA
+                    elif data is BAD_DIGEST:
+                        raise ProtocolError("the data digest is wrong")
+                    if fast_path is None or not fast_path(framer.memory, position, data):
+                        self._dispatch((framer.memory, position), data)
             if framer.broken is not None:
                 raise framer.broken
         except ProtocolError as error:
@@ -259,15 +268,13 @@ class InitiatorConnection:
         else:
             self._events.append(TargetFailed(error))
 
-    def _dispatch(self, header: Header, data: memoryview | None) -> None:
-        if data is BAD_DIGEST:
-            raise ProtocolError("the data digest is wrong")
+    def _dispatch(self, header: Header, data: memoryview) -> None:
         opcode = opcode_of(*header)
         table = _FULL_FEATURE if self.login.done else _LOGIN
         handler = table.get(opcode)
         if handler is None:
             raise ProtocolError(f"unexpected opcode {opcode:02x}h")
-        handler(self, header, data if data is not None else _NO_DATA)
+        handler(self, header, data)
 
     def _on_login(self, header: Header, data: memoryview) -> None:
         response = LoginResponse.unpack(*header)
@@ -331,12 +338,8 @@ class InitiatorConnection:
         pdus = pending.data_pdus + pending.r2ts
         if self.settings.strict and not pdu.response and pdu.exp_data_sn != pdus:
             raise ProtocolError(f"ExpDataSN is {pdu.exp_data_sn} after {pdus} Data-In and R2T PDUs")
-        sense = b""
-        if len(data) >= _SENSE_LENGTH.size:
-            (length,) = _SENSE_LENGTH.unpack_from(data)
-            sense = bytes(data[_SENSE_LENGTH.size : _SENSE_LENGTH.size + length])
         residual = _residual(pdu.flags, pdu.residual)
-        self._finish(pdu.itt, pdu.response, pdu.status, sense, residual)
+        self._finish(pdu.itt, pdu.response, pdu.status, sense_in(data), residual)
 
     def _finish(self, itt: int, response: int, status: int, sense: bytes, residual: int) -> None:
         pending = self.commands.pop(itt)
@@ -349,17 +352,10 @@ class InitiatorConnection:
         self.writer.acknowledge(pdu, has_status=False)
         if pending is None:
             return
-        end = pdu.buffer_offset + pdu.desired_length
         if pdu.r2t_sn != pending.r2ts or pdu.ttt == RESERVED_TAG:
             raise ProtocolError("R2T with a wrong R2TSN or without a Target Transfer Tag")
-        if not 0 < pdu.desired_length <= self.parameters.max_burst_length:
-            raise ProtocolError("R2T for no data, or for more than MaxBurstLength")
-        if end > len(pending.data_out):
-            raise ProtocolError("R2T for more data than the command has")
         pending.r2ts += 1
-        self.writer.send_data(
-            pdu.itt, pending.data_out, pdu.buffer_offset, end, pending.lun, pdu.ttt
-        )
+        self.writer.answer_r2t(pdu, pending.data_out, pending.lun)
 
     def _on_nop_in(self, header: Header, data: memoryview) -> None:
         pdu = NopIn.unpack(*header)
@@ -415,6 +411,14 @@ class InitiatorConnection:
 
 
 _NO_DATA = memoryview(b"")
+
+
+def sense_in(data: memoryview) -> bytes:
+    """Return the sense data in the data segment of a SCSI Response (section 11.4.7)."""
+    if len(data) < _SENSE_LENGTH.size:
+        return b""
+    (length,) = _SENSE_LENGTH.unpack_from(data)
+    return bytes(data[_SENSE_LENGTH.size : _SENSE_LENGTH.size + length])
 
 
 def _extended_cdb(cdb: bytes) -> bytes:

@@ -16,6 +16,7 @@ from ..pdu import (
     LogoutRequest,
     NopOut,
     Pdu,
+    ReadyToTransfer,
     ScsiCommand,
     TargetPdu,
     TaskManagementRequest,
@@ -135,6 +136,15 @@ class RequestWriter:
             offset = following
             data_sn += 1
 
+    def answer_r2t(self, r2t: ReadyToTransfer, data: memoryview, lun: int) -> None:
+        """Send the part of a command's `data` that an R2T asks for. Raises ProtocolError."""
+        end = r2t.buffer_offset + r2t.desired_length
+        if not 0 < r2t.desired_length <= self.parameters.max_burst_length:
+            raise ProtocolError("R2T for no data, or for more than MaxBurstLength")
+        if end > len(data):
+            raise ProtocolError("R2T for more data than the command has")
+        self.send_data(r2t.itt, data, r2t.buffer_offset, end, lun, r2t.ttt)
+
     def acknowledge(self, pdu: TargetPdu, *, has_status: bool = True) -> None:
         """Check a PDU's StatSN, and update the command window from it (section 4.2.2).
 
@@ -148,11 +158,12 @@ class RequestWriter:
 
     def move_window(self, exp_cmd_sn: int, max_cmd_sn: int) -> None:
         """Update the command window, unless the values are stale."""
-        if serial_distance((max_cmd_sn + 1) & SERIAL_MASK, exp_cmd_sn) >= _HALF:
+        # `serial_distance` is inlined, because this runs for every PDU.
+        if (max_cmd_sn + 1 - exp_cmd_sn) & SERIAL_MASK >= _HALF:
             return  # MaxCmdSN is below ExpCmdSN - 1: ignore both (section 4.2.2.1)
-        if serial_distance(exp_cmd_sn, self.exp_cmd_sn) < _HALF:
+        if (exp_cmd_sn - self.exp_cmd_sn) & SERIAL_MASK < _HALF:
             self.exp_cmd_sn = exp_cmd_sn
-        if serial_distance(max_cmd_sn, self.max_cmd_sn) < _HALF:
+        if (max_cmd_sn - self.max_cmd_sn) & SERIAL_MASK < _HALF:
             self.max_cmd_sn = max_cmd_sn
         if self._waiting:
             self._send_waiting()
