@@ -71,7 +71,8 @@ def reasons(name, report):
         for check in report["checks"]
         if check["verdict"] in ("fail", "warn")
     ]
-    return "\n".join([f"### {name}", "", f"{report['headline']}.", "", *problems]).rstrip()
+    summary = report["headline"].partition(";")[0]
+    return "\n".join([f"### {name}", "", f"{summary}.", "", *problems]).rstrip()
 
 
 def main():

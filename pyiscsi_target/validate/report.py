@@ -7,6 +7,7 @@ from datetime import datetime
 from enum import Enum
 
 from .check import Check, Importance
+from .gates import writes
 
 
 class Verdict(Enum):
@@ -120,13 +121,20 @@ class Report:
 
     @property
     def headline(self) -> str:
-        """The conclusion in one line. If the target has several disks, it names the tested one."""
-        lun = self.target.lun
-        if lun is None or len(self.target.disks) < 2:
+        """The conclusion in one line, with the tested LUN and whether writes were tested."""
+        if self.target.lun is None:
             return self._summary()
+        scope = f"LUN {self.target.lun} was tested"
         if self.doubts or self.interrupted:
-            return f"{self._summary()}; LUN {lun} was tested in part"
-        return f"{self._summary()}; LUN {lun} was tested in full"
+            scope += " in part"
+        if self._has_tested_writes():
+            return f"{self._summary()}; {scope}, including writes"
+        return f"{self._summary()}; {scope}, but writes were not"
+
+    def _has_tested_writes(self) -> bool:
+        """Even if writes are allowed, their checks skip a disk that is in use or read-only."""
+        ran = (result.check for result in self.results if result.verdict is not Verdict.SKIP)
+        return self.writes_allowed and any(writes in check.gates for check in ran)
 
     def _summary(self) -> str:
         if self.refused:

@@ -10,6 +10,7 @@ from pyiscsi_target.validate.report import TargetFacts
 
 REQUIRED = next(check for check in CHECKS if check.importance is Importance.REQUIRED)
 RECOMMENDED = next(check for check in CHECKS if check.importance is Importance.RECOMMENDED)
+WRITING = next(check for check in CHECKS if check.id == "failover-data")
 
 PASSED = CheckResult(REQUIRED, Verdict.PASS, "correct")
 FAILED = CheckResult(REQUIRED, Verdict.FAIL, "wrong", "correct")
@@ -79,7 +80,16 @@ def test_every_verdict_is_counted():
     }
 
 
-def test_headline_names_the_tested_one_of_several_disks():
-    target = replace(report().target, lun=3, disks=(0, 3))
-    assert replace(report(PASSED), target=target).headline.endswith("LUN 3 was tested in full")
-    assert replace(report(PREVENTED), target=target).headline.endswith("LUN 3 was tested in part")
+@pytest.mark.parametrize(
+    ("writes_allowed", "result", "ending"),
+    [
+        (False, PASSED, ", but writes were not"),
+        (False, replace(FAILED, check=WRITING), ", but writes were not"),  # its login failed
+        (True, replace(PREVENTED, check=WRITING), " in part, but writes were not"),
+        (True, replace(PASSED, check=WRITING), ", including writes"),
+    ],
+)
+def test_headline_names_the_lun_and_whether_writes_were_tested(writes_allowed, result, ending):
+    target = replace(report().target, lun=3, disks=(3,))
+    summary = replace(report(PASSED, result), target=target, writes_allowed=writes_allowed)
+    assert summary.headline.endswith(f"LUN 3 was tested{ending}")

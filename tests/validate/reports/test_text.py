@@ -43,7 +43,7 @@ def test_output_without_a_terminal_is_plain_lines():
         "Reservations",
         "  SKIP  A node reserves the disk, and every node sees the owner: the disk is in use",
         "NOT READY for a cluster: 1 check failed (1 passed, 1 warning, 1 skipped); LUN 0 was tested"
-        " in part",
+        " in part, but writes were not",
     ]
 
 

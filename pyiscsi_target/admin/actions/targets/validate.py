@@ -32,8 +32,8 @@ _LOCK = "validate.lock"
 class Validate(Action):
     """Check whether a target is ready for a failover cluster.
 
-    Nothing is written. The disk is reserved only if it contains no data and no initiator is
-    registered on it. Only the command has options that lift these restrictions.
+    Nothing is written, so writes are not tested. The disk is reserved only if it contains no data
+    and no initiator is registered on it. Only the command has options that lift these restrictions.
     """
 
     command = "validate"

@@ -73,7 +73,7 @@ const CHOICES = {
   // The default names no LUN, because other disks that are not ready would then be only a warning.
   "luns": ({ luns }) => luns.length > 1 && {
     options: [["", "The first disk"], ...luns.map(({ lun, disk }) => [String(lun), `LUN ${lun}: ${disk}`])],
-    hint: "This disk is tested in full. The others are only asked whether they are ready.",
+    hint: "This disk is tested, but writes are not. The others are only asked whether they are ready.",
   },
 
   "snapshots": (_, { snapshots }) => ({
