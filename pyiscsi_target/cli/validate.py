@@ -32,45 +32,28 @@ from ..validate.reports.html import as_html
 from ..validate.reports.json import as_json
 from ..validate.reports.text import print_report
 from ..validate.run import Progress
-from .common import completion
-from .common.config_file import (
-    ConfigPath,
-    config_option,
-    default_config,
-    given_config,
-    names_config,
+from .common.config_file import config_option
+from .common.login_options import (
+    TARGET_NEEDS_CONFIG,
+    Seconds,
+    chap_file_option,
+    credentials_of,
+    lun_option,
+    target_option,
+    timeout_option,
+    url_or_config,
+    with_lun,
 )
-from .common.login_options import chap_file_option, credentials_of, target_url, timeout_option
 from .common.output import echo
 
 EXIT_READY, EXIT_NOT_READY, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
 
 
-def _url_or_config(
-    context: click.Context, param: click.Parameter, value: str | None
-) -> TargetUrl | Path | None:
-    if context.resilient_parsing:
-        return None
-    if value is None:
-        return given_config(context, None) or default_config(context)
-    if "://" not in value and names_config(value):
-        return given_config(context, ConfigPath().convert(value, param, context))
-    if given_config(context, None) is not None:
-        raise click.UsageError("URL and --config cannot be used together", context)
-    return target_url(context, param, value)
-
-
 @click.command()
-@click.argument("url", metavar="[CONFIG|URL]", required=False, callback=_url_or_config)
+@click.argument("url", metavar="[CONFIG|URL]", required=False, callback=url_or_config)
 @config_option()
-@click.option(
-    "--target",
-    shell_complete=completion.targets,
-    help="With CONFIG: the target to validate, if there are several.",
-)
-@click.option(
-    "--lun", type=click.IntRange(0, 16383), help="LUN of the disk.  [default: the first disk]"
-)
+@target_option("validate")
+@lun_option
 @click.option(
     "--nodes",
     type=click.IntRange(NODES_MINIMUM, NODES_MAXIMUM),
@@ -98,7 +81,7 @@ def _url_or_config(
 @click.option(
     "--challenge-wait",
     "challenge_wait_s",
-    type=click.FloatRange(0, 60),
+    type=Seconds(0, 60),
     default=1.0,
     show_default=True,
     metavar="SECONDS",
@@ -135,11 +118,12 @@ def validate(
     Simulated nodes log in, query the disk, register, reserve it and preempt each other. They remove
     their registrations at the end, even after Ctrl-C.
 
-    One disk is tested in full. If another disk of the target is not ready, the validation fails, or
-    only warns if you specified a LUN.
+    One disk is tested. If another disk of the target is not ready, the validation fails, or only
+    warns if you specified a LUN.
 
-    Nothing is written without --allow-writes. A disk that contains data is reserved only with
-    --idle, and a disk on which other initiators are registered is never reserved.
+    Without --allow-writes, nothing is written, so writes are not tested. A disk that contains data
+    is reserved only with --idle, and a disk on which other initiators are registered is never
+    reserved.
 
     Exit status: 0 if the target is ready; 1 if it is not, or a required check could not run; 2 if
     the target is unreachable or denies every login, or on a usage error; 130 after Ctrl-C.
@@ -154,9 +138,9 @@ def validate(
             initiators = access.names_for(len(initiators))
         echo(f"Validating {url} as {', '.join(dict.fromkeys(initiators))}", err=True)
     elif target is not None:
-        raise click.UsageError("--target can only be used with CONFIG; a URL contains the target")
+        raise click.UsageError(TARGET_NEEDS_CONFIG)
     options = Options(
-        url=_with_lun(url, lun),
+        url=with_lun(url, lun),
         initiator_names=initiators,
         credentials=credentials,
         idle=idle,
@@ -180,14 +164,6 @@ def validate(
     if html_file is not None:
         _write(html_file, as_html(report))
     sys.exit(_status(report))
-
-
-def _with_lun(url: TargetUrl, lun: int | None) -> TargetUrl:
-    if lun is None:
-        return url
-    if url.lun not in (None, lun):
-        raise click.UsageError(f"the URL has LUN {url.lun}, but --lun is {lun}")
-    return TargetUrl(url.portal, url.target, lun)
 
 
 def _names(nodes: int | None, names: tuple[str, ...]) -> tuple[str, ...]:

@@ -377,7 +377,7 @@ class _ConfigBeforeDisk(_ConfigArgument):
 
 def looks_like_config(parameters: Sequence[click.Argument], words: Sequence[str]) -> bool:
     """Return whether the first of a command's arguments is CONFIG, but read no file to find out."""
-    if not parameters or parameters[0].name != "config":  # `serve` and `validate`
+    if not parameters or parameters[0].name != "config":  # `serve`, `validate` and `bench`
         return may_be_config(words[0])
     if len(words) >= len(parameters) and all(one.nargs == 1 for one in parameters):
         return True

@@ -79,6 +79,8 @@ def find_access(
                 assert required is not None
                 newest = next(reversed(credentials(required)), None)
                 return TargetAccess(TargetUrl(portal, target), group, newest)
+    if not may_rename and len(names) == 1:
+        raise UsageError(f"target {target} does not allow {names[0]} to log in from the server")
     if not may_rename:
         raise UsageError(
             f"target {target} does not allow all of {', '.join(names)} with the same CHAP secret"

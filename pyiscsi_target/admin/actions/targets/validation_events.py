@@ -1,4 +1,4 @@
-"""Announces a validation to the server, which then shows it as one event."""
+"""Announces a validation, or only a command's connections, to the server."""
 
 import secrets
 from collections.abc import Callable, Iterator
@@ -10,23 +10,38 @@ from ....config.values import Endpoint
 from ...control import ControlError, ask
 
 
+def _report(state_dir: Path | None, target: str, run: str, **fields: str) -> None:
+    with suppress(ControlError):  # an older server lists all of the events
+        if state_dir is not None:
+            ask(state_dir, "validation", target=target, run=run, **fields)
+
+
 @contextmanager
-def announced(state_dir: Path | None, target: str) -> Iterator[Callable[[str], None]]:
-    """Report the connections that the block opens. It passes its result to the yielded function.
+def announced_connections(state_dir: Path | None, target: str) -> Iterator[str]:
+    """Report the connections that the block opens, so that the server takes none for a node's.
 
-    Without a `state_dir`, the target is that of another server, and nothing is reported.
+    Yields the ID of the run. Without a `state_dir`, the target is that of another server, and
+    nothing is reported.
     """
-    run, results = secrets.token_hex(4), ["It did not finish."]
+    run = secrets.token_hex(4)
 
-    def report(**fields: str) -> None:
-        with suppress(ControlError):  # an older server lists all of the events
-            if state_dir is not None:
-                ask(state_dir, "validation", target=target, run=run, **fields)
+    def report(host: str, port: int) -> None:
+        _report(state_dir, target, run, peer=str(Endpoint(host, port)))
 
-    report()
-    token = on_connected.set(lambda host, port: report(peer=str(Endpoint(host, port))))
+    token = on_connected.set(report)
     try:
-        yield results.append
+        yield run
     finally:
         on_connected.reset(token)
-        report(result=results[-1])
+
+
+@contextmanager
+def announced(state_dir: Path | None, target: str) -> Iterator[Callable[[str], None]]:
+    """Report the block as one validation event. It passes its result to the yielded function."""
+    results = ["It did not finish."]
+    with announced_connections(state_dir, target) as run:
+        _report(state_dir, target, run)
+        try:
+            yield results.append
+        finally:
+            _report(state_dir, target, run, result=results[-1])
