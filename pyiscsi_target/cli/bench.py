@@ -2,34 +2,80 @@
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import click
+from rich.console import Console
+from rich.live import Live
 
-from ..client import ClientError, Initiator, TargetUrl
+from ..admin.actions.targets.own_target import find_access
+from ..admin.actions.targets.validation_events import announced_connections
+from ..client import ClientError, Initiator, LoginRefused, TargetUrl
+from ..client.initiator import DEFAULT_NAME
+from ..config.load import load_config
 from ..config.values import format_size
-from ..load_generator.load import LOADS, Load, Measured, run
+from ..iscsi.constants import LoginStatus
+from ..load_generator.load import fill, run
 from ..load_generator.probe import NotMeasured, ProbeResult, probe
-from .common.login_options import chap_file_option, credentials_of, target_url, timeout_option
-from .common.output import echo_json, inform, json_option, print_table
+from ..load_generator.workloads import LOADS, DiskInfo, Load, Measured
+from .common.config_file import config_option
+from .common.login_options import (
+    TARGET_NEEDS_CONFIG,
+    Seconds,
+    chap_file_option,
+    credentials_of,
+    lun_option,
+    target_option,
+    target_url,
+    timeout_option,
+    url_or_config,
+    with_lun,
+)
+from .common.output import echo_json, inform, json_option, notice, plain, print_table
 
+FILL_BYTES = 1 << 30
 ROUNDS = 3  # a comparison alternates between the disks, because system load may vary over time
 _PERCENTILES = (50.0, 99.0, 99.9)
+_LOGIN_ADVICE: dict[int, str] = {
+    LoginStatus.AUTHENTICATION_FAILURE: "pass the CHAP name and secret with --chap-file",
+    LoginStatus.AUTHORIZATION_FAILURE: (
+        "pass a name that the target allows with --initiator-name, and for CHAP, use --chap-file"
+    ),
+    # tgtd also reports this to an initiator that it does not allow.
+    LoginStatus.NOT_FOUND: "check the target's name, or pass an allowed name with --initiator-name",
+}
+_MOSTLY_EMPTY = (
+    "most of the disk appears to be empty, so the target may serve reads without accessing its"
+    " storage; for true figures, fill and measure a new scratch disk, or run fio or DISKSPD on a"
+    ' file in this one (see "Measuring a disk" in the manual)'
+)
+
+Results = dict[Load, list[Measured]]  # with one item for each disk
 
 
-def _urls(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> list[TargetUrl]:
+def _urls_or_config(
+    ctx: click.Context, param: click.Parameter, values: Sequence[str]
+) -> list[TargetUrl] | Path | None:
     if len(values) > 2:
         raise click.BadParameter("specify one or two URLs")
-    return [target_url(ctx, param, value) for value in values]
+    first = url_or_config(ctx, param, values[0] if values else None)
+    if isinstance(first, TargetUrl) or len(values) == 2:
+        return [target_url(ctx, param, value) for value in values]
+    return first
 
 
 @click.command()
-@click.argument("urls", nargs=-1, required=True, callback=_urls, metavar="URL [URL]")
+@click.argument("urls", nargs=-1, callback=_urls_or_config, metavar="[CONFIG|URL [URL]]")
+@config_option()
+@target_option("measure")
+@lun_option
 @click.option(
     "--seconds",
-    type=click.FloatRange(0.1, 3600),
+    type=Seconds(0.1, 3600),
     default=5.0,
     show_default=True,
     help="Duration of each workload, in seconds.",
@@ -37,7 +83,7 @@ def _urls(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> 
 @click.option(
     "--allow-writes",
     is_flag=True,
-    help="Also measure writes. This destroys the data on the disk, so it must be empty.",
+    help="Also measure writes and commits. This destroys the disk's data, so it must be empty.",
 )
 @click.option(
     "--overwrite",
@@ -49,7 +95,9 @@ def _urls(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> 
 @timeout_option(30.0)
 @json_option
 def bench(
-    urls: list[TargetUrl],
+    urls: list[TargetUrl] | Path,
+    target: str | None,
+    lun: int | None,
     seconds: float,
     allow_writes: bool,
     overwrite: str | None,
@@ -60,61 +108,129 @@ def bench(
 ) -> None:
     """Benchmark a disk on any iSCSI target, or compare two disks.
 
-    URL is iscsi://HOST[:PORT]/TARGET[/LUN]. If the LUN is omitted, the first disk is used. The
-    benchmark is read-only unless you pass --allow-writes. For accurate results, stop other
-    workloads on the disk, the target and this machine first.
+    With CONFIG, measure a disk of its running server. The URL, the initiator name and the CHAP
+    secret are taken from the config. With a URL, iscsi://HOST[:PORT]/TARGET[/LUN], measure any
+    iSCSI target.
+
+    The benchmark is read-only unless you pass --allow-writes, which with CONFIG requires --lun. It
+    then first fills up to 1 GiB of a mostly empty disk, and measures within that range. For
+    accurate results, stop other workloads on the disk, the target and this machine first.
 
     Exit status: 0 on success, 1 if a disk cannot be measured, 2 on a usage error.
     """
     if overwrite is not None and not allow_writes:
         raise click.UsageError("--overwrite requires --allow-writes")
     credentials = credentials_of(chap_file)
-    initiator = (
-        Initiator(credentials=credentials)
-        if name is None
-        else Initiator(name, credentials=credentials)
-    )
-    loads = [load for load in LOADS if allow_writes or not load.writes]
-    try:
-        disks = [
+    login_name = DEFAULT_NAME if name is None else name
+    state_dir = None
+    if isinstance(urls, Path):
+        if allow_writes and lun is None:
+            raise click.UsageError("--allow-writes destroys a disk's data; specify it with --lun")
+        state_dir = load_config(urls).server.state_dir
+        access = find_access(urls, target, [login_name], may_rename=name is None)
+        urls = [access.url]
+        login_name = access.names[0]
+        credentials = credentials or access.credentials
+    elif target is not None:
+        raise click.UsageError(TARGET_NEEDS_CONFIG)
+    urls = [with_lun(url, lun) for url in urls]
+    # The name may be a node's. The ISID is random, so that its sessions are not replaced.
+    initiator = Initiator(login_name, credentials=credentials)
+    with _client_errors(), announced_connections(state_dir, urls[0].target):
+        probes = [
             asyncio.run(probe(url, initiator, timeout_s, writes=allow_writes, overwrite=overwrite))
             for url in urls
         ]
-        for url, disk in zip(urls, disks, strict=True):
-            if disk.info.portal != url.portal:
-                inform(logging.WARNING, f"{url}: redirected; measuring {disk.info.portal}")
-            if disk.warning:
-                inform(logging.WARNING, disk.warning)
-        urls = [replace(url, lun=disk.info.lun) for url, disk in zip(urls, disks, strict=True)]
-        measured = [(load, _measure(disks, load, seconds, timeout_s)) for load in loads]
-    except ClientError as error:
-        raise NotMeasured(str(error)) from error
+        disks = [probed.info for probed in probes]
+        urls = [replace(url, lun=disk.lun) for url, disk in zip(urls, disks, strict=True)]
+        for url, probed in zip(urls, probes, strict=True):
+            _warn(url, probed, writes=allow_writes)
+        loads = [load for load in LOADS if allow_writes or not load.writes]
+        if not all(probed.supports_fua for probed in probes):
+            loads = [load for load in loads if not load.fua]
+        needs_fill = allow_writes and any(probed.is_mostly_empty for probed in probes)
+        if needs_fill:
+            # Both disks of a comparison get the same range, so that they do the same work.
+            range_bytes = min(FILL_BYTES, *(disk.size_bytes for disk in disks))
+            disks = [replace(disk, range_bytes=range_bytes) for disk in disks]
+            for disk in disks:
+                _fill(disk, timeout_s)
+        measured = _measure(disks, loads, seconds, timeout_s)
     if as_json:
-        echo_json([_describe(load, results, urls) for load, results in measured])
+        echo_json([_describe(load, results, urls, disks) for load, results in measured.items()])
     else:
-        _print(measured, urls)
+        _print(measured, urls, disks)
+    if needs_fill:
+        note = notice if as_json else partial(inform, logging.INFO)
+        note("The range was filled first. The server may cache it, and serve reads from memory.")
+
+
+@contextmanager
+def _client_errors() -> Iterator[None]:
+    """Convert the client's errors to NotMeasured, with advice for a denied login."""
+    try:
+        yield
+    except ClientError as error:
+        message = str(error)
+        if isinstance(error, LoginRefused) and error.status in _LOGIN_ADVICE:
+            message += f"; {_LOGIN_ADVICE[error.status]}"
+        raise NotMeasured(message) from error
+
+
+def _warn(url: TargetUrl, probed: ProbeResult, *, writes: bool) -> None:
+    if probed.info.portal != url.portal:
+        inform(logging.WARNING, f"{url}: redirected; measuring {probed.info.portal}")
+    if probed.is_mostly_empty and not writes:
+        inform(logging.WARNING, f"{url}: {_MOSTLY_EMPTY}")
+    if writes and not probed.supports_fua:
+        skipping = "skipping the log and checkpoint workloads"
+        inform(logging.WARNING, f"{url}: the disk does not support FUA; {skipping}")
+
+
+@contextmanager
+def _progress() -> Iterator[Callable[[str], None]]:
+    """Show a line on a terminal. It is not animated, because that would add to the latencies."""
+    console = Console(stderr=True)
+    if not console.is_terminal:
+        yield lambda line: None
+        return
+    with Live(console=console, auto_refresh=False, transient=True) as live:
+        yield lambda line: live.update(plain(line), refresh=True)
+
+
+def _fill(disk: DiskInfo, timeout_s: float) -> None:
+    step = f"Filling {format_size(disk.range_bytes)} of LUN {disk.lun}"
+    with _progress() as show:
+        show(step)
+        fill(disk, timeout_s, lambda done: show(f"{step}: {done / disk.range_bytes:.0%}"))
 
 
 def _measure(
-    disks: Sequence[ProbeResult], load: Load, seconds: float, timeout_s: float
-) -> list[Measured]:
-    """Run the workload on each disk, alternating between them if there are two."""
-    results = [Measured() for _ in disks]
+    disks: Sequence[DiskInfo], loads: Sequence[Load], seconds: float, timeout_s: float
+) -> Results:
+    """Run the workloads on each disk, alternating between the disks if there are two."""
+    measured = {load: [Measured() for _ in disks] for load in loads}
     rounds = ROUNDS if len(disks) > 1 else 1
-    for _ in range(rounds):
-        for disk, result in zip(disks, results, strict=True):
-            one = run(disk.info, load, seconds / rounds, timeout_s)
-            result.elapsed_s += one.elapsed_s
-            result.latencies.merge(one.latencies)
-    return results
+    # Write-back writes run last, because commits would wait for the data that they leave cached.
+    ordered = sorted(loads, key=lambda load: load.writes and not load.fua)
+    with _progress() as show:
+        for number, load in enumerate(ordered, 1):
+            show(f"Measuring {number}/{len(loads)} for {seconds * len(disks):g} s: {load.title}")
+            for _ in range(rounds):
+                for disk, result in zip(disks, measured[load], strict=True):
+                    result.merge(run(disk, load, seconds / rounds, timeout_s))
+    return measured
 
 
-def _describe(load: Load, results: Sequence[Measured], urls: Sequence[TargetUrl]) -> object:
+def _describe(
+    load: Load, results: Sequence[Measured], urls: Sequence[TargetUrl], disks: Sequence[DiskInfo]
+) -> object:
     return {
         "load": load.name,
         "block_bytes": load.block_bytes,
         "in_flight": load.depth,
         "writes": load.writes,
+        "fua": load.fua,
         "disks": [
             {
                 "url": str(url),
@@ -124,16 +240,25 @@ def _describe(load: Load, results: Sequence[Measured], urls: Sequence[TargetUrl]
                     f"p{percent:g}": round(one.latencies.percentile_s(percent), 9)
                     for percent in _PERCENTILES
                 },
+                "range_bytes": disk.range_bytes,
+                "client_limited": one.is_client_limited,
             }
-            for url, one in zip(urls, results, strict=True)
+            for url, disk, one in zip(urls, disks, results, strict=True)
         ],
     }
 
 
-def _print(measured: Sequence[tuple[Load, list[Measured]]], urls: Sequence[TargetUrl]) -> None:
+def _print(measured: Results, urls: Sequence[TargetUrl], disks: Sequence[DiskInfo]) -> None:
+    for letter, url, disk in zip("AB", urls, disks, strict=False):
+        label = letter if len(urls) > 1 else "Disk"
+        part = "all"
+        if disk.range_bytes < disk.size_bytes:
+            part = f"the first {format_size(disk.range_bytes)}"
+        inform(logging.INFO, f"{label}: {url} (range: {part} of {format_size(disk.size_bytes)})")
+    has_footnote = False
     titles = ["Load", "IOPS", "Throughput", "Median", "p99", "p99.9"]
     rows: list[list[str]] = []
-    for load, results in measured:
+    for load, results in measured.items():
         for number, one in enumerate(results):
             cells = [
                 "" if number else load.title,
@@ -141,16 +266,19 @@ def _print(measured: Sequence[tuple[Load, list[Measured]]], urls: Sequence[Targe
                 f"{format_size(round(one.per_second * load.block_bytes))}/s",
                 *(_latency(one.latencies.percentile_s(percent)) for percent in _PERCENTILES),
             ]
+            if one.is_client_limited:
+                cells[1] += "*"
+                has_footnote = True
             if len(urls) > 1:
                 ratio = one.per_second / results[0].per_second
                 cells[1:1] = [chr(ord("A") + number)]
                 cells.append(f"{ratio:.2f}x" if number else "")
             rows.append(cells)
     if len(urls) > 1:
-        for number, url in enumerate(urls):
-            inform(logging.INFO, f"{chr(ord('A') + number)}: {url}")
         titles[1:1], titles[len(titles) + 1 :] = ["Disk"], ["vs. A"]
     print_table(titles, rows, borders=False)
+    if has_footnote:
+        inform(logging.INFO, "* Limited by this command's own CPU time. The disk may be faster.")
 
 
 def _latency(latency_s: float) -> str:

@@ -1,145 +1,76 @@
-"""Run one workload on a disk: random reads or writes of a fixed size at a fixed queue depth.
+"""Run one workload on a disk, or fill the disk with data.
 
 This module uses a dedicated connection with a blocking socket. With asyncio, which the package's
 client uses, each command would take longer on the initiator than on a fast target.
 """
 
-import math
 import random
 import secrets
 import socket
 import time
-from array import array
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeVar
 
 from ..client import (
+    ClientError,
     CommandFailed,
     ConnectionLost,
-    Initiator,
     LoginRefused,
-    Portal,
     ProtocolViolated,
+    RequestRejected,
     Result,
+    cdbs,
 )
-from ..client.cdbs import read_16, test_unit_ready, write_16
+from ..client.connection import on_connected
 from ..client.lun import encode_lun
-from ..iscsi.initiator.connection import InitiatorConnection
-from ..iscsi.initiator.events import (
-    CommandFinished,
-    InitiatorEvent,
-    LoginFailed,
-    LoginFinished,
-    TargetFailed,
-)
+from ..client.session import ATTENTIONS_MAXIMUM
+from ..iscsi.initiator import events
+from ..iscsi.initiator.connection import FastPath, InitiatorConnection
+from ..validate.requests import is_illegal_request
+from .stream import CommandStream
+from .workloads import DiskInfo, Load, Measured
 
-_ATTENTIONS_MAXIMUM = 64
-_BUCKETS_PER_FACTOR = 100  # per factor of e, which makes a bucket 1% wide
-_BUCKETS = 28 * _BUCKETS_PER_FACTOR  # from 1 ns to more than 20 minutes
+_MIB = 1 << 20
+_FLUSH_BYTES = 32 * _MIB  # little enough that a slow drive flushes it before the timeout
 
-
-@dataclass(frozen=True, slots=True)
-class Load:
-    """A workload that keeps `depth` commands of `block_bytes` bytes in flight."""
-
-    block_bytes: int
-    depth: int
-    writes: bool = False
-
-    @property
-    def title(self) -> str:
-        return f"{self._pattern}, queue depth {self.depth}"
-
-    @property
-    def name(self) -> str:
-        """The workload's identifier in the JSON output, which scripts may match on."""
-        return f"{self._pattern}, {self.depth} in flight"
-
-    @property
-    def _pattern(self) -> str:
-        kib = self.block_bytes >> 10
-        size = f"{kib} KiB" if kib < 1024 else f"{kib >> 10} MiB"
-        return f"{size} random {'write' if self.writes else 'read'}"
-
-
-LOADS = (
-    Load(4096, 1),
-    Load(4096, 32),
-    Load(65536, 8),
-    Load(1 << 20, 4),
-    Load(4096, 1, writes=True),
-    Load(4096, 32, writes=True),
-    Load(1 << 20, 4, writes=True),
-)
-
-
-@dataclass(frozen=True, slots=True)
-class DiskInfo:
-    """A disk's address and geometry, and the initiator to log in as."""
-
-    portal: Portal
-    target: str
-    lun: int
-    block_size: int
-    size_bytes: int
-    initiator: Initiator
-
-
-class Latencies:
-    """A compact histogram of command latencies, with logarithmic buckets that are 1% wide."""
-
-    def __init__(self) -> None:
-        self.count = 0
-        self._counts = array("Q", bytes(8 * _BUCKETS))
-
-    def add(self, latency_ns: int) -> None:
-        index = int(math.log(latency_ns) * _BUCKETS_PER_FACTOR) if latency_ns > 1 else 0
-        self._counts[min(index, _BUCKETS - 1)] += 1
-        self.count += 1
-
-    def merge(self, other: "Latencies") -> None:
-        for index, count in enumerate(other._counts):
-            self._counts[index] += count
-        self.count += other.count
-
-    def percentile_s(self, percent: float) -> float:
-        """Return the latency at a percentile. Raises ValueError if the histogram is empty."""
-        wanted = math.ceil(self.count * percent / 100)
-        seen = 0
-        for index, count in enumerate(self._counts):
-            seen += count
-            if count and seen >= wanted:
-                return math.exp((index + 0.5) / _BUCKETS_PER_FACTOR) / 1e9
-        raise ValueError("no command has completed")
-
-
-@dataclass(slots=True)
-class Measured:
-    """The results of a workload, accumulated over one or more runs."""
-
-    elapsed_s: float = 0.0
-    latencies: Latencies = field(default_factory=Latencies)
-
-    @property
-    def per_second(self) -> float:
-        return self.latencies.count / self.elapsed_s
+_Event = TypeVar("_Event")
 
 
 def run(disk: DiskInfo, load: Load, seconds: float, timeout_s: float) -> Measured:
     """Run the workload for `seconds`. Blocking.
 
-    Raises LoginRefused, ConnectionLost, and CommandFailed if a command fails.
+    Raises ClientError, including if a command fails or transfers too little data.
     """
     with _Connection(disk, timeout_s) as connection:
         return connection.run(load, seconds)
 
 
+def fill(disk: DiskInfo, timeout_s: float, on_progress: Callable[[int], None]) -> None:
+    """Overwrite the disk's range with random data, and flush it. Blocking. Raises ClientError.
+
+    `on_progress` receives the number of bytes so far.
+    """
+    data = random.randbytes(_MIB)
+    with _Connection(disk, timeout_s) as connection:
+        for offset in range(0, disk.range_bytes, _MIB):
+            chunk = data[: disk.range_bytes - offset]
+            cdb = cdbs.write_16(offset // disk.block_size, len(chunk) // disk.block_size)
+            connection.execute("WRITE(16)", cdb, chunk)
+            end = offset + len(chunk)
+            if end % _FLUSH_BYTES == 0 or end == disk.range_bytes:
+                connection.flush()
+                on_progress(end)
+
+
 class _Connection:
-    """A session that sends one kind of command."""
+    """A session with one disk, on a blocking socket."""
 
     def __init__(self, disk: DiskInfo, timeout_s: float) -> None:
         self._disk = disk
         self._timeout_s = timeout_s
         self._lun = encode_lun(disk.lun)
+        self._attentions = 0
         settings = disk.initiator.settings(disk.target)
         self._engine = InitiatorConnection(settings, secrets.token_bytes)
         try:
@@ -151,77 +82,84 @@ class _Connection:
 
     def __enter__(self) -> "_Connection":
         try:
+            if (report := on_connected.get()) is not None:
+                report(*self._socket.getsockname()[:2])
             self._engine.begin()
-            while not any(isinstance(event, LoginFinished) for event in self._exchange()):
-                pass
-            self._take_attentions()
+            self._wait_for(events.LoginFinished)
+            self.execute("TEST UNIT READY", cdbs.test_unit_ready())
         except BaseException:
             self._socket.close()
             raise
         return self
 
     def __exit__(self, *error: object) -> None:
-        if not any(error):
-            self._engine.logout()
-            self._send()
-        self._socket.close()
+        with self._socket, suppress(ClientError):  # the results are valid without a logout
+            if not any(error):
+                self._engine.logout()
+                self._wait_for(events.LogoutFinished)
 
-    def _take_attentions(self) -> None:
-        """Clear the unit attentions that a new session starts with."""
-        for _ in range(_ATTENTIONS_MAXIMUM):
-            self._engine.command(self._lun, test_unit_ready())
-            result = self._one_result()
+    def execute(self, name: str, cdb: bytes, data: bytes = b"") -> None:
+        """Send a command that must succeed, and repeat it after a unit attention."""
+        while True:
+            self._engine.command(self._lun, cdb, data_out=data)
+            result = Result.of(self._wait_for(events.CommandFinished))
             if result.good:
                 return
-            if result.sense is None or not result.sense.is_unit_attention:
-                break
-        raise CommandFailed("TEST UNIT READY", self._disk.lun, result)
+            self._on_failure(name, result)
 
-    def _one_result(self) -> Result:
-        while True:
-            for event in self._exchange():
-                if isinstance(event, CommandFinished):
-                    return Result.of(event)
+    def flush(self) -> None:
+        try:
+            self.execute("SYNCHRONIZE CACHE(10)", cdbs.synchronize_cache_10())
+        except CommandFailed as error:
+            if not is_illegal_request(error.result):  # the command is optional
+                raise
 
     def run(self, load: Load, seconds: float) -> Measured:
-        clock, engine, latencies = time.perf_counter_ns, self._engine, Latencies()
-        submitted_ns: dict[int, int] = {}
-        data = random.randbytes(load.block_bytes) if load.writes else b""
-        read_length = 0 if load.writes else load.block_bytes
-        make_cdb = write_16 if load.writes else read_16
-        blocks = load.block_bytes // self._disk.block_size
-        positions = self._disk.size_bytes // load.block_bytes
-        started_ns = clock()
+        clock = time.perf_counter_ns
+        stream = CommandStream(self._engine, self._disk, load, self._on_failure)
+        started_cpu_s = time.thread_time()
+        started_ns = waiting_since_ns = clock()
         end_ns = started_ns + int(seconds * 1e9)
+        while True:
+            now_ns = clock()
+            if now_ns < end_ns or not stream.latencies.count:
+                stream.submit(now_ns)
+            elif not stream.sent_ns:
+                break
+            # Nothing is in flight while the command window is closed.
+            waiting_since_ns = next(iter(stream.sent_ns.values()), waiting_since_ns)
+            length = self._exchange(now_ns - waiting_since_ns)
+            stream.received_ns = clock()
+            self._events(length, stream.take)
+        cpu_s = time.thread_time() - started_cpu_s
+        return Measured((now_ns - started_ns) / 1e9, cpu_s, stream.latencies)
 
-        def start() -> None:
-            cdb = make_cdb(random.randrange(positions) * blocks, blocks)
-            tag = engine.command(self._lun, cdb, data_out=data, read_length=read_length)
-            submitted_ns[tag] = clock()
-
-        for _ in range(load.depth):
-            start()
-        while submitted_ns:
-            for event in self._exchange():
-                if not isinstance(event, CommandFinished):
-                    continue
-                now_ns = clock()
-                latencies.add(now_ns - submitted_ns.pop(event.itt))
-                if event.status or event.response:
-                    self._check(Result.of(event), "WRITE(16)" if load.writes else "READ(16)")
-                if now_ns < end_ns:
-                    start()
-        return Measured((clock() - started_ns) / 1e9, latencies)
-
-    def _check(self, result: Result, name: str) -> None:
+    def _on_failure(self, name: str, result: Result) -> None:
         """Raise CommandFailed, except for a unit attention, which is unrelated to the command."""
-        if result.sense is None or not result.sense.is_unit_attention:
+        sense = result.sense
+        if sense is None or not sense.is_unit_attention or self._attentions == ATTENTIONS_MAXIMUM:
             raise CommandFailed(name, self._disk.lun, result)
+        self._attentions += 1
 
-    def _exchange(self) -> list[InitiatorEvent]:
-        """Send the queued PDUs, receive once, and return the resulting events."""
-        self._send()
+    def _wait_for(self, kind: type[_Event]) -> _Event:
+        started_ns = time.perf_counter_ns()
+        while True:
+            length = self._exchange(time.perf_counter_ns() - started_ns)
+            for event in self._events(length):
+                if isinstance(event, kind):
+                    return event
+
+    def _exchange(self, waited_ns: int) -> int:
+        """Send the queued PDUs, receive once, and return the number of bytes received.
+
+        `waited_ns` is the age of the oldest request. The socket's timeout alone would never expire
+        while the target sends pings.
+        """
         try:
+            if waited_ns > self._timeout_s * 1e9:
+                raise TimeoutError
+            if outgoing := self._engine.take_outgoing():
+                self._socket.sendall(b"".join(outgoing))
             length = self._socket.recv_into(self._engine.writable())
         except TimeoutError:
             raise ConnectionLost(
@@ -231,21 +169,22 @@ class _Connection:
             raise self._lost(error) from error
         if not length:
             raise ConnectionLost(self._disk.portal, "the target closed the connection")
-        events = self._engine.receive(length)
-        for event in events:
-            if isinstance(event, TargetFailed):
+        return length
+
+    def _events(
+        self, length: int, fast_path: FastPath | None = None
+    ) -> list[events.InitiatorEvent]:
+        """Return the events of the received bytes, and raise those that are errors."""
+        received = self._engine.receive(length, fast_path)
+        for event in received:
+            if isinstance(event, events.TargetFailed):
                 reason = f"protocol error: {event.error}"
                 raise ProtocolViolated(self._disk.portal, reason)
-            if isinstance(event, LoginFailed):
+            if isinstance(event, events.LoginFailed):
                 raise LoginRefused(self._disk.portal, event.status)
-        return events
-
-    def _send(self) -> None:
-        if outgoing := self._engine.take_outgoing():
-            try:
-                self._socket.sendall(b"".join(outgoing))
-            except OSError as error:
-                raise self._lost(error) from error
+            if isinstance(event, events.RequestRejected):
+                raise RequestRejected(self._disk.portal, event.reason)
+        return received
 
     def _lost(self, error: OSError) -> ConnectionLost:
         return ConnectionLost(self._disk.portal, error.strerror or str(error))

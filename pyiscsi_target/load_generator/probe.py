@@ -6,7 +6,9 @@ from ..client import ClientError, CommandFailed, Initiator, Reservations, Sessio
 from ..util import shell
 from ..util.errors import ExpectedError
 from ..util.printable import one_line
-from .load import DiskInfo
+from ..validate.mode_pages import ALL, DPOFUA
+from ..validate.requests import is_illegal_request, mode_sense_6
+from .workloads import LOADS, DiskInfo
 
 _FIRST_BYTES = 1 << 20  # every common file system and partition table has data in this range
 _SAMPLES = 64  # blocks sampled across the disk
@@ -21,10 +23,11 @@ class NotMeasured(ExpectedError):
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """A disk that can be benchmarked. `warning`, if set, explains why results may mislead."""
+    """A disk that can be benchmarked."""
 
     info: DiskInfo
-    warning: str = ""
+    is_mostly_empty: bool  # whether most samples are zeroes, which a target need not store
+    supports_fua: bool
 
 
 async def probe(
@@ -40,23 +43,20 @@ async def probe(
         await session.ready(lun)
         capacity = await session.capacity(lun)
         size_bytes = capacity.block_size * capacity.block_count
-        info = DiskInfo(
-            session.connected_to, url.target, lun, capacity.block_size, size_bytes, initiator
-        )
+        portal = session.connected_to
+        block_size = capacity.block_size
+        info = DiskInfo(portal, url.target, lun, block_size, size_bytes, size_bytes, initiator)
+        if any(load.block_bytes % block_size for load in LOADS):
+            raise NotMeasured(f"{url}: blocks of {block_size} bytes are not supported")
         if size_bytes < _FIRST_BYTES:
             raise NotMeasured(
                 f"{url}: the disk is too small ({size_bytes} bytes); use a larger one"
             )
-        has_data = await _has_data(session, info)
+        with_data = await _samples_with_data(session, info)
         if writes:
+            has_data = with_data > 0 or await _starts_with_data(session, info)
             await _require_unused(session, url, info, overwrite, has_data=has_data)
-    if has_data:
-        return ProbeResult(info)
-    warning = (
-        "the disk appears to be empty, so the target may serve reads without accessing its"
-        " storage; write data to it first"
-    )
-    return ProbeResult(info, "" if writes else f"{url}: {warning}")
+        return ProbeResult(info, with_data < _SAMPLES / 2, await _supports_fua(session, lun))
 
 
 async def _find_lun(session: Session, url: TargetUrl) -> int:
@@ -81,16 +81,27 @@ async def _is_disk(session: Session, lun: int) -> bool:
     return (await session.inquiry(lun))[0] == _DISK_TYPE
 
 
-async def _has_data(session: Session, info: DiskInfo) -> bool:
+async def _starts_with_data(session: Session, info: DiskInfo) -> bool:
     step = 65536 // info.block_size
     for lba in range(0, _FIRST_BYTES // info.block_size, step):
         if any(await session.read(info.lun, lba, step)):
             return True
+    return False
+
+
+async def _samples_with_data(session: Session, info: DiskInfo) -> int:
     count = info.size_bytes // info.block_size
+    with_data = 0
     for number in range(_SAMPLES):
         if any(await session.read(info.lun, (count - 1) * (number + 1) // _SAMPLES, 1)):
-            return True
-    return False
+            with_data += 1
+    return with_data
+
+
+async def _supports_fua(session: Session, lun: int) -> bool:
+    request = mode_sense_6(ALL)
+    result = await session.execute(lun, request.cdb, read_length=request.read_length)
+    return result.good and len(result.data) > 2 and bool(result.data[2] & DPOFUA)
 
 
 async def _require_unused(
@@ -100,8 +111,9 @@ async def _require_unused(
     try:
         if (await Reservations(session, info.lun).read_keys())[1]:
             reasons.append("has registered hosts")
-    except CommandFailed:
-        pass  # the target does not support persistent reservations
+    except CommandFailed as error:
+        if not is_illegal_request(error.result):  # persistent reservations are optional
+            reasons.append(f"may have registered hosts ({error})")
     serial = await _serial(session, info.lun)
     if not reasons or (overwrite is not None and overwrite == serial):
         return

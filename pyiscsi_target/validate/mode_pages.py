@@ -8,7 +8,7 @@ CACHING, EXCEPTIONS, ALL = 0x08, 0x1C, 0x3F
 _WCE = 0x04  # byte 2 of the caching page
 # Device specific parameter (SBC-4, Mode parameter header)
 _WRITE_PROTECT = 0x80
-_DPOFUA = 0x10
+DPOFUA = 0x10
 
 
 async def read_mode_data(nexus: Nexus, page: int) -> bytes:
@@ -38,7 +38,7 @@ async def is_write_protected(nexus: Nexus) -> bool:
 
 async def supports_fua(nexus: Nexus) -> bool:
     """Read DPOFUA. Raises Failed."""
-    return bool((await read_mode_data(nexus, CACHING))[2] & _DPOFUA)
+    return bool((await read_mode_data(nexus, CACHING))[2] & DPOFUA)
 
 
 async def has_write_cache(nexus: Nexus) -> bool:

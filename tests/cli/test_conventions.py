@@ -14,7 +14,7 @@ from pyiscsi_target.cli.common.options import INITIATOR_NAME
 from tests.support.servers.live import config_of
 
 # A new command must have --config and --json, unless it is added here.
-WITHOUT_CONFIG = {"bench", "demo failover", "powershell", "restore", "uninstall"}
+WITHOUT_CONFIG = {"demo failover", "powershell", "restore", "uninstall"}
 WITHOUT_CONFIG |= {"help", "service run", "service uninstall"}
 WITHOUT_JSON = {"check", "demo failover", "health", "serve", "service run", "systemd", "web"}
 WITHOUT_JSON |= {"help"}
@@ -29,7 +29,7 @@ def walk(command=main, words=()):
 TREE = dict(walk())
 COMMANDS = {name: one for name, one in TREE.items() if not isinstance(one, click.Group)}
 # These tell their first argument apart themselves, and have their own tests.
-PARSED = sorted(COMMANDS.keys() - WITHOUT_CONFIG - {"serve", "init", "validate"})
+PARSED = sorted(COMMANDS.keys() - WITHOUT_CONFIG - {"serve", "init", "validate", "bench"})
 
 
 @pytest.fixture(autouse=True)

@@ -1,30 +1,49 @@
+"""A workload ends with an error if the target does not execute its commands."""
+
+import asyncio
+
 import pytest
 
-from pyiscsi_target.load_generator.load import Latencies
+from pyiscsi_target.client import CommandFailed, ConnectionLost, Initiator, RequestRejected
+from pyiscsi_target.iscsi.pdu import NopIn, NopOut, Reject, ScsiResponse
+from pyiscsi_target.load_generator.load import run
+from pyiscsi_target.load_generator.workloads import DiskInfo, Load
+from tests.support.protocol.engine import TARGET_NAME, Target
+from tests.support.protocol.fake_target import PATIENCE_S, fake_target
+from tests.support.protocol.pdus import frame
+
+READ_16 = 0x88
+UNIT_ATTENTION = bytes.fromhex("0012 70000600000000 0a 00000000 2a09 00000000")
 
 
-def test_percentiles_are_accurate_to_one_percent():
-    latencies = Latencies()
-    for microseconds in range(1, 1001):
-        latencies.add(microseconds * 1000)
-    for percent in (1, 50, 99, 99.9, 100):
-        assert latencies.percentile_s(percent) == pytest.approx(percent * 1e-5, rel=0.01)
+async def run_against(respond, timeout_s=PATIENCE_S):
+    """Run reads. `respond` returns the PDU and the data for each READ or NOP-Out."""
+    target = Target()
+
+    def script(received):
+        request = NopOut.unpack(received)
+        if received[32] != READ_16 and request.ttt != 5:
+            return target.feed(received)
+        pdu, data = respond(request)
+        pdu.stat_sn = request.exp_stat_sn
+        return frame(pdu, data)
+
+    async with fake_target() as fake:
+        fake.script = script
+        disk = DiskInfo(fake.portal, TARGET_NAME, 0, 512, 4096, 4096, Initiator())
+        await asyncio.to_thread(run, disk, Load(4096, 1), 0, timeout_s)
 
 
-def test_merged_latencies_include_both_sets():
-    quick, slow = Latencies(), Latencies()
-    for _ in range(3):
-        quick.add(1_000)
-    slow.add(1_000_000_000)
-    quick.merge(slow)
-    assert quick.count == 4
-    assert quick.percentile_s(75) == pytest.approx(1e-6, rel=0.01)
-    assert quick.percentile_s(76) == pytest.approx(1.0, rel=0.01)
+async def test_command_times_out_although_the_target_sends_pings():
+    with pytest.raises(ConnectionLost):
+        await run_against(lambda _: (NopIn(ttt=5), b""), timeout_s=0.05)
 
 
-@pytest.mark.parametrize("latency_ns", [0, 1, 10**15])
-def test_extreme_latencies_are_counted(latency_ns):
-    latencies = Latencies()
-    latencies.add(latency_ns)
-    assert latencies.count == 1
-    assert latencies.percentile_s(100) > 0
+async def test_rejected_command_is_an_error():
+    with pytest.raises(RequestRejected):
+        await run_against(lambda request: (Reject(), request.pack()))
+
+
+async def test_unit_attentions_are_not_counted_as_reads():
+    with pytest.raises(CommandFailed, match=r"READ.*UNIT ATTENTION"):
+        await run_against(lambda request: (ScsiResponse(status=2, itt=request.itt), UNIT_ATTENTION))

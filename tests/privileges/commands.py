@@ -41,7 +41,7 @@ _ARGUMENTS = {
     "backups restore-identity": [Line("", fails=True)],
     "backups restore-server": [Line(f"{BACKUPS} --directory {DISKS}", fails=True)],
     "backups verify": [f"{BACKUPS}"],
-    "bench": ["--help"],
+    "bench": ["--seconds 0.1"],
     "demo failover": ["--help"],
     "deny": [NODE],
     "disk accept-device": [Line("data", fails=True)],

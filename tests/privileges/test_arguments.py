@@ -73,7 +73,7 @@ def test_the_unit_decides_which_user_runs_a_command(sandbox):
         users = [0, SERVICE, PERSON]
         return users[instead_of(line, lambda: sys.exit(users.index(os.getuid())), directory)]
 
-    for line in ("status", f"status --config={CONFIG}", "-- disk info data", "validate"):
+    for line in ("status", f"status --config={CONFIG}", "-- disk info data", "validate", "bench"):
         assert user_of(line) == SERVICE, line
     for line in (f"serve {CONFIG}", "serve /srv/iscsi/a.img", "disk create /srv/iscsi/b.img"):
         assert user_of(line) == SERVICE, line
@@ -84,6 +84,7 @@ def test_the_unit_decides_which_user_runs_a_command(sandbox):
         "disk info own.vhdx",
         "disk create b.img",
         "validate iscsi://localhost/t",
+        "bench iscsi://localhost/t",
     ):
         assert user_of(line) == 0, line
     for line in ("status /srv/open/config.toml", "backups verify /mnt", "disk info rbd:a/b"):

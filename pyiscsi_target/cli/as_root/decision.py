@@ -260,7 +260,7 @@ def _uses_default_config(line: _CommandLine) -> bool:
     """Return whether a command that specifies no config will look for one."""
     if not line.takes_config:
         return False
-    if line.name in ("serve", "validate") and line.first_argument:  # an image or a URL
+    if line.name in ("serve", "validate", "bench") and line.first_argument:  # an image or a URL
         return False
     disks = disks_or_files(line.name, line.values)
     if disks is None:

@@ -1,0 +1,132 @@
+"""A stream of READs or WRITEs that differ only in their addresses, at little CPU time each.
+
+The initiator's engine builds several objects for a command and copies its data, which takes longer
+than a fast target needs to execute it. A stream packs each command in one call, and only counts the
+data that it reads. It shares the engine's framing and sequence numbers, and leaves all other PDUs,
+such as pings, to the engine. Like the engine, it does no I/O.
+"""
+
+from collections.abc import Callable
+from random import randbytes, random
+from struct import Struct
+
+from ..client import BadAnswer, Result, cdbs
+from ..client.lun import encode_lun
+from ..iscsi.command_window import serial_distance
+from ..iscsi.constants import FINAL, RESERVED_TAG, SERIAL_MASK, CommandFlag, DataInFlag, Opcode
+from ..iscsi.initiator.connection import InitiatorConnection, sense_in
+from ..iscsi.pdu import ReadyToTransfer
+from ..iscsi.text import ProtocolError
+from ..scsi.task import TaskAttribute
+from .workloads import DiskInfo, Latencies, Load
+
+# A SCSI Command (RFC 7143 section 11.3): the 16 bytes before the task tag, the tag, the length,
+# CmdSN, ExpStatSN, and the LBA between the other parts of the CDB.
+_COMMAND = Struct(">16sIIII2sQ6s")
+_COMMAND_START = Struct(">BB2xIQ")  # opcode, flags, length of the immediate data, LUN
+# The fields that SCSI Response and Data-In share (sections 11.4 and 11.7), and the Buffer Offset.
+_RESPONSE = Struct(">BBBB12xI4xIII4xI")
+_DATA_IN = int(Opcode.DATA_IN)
+_SCSI_RESPONSE = int(Opcode.SCSI_RESPONSE)
+_HAS_STATUS = int(DataInFlag.STATUS)
+_HAS_RESIDUAL = DataInFlag.OVERFLOW | DataInFlag.UNDERFLOW
+
+
+class CommandStream:
+    """The commands of one workload, in a session without digests or other commands.
+
+    `on_failure` receives the name and the result of a command that failed, which is not counted.
+    """
+
+    def __init__(
+        self,
+        engine: InitiatorConnection,
+        disk: DiskInfo,
+        load: Load,
+        on_failure: Callable[[str, Result], None],
+    ) -> None:
+        self.latencies = Latencies()
+        self.sent_ns: dict[int, int] = {}  # of the commands in flight by task tag, oldest first
+        self.received_ns = 0  # when the latest bytes arrived, which the owner sets
+        self._partly_read: dict[int, int] = {}  # the bytes so far, by task tag
+        self._sent_count = 0
+        self._writer = engine.writer
+        self._load = load
+        self._on_failure = on_failure
+        self._lun = encode_lun(disk.lun)
+        self._blocks = load.block_bytes // disk.block_size
+        self._positions = disk.range_bytes // load.block_bytes
+        if load.writes:
+            self._name = "WRITE(16)"
+            self._data = memoryview(randbytes(load.block_bytes))
+            cdb = cdbs.write_16(0, self._blocks, fua=load.fua)
+            flags = TaskAttribute.SIMPLE | CommandFlag.WRITE
+        else:
+            self._name = "READ(16)"
+            self._data = memoryview(b"")
+            cdb = cdbs.read_16(0, self._blocks)
+            flags = TaskAttribute.SIMPLE | CommandFlag.READ
+        self._read_length = load.block_bytes - len(self._data)
+        self._inline, self._unsolicited_end = engine.unsolicited(len(self._data))
+        if self._inline == self._unsolicited_end:
+            flags |= FINAL
+        start = _COMMAND_START.pack(Opcode.SCSI_COMMAND, flags, self._inline, self._lun)
+        self._template = start, cdb[:2], cdb[10:]
+        self._immediate_data = bytes(self._data[: self._inline]) + bytes(-self._inline % 4)
+
+    def submit(self, now_ns: int) -> None:
+        """Queue as many commands as the queue depth and the command window allow."""
+        writer = self._writer
+        size = self._load.block_bytes
+        start, before, after = self._template
+        window = serial_distance(writer.max_cmd_sn + 1, writer.cmd_sn)
+        for _ in range(min(window, self._load.depth - len(self.sent_ns))):
+            if self._load.sequential:
+                lba = self._sent_count % self._positions * self._blocks
+            else:
+                lba = int(random() * self._positions) * self._blocks
+            itt = self._sent_count % RESERVED_TAG
+            self._sent_count += 1
+            self.sent_ns[itt] = now_ns
+            cmd_sn = writer.cmd_sn
+            writer.cmd_sn = (cmd_sn + 1) & SERIAL_MASK
+            header = _COMMAND.pack(start, itt, size, cmd_sn, writer.exp_stat_sn, before, lba, after)
+            writer.outgoing.append(header)
+            if self._inline:
+                writer.outgoing.append(self._immediate_data)
+            if self._inline < self._unsolicited_end:
+                writer.send_data(itt, self._data, self._inline, self._unsolicited_end)
+
+    def take(self, memory: memoryview, position: int, data: memoryview) -> bool:
+        """Handle a PDU if it is about one of these commands. Raises BadAnswer, ProtocolError."""
+        header = _RESPONSE.unpack_from(memory, position)
+        opcode, flags, response, status, itt, stat_sn, exp_cmd_sn, max_cmd_sn, offset = header
+        if itt not in self.sent_ns:
+            return False
+        writer = self._writer
+        writer.move_window(exp_cmd_sn, max_cmd_sn)
+        read_bytes = self._partly_read.pop(itt, 0)
+        if opcode == _DATA_IN:
+            if offset != read_bytes:
+                raise ProtocolError("Data-In with a wrong Buffer Offset")
+            read_bytes += len(data)
+            if not flags & _HAS_STATUS:
+                self._partly_read[itt] = read_bytes
+                return True
+        elif opcode != _SCSI_RESPONSE:
+            if opcode != Opcode.R2T:
+                return False
+            writer.answer_r2t(ReadyToTransfer.unpack(memory, position), self._data, self._lun)
+            return True
+
+        writer.exp_stat_sn = (stat_sn + 1) & SERIAL_MASK
+        sent_ns = self.sent_ns.pop(itt)
+        if status or response:
+            sense = sense_in(data) if opcode == _SCSI_RESPONSE else b""
+            self._on_failure(self._name, Result(status, raw_sense=sense, response=response))
+        elif read_bytes != self._read_length or flags & _HAS_RESIDUAL:
+            size = self._load.block_bytes
+            raise BadAnswer(f"{self._name}: the target did not transfer exactly {size} bytes")
+        else:
+            self.latencies.add(self.received_ns - sent_ns)
+        return True
