@@ -3,6 +3,7 @@
 import argparse
 import math
 import os
+import shutil
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -16,6 +17,7 @@ from bench import cached, report
 from bench.cluster import workloads as cluster
 from bench.cluster.runner import ClusterBenchmark
 from bench.measurements import (
+    bench_command,
     copy_offload,
     fio,
     group_commit,
@@ -34,12 +36,12 @@ from bench.measurements import (
 from bench.measurements.backup import BACKUP_FIGURES
 from bench.progress import STOP_SIGNALS, Progress, log
 from bench.sampling import Figure, RunOptions
-from bench.targets import TargetUnderTest, checked_out, tgtd_server, this_server
+from bench.targets import TargetUnderTest, checked_out, tgtd_server, this_server, why_no_tgtd
 from docs.benchmark_results import RESULTS, Tables, read_tables, system_of
 from scripts.deletion import mount_points_in, temporary_directory
 from tests.support.servers.server import ROOT
 from tests.support.system.machine import machine, python_warning
-from tests.support.system.process import Child, run_tool
+from tests.support.system.process import Child, run_tool, tool
 
 MEASUREMENTS = {
     **BACKUP_FIGURES,
@@ -53,6 +55,7 @@ MEASUREMENTS = {
     "windows-routes": windows_routes.windows_routes,
     "cache-misses": windows_routes.cache_misses,
     "null-responder": null_responder.compare_with_null_responder,
+    "bench-command": bench_command.compare_with_c_client,
     "image-formats": image_formats.image_formats,
     "first-writes": image_formats.first_writes,
     "snapshot-deletion": snapshot_deletion.snapshot_deletion,
@@ -69,7 +72,7 @@ WORKLOADS = (*cluster.WORKLOADS, *cached.WORKLOADS)
 NAMES = (*(workload.name for workload in WORKLOADS), *MEASUREMENTS)
 # What a complete run measures for RESULTS.md. Everything else runs only on request.
 PUBLISHED = (
-    *("log", "checkpoint", "oltp", "miss-q32", "busy-log"),
+    *("log", "checkpoint", "oltp", "miss-q32", "busy-log", "copy"),
     *("threads-read", "threads-write", "threads-log", "threads-oltp"),
     *("xfs-log", "xfs-checkpoint", "xfs-oltp", "xfs-scattered-q32", "xfs-scattered-q1"),
     *("xfs-flushed-scattered-q32", "xfs-threads-scattered-q32"),
@@ -163,17 +166,21 @@ def run_on_cached_images(
     progress: Progress,
 ) -> None:
     """Run the cached workloads and the other measurements, which share a pair of servers."""
-    with (
-        this_server("this", directory / "this", source=ROOT, pin=run.server_pin) as ours,
-        this_server(options.against, directory / "other", source=against, pin=run.server_pin)
-        if against
-        else tgtd_server(directory / "other", pin=run.server_pin) as theirs,
-    ):
-        for workload in cached.WORKLOADS:
-            if workload.name in options.wanted:
-                compare = partial(cached.compare, workload, (ours, theirs), run)
-                progress.measure(workload.name, compare)
-        targets = (ours, theirs) if against else (ours,)
+    workloads = [workload for workload in cached.WORKLOADS if workload.name in options.wanted]
+    if MEASUREMENTS.keys().isdisjoint(options.wanted) and not shutil.which("qemu-img"):
+        tool("iscsi-perf")  # without either client, the images would be made for nothing
+    other = directory / "other"
+    with ExitStack() as stack:
+        servers = [this_server("this", directory / "this", source=ROOT, pin=run.server_pin)]
+        if against:
+            servers.append(this_server(options.against, other, source=against, pin=run.server_pin))
+        elif workloads and not options.is_alone:
+            servers.append(tgtd_server(other, pin=run.server_pin))
+        targets = [stack.enter_context(server) for server in servers]
+        for workload in workloads:
+            progress.measure(workload.name, partial(cached.compare, workload, targets, run))
+        if not against:
+            targets = targets[:1]
         for name in MEASUREMENTS:
             if name in options.wanted:
                 progress.measure(name, partial(figures_of, name, targets, run))
@@ -188,6 +195,20 @@ def estimate(wanted: Sequence[str], run: RunOptions, cluster_s: float) -> str:
     if others := [name for name in wanted if name in MEASUREMENTS]:
         text += f", plus the time for {', '.join(others)}"
     return text
+
+
+def choose_reference(options: argparse.Namespace) -> str:
+    """Return the name of the reference. If there is none, say so and keep the published results."""
+    reason = None if options.against else why_no_tgtd()
+    options.is_alone = reason is not None
+    if reason is None:
+        return options.against or "tgtd"
+    log(f"{reason}, so only this server will be measured, and {RESULTS} will not be updated.")
+    if os.geteuid():
+        log("Workloads that mount a file system also need root, and will be skipped.")
+    if options.output and options.output.resolve() == RESULTS.resolve():
+        options.output = None
+    return "none"
 
 
 def earlier_results(options: argparse.Namespace, system: dict[str, str]) -> Tables:
@@ -240,6 +261,7 @@ def clean_up(directory: Path) -> None:
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = arguments(argv)
+    reference = choose_reference(options)
     if warning := python_warning():
         log(f"warning: {warning}")
     run = RunOptions(options.rounds, options.seconds, options.client_cpus, options.server_cpus)
@@ -248,7 +270,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         directory = Path(stack.enter_context(temporary)).resolve()
         stack.callback(clean_up, directory)
         system = dict(machine(directory))
-        system["reference"] = options.against or "tgtd"
+        system["reference"] = reference
         system["pinned to CPUs"] = (
             f"servers: {run.server_pin or 'no'}, clients: {run.client_pin or 'no'}"
         )
@@ -263,7 +285,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             if options.against:
                 against = stack.enter_context(checked_out(options.against, directory / "source"))
             workloads = list(cluster_workloads(options))
-            benchmark = ClusterBenchmark(run, directory, against, progress)
+            benchmark = ClusterBenchmark(run, directory, against, progress, options.is_alone)
             log(estimate(options.wanted, run, benchmark.estimate_s(workloads)))
             benchmark.run(workloads)
             if rest := options.wanted[len(workloads) :]:
@@ -277,6 +299,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         log(f"The results are in {options.output}.")
     if progress.missing:
         log(f"To repeat what is missing, use --only {' '.join(progress.missing)}")
+    if not progress.results:
+        log("error: nothing was measured")
+        return 1
     return int(progress.failed)
 
 

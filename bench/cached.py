@@ -63,10 +63,10 @@ WORKLOADS = (
 def compare(
     workload: CachedWorkload, targets: Sequence[TargetUnderTest], run: RunOptions
 ) -> Iterator[Comparison]:
-    """Run the workload on both servers alternately."""
+    """Run the workload on the servers alternately."""
     load = run.load(workload.block_bytes, workload.depth)
     rounds = []
     for _ in range(run.rounds):
-        ours, theirs = (measure(target, workload.client, load, workload.disk) for target in targets)
-        rounds.append((ours, theirs))
+        samples = [measure(target, workload.client, load, workload.disk) for target in targets]
+        rounds.append(samples)
     yield Comparison(workload.section, workload.title, "raw", rounds)

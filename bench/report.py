@@ -25,7 +25,8 @@ _DETAILS = (  # column, field of `Sample`, unit, decimals
 
 def _comparison_cells(comparison: Comparison) -> dict[str, str]:
     cells = {"workload": comparison.title, "disk": comparison.disk}
-    cells["ratio"] = ratio_text(comparison.ratios)
+    if comparison.ratios:
+        cells["ratio"] = ratio_text(comparison.ratios)
     for column, field, unit, decimals in _DETAILS:
         medians = comparison.medians(field)
         if any(medians):

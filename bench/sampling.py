@@ -39,26 +39,32 @@ def ratio_text(ratios: Sequence[float]) -> str:
 
 @dataclass(frozen=True)
 class Comparison:
-    """One workload on one kind of disk: in each round, this server's sample and the reference's."""
+    """One workload on one kind of disk: in each round, this server's sample and the reference's.
+
+    Without a reference, each round has only the first, and there are no ratios.
+    """
 
     section: str
     title: str
     disk: str
-    rounds: Sequence[tuple[Sample, Sample]]
+    rounds: Sequence[Sequence[Sample]]
 
     @property
     def ratios(self) -> list[float]:
+        if len(self.rounds[0]) == 1:
+            return []
         return [ours.operations_per_s / theirs.operations_per_s for ours, theirs in self.rounds]
 
-    def medians(self, field: str) -> tuple[float, float]:
+    def medians(self, field: str) -> list[float]:
         """Return the median of a field of `Sample` for this server and for the reference."""
-        ours, theirs = (
+        return [
             statistics.median(getattr(sample, field) for sample in side)
             for side in zip(*self.rounds, strict=True)
-        )
-        return ours, theirs
+        ]
 
     def __str__(self) -> str:
+        if not self.ratios:
+            return f"{self.disk} {self.medians('operations_per_s')[0]:.0f} IOPS"
         return f"{self.disk} {ratio_text(self.ratios)}"
 
 

@@ -11,11 +11,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from scripts.deletion import temporary_directory
 from tests.support.servers.server import ROOT, Server, Setup, serving
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import GIB, MIB
-from tests.support.system.process import run_tool
+from tests.support.system.process import run_tool, tool
 
 IMAGE_BYTES = GIB
 DISKS = 2
@@ -121,6 +123,17 @@ def this_server(name: str, directory: Path, *, source: Path, pin: str) -> Iterat
             prefix=tuple(pinned(pin)),
             directory=directory,
         )
+
+
+def why_no_tgtd() -> str | None:
+    """Return why tgtd cannot be started, or None if it can."""
+    try:
+        tool("tgtd")
+    except pytest.skip.Exception as skipped:
+        return str(skipped)
+    if os.geteuid():
+        return "tgtd needs root"
+    return None
 
 
 @contextlib.contextmanager

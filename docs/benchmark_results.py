@@ -26,6 +26,7 @@ HEADLINES = (
     ("read-4k-q32", "raw"),
     ("oltp", "VHDX"),
     ("log", "VHDX"),
+    ("copy", "VHDX"),
     ("threads-oltp", "VHDX"),
     ("xfs-oltp", "VHDX"),
     ("ceph-oltp", "RBD"),
@@ -62,9 +63,14 @@ def _median(row: Row) -> float:
     return float(row["ratio"].split()[0])
 
 
+def _iops(row: Row) -> list[int]:
+    """Return the IOPS of this server and of the reference."""
+    return [int(figure) for figure in row["IOPS"].split("/")]
+
+
 def _rank(row: Row) -> tuple[float, float]:
     """Order rows by their ratio, and by their IOPS if the ratios are equal when rounded."""
-    ours, theirs = map(float, row["IOPS"].split("/"))
+    ours, theirs = _iops(row)
     return _median(row), ours / theirs
 
 
@@ -103,12 +109,13 @@ def headlines() -> None:
         [
             row["workload"],
             row["condition"],
+            f"{_iops(row)[0]:,}",
             row["ratio"],
             "█" * max(1, round(_median(row) / _BAR_UNIT)),
         ]
         for row in sorted(shown, key=_rank, reverse=True)
     ]
-    _print_table(["Workload", "Disk", "Ratio (range)", ""], rows)
+    _print_table(["Workload", "Disk", "IOPS", "Ratio (range)", ""], rows)
 
 
 def snapshot_cost() -> None:

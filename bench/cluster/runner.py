@@ -4,12 +4,10 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-
-import pytest
 
 from bench.clients import MARGIN_S
 from bench.cluster.servers import LoadGenerator, ServedDisk, serve_images, serve_images_with_tgtd
@@ -67,6 +65,7 @@ class ClusterBenchmark:
     directory: Path
     against: Path | None
     progress: Progress
+    is_alone: bool  # whether there is neither
 
     @cached_property
     def _generator(self) -> LoadGenerator:
@@ -91,15 +90,14 @@ class ClusterBenchmark:
         return not self.against and not storage.shows_snapshot_cost
 
     def _their_formats(self, workload: Workload) -> Sequence[str]:
+        if self._uses_tgtd(workload.storage) and self.is_alone:
+            return ()
         if self._uses_tgtd(workload.storage) and RBD not in workload.formats:
             return (RAW,)
         return workload.formats
 
     def _run_on(self, storage: Storage, workloads: Sequence[Workload]) -> None:
-        if self._uses_tgtd(storage):  # before the images are made, which takes long
-            tool("tgtd")
-            if os.geteuid():
-                pytest.skip("needs root to start tgtd")
+        tool("cc")  # before the images are made, which takes long
         ours, theirs = set(), set()
         for workload in workloads:
             ours.update(f"this{SUFFIXES[name]}" for name in workload.formats)
@@ -142,7 +140,9 @@ class ClusterBenchmark:
                 stack.enter_context(_scheduling_group(route, is_service=bool(self.against))) + pin
             )
             their_images = paths("other", self._their_formats(workload))
-            if self._uses_tgtd(storage):
+            if not their_images:
+                theirs = nullcontext([])
+            elif self._uses_tgtd(storage):
                 theirs = serve_images_with_tgtd(their_images, storage, prefix)
             else:
                 if not self.against:
@@ -161,7 +161,8 @@ class ClusterBenchmark:
                 # The reference runs between the two formats, so that both are next to it in time.
                 order = [disks[0], *disks[count:], *disks[1:count]]
                 rounds.append([self._run_once(workload, disk) for disk in order])
-        pairs = [(r[0], r[1]) for r in rounds], [(r[-1], r[-2]) for r in rounds]
+        sides = 2 if self._their_formats(workload) else 1
+        pairs = [r[:sides] for r in rounds], [r[::-1][:sides] for r in rounds]
         for name, paired in zip(workload.formats, pairs, strict=False):
             yield Comparison(workload.section, workload.title, name, paired)
 

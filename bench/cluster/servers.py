@@ -51,13 +51,15 @@ class ServedDisk:
 class LoadGenerator:
     """`cluster_load`, compiled into a directory."""
 
-    def __init__(self, directory: Path, pin: str) -> None:
+    def __init__(self, directory: Path, pin: str, *, reserves: bool = True) -> None:
         program = directory / "cluster_load"
         run_tool(["cc", "-O2", "-o", program, Path(__file__).with_name("cluster_load.c")])
         self._command = [*pinned(pin), program]
+        if reserves:
+            self._command.append("-p")
 
     def run(self, disk: ServedDisk, arguments: str, seconds: float) -> Sample:
-        command = [*self._command, *arguments.split(), "-p", "-t", str(seconds)]
+        command = [*self._command, *arguments.split(), "-t", str(seconds)]
         command += [str(disk.server.address[1]), TARGET, str(disk.lun)]
         with Meter(disk.server.process.pid) as meter:
             output = run_tool(command, timeout_s=seconds + MARGIN_S).stdout

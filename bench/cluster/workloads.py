@@ -101,6 +101,7 @@ _MISS = Workload("miss-q32", "Uncached 8 KiB read, QD 32", "-b 8192 -d 32")
 _MIXED = Workload("mixed", "Random 8 KiB, 30% write-back writes, QD 32", "-b 8192 -w 30 -d 32")
 _SCATTERED = Workload("scattered-q32", "Scattered 8 KiB write-back, QD 32", "-b 8192 -w 100 -d 32")
 _SCATTERED_Q1 = Workload("scattered-q1", "Scattered 8 KiB write-back, QD 1", "-b 8192 -w 100")
+_COPY = Workload("copy", "File copy: sequential 1 MiB write-back, QD 8", f"-b {MIB} -w 100 -s -d 8")
 _READ = Workload("read", "Cached 4 KiB read, QD 32", "-d 32", Disk.CACHED, SMALL)
 _WRITE = Workload("write", "Cached 4 KiB write-back, QD 32", "-w 100 -d 32", Disk.CACHED, SMALL)
 _AFTER_SNAPSHOT = (_LOG, _CHECKPOINT, _OLTP, _SCATTERED, _SCATTERED_Q1)
@@ -127,6 +128,7 @@ _CLUSTER = (
         )
         for load in (_LOG, _FUA_Q4)
     ),
+    _COPY,
     _CHECKPOINT.variant("cached", "cached disk", disk=Disk.CACHED, storage=SMALL),
     _LOG.variant(
         "zeroed",
@@ -184,7 +186,7 @@ _SNAPSHOT_COST = (
         load.variant("cost", storage=EXT4, formats=(VHDX,))
         for load in (
             *(*_AFTER_SNAPSHOT, _FUA_Q1, _MIXED),
-            Workload("copy", "Sequential 1 MiB write-back, QD 8", f"-b {MIB} -w 100 -s -d 8"),
+            _COPY,
             Workload("sequential", "Sequential 4 KiB write-back, QD 1", "-w 100 -s"),
             Workload("flushed-log", "Sequential 4 KiB, a flush after each write", "-w 100 -s -F 1"),
             Workload("flush-1", "Scattered 8 KiB, a flush after each write", "-b 8192 -w 100 -F 1"),

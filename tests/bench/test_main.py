@@ -44,6 +44,31 @@ def test_results_of_another_system_are_not_updated(tmp_path, capsys):
     assert "will not be updated" in capsys.readouterr().err
 
 
+@pytest.fixture
+def unprivileged(tmp_path, monkeypatch):
+    """Return the options of a short run without root that would update the published results."""
+    monkeypatch.setattr(Child, "alive", set())
+    monkeypatch.setattr(workloads, "SMALL", workloads.Storage(8 * MIB))
+    monkeypatch.setattr(bench, "why_no_tgtd", lambda: "tgtd needs root")
+    monkeypatch.setattr(bench, "RESULTS", tmp_path / "RESULTS.md")
+    return [*SHORT, f"--directory={tmp_path}", f"--output={bench.RESULTS}"]
+
+
+@pytest.mark.slow
+def test_without_tgtd_this_server_is_measured_alone_and_nothing_is_published(unprivileged, capsys):
+    status = bench.main([*unprivileged, "--only", "log"])
+    tables, log = capsys.readouterr()
+    skip_if_left_out(log)
+    assert status == 0
+    assert log.startswith("tgtd needs root")
+    assert re.findall(r"\| (raw|VHDX) +\| \d+ +\|", tables) == ["raw", "VHDX"]
+    assert not bench.RESULTS.exists()
+
+
+def test_run_that_measures_nothing_fails(unprivileged):
+    assert bench.main([*unprivileged, "--minutes=0"]) == 1
+
+
 def skip_if_left_out(log):
     """Only the log has the reason, because a run without any result does not write its file."""
     if skipped := re.search(": skipped: (.*)", log):
@@ -63,8 +88,9 @@ def test_partial_runs_reach_the_manual_although_a_measurement_fails(
     monkeypatch.setattr(benchmark_results, "RESULTS", output)
     options = [*SHORT, f"--directory={tmp_path}", f"--output={output}", "--only"]
     assert bench.main([*options, "cost-oltp", "digests"]) == 1
-    assert bench.main([*options, name]) == 0
+    status = bench.main([*options, name])
     skip_if_left_out(capsys.readouterr().err)
+    assert status == 0
     assert list(tmp_path.iterdir()) == [output]
 
     benchmark_results.headlines()

@@ -59,7 +59,7 @@ def test_readme_ends_with_the_weakest_comparison_with_tgtd(record, capsys, weake
     benchmark_results.headlines()
     last = capsys.readouterr().out.splitlines()[-1]
     assert WORKLOADS[weakest.replace("_", "-")].title in last
-    assert "0.3 (0.3 to 0.3)" in last
+    assert "| 26 | 0.3 (0.3 to 0.3)" in last
 
 
 def test_every_published_comparison_with_tgtd_can_reach_the_readme():
