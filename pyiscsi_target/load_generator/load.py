@@ -7,6 +7,8 @@ client uses, each command would take longer on the initiator than on a fast targ
 import random
 import secrets
 import socket
+import struct
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -63,6 +65,16 @@ def fill(disk: DiskInfo, timeout_s: float, on_progress: Callable[[int], None]) -
                 on_progress(end)
 
 
+def _use_kernel_timeout(connection: socket.socket, timeout_s: float) -> None:
+    """Replace Python's timeout if possible, which costs a `poll` before each send and receive."""
+    if sys.platform == "linux":
+        timeval = struct.pack("ll", *divmod(round(timeout_s * 1e6), 1_000_000))
+        with suppress(OSError):  # some 32-bit systems have a larger `timeval`
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeval)
+            connection.settimeout(None)
+
+
 class _Connection:
     """A session with one disk, on a blocking socket."""
 
@@ -79,6 +91,7 @@ class _Connection:
         except OSError as error:
             raise self._lost(error) from error
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        _use_kernel_timeout(self._socket, timeout_s)
 
     def __enter__(self) -> "_Connection":
         try:
@@ -161,7 +174,7 @@ class _Connection:
             if outgoing := self._engine.take_outgoing():
                 self._socket.sendall(b"".join(outgoing))
             length = self._socket.recv_into(self._engine.writable())
-        except TimeoutError:
+        except (TimeoutError, BlockingIOError):  # Python's timeout, or the kernel's
             raise ConnectionLost(
                 self._disk.portal, f"no response within {self._timeout_s:g} s"
             ) from None

@@ -7,13 +7,13 @@ such as pings, to the engine. Like the engine, it does no I/O.
 """
 
 from collections.abc import Callable
+from math import floor
 from random import randbytes, random
 from struct import Struct
 
 from ..client import BadAnswer, Result, cdbs
 from ..client.lun import encode_lun
-from ..iscsi.command_window import serial_distance
-from ..iscsi.constants import FINAL, RESERVED_TAG, SERIAL_MASK, CommandFlag, DataInFlag, Opcode
+from ..iscsi.constants import FINAL, SERIAL_MASK, CommandFlag, DataInFlag, Opcode
 from ..iscsi.initiator.connection import InitiatorConnection, sense_in
 from ..iscsi.pdu import ReadyToTransfer
 from ..iscsi.text import ProtocolError
@@ -26,6 +26,7 @@ _COMMAND = Struct(">16sIIII2sQ6s")
 _COMMAND_START = Struct(">BB2xIQ")  # opcode, flags, length of the immediate data, LUN
 # The fields that SCSI Response and Data-In share (sections 11.4 and 11.7), and the Buffer Offset.
 _RESPONSE = Struct(">BBBB12xI4xIII4xI")
+_TAG_MASK = (1 << 30) - 1  # which excludes the reserved tag
 _DATA_IN = int(Opcode.DATA_IN)
 _SCSI_RESPONSE = int(Opcode.SCSI_RESPONSE)
 _HAS_STATUS = int(DataInFlag.STATUS)
@@ -79,18 +80,18 @@ class CommandStream:
         writer = self._writer
         size = self._load.block_bytes
         start, before, after = self._template
-        window = serial_distance(writer.max_cmd_sn + 1, writer.cmd_sn)
-        for _ in range(min(window, self._load.depth - len(self.sent_ns))):
+        cmd_sn = writer.cmd_sn
+        window_end = (writer.max_cmd_sn + 1) & SERIAL_MASK
+        while len(self.sent_ns) < self._load.depth and cmd_sn != window_end:
             if self._load.sequential:
                 lba = self._sent_count % self._positions * self._blocks
             else:
-                lba = int(random() * self._positions) * self._blocks
-            itt = self._sent_count % RESERVED_TAG
+                lba = floor(random() * self._positions) * self._blocks
+            itt = self._sent_count & _TAG_MASK
             self._sent_count += 1
             self.sent_ns[itt] = now_ns
-            cmd_sn = writer.cmd_sn
-            writer.cmd_sn = (cmd_sn + 1) & SERIAL_MASK
             header = _COMMAND.pack(start, itt, size, cmd_sn, writer.exp_stat_sn, before, lba, after)
+            writer.cmd_sn = cmd_sn = (cmd_sn + 1) & SERIAL_MASK
             writer.outgoing.append(header)
             if self._inline:
                 writer.outgoing.append(self._immediate_data)

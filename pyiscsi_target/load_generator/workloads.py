@@ -1,14 +1,14 @@
 """The workloads, the disk that they run on, and their results."""
 
 import math
-from array import array
 from dataclasses import dataclass, field
 
 from ..client import Initiator, Portal
 
-_CPU_BOUND = 0.85  # a client that computes for this share of the time hardly waits for the target
-_BUCKETS_PER_FACTOR = 100  # per factor of e, which makes a bucket 1% wide
-_BUCKETS = 28 * _BUCKETS_PER_FACTOR  # from 1 ns to more than 20 minutes
+# A client that is the bottleneck still waits while the target processes each batch of commands.
+_CPU_BOUND = 0.6  # of the elapsed time
+_BUCKETS_PER_FACTOR = 70  # per factor of 2, which makes a bucket 1% wide
+_BUCKETS = 64 * _BUCKETS_PER_FACTOR  # for any 64-bit number of nanoseconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,11 +72,11 @@ class Latencies:
 
     def __init__(self) -> None:
         self.count = 0
-        self._counts = array("Q", bytes(8 * _BUCKETS))
+        self._counts = [0] * _BUCKETS
 
     def add(self, latency_ns: int) -> None:
-        index = int(math.log(latency_ns) * _BUCKETS_PER_FACTOR) if latency_ns > 1 else 0
-        self._counts[min(index, _BUCKETS - 1)] += 1
+        index = int(math.log2(latency_ns) * _BUCKETS_PER_FACTOR) if latency_ns > 1 else 0
+        self._counts[index] += 1
         self.count += 1
 
     def merge(self, other: "Latencies") -> None:
@@ -91,7 +91,7 @@ class Latencies:
         for index, count in enumerate(self._counts):
             seen += count
             if count and seen >= wanted:
-                return math.exp((index + 0.5) / _BUCKETS_PER_FACTOR) / 1e9
+                return math.exp2((index + 0.5) / _BUCKETS_PER_FACTOR) / 1e9
         raise ValueError("no command has completed")
 
 

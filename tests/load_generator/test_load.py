@@ -39,6 +39,14 @@ async def test_command_times_out_although_the_target_sends_pings():
         await run_against(lambda _: (NopIn(ttt=5), b""), timeout_s=0.05)
 
 
+async def test_silent_target_times_out():
+    async with fake_target() as fake:
+        fake.silent = True
+        disk = DiskInfo(fake.portal, TARGET_NAME, 0, 512, 4096, 4096, Initiator())
+        with pytest.raises(ConnectionLost, match=r"0\.02 s"):
+            await asyncio.to_thread(run, disk, Load(4096, 1), 0, 0.02)
+
+
 async def test_rejected_command_is_an_error():
     with pytest.raises(RequestRejected):
         await run_against(lambda request: (Reject(), request.pack()))
