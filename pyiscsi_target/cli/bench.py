@@ -241,7 +241,7 @@ def _describe(
                     for percent in _PERCENTILES
                 },
                 "range_bytes": disk.range_bytes,
-                "client_limited": one.is_client_limited,
+                "client_limited": one.is_client_limited(load),
             }
             for url, disk, one in zip(urls, disks, results, strict=True)
         ],
@@ -266,7 +266,7 @@ def _print(measured: Results, urls: Sequence[TargetUrl], disks: Sequence[DiskInf
                 f"{format_size(round(one.per_second * load.block_bytes))}/s",
                 *(_latency(one.latencies.percentile_s(percent)) for percent in _PERCENTILES),
             ]
-            if one.is_client_limited:
+            if one.is_client_limited(load):
                 cells[1] += "*"
                 has_footnote = True
             if len(urls) > 1:

@@ -5,8 +5,10 @@ from dataclasses import dataclass, field
 
 from ..client import Initiator, Portal
 
-# A client that is the bottleneck still waits while the target processes each batch of commands.
-_CPU_BOUND = 0.6  # of the elapsed time
+# The share of the time for which a client computes if it is the bottleneck. At queue depth 1, it
+# also waits for each response, however fast the target is.
+_CPU_BOUND = 0.8
+_CPU_BOUND_AT_DEPTH_1 = 0.6
 _BUCKETS_PER_FACTOR = 70  # per factor of 2, which makes a bucket 1% wide
 _BUCKETS = 64 * _BUCKETS_PER_FACTOR  # for any 64-bit number of nanoseconds
 
@@ -107,10 +109,10 @@ class Measured:
     def per_second(self) -> float:
         return self.latencies.count / self.elapsed_s
 
-    @property
-    def is_client_limited(self) -> bool:
+    def is_client_limited(self, load: Load) -> bool:
         """Whether the client's CPU was a bottleneck, so that the target may be faster."""
-        return self.cpu_s >= _CPU_BOUND * self.elapsed_s
+        share = _CPU_BOUND_AT_DEPTH_1 if load.depth == 1 else _CPU_BOUND
+        return self.cpu_s >= share * self.elapsed_s
 
     def merge(self, other: "Measured") -> None:
         self.elapsed_s += other.elapsed_s

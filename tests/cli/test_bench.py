@@ -131,14 +131,14 @@ def test_freshly_formatted_disk_gets_a_warning_that_does_not_suggest_writes(serv
 
 
 def test_only_figures_that_the_client_limits_are_marked(server, monkeypatch):
-    def measure(disk, workload, *_):
-        measured = workloads.Measured(elapsed_s=1, cpu_s=workload.depth / 32)
+    def measure(*_):
+        measured = workloads.Measured(elapsed_s=1, cpu_s=0.7)
         measured.latencies.add(1000)
         return measured
 
     monkeypatch.setattr(bench, "run", measure)
     row, footnote = (line for line in run(server.url(1)).stdout.splitlines() if "*" in line)
-    assert "QD 32" in row
+    assert "QD 1 " in row
     assert "CPU" in footnote
 
 
