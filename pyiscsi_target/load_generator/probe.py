@@ -118,7 +118,7 @@ async def _require_unused(
     if not reasons or (overwrite is not None and overwrite == serial):
         return
     hint = (
-        f"to overwrite it anyway, add --overwrite {shell.quote(serial)}"
+        f"use a new scratch disk, or to overwrite this one, add --overwrite {shell.quote(serial)}"
         if serial
         else "it has no serial number to pass to --overwrite, so use an empty disk"
     )

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
-from pyiscsi_target.client import Portal, Reservations, Session
+from pyiscsi_target.client import CommandFailed, Portal, Reservations, Result, Session
 from pyiscsi_target.load_generator import probe, workloads
 from pyiscsi_target.load_generator.load import run as run_load
 from tests.support.protocol.redirecting import TWO_PORTALS, redirect_to_second_portal
@@ -165,6 +165,16 @@ async def test_disk_with_a_registration_or_with_data_at_its_end_is_not_overwritt
             url = f"iscsi://{node.portal}/{TARGET}/{lun}"
             assert "--overwrite" in (await asyncio.to_thread(run, url, "--allow-writes")).stderr
             assert not any(await node.read(lun, 0, 1))
+
+
+def test_disk_whose_registrations_cannot_be_read_is_not_overwritten(server, monkeypatch):
+    async def busy(_):
+        raise CommandFailed("READ KEYS", 2, Result(0x08))
+
+    monkeypatch.setattr(Reservations, "read_keys", busy)
+    result = run(server.url(2), "--allow-writes")
+    assert result.exit_code == 1
+    assert "registered" in result.stderr
 
 
 async def test_config_logs_in_with_the_name_of_a_node_but_is_not_taken_for_it(
