@@ -18,7 +18,7 @@ def _report(state_dir: Path | None, target: str, run: str, **fields: str) -> Non
 
 @contextmanager
 def announced_connections(state_dir: Path | None, target: str) -> Iterator[str]:
-    """Report the connections that the block opens, so that the server takes none for a node's.
+    """Report the connections that the block opens, so that none is mistaken for a node's.
 
     Yields the ID of the run. Without a `state_dir`, the target is that of another server, and
     nothing is reported.
