@@ -149,7 +149,7 @@ class DiskReport(Activity):
     """stale registrations: initiator ports whose initiator has reconnected with a different ISID
     and is now unable to write"""
     validator_ports: list[str]
-    """the connected or registered initiator ports that belong to `validate`, not to real nodes"""
+    """the connected or registered initiator ports of `validate` or `bench`, not of real nodes"""
 
 
 @_described
@@ -194,7 +194,7 @@ class SessionReport(Activity):
     responding: bool
     """false if it has left a ping without a response for 3 s, as after a power failure"""
     validator: bool
-    """whether this is a simulated node of `validate`, which may use the name of a real one"""
+    """whether this belongs to `validate` or `bench`, which may use the name of a real node"""
     in_flight: int
     """the number of outstanding commands"""
 
