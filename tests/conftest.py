@@ -31,6 +31,8 @@ from tests.support.system.tuning import tune_process
 
 # With eight processes, the most that `make test` starts, the files of a run stay below 2 GB.
 QUICK_TEST_SPACE_BYTES = 200 << 20
+QUICK_TIER = "not slow and not hosts"
+_IS_DEFAULT_TIER = pytest.StashKey[bool]()
 _WAS_SKIPPED = pytest.StashKey[bool]()
 
 settings.register_profile("quick", deadline=None, max_examples=25)
@@ -45,7 +47,16 @@ def pytest_addoption(parser):
     )
 
 
+def _has_no_selection(config):
+    has_paths = config.args_source is config.ArgsSource.ARGS
+    is_rerun = config.getoption("lf", default=False)
+    return not (has_paths or is_rerun or config.option.markexpr or config.option.keyword)
+
+
 def pytest_configure(config):
+    if _has_no_selection(config):
+        config.option.markexpr = QUICK_TIER
+        config.stash[_IS_DEFAULT_TIER] = True
     tune_process()
     os.environ.pop("PYISCSI_TARGET_CONFIG", None)  # it may name a real server
     # A shell's background job ignores Ctrl-C, and so would the commands that the tests interrupt.
@@ -56,6 +67,16 @@ def pytest_configure(config):
         signal.signal(signal.SIGHUP, lambda number, frame: None)
     is_quick = any(f"not {name}" in config.option.markexpr for name in ("slow", "exhaustive"))
     settings.load_profile("quick" if is_quick else "thorough")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionstart(session):
+    """Unlike pytest's header, this line also appears with `--quiet`."""
+    if session.config.stash.get(_IS_DEFAULT_TIER, False):
+        session.config.get_terminal_writer().line(
+            "Running only the quick tier. For other tests, give a path, -m or -k,"
+            " or run `make test-all`."
+        )
 
 
 @pytest.hookimpl(wrapper=True)
