@@ -29,6 +29,16 @@ def test_flipped_bit_damages_only_one_chunk_of_one_disk(lab, kind, suffix):
     assert lab.restored("--damaged", status=1) == lab.disks
 
 
+def test_damage_is_found_although_the_cache_has_the_intact_data(lab, tmp_path):
+    with small_file_system(tmp_path) as drive:
+        lab.destination = drive / "backups"
+        lab.back_up("--format", "raw")
+        image = lab.backups()[0] / "config.disks/a.img"
+        assert image.read_bytes() == lab.disks["a"]  # which caches it
+        damage(tmp_path / "ext4.fs", lab.disks["a"][:32])
+        assert 'disk "a" is damaged' in run("backups", "verify", lab.destination, status=1)
+
+
 @pytest.mark.slow
 def test_the_newest_intact_backup_is_restored(lab):
     for _ in range(4):

@@ -16,7 +16,7 @@ from pyiscsi_target.scsi.reservations import (
     ServiceAction,
     State,
 )
-from pyiscsi_target.scsi.sense import SenseKey
+from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from tests.support.protocol.peer import INITIATOR
@@ -164,3 +164,15 @@ async def test_running_write_is_stale_before_the_monitor_learns_of_the_change(ac
 
 def test_logical_unit_has_few_enough_attributes_for_fast_lookups():
     assert len(vars(make_disk())) < 30
+
+
+@pytest.mark.parametrize(
+    ("responding", "is_off"), [([], True), ([False, False], True), ([False, True], False)]
+)
+def test_disk_is_off_only_if_no_host_responds(responding, is_off):
+    lu = make_disk()
+    for number, is_responding in enumerate(responding):
+        nexus = make_nexus(f"node{number}")
+        lu.attach(nexus, Asc.POWER_ON_OCCURRED)
+        nexus.transport = Mock(is_responding=is_responding)
+    assert lu.monitor.is_off == is_off
