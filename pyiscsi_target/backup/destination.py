@@ -16,11 +16,11 @@ from pathlib import Path
 
 from ..disks.identity.document import DOCUMENT, Records, records_in, seeds_in
 from ..state.state_file import StateError, decode
-from ..storage.file.durability import sync_directory
 from ..storage.file.errors import open_error
 from ..storage.file.os_lock import lock_with_retries
 from ..storage.file_names import why_invalid
 from ..storage.formats import ImageFormat
+from ..util.durability import sync_directory
 from ..util.errors import ExpectedError, UsageError
 from ..util.files import LONG_RETRY_S, remove_tree, rename
 from ..util.os_errors import reason

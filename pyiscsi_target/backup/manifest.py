@@ -16,8 +16,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, Field, ValidationError
 
-from ..storage.file.durability import replacing, synced_file
 from ..storage.formats import format_of
+from ..util.durability import replacing, synced_file
 from ..util.errors import ExpectedError
 from ..util.os_errors import reason
 from ..util.permissions import open_for_owner

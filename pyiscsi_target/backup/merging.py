@@ -19,13 +19,13 @@ from ..storage.blocks.buffers import all_zero
 from ..storage.blocks.layout import Piece, Source
 from ..storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap
 from ..storage.file.allocation import data_runs, space_used
-from ..storage.file.durability import sync_directory
 from ..storage.file.new_file import share_blocks
 from ..storage.file.ntfs import fill_ntfs_holes
 from ..storage.images.merge import merge_into_parent
 from ..storage.open import open_image
 from ..storage.space import SpacePlan
 from ..storage.vhdx.disk import VhdxDisk
+from ..util.durability import sync_directory
 from ..util.files import LONG_RETRY_S, discard, remove, replace
 from .checksums import DIGEST_BYTES, NO_DATA, Records, differing, digest_of, read_records
 from .destination import Backup, Image, hand_over, images_by_disk, seal

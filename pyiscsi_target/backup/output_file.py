@@ -15,13 +15,13 @@ from crc32c import crc32c
 
 from ..storage.base import Buffer, StorageError, StorageFault
 from ..storage.file.allocation import make_sparse, set_length
-from ..storage.file.durability import sync_file
 from ..storage.file.engine.calls import best_calls
 from ..storage.file.errors import open_error
 from ..storage.file.file_system import is_remote
 from ..storage.file.new_file import TEMPORARY_PREFIX, remove_leftovers, share_blocks
 from ..storage.file.ntfs import fill_ntfs_holes, ntfs_attributes
 from ..storage.space import Reserves, SpacePlan
+from ..util.durability import sync_file
 from ..util.files import open_file
 from .manifest import private
 
@@ -81,6 +81,7 @@ class OutputFile:
         self._start_check()
         assert self._check is not None
         self._check.result()
+        # No test can notice this sync: the read-back has synced the data, and this adds the times.
         sync_file(self.fd, whole=True)
         fill_ntfs_holes(self.path, self._space.check)
 

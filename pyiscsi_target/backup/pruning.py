@@ -14,10 +14,10 @@ from pathlib import Path
 from ..config.model import Config
 from ..storage.base import StorageError, StorageFault
 from ..storage.file.allocation import space_used
-from ..storage.file.durability import sync_directory
 from ..storage.file.locks import open_locked
 from ..storage.schemes import image_path
 from ..storage.space import Reserves, SpacePlan
+from ..util.durability import sync_directory
 from ..util.errors import ExpectedError
 from ..util.files import (
     LONG_RETRY_S,
@@ -242,6 +242,7 @@ class Pruner:
                 self._remove_files(path, {})
             removed = path
         self._forget(path)
+        sync_directory(path.parent)  # the rename must be durable first
         remove_tree(removed)
         sync_directory(path.parent)
         return merges

@@ -13,9 +13,9 @@ from pathlib import Path
 import tomlkit
 from tomlkit import TOMLDocument
 
-from ..storage.file.durability import synced_file
 from ..storage.file.new_file import new_file
 from ..storage.text_file import IMAGE_SUFFIXES
+from ..util.durability import synced_file
 from ..util.files import remove, remove_if_empty
 from ..util.permissions import give_to_owner, make_private_directory
 from .edit import add_disk, set_web

@@ -16,8 +16,8 @@ import tomlkit
 from tomlkit import TOMLDocument
 from tomlkit.items import AoT, InlineTable
 
-from ..storage.file.durability import sync_directory, synced_file
 from ..storage.file_names import why_unfit_for_backups, why_unusable
+from ..util.durability import sync_directory, synced_file
 from ..util.files import discard, locked_directory, open_private, read_file, remove, replace
 from ..util.os_errors import reason
 from ..util.permissions import copy_permissions

@@ -20,7 +20,6 @@ from ..storage.base import BackingStore, ImageKind, IoRoute, StorageError, Stora
 from ..storage.devices.writers import recent_writers
 from ..storage.file.allocation import room_to_grow, space_used
 from ..storage.file.drives import drive_of
-from ..storage.file.durability import sync_file
 from ..storage.file.engine import FileIo
 from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks, open_locked
@@ -33,6 +32,7 @@ from ..storage.open import open_image, open_store, require_creatable
 from ..storage.request import DiskRequest
 from ..storage.schemes import image_path
 from ..storage.unavailable import AbsentStore
+from ..util.durability import sync_file
 from ..util.permissions import make_directories_for
 from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult

@@ -17,9 +17,9 @@ from typing import Any
 from ..state.state_file import DamagedState
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.content import first_data
-from ..storage.file.durability import sync_directory, synced_file
 from ..storage.file.errors import open_error
 from ..storage.file.file_mark import file_mark
+from ..util.durability import sync_directory, synced_file
 from ..util.files import remove
 from ..util.permissions import open_for_owner
 from ..util.threads import run_in_thread

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ..storage.dirty_bitmap import PAGE_BYTES, DirtyBitmap
-from ..storage.file.durability import sync_directory
+from ..util.durability import sync_directory
 from ..util.files import remove
 from ..util.permissions import open_for_owner
 from ..util.regular_file import open_regular

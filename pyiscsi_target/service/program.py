@@ -26,7 +26,7 @@ from itertools import count
 from pathlib import Path
 from typing import Self
 
-from ..storage.file.durability import replacing
+from ..util.durability import replacing
 from ..util.errors import ExpectedError
 from ..util.files import (
     LONG_RETRY_S,

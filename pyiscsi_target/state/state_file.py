@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from ..storage.file.allocation import overwrite_in_place
-from ..storage.file.durability import replacing, sync_file
+from ..util.durability import replacing, sync_file
 from ..util.errors import ExpectedError
 from ..util.files import open_file, read_file
 from ..util.os_errors import reason

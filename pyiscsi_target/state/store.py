@@ -21,11 +21,11 @@ from threading import RLock
 from ..linux.mount_table import why_unmounted
 from ..log import log_event
 from ..storage.directories import may_create, require_writable
-from ..storage.file.durability import sync_directory
 from ..storage.file.os_lock import lock_with_retries, try_lock
+from ..util.durability import sync_directory
 from ..util.files import discard, read_file, remove
 from ..util.os_errors import reason
-from ..util.permissions import make_private_directory, missing_directories, open_lock_file
+from ..util.permissions import make_private_directory, open_lock_file
 from ..util.similar_names import SimilarNames
 from . import state_file
 from .state_file import DamagedState, Document, StateError, encode
@@ -204,10 +204,7 @@ class StateStore(StateReader):
         self._closed = False
         self._locks: dict[str, RLock] = {}
         try:
-            missing = missing_directories(directory)
             make_private_directory(directory, parents=True, exist_ok=True)
-            for path in missing:
-                sync_directory(path.parent)
             self._status = directory.stat()
             self._lock()
         except OSError as error:

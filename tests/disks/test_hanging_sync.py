@@ -1,4 +1,4 @@
-"""A reload that has to flush a disk that hangs. A sync that has begun cannot be cancelled."""
+"""Requests that have to flush a disk that hangs. A sync that has begun cannot be cancelled."""
 
 import asyncio
 import threading
@@ -6,21 +6,42 @@ import threading
 import pytest
 
 from pyiscsi_target.admin.control import ControlError, ask
+from pyiscsi_target.admin.handlers import snapshots
+from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.disks import changes
 from pyiscsi_target.storage.file.engine import blocking
 from pyiscsi_target.storage.file.engine.aio import AioContext
+from pyiscsi_target.util.durability import sync_file
+from tests.durability.names import checking_syncs
+from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.live import MIB, config_of, serving
 
 DISKS = {"hanging": {"path": "hanging.img", "size": 4 * MIB}}
 
 
-async def test_hanging_flush_does_not_block_later_reloads(tmp_path, monkeypatch):
+@pytest.fixture
+def hang(monkeypatch):
+    """Return a function that delays the completion of all later syncs, and returns two events."""
+    begun = threading.Event()
     released = threading.Event()
 
+    def sync_and_wait(fd, *, whole=False):
+        sync_file(fd, whole=whole)
+        begun.set()
+        released.wait(PATIENCE_S)
+
+    def begin():
+        monkeypatch.setattr(blocking, "sync_file", sync_and_wait)
+        return begun, released
+
     monkeypatch.setattr(AioContext, "acquire", lambda: None)
+    return begin
+
+
+async def test_hanging_flush_does_not_block_later_reloads(tmp_path, monkeypatch, hang):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         live.allowed_error = "reload_failed"
-        monkeypatch.setattr(blocking, "sync_file", lambda fd, *, whole=False: released.wait())
+        _, released = hang()
         monkeypatch.setattr(changes, "PREPARE_TIMEOUT_S", 0.1)
         state_dir = live.app.running.config.server.state_dir
         before = (tmp_path / "config.toml").read_text()
@@ -31,5 +52,36 @@ async def test_hanging_flush_does_not_block_later_reloads(tmp_path, monkeypatch)
                 await asyncio.to_thread(ask, state_dir, "reload")
             (tmp_path / "config.toml").write_text(before)
             assert (await asyncio.to_thread(ask, state_dir, "reload"))["applied"]
+        finally:
+            released.set()
+
+
+async def test_hosts_write_during_the_flush_for_write_through_and_lose_nothing(tmp_path, hang):
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        host = await live.log_in()
+        config_of(tmp_path, disks={"hanging": {**DISKS["hanging"], "write_cache": False}})
+        begun, released = hang()
+        with checking_syncs(tmp_path) as operation, operation("reload"):
+            reload = asyncio.create_task(asyncio.to_thread(ask, tmp_path / "state", "reload"))
+            try:
+                assert await asyncio.to_thread(begun.wait, PATIENCE_S)
+                assert not live.app._units["hanging"].tasks.quiesces
+                assert not (await host.command(write_16(0, 1), data=b"x" * 512)).status
+            finally:
+                released.set()
+                await reload
+
+
+async def test_snapshot_gives_up_on_a_hanging_flush(tmp_path, monkeypatch, hang):
+    """Closing the image would flush it too, but could not be abandoned."""
+    monkeypatch.setattr(snapshots, "QUIESCE_TIMEOUT_S", 0.1)
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        host = await live.log_in()
+        _, released = hang()
+        request = {"disks": ["hanging"], "snapshot": "one"}
+        try:
+            with pytest.raises(ControlError, match='disk "hanging"'):
+                await asyncio.to_thread(ask, tmp_path / "state", "snapshot", **request)
+            assert not (await host.command(read_16(0, 1), read_bytes=512)).status
         finally:
             released.set()

@@ -18,7 +18,7 @@ from pyiscsi_target.scsi.reservations import (
 )
 from pyiscsi_target.state import state_file
 from pyiscsi_target.state.store import StateError, StateStore
-from pyiscsi_target.storage.file import durability
+from pyiscsi_target.util import durability
 from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.live import config_of, serving
 

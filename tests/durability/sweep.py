@@ -10,6 +10,7 @@ import ast
 import itertools
 import os
 import re
+import shlex
 import subprocess
 import sys
 import tomllib
@@ -38,7 +39,8 @@ def first_failure(clone, selections):
     """Return the ID of the first test that fails, or None."""
     for selection in selections:
         command = [sys.executable, "-m", "pytest", "-xq", "--tb=no", "-m", "not exhaustive"]
-        result = subprocess.run([*command, selection], cwd=clone, capture_output=True, text=True)
+        command += shlex.split(selection)
+        result = subprocess.run(command, cwd=clone, capture_output=True, text=True)
         if failed := re.search(r"^(?:FAILED|ERROR) (.+?)(?: - .*)?$", result.stdout, re.MULTILINE):
             return failed[1]
         if result.returncode:
@@ -60,7 +62,7 @@ def try_without(statement, file, clone, selections):
     file.write_text(source)
     if test is None:
         return "SURVIVED", ""
-    if first_failure(clone, [test]) is not None:
+    if first_failure(clone, [shlex.quote(test)]) is not None:
         return "FAILS ANYWAY", test
     return "caught", test
 

@@ -20,9 +20,9 @@ from pyiscsi_target.state.store import (
     StateStore,
     is_in_use,
 )
-from pyiscsi_target.storage.file import durability
 from pyiscsi_target.storage.file import os_lock as lock
-from pyiscsi_target.storage.file.durability import sync_directory, sync_file
+from pyiscsi_target.util import durability
+from pyiscsi_target.util.durability import sync_directory, sync_file
 from tests.support.system.small_file_system import fill_up, small_file_system
 
 FIRST, SECOND, THIRD = ({"generation": n, "keys": {"b": [1], "a": None}} for n in (1, 2, 3))

@@ -15,7 +15,7 @@ from ...config.create import new_secret_file, secret_file
 from ...config.model import Config
 from ...config.secret_uses import secret_uses
 from ...config.values import Secret
-from ...storage.file.durability import sync_directory
+from ...util.durability import sync_directory
 from ...util.files import remove
 from .result_lines import NextStep, Routine
 

@@ -120,7 +120,8 @@ class LiveDeletion:
 
             async def work() -> None:
                 await merge.copy(ranges, report)
-                await disk.unit.store.flush()  # or closing it would take long
+                # No test can notice this flush, which only shortens the one that closes the image.
+                await disk.unit.store.flush()
 
             return work()
 

@@ -27,11 +27,11 @@ from ...config.values import Endpoint
 from ...log import LogFormat, log_event
 from ...server.local_addresses import address
 from ...server.portal import bind, bound_endpoint
-from ...util.files import open_private, remove
+from ...util.files import remove
 from ...util.permissions import make_private_directory
 from ...util.user_text import TextFileError, read_text
 from ..control.private_folder import private_folder_of
-from .web_secrets.files import DIRECTORY, secrets_directory
+from .web_secrets.files import DIRECTORY, secrets_directory, write_secret
 
 if TYPE_CHECKING:
     from .web_secrets.certificate import Certificate, Loaded
@@ -60,7 +60,7 @@ def token_of(state_dir: Path, name: Path = TOKEN_FILE) -> str:
     token = _read_token(path)
     if token is None or path.is_symlink():  # the state was moved to a file system with permissions
         token = token or secrets.token_urlsafe()
-        _write_token(path, token)
+        write_secret(path, token.encode())
     return token
 
 
@@ -74,7 +74,7 @@ def _move_token(entry: Path, path: Path) -> None:
         entry.symlink_to(path)
         remove(path, missing_ok=True)  # deleting the link requests a new token
     if token is not None:
-        _write_token(path, token)
+        write_secret(path, token.encode())
 
 
 def _read_token(path: Path) -> str | None:
@@ -84,12 +84,6 @@ def _read_token(path: Path) -> str | None:
     except (FileNotFoundError, TextFileError):
         return None
     return token if re.fullmatch(r"[\w-]{20,}", token, re.ASCII) else None
-
-
-def _write_token(path: Path, token: str) -> None:
-    remove(path, missing_ok=True)  # others may be able to read the old file
-    with open(path, "x", encoding="ascii", opener=open_private) as file:
-        file.write(token)
 
 
 def url_with_token(url: str, state_dir: Path, name: Path = TOKEN_FILE) -> str:

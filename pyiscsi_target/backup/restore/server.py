@@ -16,10 +16,10 @@ from ...config.model import Config
 from ...state.store import StateError, is_in_use
 from ...storage.base import StorageError, StorageFault
 from ...storage.create import NewImage
-from ...storage.file.durability import sync_directory
 from ...storage.formats import ImageFormat
 from ...storage.space import SpacePlan
 from ...util import shell
+from ...util.durability import sync_directory
 from ...util.errors import ExpectedError, UsageError
 from ...util.files import LONG_RETRY_S, remove, remove_tree, rename
 from ...util.permissions import make_private_directory
@@ -342,7 +342,7 @@ def _move_into_place(new: Path, in_the_way: Sequence[Path], inform: Inform) -> N
         for source, target in moves:
             rename(source, target, LONG_RETRY_S)
             undo.callback(rename, target, source)
+            sync_directory(target.parent)
         undo.pop_all()
-    sync_directory(into)
     if in_the_way:
         inform(logging.INFO, f"Moved the previous config, state and disks to {old}")

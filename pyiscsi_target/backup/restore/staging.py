@@ -12,11 +12,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from ...disks.identity.detached import is_announced, take_announcement
-from ...storage.file.durability import sync_directory
 from ...storage.file.errors import open_error
 from ...storage.file.file_mark import file_mark
 from ...storage.file.new_file import TEMPORARY_PREFIX
 from ...storage.images.orphans import ChildIndex
+from ...util.durability import sync_directory
 from ...util.errors import ExpectedError
 from ...util.files import is_link, remove_tree, rename
 from ...util.permissions import make_directories_for

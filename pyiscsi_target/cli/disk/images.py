@@ -43,6 +43,7 @@ from ...storage.truncation import why_incomplete
 from ...storage.vhd.check import FOOTER_MISSING
 from ...storage.vhd.disk import VhdDisk
 from ...storage.vhdx.journal.file import discard_journal
+from ...util.durability import sync_directory
 from ...util.files import remove, require_closed
 from ..common import completion
 from ..common.config_file import image_config_argument
@@ -591,6 +592,7 @@ def merge(config: Path | None, child: str, parent_folders: tuple[Path, ...]) -> 
         parent = asyncio.run(merge_image(image.path, progress, parent_folders=image.parent_folders))
         remove(image.path)
         discard_journal(image.path)
+        sync_directory(image.path.parent)
     add_result(path=image.path, parent=parent)
     echo(f"{image.path}: merged into {parent} and deleted")
     if image.disk is not None:

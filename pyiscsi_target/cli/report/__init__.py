@@ -19,8 +19,8 @@ import click
 import tomlkit
 
 from ...config.load import ConfigError, load_config
-from ...storage.file.durability import sync_file
 from ...storage.file.new_file import new_file
+from ...util.durability import sync_file
 from ...util.errors import ExpectedError
 from ...util.threads import run_in_thread
 from ..common.config_file import config_argument

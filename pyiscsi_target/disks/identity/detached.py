@@ -18,9 +18,9 @@ from typing import Any
 from ...config.fields import Trait, keys_with
 from ...config.model import DiskConfig
 from ...state.store import StateError, StateReader
-from ...storage.file.durability import sync_directory
 from ...storage.file.file_mark import file_mark
 from ...storage.formats import ImageFormat, format_of
+from ...util.durability import sync_directory
 from ...util.files import remove
 from ...util.permissions import open_for_owner
 from .document import Detachment, IdentityRecord, ImageRecord, Records, load_records
@@ -187,7 +187,7 @@ def is_announced(image: Path, state_dir: Path) -> bool:
 def take_announcement(image: Path, state_dir: Path) -> bool:
     """Remove the note of `announce_new_image`, and return whether there was one. Blocking."""
     with suppress(OSError):
-        remove(_note_for(image, state_dir))
+        _remove_note(_note_for(image, state_dir))
         return True
     return False
 
@@ -201,7 +201,7 @@ def announce_new_disk(name: str, state_dir: Path) -> None:
 def take_new_disk_note(name: str, state_dir: Path) -> bool:
     """Remove the note of `announce_new_disk`, and return whether there was one. Blocking."""
     with suppress(OSError):
-        remove(_note_for_disk(name, state_dir))
+        _remove_note(_note_for_disk(name, state_dir))
         return True
     return False
 
@@ -212,6 +212,11 @@ def _note_for_disk(name: str, state_dir: Path) -> Path:
 
 def _leave_note(note: Path) -> None:
     os.close(open_for_owner(note, os.O_WRONLY | os.O_CREAT))
+    sync_directory(note.parent)
+
+
+def _remove_note(note: Path) -> None:
+    remove(note)
     sync_directory(note.parent)
 
 

@@ -14,11 +14,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ...util import files
+from ...util.durability import sync_directory
 from ...util.permissions import give_to_owner
 from ..base import StorageError, StorageFault
 from ..file_names import why_invalid
 from .allocation import data_runs, make_sparse, overwrite_in_place, overwrites_in_place, set_length
-from .durability import sync_directory
 from .errors import open_error
 from .file_system import reports_holes_reliably
 from .locks import Locks, replace_file, require_unused

@@ -7,8 +7,8 @@ from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
+from ...util.durability import sync_file
 from ..formats import ImageFormat, format_of
-from .durability import sync_file
 
 _NTFS_SPARSE = 0x200  # FILE_ATTRIBUTE_SPARSE_FILE
 _FILL_BYTES = 1 << 20

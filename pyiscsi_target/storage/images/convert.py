@@ -60,6 +60,7 @@ async def copy_disk(source: BackingStore, target: ImageWriter, progress: Progres
         progress(offset)
         await read_into(source, offset, buffer[:length])
         await target.write(offset, buffer[:length])
+    # No test can notice this flush, because `open_writer` flushes too. It keeps the progress true.
     await target.store.flush()
     progress(source.size_bytes)
 

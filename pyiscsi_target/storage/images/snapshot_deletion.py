@@ -34,13 +34,13 @@ from pathlib import Path
 from typing import TypeVar
 
 from ...util import files
+from ...util.durability import sync_directory, sync_file
 from ...util.permissions import give_to_owner
 from ...util.tasks import uninterrupted
 from ...util.threads import run_in_thread
 from ..base import StorageError, StorageFault
 from ..blocks.image import BlockImage
 from ..deletion_mark import deletion_mark
-from ..file.durability import sync_directory, sync_file
 from ..file.engine import FileIo
 from ..file.locks import Locks, open_locked, replace_file, require_unused
 from ..formats import ImageFormat, format_of

@@ -24,10 +24,10 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+from ...util.durability import replacing, synced_file
 from ...util.files import open_file, remove
 from ...util.permissions import give_to_owner
 from ..deletion_mark import deletion_mark
-from ..file.durability import replacing, synced_file
 from ..file.modes import WRITABLE, keeps_modes
 from ..file.new_file import replacement_for
 from ..formats import ImageFormat, format_of

@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 
+from ...util.durability import sync_directory
 from ...util.errors import ErrorKind
 from ...util.files import REPLACES_OPEN_FILES, RETRY_S, discard, remove
 from ...util.permissions import give_to_owner
@@ -33,7 +34,6 @@ from ..blocks.chain import MAX_DEPTH, Chain
 from ..deletion_mark import deletion_mark
 from ..file import new_file
 from ..file.allocation import space_used
-from ..file.durability import sync_directory
 from ..file.errors import open_error
 from ..file.locks import Locks, replace_file, require_no_writer
 from ..file.modes import WRITABLE
@@ -274,6 +274,7 @@ def _become_parent(
         sync_directory(image.parent)  # or the new snapshot could appear half deleted
     _link(image, snapshot, image)
     try:
+        sync_directory(image.parent)  # the link is about to become the data's only name
         _replace_with_child(image, snapshot, mode, locks, size_bytes, child)
     except BaseException:
         with contextlib.suppress(StorageError):  # a later operation removes the link

@@ -7,10 +7,10 @@ from contextlib import nullcontext
 import pytest
 
 from pyiscsi_target.storage.base import FlushFailed, StorageError, StorageFault
-from pyiscsi_target.storage.file import durability as durability_module
-from pyiscsi_target.storage.file.durability import sync_directory, sync_file
 from pyiscsi_target.storage.file.engine.flushes import Durability
 from pyiscsi_target.storage.file.workers import Job, Workers
+from pyiscsi_target.util import durability as durability_module
+from pyiscsi_target.util.durability import sync_directory, sync_file
 
 
 class Medium:

@@ -348,7 +348,8 @@ async def test_failed_directory_sync_keeps_the_snapshot(dynamic_image, monkeypat
     await change(dynamic_image, b"first")
 
     def fail(directory):
-        raise OSError(errno.EIO, os.strerror(errno.EIO))
+        if dynamic_image.stat().st_nlink == 1:  # the child has replaced it
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     with monkeypatch.context() as broken:
         broken.setattr(snapshots, "sync_directory", fail)

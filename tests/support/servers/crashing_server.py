@@ -20,7 +20,7 @@ from pyiscsi_target.disks import served as served_disks
 from pyiscsi_target.scsi.logical_unit import LogicalUnit
 from pyiscsi_target.state import state_file
 from pyiscsi_target.state.store import Document, StateStore
-from pyiscsi_target.storage.file.durability import sync_file
+from pyiscsi_target.util.durability import sync_file
 from tests.support.servers.forked import CONTEXT
 
 PATIENCE_S = 30.0

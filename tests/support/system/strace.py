@@ -1,4 +1,4 @@
-"""Record the system calls of the current thread with strace."""
+"""Record the system calls of the current thread or process with strace."""
 
 import ctypes
 import os
@@ -16,9 +16,10 @@ _SET_PTRACER = 0x59616D61
 
 
 @contextmanager
-def traced_system_calls() -> Iterator[list[str]]:
+def traced_system_calls(*options: str) -> Iterator[list[str]]:
     """Yield a list that receives strace's lines when the block ends. Descriptors show their path.
 
+    With the option `-f`, they include all threads and new child processes.
     Skips the test if this process may not be traced.
     """
     # Yama allows only ancestors to trace a process, unless the process names another tracer.
@@ -27,8 +28,9 @@ def traced_system_calls() -> Iterator[list[str]]:
     with TemporaryDirectory() as directory:
         output = Path(directory, "trace")
         thread = str(threading.get_native_id())
-        with child([tool("strace"), "-y", "-s", "0", "-o", output, "-p", thread]) as tracer:
-            if not tracer.wait_for_line(".+")[0].endswith(" attached"):
+        command = [tool("strace"), "-y", "-s", "0", *options, "-o", output, "-p", thread]
+        with child(command) as tracer:
+            if " attached" not in tracer.wait_for_line(".+")[0]:
                 pytest.skip("needs ptrace")
             yield calls
             tracer.stop()

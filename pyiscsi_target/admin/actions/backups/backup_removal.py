@@ -21,8 +21,8 @@ from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....server.reload.change import Fact, Predicate
 from ....storage.base import StorageError, StorageFault
-from ....storage.file.durability import sync_directory
 from ....storage.space import Reserves
+from ....util.durability import sync_directory
 from ....util.errors import ExpectedError, UsageError
 from ...jobs.backup_client import point_in_time_of
 from ...jobs.backup_report import current_seeds, is_removed, last_data_warning

@@ -35,13 +35,13 @@ from ....storage.create import NewImage
 from ....storage.directories import nearest_existing
 from ....storage.dirty_bitmap import BLOCK_BYTES
 from ....storage.file.allocation import space_used
-from ....storage.file.durability import sync_directory
 from ....storage.formats import ImageFormat, format_of
 from ....storage.images.orphans import parents_of
 from ....storage.open import require_creatable
 from ....storage.schemes import is_in_ceph
 from ....storage.space import SpacePlan
 from ....storage.vhdx.journal.file import discard_journal
+from ....util.durability import sync_directory
 from ....util.errors import ExpectedError
 from ....util.files import LONG_RETRY_S, discard, rename
 from ...control import Json

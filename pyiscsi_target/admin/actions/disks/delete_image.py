@@ -9,12 +9,12 @@ from ....config.model import Config
 from ....config.values import format_size
 from ....server.reload.change import Predicate, Subject
 from ....storage.file.allocation import space_used
-from ....storage.file.durability import sync_directory
 from ....storage.file.file_mark import file_mark
 from ....storage.file.locks import Locks
 from ....storage.file.new_file import remove_leftovers
 from ....storage.images.snapshots import list_snapshots, remove_snapshot_leftovers
 from ....storage.vhdx.journal.file import discard_journal
+from ....util.durability import sync_directory
 from ....util.errors import UsageError
 from ....util.files import remove
 from ....util.os_errors import reason

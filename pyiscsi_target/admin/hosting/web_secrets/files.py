@@ -3,7 +3,7 @@
 from pathlib import Path
 from secrets import token_hex
 
-from ....storage.file.durability import replacing, sync_directory
+from ....util.durability import replacing, sync_directory
 from ....util.files import remove
 from ....util.permissions import open_for_owner
 from ...control.private_folder import private_folder_of

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from ....storage.file.durability import replacing
+from ....util.durability import replacing
 from ....util.files import remove
 from ....util.permissions import open_for_owner
 from ....util.regular_file import open_regular

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from threading import Lock
 
-from ....storage.file.durability import sync_directory, sync_file
+from ....util.durability import sync_directory, sync_file
 from ....util.files import discard, open_file
 from ....util.regular_file import open_regular
 from .files import DAMAGE, write_new

@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 
+from ....util.durability import sync_file
 from ...base import Buffer, Extent, IoRoute, StorageError, StorageFault
 from ..allocation import PUNCH, ZERO, allocate_mode, make_sparse, room_to_grow, set_length
-from ..durability import sync_file
 from ..errors import storage_error
 from ..file_system import is_remote, skip_access_times, syncs_ranges
 from .calls import SeekingCalls, best_calls, missing_for_durable_writes, reopen

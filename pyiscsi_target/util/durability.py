@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Literal
 
-from ...util.files import discard, remove, replace
+from .files import discard, remove, replace
 
 try:
     import fcntl
@@ -87,7 +87,7 @@ def sync_directory(directory: Path) -> None:
     Some network file systems cannot sync directories and do not need to.
     """
     if sys.platform == "win32":
-        from ...windows.files import flush_directory
+        from ..windows.files import flush_directory
 
         flush_directory(directory)
         return
@@ -95,6 +95,12 @@ def sync_directory(directory: Path) -> None:
     for branch in _mergerfs_branches(directory):
         with suppress(FileNotFoundError, NotADirectoryError, PermissionError):  # as in a container
             _sync_entries(branch)
+
+
+def sync_new_directory(directory: Path) -> None:
+    """Make the name of a new directory durable, if its parent can be opened. Raises OSError."""
+    with suppress(PermissionError):  # creating it needed no permission to read the parent
+        sync_directory(directory.parent)
 
 
 def _mergerfs_branches(directory: Path) -> list[bytes]:
