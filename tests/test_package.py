@@ -40,7 +40,7 @@ def archive(tmp_path_factory):
     return folder / "source"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_source_archive_builds_a_complete_wheel(archive, tmp_path):
     wheel = build(archive, tmp_path)
     version = wheel.name.split("-")[1]

@@ -56,6 +56,7 @@ def files_of_root(lab):
     return [one for one in files if one.lstat().st_uid != NOBODY]
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("is_running", [False, True], ids=["stopped", "running"])
 async def test_everything_that_root_creates_is_usable_by_the_server(is_running):
     async def succeeds(command, user=0):

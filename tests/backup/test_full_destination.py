@@ -35,6 +35,7 @@ def change(lab, offset, data):
     (lab.directory / "a.img").write_bytes(lab.disks["a"])
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("kind", ["raw", "vhdx"])
 def test_lowering_keep_makes_room_in_a_full_destination(tmp_path, kind):
     lab, source = lab_with_data(tmp_path, 6 * MIB), random.Random(2)

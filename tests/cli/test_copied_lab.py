@@ -182,7 +182,7 @@ def test_every_command_is_run_in_the_copy_or_is_unrelated():
     assert [name for name in missing if not any(it.startswith(f"{name} ") for it in words)] == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "is_started_first", [False, pytest.param(True, marks=pytest.mark.exhaustive)]

@@ -80,7 +80,7 @@ def test_trace_needs_a_running_server_and_a_served_disk(tmp_path):
             assert run("trace", config, "--initiator", initiator).exit_code == 2, initiator
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize(
     "wanted", ["stranger,127.0.0.1", "node2, node1", f"{NODE},i,0x400001370000", "*"]
 )

@@ -192,7 +192,7 @@ def test_unwritable_html_file_is_an_error(validator, tmp_path):
 # As a process
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
 async def test_repeated_signals_do_not_interrupt_the_cleanup(tmp_path, monkeypatch, stop_signal):
     """One signal arrives during the run and another during cleanup. The reservations are still

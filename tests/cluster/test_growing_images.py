@@ -106,7 +106,7 @@ async def rewrite(server, number):
         return trim_bytes
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("name", ["disk.vhdx", "disk.vhd"])
 def test_trimmed_space_is_reused_on_a_file_system_without_holes(tmp_path, name):
     setup, sizes = Setup({"disk": {"path": name, "size": "128MiB"}}), []

@@ -270,6 +270,7 @@ async def test_status_has_the_free_space_of_the_pool(start, monkeypatch):
         await live.until(lambda: (disk.available_bytes or 0) > GIB)
 
 
+@pytest.mark.exhaustive
 async def test_a_renamed_image_is_served_until_the_next_start(images, start, tmp_path, monkeypatch):
     monkeypatch.setattr(disk_watch, "WATCH_INTERVAL_S", 0.2)
     async with start() as (live, session):
@@ -306,6 +307,7 @@ async def test_snapshot_is_served_read_only(images, start):
             await session.write(0, 0, b"late" * 128)
 
 
+@pytest.mark.exhaustive
 def test_check_accepts_images_that_its_own_server_has_open(images, tmp_path):
     setup = Setup({"disk": IMAGE}, server=server_of(images, tmp_path))
     check = [sys.executable, "-m", PROGRAM, "check", tmp_path / "config.toml"]
@@ -338,6 +340,7 @@ async def test_an_image_that_another_client_has_open_is_refused(images, start, t
         await live.until(lambda: not live.app.disks_not_ready())
 
 
+@pytest.mark.exhaustive
 async def test_manually_locked_image_does_not_block_other_disks(images, tmp_path):
     for name in "ab":
         images.rbd("create", name, "--size", "64M")
@@ -378,6 +381,7 @@ async def test_image_that_hangs_on_open_does_not_block_other_disks(images, tmp_p
             await session.ready(0)
 
 
+@pytest.mark.exhaustive
 async def test_mirrored_image_is_served_only_while_it_is_primary(images, tmp_path):
     """The mirror daemon keeps the primary open, which does not count as being in use."""
     images.rbd("mirror", "pool", "enable", "rbd", "image")
@@ -402,6 +406,7 @@ async def test_mirrored_image_is_served_only_while_it_is_primary(images, tmp_pat
     images.rbd("mirror", "pool", "disable", "rbd")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow  # needs a dedicated cluster
 @pytest.mark.external
 async def test_unresponsive_osd_stalls_only_its_own_disks(tmp_path):
@@ -443,6 +448,7 @@ async def test_unresponsive_osd_stalls_only_its_own_disks(tmp_path):
             await asyncio.gather(*reads)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow  # needs a dedicated cluster
 @pytest.mark.external
 async def test_writes_wait_until_an_osd_has_restarted(tmp_path):

@@ -114,7 +114,7 @@ WITH_COMMANDS = [name for name, blocks in PAGES.items() if "sh" in dict(blocks)]
 WITH_COMMANDS.sort(key=lambda name: name != "troubleshooting.md")  # a short page for `make test`
 
 
-@pytest.mark.exhaustive(after=3)
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize("page", WITH_COMMANDS)
 def test_commands_of_each_page_succeed(reader, page):

@@ -59,6 +59,7 @@ def child_of(server, module, state=""):
     return None
 
 
+@pytest.mark.exhaustive
 def test_restore_survives_a_malformed_request_and_a_killed_web_process(tmp_path):
     image, state_dir = tmp_path / "data.img", tmp_path / "state"
     image.write_bytes(DATA)

@@ -32,6 +32,7 @@ def paste_printed_commands(guest, folder, target=TARGET, secret=""):
     return guest.run("\n".join(["set -e", *commands]).replace("SECRET", secret))
 
 
+@pytest.mark.exhaustive
 def test_the_printed_commands_connect_a_disk_that_returns_after_a_reboot(linux, tmp_path):
     """They use one portal, because a host without multipath would see each disk twice."""
     portals = [PORTAL.format(card=card) for card in (0, 1)]

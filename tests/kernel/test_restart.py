@@ -14,6 +14,7 @@ LOAD = (
 )
 
 
+@pytest.mark.exhaustive
 def test_a_server_killed_under_load_loses_nothing(linux, tmp_path):
     setup = Setup({"data": {"path": tmp_path / "data.img", "size": "64 MiB"}})
     with serving(setup, tmp_path) as server:

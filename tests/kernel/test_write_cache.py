@@ -25,6 +25,7 @@ def has_cache_after_reset(server):
     return asyncio.run(reset())
 
 
+@pytest.mark.exhaustive
 def test_cache_stays_off_after_a_reset_and_a_restart(linux, tmp_path):
     setup = Setup({"data": {"path": tmp_path / "data.img", "size": "8 MiB"}})
     with serving(setup, tmp_path) as server:

@@ -32,12 +32,13 @@ def test_the_simulation_checks_the_effect_of_every_action():
     assert {action.model_fields["action"].default for action in ACTIONS} == EFFECTS.keys()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.timeout(1200)
-def test_a_lab_survives_routines_power_cuts_full_drives_and_random_steps():
-    # One process, so that the lab is aged only once. In seed 10, backups expire and are merged.
-    # In seed 40, snapshots are merged often enough for a leak to show.
-    simulate("10 40 32 33 35 --quick --steps=20")
+@pytest.mark.parametrize("seeds", ["32", "10 40 33 35"])
+def test_a_lab_survives_routines_power_cuts_full_drives_and_random_steps(seeds):
+    # Seeds share a process, so that the lab is aged only once. In seed 10, backups expire and are
+    # merged. In seed 40, snapshots are merged often enough for a leak to show.
+    simulate(f"{seeds} --quick --steps=20")
 
 
 @pytest.mark.exhaustive

@@ -15,6 +15,7 @@ from tests.support.system.process import run_tool
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
+@pytest.mark.exhaustive
 def test_lab_is_built_and_torn_down_twice_under_the_same_names(tmp_path):
     config, images = tmp_path / "config.toml", tmp_path / "images"
 

@@ -56,6 +56,7 @@ def _sshfs_tools():
     tool(SFTP_SERVER)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not os.path.exists("/dev/fuse"), reason="needs FUSE")
 @pytest.mark.usefixtures("_sshfs_tools")
 @in_sandbox
@@ -72,6 +73,7 @@ def test_an_sshfs_mount_needs_the_options_that_the_errors_name(sandbox):
         assert f"uid={SERVICE}" in sandbox.run("schedule add job /mnt/checked/a", status=1).output
 
 
+@pytest.mark.exhaustive
 @in_sandbox
 def test_a_command_warns_exactly_if_an_image_will_change_its_owner(sandbox):
     add_user("person", PERSON, "/bin/bash")
@@ -110,6 +112,7 @@ def test_a_command_warns_exactly_if_an_image_will_change_its_owner(sandbox):
         assert changes_owner(f"disk convert data {target} --force", target) == expected
 
 
+@pytest.mark.exhaustive
 @in_sandbox
 def test_advice_for_a_path_that_root_would_open_is_to_specify_it(sandbox):
     with sandbox.service():
@@ -157,6 +160,7 @@ def test_the_config_can_be_specified_through_a_private_directory(sandbox):
     assert (HOME / "second.toml").stat().st_uid == SERVICE
 
 
+@pytest.mark.exhaustive
 @in_sandbox
 def test_a_path_that_the_command_cannot_follow_is_a_clear_error(sandbox):
     sandbox.run(f"disk add data 1MiB --no-target --directory {DISKS}")
@@ -177,6 +181,7 @@ def test_a_path_that_the_command_cannot_follow_is_a_clear_error(sandbox):
     assert error.endswith(f"so specify {DISKS} instead\n")
 
 
+@pytest.mark.exhaustive
 @in_sandbox
 def test_a_copy_of_the_program_that_only_root_can_read_is_named_as_the_cause(sandbox):
     copy = PRIVATE / "pyiscsi_target"
@@ -188,6 +193,7 @@ def test_a_copy_of_the_program_that_only_root_can_read_is_named_as_the_cause(san
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.exhaustive
 @in_sandbox
 def test_a_copy_that_only_root_can_read_imports_its_commands_in_advance(sandbox):
     copy = PRIVATE / "pyiscsi_target"

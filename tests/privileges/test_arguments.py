@@ -102,7 +102,7 @@ def test_the_unit_decides_which_user_runs_a_command(sandbox):
     assert user_of("") == SERVICE
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @in_sandbox
 def test_backups_in_a_directory_that_only_root_can_use_stay_roots(sandbox):
     destination = PRIVATE / "backups"

@@ -27,7 +27,7 @@ def owned_by_service(directory):
     return {path for path in directory.rglob("*") if path.lstat().st_uid == SERVICE}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("is_setting", [False, True])
 @in_sandbox
 def test_a_job_continues_the_backups_that_root_has_made(sandbox, is_setting):
@@ -84,7 +84,7 @@ def test_only_backups_are_handed_over_and_no_links(sandbox):
     assert (marker.lstat().st_uid, lock.stat().st_uid) == (SERVICE, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @in_sandbox
 def test_backups_that_only_root_can_read_are_listed_as_unreadable(sandbox):
     with sandbox.service():

@@ -13,7 +13,7 @@ from tests.support.system.archives import unpack
 BEFORE = "e1dec89"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_hosts_see_the_same_disks_after_a_downgrade(tmp_path):
     source = source_of(BEFORE)
     record(ROOT, tmp_path)

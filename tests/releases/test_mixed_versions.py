@@ -91,6 +91,7 @@ COMMANDS = {
     ],
     PREVIOUS: ["disk restore four vhdx raw --config config.toml"],
 }
+NEWEST_FIRST = [*reversed(COMMANDS)]  # CI runs only the previous release
 # One process runs them all, because starting each release's program takes seconds.
 DRIVER = """
 import json, sys
@@ -154,12 +155,14 @@ def serve(source, folder, cli=None, commands=()):
     return seen
 
 
-@pytest.mark.parametrize("release", COMMANDS)
+@pytest.mark.exhaustive(after=1)
+@pytest.mark.parametrize("release", NEWEST_FIRST)
 def test_older_commands_control_the_new_server(folder, release):
     serve(ROOT, folder, source_of(release), commands_of(release))
 
 
-@pytest.mark.parametrize("release", [*COMMANDS][-2:])
+@pytest.mark.exhaustive(after=1)
+@pytest.mark.parametrize("release", NEWEST_FIRST[:2])
 def test_new_commands_control_an_older_server(folder, release):
     serve(source_of(release), folder, ROOT, commands_of(release))
 

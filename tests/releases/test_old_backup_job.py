@@ -57,6 +57,7 @@ class Job:
             assert self.lab.restored(source=backup) == self.expected[backup.name]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("release", "options"), [("c9a2225", ()), ("ea69f716", ("--format", "vhdx"))]
 )
@@ -81,6 +82,7 @@ def test_a_job_with_retention_keeps_every_backup_restorable(tmp_path, release, o
     run("backups", "verify", lab.config, lab.destination)
 
 
+@pytest.mark.exhaustive
 def test_a_job_that_moves_each_backup_away_keeps_working(tmp_path):
     old, lab = source_of("c9a2225"), Lab(tmp_path)
     job = Job(lab)

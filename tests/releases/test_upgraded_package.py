@@ -41,7 +41,8 @@ MAY_BE_LATE = (
 
 
 # 756d7015 starts its job worker from a module that has moved since.
-@pytest.mark.parametrize("release", ["756d7015", "eb8296e2", PREVIOUS])
+@pytest.mark.exhaustive(after=1)
+@pytest.mark.parametrize("release", [PREVIOUS, "eb8296e2", "756d7015"])
 def test_job_and_web_ui_work_after_the_package_is_replaced(tmp_path, release):
     installed, config = tmp_path / "installed", tmp_path / "config.toml"
     installed.symlink_to(source_of(release))

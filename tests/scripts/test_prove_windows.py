@@ -263,6 +263,7 @@ def test_step_without_its_prerequisite_is_skipped(tmp_path, missing, step, why):
     assert proof.left == ""
 
 
+@pytest.mark.exhaustive
 def test_feature_that_needs_a_restart_stays_installed_and_the_run_fails(tmp_path):
     proof = Proof(tmp_path, f"the update,{NO_INSTALLATION}")
     assert "fail" not in proof.outcomes.values(), proof.report

@@ -90,6 +90,7 @@ def assert_evidence_is_saved(directory):
         assert b"quorum" in bundle.read(status)  # the server was still running
 
 
+@pytest.mark.exhaustive
 @needs_root
 def test_guests_start_and_the_script_fails_when_one_dies(tmp_path):
     with running(tmp_path) as script:

@@ -43,7 +43,7 @@ async def log_in(live, isid, *, is_announced):
     return session
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_validation_is_one_event_and_is_never_attributed_to_the_nodes(tmp_path):
     server = {"ping_interval_s": 3000}  # the node answers no pings
     targets = {TARGET: {"initiators": [INITIATOR, f"{INITIATOR}2"]}}

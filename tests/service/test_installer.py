@@ -470,7 +470,7 @@ def interrupted(system, monkeypatch, command, error, point):
     return False
 
 
-@pytest.mark.exhaustive(after=3)
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize(
     ("first", "error", "second"),
     [

@@ -71,7 +71,7 @@ async def test_this_server_is_ready(live, tmp_path):
     assert (reservations.registrations, reservations.reservation) == ({}, None)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("count", [2, 8])
 async def test_validation_passes_with_two_and_with_eight_nodes(live, count):
     """Without writes, only checks that write are skipped."""
@@ -394,6 +394,7 @@ async def interrupt(live, check_id, *, times=1):
     return await validate(options_for(live), on_progress=on_progress)
 
 
+@pytest.mark.exhaustive(after=5)
 @pytest.mark.slow(after=2)
 @pytest.mark.parametrize("times", [1, 3])
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from tests.support.system.process import child
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
+@pytest.mark.exhaustive
 async def test_demo_plays_the_seed_in_the_url_and_cleans_up(tmp_path, browser):
     command = [sys.executable, "-m", "pyiscsi_target", "demo", "failover", "--web"]
     with child(command, env={"TMPDIR": str(tmp_path)}, merge=True) as process:

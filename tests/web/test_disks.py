@@ -37,7 +37,7 @@ async def read_forever(session, lun):
 VIEWS = ("Overview", "Targets", "Disks", "Initiators", "Backups", "Events", "Settings")
 
 
-@pytest.mark.exhaustive(after=1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("count", [0, 2, 500])
 async def test_every_view_is_accessible_and_fits_the_screen(tmp_path, browser, count):
     """This covers a phone and a desktop. Even 500 disks must take only a few screens."""

@@ -49,6 +49,7 @@ async def wait_for_messages(webhook, count):
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.exhaustive
 async def test_cut_standby_turns_the_header_amber_and_notifies_once_each_way(tmp_path, browser):
     command = [sys.executable, "-c", WITHOUT_DELAYS]
     with receiving() as webhook, serving(SETUP, tmp_path, command=command) as server:

@@ -152,7 +152,7 @@ def started(stack, config):
     return process, WebClient(url, config.with_suffix(".state") / "web" / "certificate.pem")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_a_new_server_logs_its_link_until_it_has_a_password(tmp_path, monkeypatch):
     config = tmp_path / "config.toml"
     create_appliance_config(config, portals=["127.0.0.1:0"], web="127.0.0.1:0")
@@ -187,7 +187,7 @@ async def test_a_new_server_logs_its_link_until_it_has_a_password(tmp_path, monk
     assert not [secret for secret in (PASSWORD, client.token, *tokens) if secret in output]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_the_command_prints_the_link_and_resets_the_password(tmp_path):
     config, secrets = tmp_path / "config.toml", tmp_path / "state" / "web"
     with serving(Setup(DISKS, server=HTTPS), tmp_path) as server:
@@ -226,7 +226,7 @@ def test_an_unusable_certificate_disables_the_web_ui_but_not_the_disks(tmp_path)
     assert not events(server.process, "web")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @needs_root
 @pytest.mark.parametrize("metrics_port", [9860, 9861])
 def test_plain_http_serves_only_local_readers_and_public_metrics(tmp_path, metrics_port):

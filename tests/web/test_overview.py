@@ -23,7 +23,7 @@ from tests.web.test_page import NODE, TYPE, Node, served
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_unused_placeholder_nodes_are_not_counted(tmp_path, browser):
     target = {"initiators": [*sorted(PLACEHOLDERS), NODE.format("node1"), NODE.format("node2")]}
     with served(tmp_path, target=target) as (server, url):
@@ -91,7 +91,7 @@ async def test_pictures_follow_a_failover_and_give_way_to_tables(tmp_path, brows
             await node.session.close()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_picture_shows_an_idle_failover_a_silent_node_and_a_cluster_that_is_off(
     tmp_path, browser
 ):

@@ -85,6 +85,7 @@ async def failed_over(server):
     await second.session.close()
 
 
+@pytest.mark.exhaustive
 async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
     with served(tmp_path) as (server, url):
         async with open_page(browser, url, viewport=LAPTOP) as page, failed_over(server) as second:
@@ -160,6 +161,7 @@ async def test_a_fault_needs_the_token(idle_server, browser):
         assert await (await corrupting.value).json() == {"corrupted": 0}
 
 
+@pytest.mark.exhaustive
 async def test_alert_shows_its_remedy_until_it_is_resolved(tmp_path, browser):
     """Names stay text, even if they are HTML or JavaScript properties."""
     name = "<img/src=x/onerror=alert(1)>"

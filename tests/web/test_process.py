@@ -250,7 +250,7 @@ def test_windows_venv_starts_the_base_interpreter(monkeypatch):
 # Startup and shutdown
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="needs pidfd_open")
 def test_a_stop_does_not_wait_for_clients(tmp_path):
     with serving(WITH_PAGE, tmp_path) as server:
@@ -285,7 +285,7 @@ def test_disks_are_served_if_the_web_port_is_in_use(tmp_path):
             assert ask(tmp_path / "state", "status")["server"]["web"] is None
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @needs_root
 def test_web_ui_listens_on_an_address_that_appears_later(tmp_path):
     """This happens if a management network is connected after startup."""

@@ -41,7 +41,7 @@ def proxy(directory, site, upstream):
         yield WebClient(f"{'https' if ' ssl;' in site else 'http'}://{address}", certificate.file)
 
 
-@pytest.mark.exhaustive(after=1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "site",
     [DOCUMENTED, MINIMAL, MINIMAL.replace(" ssl;", ";")],

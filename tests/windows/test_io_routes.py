@@ -98,7 +98,7 @@ async def run_model(portal, model, image, commands):
             await run_node(peers[0], model, source, image, 1)
 
 
-@pytest.mark.exhaustive(after=1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["disk.vhdx", "disk.img", "disk.vhd"])
 def test_both_routes_return_current_writes_even_after_a_kill(windows, tmp_path, name):
     model = Model()

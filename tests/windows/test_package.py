@@ -140,6 +140,7 @@ def test_ctrl_c_stops_the_server_behind_the_launcher(windows, windows_package, t
     assert "event=stopped" in done.stdout
 
 
+@pytest.mark.exhaustive
 def test_web_process_and_backup_job_run_without_compiling(windows, launcher, run, tmp_path):
     package = launcher.command[1].parent
     before = {file: file.stat().st_mtime_ns for file in package.rglob("*")}

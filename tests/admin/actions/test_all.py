@@ -66,7 +66,7 @@ def test_every_action_is_in_a_scenario():
     }
 
 
-@pytest.mark.exhaustive(after=2)
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name != "devices"])
 async def test_web_ui_and_cli_have_the_same_effect(tmp_path, monkeypatch, scenario):
     """Their previews also match, and change nothing. Only one server can have fake devices."""

@@ -134,6 +134,7 @@ async def test_job_process_reports_its_progress_before_its_result(tmp_path):
     assert {"backing up", "verifying"} == {report["step"] for report in reports}
 
 
+@pytest.mark.exhaustive
 def test_job_moves_to_the_gateway_that_becomes_active(ceph, tmp_path):
     def has_next_run(gateway):
         (job,) = json.loads(run("status", pair.config(gateway), "--json"))["backup_jobs"]

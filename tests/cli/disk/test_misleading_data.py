@@ -15,7 +15,7 @@ CASES = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.parametrize("case", CASES)
 async def test_disk_can_be_copied_attached_again_and_inspected(tmp_path, case):
     file_name, lba, magic = CASES[case]

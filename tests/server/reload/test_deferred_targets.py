@@ -42,6 +42,7 @@ async def test_only_logins_to_ceph_targets_wait_for_the_cluster(ceph, tmp_path):
         await live.drain()
 
 
+@pytest.mark.exhaustive
 async def test_missing_pool_does_not_block_other_disks(ceph, tmp_path):
     ceph.rbd("create", "there", "--size", "64M")
     there, gone = "iqn.2026-11.example.test:there", "iqn.2026-11.example.test:gone"
@@ -63,6 +64,7 @@ async def test_missing_pool_does_not_block_other_disks(ceph, tmp_path):
         assert live.app.status.alerts.find() == []
 
 
+@pytest.mark.exhaustive
 async def test_osd_that_hangs_at_startup_blocks_only_its_disks(ceph, tmp_path, monkeypatch):
     """Once it responds, an image that cannot be opened does not block the others."""
     monkeypatch.setattr(pools, "ANSWER_S", 0.5)

@@ -149,7 +149,7 @@ async def test_a_command_without_the_force_option_only_warns(tmp_path):
         assert ["registration" in one for one in result["warnings"]] == [True]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=4)
 @pytest.mark.parametrize(
     ("words", "cause"),
     [

@@ -114,8 +114,7 @@ def have_worked(hosts, before):
     return all(host.commands > count for host, count in zip(hosts, before, strict=True))
 
 
-@pytest.mark.exhaustive(after=4)
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("seed", range(16))
 async def test_io_stays_correct_during_random_reloads(tmp_path, seed, monkeypatch):
     monkeypatch.setattr(connections, "LOGOUT_TIMEOUT_S", 0)

@@ -152,8 +152,7 @@ MIXED = (5 * MIB, 2 * MIB + 512, SIZE, 4 * MIB + 64 * KIB)
 ALTERNATING = (2 * MIB, 5 * MIB, 2 * MIB + 512, 5 * MIB + 512)
 
 
-@pytest.mark.exhaustive(after=2)
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize(
     ("kind", "sizes"),
     [
@@ -245,8 +244,7 @@ def assert_restore_is_rejected(disk, name):
             restore_snapshot(disk.image, name)
 
 
-@pytest.mark.exhaustive(after=1)
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("deleted_next", [("two",), ("three", "two")])
 def test_other_snapshots_can_be_deleted_after_an_interrupted_deletion(
     tmp_path, suffix, deleted_next
@@ -296,7 +294,7 @@ def test_deletion_never_exposes_data_of_a_larger_ancestor(tmp_path, suffix):
 # Interoperability
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=2)
 @KINDS
 def test_qemu_and_libvhdi_read_the_chain_after_a_deletion(tmp_path, suffix, kind):
     """libvhdi requires a child to be as large as its parent."""
@@ -352,7 +350,7 @@ def test_snapshot_in_use_cannot_be_deleted(tmp_path, suffix):
     disk.check()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 def test_deletion_changes_nothing_if_the_parent_cannot_grow(tmp_path, suffix, monkeypatch):
     """The mark of an earlier interrupted deletion is kept."""
     disk = chain(tmp_path / "disk", suffix, ImageKind.DYNAMIC, GROWING)
@@ -393,7 +391,7 @@ def test_unreadable_snapshot_stops_the_deletion_of_what_may_be_its_parent(tmp_pa
     disk.check()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_deletion_opens_each_file_of_a_deep_chain_only_a_few_times(tmp_path, monkeypatch):
     disk, opened = new_disk(tmp_path / "disk", ".vhd"), list[object]()
     for number in range(16):
@@ -431,7 +429,7 @@ def test_holes_in_the_child_take_no_space_in_the_parent(tmp_path):
 # Individual steps
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 def test_failed_rename_after_the_merge_loses_no_data(tmp_path, suffix, monkeypatch):
     disk = chain(tmp_path / "disk", suffix, ImageKind.DYNAMIC, GROWING)
 

@@ -269,14 +269,14 @@ def huge(entries, block, table):
         tracemalloc.stop()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_largest_table_takes_little_memory():
     peak, entries = huge(MAX_BLOCKS, 512 << 10, lambda length: b"\xff" * length)
     assert entries == MAX_BLOCKS
     assert peak < MEMORY_MAX
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_full_table_is_checked_in_little_memory():
     entries = (1 << 40) >> 21
     stride = 4096 + 1

@@ -35,6 +35,7 @@ def lab(tmp_path):
         yield lab
 
 
+@pytest.mark.exhaustive
 async def test_settings_form_marks_an_error_and_sends_only_the_edits(lab, browser):
     async with open_page(browser, lab.url, viewport=PHONE) as page:
         dialog = page.get_by_role("dialog")

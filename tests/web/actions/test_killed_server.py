@@ -41,7 +41,7 @@ def post(server, token, path, body):
         return answer
 
 
-@pytest.mark.exhaustive(after=2)
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("seed", range(20))
 def test_server_restarts_after_an_interrupted_action(tmp_path, seed):
     source = random.Random(seed)

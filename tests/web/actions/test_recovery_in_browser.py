@@ -37,6 +37,7 @@ def lose(lab, *disks):
     lab.lose(*disks, web="127.0.0.1:0", backup_folder=str(lab.destination))
 
 
+@pytest.mark.exhaustive
 async def test_surviving_images_are_kept_after_a_new_target_is_removed(tmp_path, browser):
     lab = await asyncio.to_thread(Loss, tmp_path)
     lab.change("a")

@@ -106,6 +106,7 @@ async def test_preview_and_result_warn_of_the_next_login(tmp_path, browser):
             await expect(dialog).to_contain_text(warning)
 
 
+@pytest.mark.exhaustive
 async def test_target_can_be_edited_once_the_inventory_has_loaded_or_failed(tmp_path, browser):
     with served(tmp_path) as (_, url):
         async with open_page(browser, url) as page:

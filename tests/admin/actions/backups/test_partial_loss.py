@@ -394,7 +394,7 @@ main()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("since", ["nothing", "modified", "backup moved"])
 def test_copies_of_a_killed_recovery_are_deleted_only_if_they_are_redundant(lab, since):
     lab.lose("a", "b")

@@ -44,6 +44,7 @@ def reinstall(base, directory_mode):
     return config
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("directory_mode", [0o700, 0o755, 0o1775])
 async def test_the_dry_run_prints_one_command_for_all_images(directory_mode):
     async def recover(*options):

@@ -166,7 +166,7 @@ async def test_api_schedules_backups_only_within_backup_folder(tmp_path):
         assert [job["name"] for job in await jobs_of(page.config)] == ["b"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_api_starts_a_job_in_a_backup_folder_that_does_not_exist_yet(tmp_path):
     folder = tmp_path / "backups/nightly"
     async with serving_web_api(tmp_path, disks=DISKS, server={"backup_folder": "backups"}) as page:

@@ -221,7 +221,7 @@ def narrow(request):
         yield server, host
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @needs_root
 @pytest.mark.parametrize(
     ("narrow", "portal", "command"),
