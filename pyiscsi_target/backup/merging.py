@@ -205,6 +205,7 @@ async def _merge(path: Path, child: Image, space: SpacePlan) -> None:
         changed = await _copy(source, parent, space)
         if parent.parent is None and has_all_records(child):
             await _free_empty_blocks(parent, child, changed)
+            # No test can notice this flush, because the blocks read as zeroes with or without it.
             await parent.flush()
         await parent.adopt(source)
 
