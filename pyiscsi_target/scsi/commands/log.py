@@ -70,7 +70,8 @@ class Parameter:
     def encode(self, page_control: int) -> bytes:
         """Encode the parameter with the value that the PC field selects.
 
-        A counter's threshold is its maximum value, and its default is zero.
+        A counter's threshold is its maximum value, and its default is zero. List parameters ignore
+        the field (SPC-5), and Windows requests those of page 0Ch with PC=THRESHOLD.
         """
         value = self.value
         if self.format_and_linking == BOUNDED_COUNTER and page_control != CUMULATIVE:
@@ -156,14 +157,12 @@ def _informational_exceptions(lu: LogicalUnit) -> Parameters:
 class LogPage:
     """One log page.
 
-    - `has_thresholds`: its parameters are counters
     - `thin_only`: only disks with logical block provisioning management (LBPME=1) have it
     """
 
     code: int
     name: str
     parameters: Source
-    has_thresholds: bool
     thin_only: bool = False
 
     def is_supported(self, lu: LogicalUnit) -> bool:
@@ -171,18 +170,12 @@ class LogPage:
 
 
 _ROWS = (
-    LogPage(0x02, "Write Error Counters", _write_errors, has_thresholds=True),
-    LogPage(0x03, "Read Error Counters", _read_errors, has_thresholds=True),
-    LogPage(0x05, "Verify Error Counters", _verify_errors, has_thresholds=True),
-    LogPage(
-        0x0C,
-        "Logical Block Provisioning",
-        _logical_block_provisioning,
-        has_thresholds=False,
-        thin_only=True,
-    ),
-    LogPage(0x0D, "Temperature", _temperature, has_thresholds=False),
-    LogPage(0x2F, "Informational Exceptions", _informational_exceptions, has_thresholds=False),
+    LogPage(0x02, "Write Error Counters", _write_errors),
+    LogPage(0x03, "Read Error Counters", _read_errors),
+    LogPage(0x05, "Verify Error Counters", _verify_errors),
+    LogPage(0x0C, "Logical Block Provisioning", _logical_block_provisioning, thin_only=True),
+    LogPage(0x0D, "Temperature", _temperature),
+    LogPage(0x2F, "Informational Exceptions", _informational_exceptions),
 )
 PAGES: Mapping[int, LogPage] = {page.code: page for page in _ROWS}
 
@@ -248,8 +241,6 @@ def log_sense(lu: LogicalUnit, task: Task) -> Outcome:
         raise invalid_cdb_field(3, 7)
     if page is None or subpage_code == ALL_SUBPAGES:
         return Result(data=_list_of_pages(lu, page_code, subpage_code)[: cdb[7] << 8 | cdb[8]])
-    if cdb[2] >> 6 in _THRESHOLDS and not page.has_thresholds:
-        raise invalid_cdb_field(2, 7)
     parameters = page.parameters(lu)
     if isinstance(parameters, list):
         return _page_result(page, parameters, cdb)

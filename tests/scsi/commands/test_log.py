@@ -92,12 +92,11 @@ def test_counter_thresholds_are_maximal_and_defaults_are_zero(control, value):
 
 
 @pytest.mark.parametrize("page", [0x0C, 0x0D, 0x2F])
-def test_list_parameters_have_no_thresholds(page):
+def test_list_parameters_ignore_the_page_control_field(page):
     lu = make_disk()
-    for control in (THRESHOLD, DEFAULT_THRESHOLD):
-        assert field_of(log_sense(lu, page, control=control)) == (2, 7, True)
-    default = data_of(log_sense(lu, page, control=DEFAULT_CUMULATIVE))
-    assert default == data_of(log_sense(lu, page))
+    cumulative = data_of(log_sense(lu, page))
+    for control in (THRESHOLD, DEFAULT_THRESHOLD, DEFAULT_CUMULATIVE):
+        assert data_of(log_sense(lu, page, control=control)) == cumulative
 
 
 def test_temperature_and_informational_exceptions_report_no_data():
