@@ -53,7 +53,7 @@ ORDERS = [
         "the next backup could trust an outdated bitmap",
     ),
     Order(
-        rf"rename .*/\w+{EXTENSION}",
+        rf"rename .*/[^./]+{EXTENSION}",
         r"name .*/(new-image-[^/]*|\.pyiscsi-target-[^/]*/[^./][^/]*)",
         "a repeated recovery could take a copy for the original image, or leave it behind",
     ),

@@ -107,7 +107,8 @@ STORIES = {
         *USED,
         Lab.register,
         "backup backups",
-        (Lab.write_to_cache, Lab.stop),
+        Lab.stop,
+        (Lab.start, Lab.write_to_cache, Lab.stop),
         Given("sed -i /^size/d config.toml"),
         (shell("truncate -s 3M disks/raw.img"), Lab.start),
         (Lab.write_to_cache, f"disk snapshot one {ALL}"),
@@ -116,7 +117,7 @@ STORIES = {
         (Lab.write_to_cache, "disk delete-snapshot one vhd vhdx", "disk snapshot two raw"),
         Given(r"sed -i '/^\[disks/a write_cache = false' config.toml"),
         (Lab.write_to_cache, "reload"),
-        "disk add new 1MiB --directory more",
+        "disk attach disks/more/new.vhdx --size 1MiB --create",
         Lab.stop,
     ],
     "stopped server": [

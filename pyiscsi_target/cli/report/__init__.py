@@ -83,6 +83,7 @@ def report(config: Path, output: Path | None) -> None:
         with zipfile.ZipFile(stream, "w", zipfile.ZIP_DEFLATED) as file:
             for name, content in found.items():
                 file.writestr(name, _text(name, cleaner.clean(content)))
+        # No test can notice this flush, because `ZipFile` flushes too, without promising it.
         stream.flush()
         sync_file(stream.fileno(), whole=True)
     add_result(path=path, files=[*found])
