@@ -180,6 +180,7 @@ def flush_directory(path: Path) -> None:
     except OSError:
         return
     try:
+        # No test can notice this flush without cutting the power of a real Windows.
         if not _flush(handle) and ctypes.get_last_error() in _IO_ERRORS:
             raise _last_error()
     finally:

@@ -2,6 +2,8 @@
 
 import errno
 import os
+import sys
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -13,9 +15,11 @@ from pyiscsi_target.backup import pruning
 from pyiscsi_target.service.program import Tree
 from pyiscsi_target.state import state_file
 from pyiscsi_target.state.store import StateError, StateStore
+from pyiscsi_target.storage.file import ntfs
+from pyiscsi_target.storage.images.snapshots import take_snapshot
+from pyiscsi_target.util import durability
 from tests.durability.names import checking_syncs
 from tests.support.storage.backups import Lab, run
-from tests.support.system.small_file_system import small_file_system
 
 
 def test_secrets_of_the_web_ui_are_durable(tmp_path):
@@ -66,14 +70,28 @@ def test_installed_program_is_durable(tmp_path):
         Tree.of(tmp_path / "zip").copy_to(tmp_path / "versions/1")
 
 
-@pytest.mark.slow
-def test_holes_on_ntfs_are_filled_before_an_image_is_published(tmp_path):
-    with (
-        small_file_system(tmp_path, "ntfs") as drive,
-        checking_syncs(drive) as operation,
-        operation("create"),
-    ):
-        run("disk", "create", drive / "new.vhdx", "--size", "1GiB")
+def test_leftover_deletion_mark_is_gone_before_its_name_is_reused(tmp_path):
+    """Preparing the child in advance, as commands try to do, would hide a missing sync."""
+    run("disk", "create", tmp_path / "data.vhd", "--size", "1MiB")
+    (tmp_path / "data@one.vhd.deleting").touch()
+    with checking_syncs(tmp_path) as operation, operation("snapshot"):
+        take_snapshot(tmp_path / "data.vhd", "one")
+
+
+def test_filled_holes_on_ntfs_are_durable(tmp_path, monkeypatch):
+    monkeypatch.setattr(ntfs, "ntfs_attributes", lambda path: ntfs._NTFS_SPARSE)
+    image = tmp_path / "new.vhdx"
+    image.write_bytes(ntfs._EMPTY_CLUSTER)  # so little that Python buffers it
+    with checking_syncs(tmp_path) as operation, operation("fill"):
+        ntfs.fill_ntfs_holes(image)
+
+
+def test_names_are_durable_with_the_calls_of_windows(tmp_path, monkeypatch):
+    windows_files = SimpleNamespace(flush_directory=durability._sync_entries)
+    monkeypatch.setitem(sys.modules, "pyiscsi_target.windows.files", windows_files)
+    monkeypatch.setattr(durability, "sys", SimpleNamespace(platform="win32"))
+    with checking_syncs(tmp_path) as operation, operation("write"):
+        write_secret(tmp_path / "password.json", b"{}")
 
 
 @pytest.mark.parametrize(("code", "status"), [(errno.EACCES, 0), (errno.EIO, 1)])

@@ -222,6 +222,9 @@ def take_snapshot(
         _lock_for_snapshot(image, locks)
         snapshot = _require_unused(image, name)
         drop_unfinished(image)
+        if deletion_mark(snapshot).exists():
+            remove(deletion_mark(snapshot))
+            sync_directory(image.parent)  # or the new snapshot could appear half deleted
         with contextlib.suppress(OSError):  # a later snapshot will try again
             if child is None:
                 remove_snapshot_leftovers(image)
@@ -269,9 +272,6 @@ def _become_parent(
     """Hard-link the image to the snapshot's name, then replace the image with a child."""
     locks.require_closed(image)  # otherwise Windows could not remove the link again
     mode = stat.S_IMODE(image.stat().st_mode)
-    if deletion_mark(snapshot).exists():
-        remove(deletion_mark(snapshot))
-        sync_directory(image.parent)  # or the new snapshot could appear half deleted
     _link(image, snapshot, image)
     try:
         sync_directory(image.parent)  # the link is about to become the data's only name
