@@ -8,6 +8,7 @@ import asyncio
 import pytest
 
 from pyiscsi_target.storage.base import Capabilities
+from pyiscsi_target.storage.filters import ErrorStore, FilterStore
 from pyiscsi_target.storage.raw import RawStore
 from pyiscsi_target.storage.vhd.open import open_vhd
 from pyiscsi_target.storage.vhdx.disk import open_vhdx
@@ -20,7 +21,7 @@ from tests.support.storage.vhdx_disks import new_file
 SIZE = MIB
 DATA = b"d" * 4 * KIB
 FORMATS = {
-    "raw": (lambda: bytes(SIZE), lambda file: RawStore(file, SIZE, Capabilities())),
+    "raw": (lambda: bytes(SIZE), lambda file: RawStore(file, file.size_bytes, Capabilities())),
     "vhd": (lambda: small_dynamic(SIZE, 64 * KIB), open_vhd),
     "vhdx": (lambda: new_file(SIZE).killed(), open_vhdx),
 }
@@ -43,8 +44,11 @@ class Image:
         self._open, self._file = open_disk, SubmittingFile(create())
         self.disk = open_disk(self._file)
 
+    def after_power_cut(self):
+        return self._open(RecordingFile(self._file.durable))
+
     async def read_after_power_cut(self, offset):
-        return await submit_read(self._open(RecordingFile(self._file.durable)), offset, len(DATA))
+        return await submit_read(self.after_power_cut(), offset, len(DATA))
 
 
 @pytest.fixture(params=FORMATS)
@@ -74,3 +78,21 @@ async def test_a_fua_write_of_zeroes_survives_although_the_unmap_before_it_was_c
     await image.disk.deallocate(0, SIZE)
     await submit_write(image.disk, 0, bytes(len(DATA)), durable=True)
     assert await image.read_after_power_cut(0) == bytes(len(DATA))
+
+
+async def test_a_new_size_survives_a_power_cut(image):
+    await image.disk.resize(2 * SIZE)
+    assert image.after_power_cut().size_bytes == 2 * SIZE
+
+
+@pytest.mark.parametrize(
+    "add_filter",
+    [FilterStore, lambda disk: ErrorStore(disk, lambda *request: None)],
+    ids=["plain", "error"],
+)
+async def test_a_write_that_is_flushed_through_a_filter_survives_a_power_cut(add_filter):
+    image = Image(*FORMATS["raw"])
+    filtered = add_filter(image.disk)
+    await filtered.write(0, [DATA])
+    await filtered.flush()
+    assert await image.read_after_power_cut(0) == DATA

@@ -15,6 +15,7 @@ import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError
 from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.file.locks import Locks
 from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
 from pyiscsi_target.storage.images.snapshots import (
@@ -23,6 +24,7 @@ from pyiscsi_target.storage.images.snapshots import (
     snapshot_path,
     take_snapshot,
 )
+from pyiscsi_target.storage.images.truncated import accept_truncation, find_truncation
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.images import KIB, MIB, content_of
 from tests.support.storage.submitted import submit_write
@@ -180,6 +182,24 @@ def test_acknowledged_durable_writes_survive_a_power_cut(tmp_path, name, kind, i
         assert lost == []
         if kind is ImageKind.DIFFERENCING:  # no write touches these
             assert set(content[8 * KIB :: 32 * KIB]) == {200}
+
+
+@pytest.mark.slow
+def test_accepted_truncation_survives_a_power_cut(tmp_path):
+    truncated = tmp_path / "made" / "data.vhdx"
+    truncated.parent.mkdir()
+    create_image(truncated, new_image(truncated))
+    write(truncated, 0)
+    content = content_of(truncated)
+    os.truncate(truncated, truncated.stat().st_size - 4 * KIB)  # only zeroes are lost
+    with small_file_system(tmp_path) as mounted:
+        image = copied(truncated, mounted / "copy")
+        truncation = asyncio.run(find_truncation(image))
+        with Locks() as locks:
+            accept_truncation(image, truncation, locks)
+        cut_power(mounted)
+        remount(mounted)
+        assert content_of(image) == content
 
 
 def create_chain(image):

@@ -150,6 +150,7 @@ class Merge:
             for start in range(size_bytes, parent.size_bytes, _DEALLOCATED_BYTES):
                 await parent.deallocate(start, min(_DEALLOCATED_BYTES, parent.size_bytes - start))
             await parent.resize(size_bytes)
+            # No test can notice this flush, because a resize makes the size and content durable.
             await parent.flush()
 
     async def copy(
@@ -164,6 +165,7 @@ class Merge:
             self.copied_bytes += _data_bytes(batch)
             if self.copied_bytes - flushed_bytes >= _FLUSH_BYTES:
                 flushed_bytes = self.copied_bytes
+                # No test can notice this flush, because it only bounds the dirty data.
                 await self.parent.flush()
             await after_batch()
         await self.parent.flush()

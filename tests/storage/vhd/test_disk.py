@@ -161,6 +161,21 @@ async def test_child_allocates_only_the_written_part_of_a_block(tmp_path):
 # Parents
 
 
+async def test_write_to_a_partial_block_of_a_reopened_child_keeps_the_parents_data(tmp_path):
+    """No read has loaded the block's bitmap before the write."""
+    expected = bytearray(b"p" * 4 * COPIED_BYTES)
+    parent = put(tmp_path / "parent.vhd", new_dynamic(SIZE))
+    async with open_path(parent) as disk:
+        await write_bytes(disk, 0, expected)
+    child = make_child(tmp_path / "child.vhd", parent)
+    for offset in (0, 2 * COPIED_BYTES):
+        async with open_path(child) as disk:
+            await write_bytes(disk, offset, b"c" * 512)
+        expected[offset : offset + 512] = b"c" * 512
+    async with open_path(child) as disk:
+        assert await read_all(disk, 0, len(expected)) == expected
+
+
 async def test_modified_parent_is_rejected(tmp_path):
     parent = put(tmp_path / "p.vhd", new_dynamic(SIZE))
     os.utime(parent, (1e9, 1e9))

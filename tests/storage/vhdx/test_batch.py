@@ -14,6 +14,7 @@ from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhdx.bitmaps import mask
 from tests.support.storage.images import KIB, MIB, content_of
 from tests.support.storage.libvhdi import read_disk
+from tests.support.storage.power_cuts import run_or_abandon
 from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.vhdx_disks import (
     apply_step,
@@ -145,3 +146,29 @@ def test_libvhdi_reads_a_chain_with_scattered_sectors(tmp_path, sector_bytes):
     asyncio.run(write(child, [(sector * sector_bytes, sector_bytes) for sector in sectors]))
     assert content_of(child) == expected
     assert read_disk(child, base).content == expected
+
+
+@pytest.mark.parametrize("has_next_batch", [False, True])
+def test_durable_first_write_completes_without_a_later_flush_to_share(has_next_batch):
+    """The next batch needs no flush, because the parent has no data in its block."""
+
+    async def write_and_cut_power():
+        file, parent, _ = await child_of_filled_parent()
+        child = open_disk(file, parent)
+        await child.write(3 * MIB, [bytes(512)])  # starts the log
+        data = fill(1, 512)
+        later_writes = []
+
+        async def flush_while_a_write_arrives():
+            del file.flush
+            later_writes.append(asyncio.create_task(child.write(2 * MIB, [data])))
+            await asyncio.sleep(0)
+            await file.flush()
+
+        if has_next_batch:
+            file.flush = flush_while_a_write_arrives
+        await child.write(0, [data], durable=True)
+        assert await read(reopened(file.durable, parent), 0, 512) == data
+        await asyncio.gather(*later_writes)
+
+    run_or_abandon(write_and_cut_power())

@@ -68,3 +68,25 @@ async def test_power_cut_at_any_point_leaves_a_valid_chain_that_can_be_renewed_a
         reopened(child.killed(), reopened(parent.killed()))
         await renew_parent(child, parent, None)
         reopened(child.killed(), reopened(parent.killed()))
+
+
+async def test_power_cut_while_a_killed_renewal_is_repeated_leaves_a_valid_chain():
+    """The parent's new GUID is only in the cache, so the child must not yet drop the old one."""
+    child, parent = new_pair()
+    parent_flush = parent.flush
+    child_flush = child.flush
+
+    async def kill_if_changed():
+        if parent.changes:
+            raise InterruptedError
+
+    async def flush_and_cut_power():
+        await child_flush()
+        reopened(child.durable, reopened(parent.durable))
+
+    parent.flush = kill_if_changed
+    with pytest.raises(InterruptedError):
+        await renew_parent(child, parent, None)
+    parent.flush = parent_flush
+    child.flush = flush_and_cut_power
+    await renew_parent(child, parent, None)

@@ -281,3 +281,46 @@ class JitteryFile(RecordingFile):
         await self._wait()
         await super().write(offset_bytes, data, durable=durable)
         await self._wait()
+
+
+class HistoryFile(RecordingFile):
+    """Keeps the changes of each flush, so that a test can interrupt an operation afterwards."""
+
+    def __init__(self, content: bytes = b"", unflushed: Sequence[Change] = ()) -> None:
+        super().__init__(content)
+        self._initial = bytes(content)
+        self._flushed: list[list[Change]] = []
+        for change in unflushed:
+            apply_change(self.content, change)
+            self.changes.append(change)
+
+    def flush_blocking(self) -> None:
+        changes = list(self.changes)
+        super().flush_blocking()
+        self._flushed.append(changes)
+
+    def states_at_any_time(self) -> Iterator[bytes]:
+        """Yield what a power cut could have left so far. It does not model durable writes."""
+        medium = RecordingFile(self._initial)
+        for changes in (*self._flushed, self.changes):
+            for kept in surviving_changes(changes):
+                yield medium._with(kept)
+            medium.changes = list(changes)
+            medium.flush_blocking()
+
+
+def surviving_changes(changes: Sequence[Change]) -> list[tuple[Change, ...]]:
+    """Return the outcomes in which one change is the last, is lost, is alone or is torn.
+
+    If a change depends on an earlier one, some outcome therefore has only the later of the two.
+    """
+    outcomes = []
+    for index, change in enumerate(changes):
+        earlier = changes[:index]
+        later = changes[index + 1 :]
+        outcomes.append((*earlier, change))
+        outcomes.append((*earlier, *later))
+        outcomes.append((change,))
+        if change.data:
+            outcomes.append((*earlier, next(sectors(change)), *later))
+    return [outcome for outcome in dict.fromkeys(outcomes) if outcome]

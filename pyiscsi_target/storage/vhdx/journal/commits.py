@@ -150,6 +150,7 @@ class Committer:
                 if not await log_marks(self._tables, remaining):
                     return
             if self._tables.bitmaps.is_full:
+                # No test can notice this flush, because it only bounds the dirty bitmaps in memory.
                 await self._tables.flush()
             await asyncio.sleep(0)
 

@@ -207,6 +207,7 @@ class _Recovery:
         remaining = iter(self.blocks)
         while await log_marks(self._tables, remaining):
             if self._tables.bitmaps.is_full:
+                # No test can notice this flush, because it only bounds the dirty bitmaps in memory.
                 await self._tables.flush()
         await self._tables.log.end()
 

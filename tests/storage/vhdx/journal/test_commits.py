@@ -12,8 +12,9 @@ from pyiscsi_target.storage.vhdx.journal import commits
 from pyiscsi_target.storage.vhdx.journal.file import journal_path
 from tests.support.storage.images import KIB, MIB
 from tests.support.storage.journaled_drive import new_drive
+from tests.support.storage.recording_file import HistoryFile
 from tests.support.storage.submitted import submit_write, submitted
-from tests.support.storage.vhdx_disks import child_of_full_image, fill, read, write
+from tests.support.storage.vhdx_disks import child_of_full_image, fill, read, reopened, write
 from tests.support.system.small_file_system import fill_up, small_file_system
 
 PAGE = 4 * KIB
@@ -76,6 +77,20 @@ async def test_copying_around_a_fua_write_spares_a_write_in_flight(drive):
                 submit_write(disk, offset + 2 * PAGE, DATA, durable=True),
             )
             assert await read(disk, offset, 3 * PAGE) == 3 * DATA
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("action", ["flush", "begin_merge"])
+async def test_power_cut_during_a_commit_leaves_the_old_or_the_new_page(steady_drive, action):
+    """The power cut also loses the journal, which is never synced."""
+    image = steady_drive.image = HistoryFile(steady_drive.image.content)
+    parent = steady_drive.parent
+    async with steady_drive.open() as disk:
+        await write(disk, 0, DATA)
+        await getattr(disk, action)()
+        assert await read(reopened(image.durable, parent), 0, PAGE) == DATA
+        for state in image.states_at_any_time():
+            assert await read(reopened(state, parent), 0, PAGE) in (fill(200, PAGE), DATA)
 
 
 async def test_idle_disk_commits_and_removes_its_journal(drive, monkeypatch):

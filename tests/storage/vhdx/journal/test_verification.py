@@ -8,6 +8,7 @@ from pyiscsi_target.storage.vhdx.journal import records, recovery
 from pyiscsi_target.storage.vhdx.journal.commits import load_per_write
 from tests.support.storage.images import KIB, MIB
 from tests.support.storage.journaled_drive import DriveFile
+from tests.support.storage.recording_file import HistoryFile
 from tests.support.storage.vhdx_disks import fill, read, reopened, write
 
 PAGE = 4 * KIB
@@ -131,3 +132,15 @@ async def test_recovered_page_is_on_the_medium_before_its_mark(killed):
     killed.recover(killed.written(0, FIRST), read_only=False)
     assert set(logged_early) == {False}
     assert await read(reopened(image.durable, killed.drive.parent), 0, PAGE) == FIRST
+
+
+@pytest.mark.slow
+async def test_power_cut_at_any_point_of_recovery_never_exposes_a_torn_page(killed):
+    """The kill has interrupted a rewrite, and the power cut also loses the journal."""
+    drive = killed.drive
+    drive.image.write_blocking(killed.offsets[0], SECOND[:100])
+    drive.image = HistoryFile(drive.image.content)
+    killed.recover(killed.written(0, FIRST), killed.rewriting(0, SECOND), read_only=False)
+    assert await read(reopened(drive.image.durable, drive.parent), 0, PAGE) == SECOND
+    for state in drive.image.states_at_any_time():
+        assert await read(reopened(state, drive.parent), 0, PAGE) in (INHERITED, SECOND)
