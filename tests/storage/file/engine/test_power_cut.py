@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from pyiscsi_target.storage.base import IoRoute, StorageError
-from pyiscsi_target.storage.file.engine import FileIo, direct_io, request_queue
+from pyiscsi_target.storage.file.engine import FileIo, direct_io, flushes, request_queue
 from pyiscsi_target.storage.file.engine.flushes import LITTLE_BYTES
 from pyiscsi_target.storage.file.engine.late_completions import LateCompletions
 from tests.support.storage.cold_file import PAGE, SIZE
@@ -21,6 +21,7 @@ from tests.support.system.power_cut import cut_power
 from tests.support.system.small_file_system import remount, small_file_system
 
 DATA = b"d" * PAGE
+UNKNOWN_OPCODE = 0xFFFF
 
 
 def failing_syncs(count):
@@ -49,6 +50,11 @@ async def blocking_flush(file):
 async def flush_after_a_resize(file):
     await file.set_size(2 * SIZE)
     await flush(file)
+
+
+async def flush_that_aio_rejects(file):
+    with mock.patch.object(flushes, "DATA_SYNC", UNKNOWN_OPCODE):  # as before Linux 4.18
+        await flush(file)
 
 
 async def close(file):
@@ -102,6 +108,7 @@ async def write_whose_sync_fails_twice(file):
         (flush, IoRoute.THREADS),
         (blocking_flush, IoRoute.AUTO),
         (flush_after_a_resize, IoRoute.AUTO),
+        (flush_that_aio_rejects, IoRoute.AUTO),
         (close, IoRoute.AUTO),
         (durable_write, IoRoute.AUTO),
         (range_sync, IoRoute.AUTO),
