@@ -22,7 +22,7 @@ from scripts.deletion import temporary_directory
 EXPLANATION = "No test can notice"
 SYNC = re.compile(
     r"\b(f(data)?sync|_?sync(_\w+)?|(_|before_|request_)?flush(_\w+)?|_start_sync|write_durably)\("
-    r"|[ (.](flush|full_sync|write_and_sync)[,)]"
+    r"|[ (.](flush|full_sync|write_and_sync)[,)]|_start_in_thread\(on_synced"
 )
 AREAS = tomllib.loads(Path(__file__).with_name("sweep.toml").read_text())
 
