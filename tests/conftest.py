@@ -74,8 +74,8 @@ def pytest_sessionstart(session):
     """Unlike pytest's header, this line also appears with `--quiet`."""
     if session.config.stash.get(_IS_DEFAULT_TIER, False):
         session.config.get_terminal_writer().line(
-            "Running only the quick tier. For other tests, give a path, -m or -k,"
-            " or run `make test-all`."
+            "Running only the quick tier, as `make test` does. For other tests, give a path, -m or"
+            " -k, or run `make test-all`."
         )
 
 

@@ -57,7 +57,8 @@ def parse(line, working_directory):
             os.path.normpath(os.path.join(working_directory, base, path))
             for base, path in _NAME.findall(arguments)
         ]
-        yield Call(kind, paths[-1], paths[0] if kind in ("link", "rename") else None)
+        if paths:
+            yield Call(kind, paths[-1], paths[0] if kind in ("link", "rename") else None)
 
 
 def _on_descriptor(kind, arguments):

@@ -22,7 +22,7 @@ from scripts.deletion import temporary_directory
 EXPLANATION = "No test can notice"
 SYNC = re.compile(
     r"\b(f(data)?sync|_?sync(_\w+)?|(_|before_|request_)?flush(_\w+)?|_start_sync|write_durably)\("
-    r"|[ (.](flush|full_sync|write_and_sync)[,)]|_start_in_thread\(on_synced"
+    r"|[ (.](flush|full_sync|write_and_sync)[,)]|_start_in_thread\((on_synced|ended)"
 )
 AREAS = tomllib.loads(Path(__file__).with_name("sweep.toml").read_text())
 
@@ -79,13 +79,15 @@ def main(prefixes):
             selections = AREAS[max(filter(name.startswith, AREAS), key=len)]
             for statement in sync_statements(file.read_text()):
                 place = f"{name}:{statement.lineno}"
-                if selections and place.startswith(prefixes):
+                if selections and place.startswith(prefixes or ""):
                     verdict, test = try_without(statement, file, clone, selections)
                     verdicts[verdict] += 1
                     print(f"{verdict:12} {place:45} {test}", flush=True)
+    if not verdicts:
+        sys.exit(f"No sync statement has such a prefix.\n\n{__doc__}")
     print(", ".join(f"{count} {verdict}" for verdict, count in verdicts.items()))
-    return 0 if verdicts and set(verdicts) <= {"caught", "explained"} else 1
+    return 0 if set(verdicts) <= {"caught", "explained"} else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main(tuple(sys.argv[1:]) or ""))
+    sys.exit(main(tuple(word.rpartition("pyiscsi_target/")[2] for word in sys.argv[1:])))

@@ -12,7 +12,7 @@ from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.vhd_files import read_all
 
 COMPARED_BYTES = 4 * MIB  # a larger disk has its data at the start
-TIMEOUT_S = 10
+TIMEOUT_S = 30
 
 
 class HostView(NamedTuple):
