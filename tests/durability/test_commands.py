@@ -78,14 +78,21 @@ class Given:
 
 
 ALL = " ".join(IMAGES)
+ONLY_RAW = Given(
+    "mkdir disks; truncate -s 2M disks/raw.img; sed -i -E 's,disks/vhd[.a-z]+,ram:,' config.toml"
+)
 USED = [Lab.start, Lab.write]
 
 # Each step is a command line, a function, a tuple of these that is one operation, or `Given`.
 STORIES = {
-    "first backup": [
-        *(f"disk create {name}.img --size 1MiB" for name in IMAGES),
-        Given(r"sed -i -E 's,disks/(\w+)\.\w+,\1.img,; /^size/d' config.toml"),
-        "backup backups --format raw",
+    "first backup": [ONLY_RAW, "backup disks/backups", "restore disks/backups copy --yes"],
+    "retention": [ONLY_RAW, "backup backups", "backup backups --keep 1"],
+    "new image": [ONLY_RAW, Lab.start, "disk attach disks/more/new.img --size 1MiB --create"],
+    "child": [
+        "disk create base.vhd --size 2MiB",
+        "disk create child.vhd --parent base.vhd",
+        "disk merge child.vhd",
+        "disk snapshot one base.vhd",
     ],
     "files": [
         "init other.toml --chap",
@@ -119,7 +126,6 @@ STORIES = {
         (Lab.write_to_cache, "disk delete-snapshot one vhd vhdx", "disk snapshot two raw"),
         Given(r"sed -i '/^\[disks/a write_cache = false' config.toml"),
         (Lab.write_to_cache, "reload"),
-        "disk attach disks/more/new.vhdx --size 1MiB --create",
         Lab.stop,
     ],
     "stopped server": [
@@ -193,7 +199,7 @@ def test_every_command_is_checked():
         assert any(f"{line} ".startswith(f"{name} ") for line in lines), name
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow(after=4)
 @pytest.mark.parametrize("story", STORIES)
 async def test_commands_sync_their_changes(tmp_path, monkeypatch, story):
     monkeypatch.chdir(tmp_path)
