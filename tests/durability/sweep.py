@@ -3,7 +3,7 @@
     python -m tests.durability.sweep [PREFIX...]
 
 A prefix, such as `storage/vhd/` or `state/store.py:210`, selects statements. The exit status is 1
-if a deletion passes the tests that CI runs, unless the comment above it contains `EXPLANATION`.
+if a deletion passes the tests that CI runs, unless the comment above it explains why.
 """
 
 import ast

@@ -92,7 +92,8 @@ STORIES = {
         "disk create base.vhd --size 2MiB",
         "disk create child.vhd --parent base.vhd",
         "disk merge child.vhd",
-        "disk snapshot one base.vhd",
+        Given("mkdir disks; mv base.vhd disks/vhd.vhd"),
+        "disk snapshot one vhd",
     ],
     "files": [
         "init other.toml --chap",
