@@ -3,6 +3,7 @@
 import os
 import platform
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -27,7 +28,11 @@ def test_all_threads_get_the_slice_and_keep_their_nice_value(tmp_path, priority,
     prefix = ("nice", "-n", "1", "env", f"{PRIORITY_VARIABLE}={priority}", *denying(denied))
     setup = Setup({"disk": {"path": "disk.img", "size": "1 MiB"}})
     with serving(setup, tmp_path, command=prefix) as server:
-        threads = Path(f"/proc/{server.process.pid}/task").glob("*/sched")
-        slices = {int(re.search(r"se\.slice\s*:\s*(\d+)", one.read_text())[1]) for one in threads}
+        slices = set()
+        for thread in Path(f"/proc/{server.process.pid}/task").iterdir():
+            with suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
+                statistics = (thread / "sched").read_text()
+                slices.add(int(re.search(r"se\.slice\s*:\s*(\d+)", statistics)[1]))
+        assert slices
         assert (slices == {TIME_SLICE_NS}) == is_short
         assert os.getpriority(os.PRIO_PROCESS, server.process.pid) == min(os.nice(0) + 1, 19)
