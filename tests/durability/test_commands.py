@@ -1,4 +1,4 @@
-"""Every command and action follows the rules of `names.py`, with a server and without one."""
+"""Commands and actions follow the rules of `names.py`."""
 
 import asyncio
 import os
@@ -41,6 +41,10 @@ class Lab:
     async def start(self):
         config = load_config(self.directory / "config.toml")
         self.live = await self._running.enter_async_context(serving(config, self.directory))
+
+    async def start_with_lost_reservations(self):
+        await self.start()
+        self.live.allowed_error = "reservations_lost"
 
     async def stop(self):
         await self._running.aclose()
@@ -141,6 +145,22 @@ STORIES = {
         "disk attach later/later.img --size 1MiB",
         "disk clone vhd copy",
         Lab.start,
+    ],
+    "alerts": [
+        *USED,
+        "backup backups",
+        Given("cp var/state/last-run running"),
+        Lab.stop,
+        Given("rm -r disks var/state/*; mv running var/state/last-run"),
+        Lab.start,
+        "backup backups",
+        "status --dismiss crash",
+        "status --dismiss disk_recreated",
+        Lab.stop,
+        Given("truncate -s 0 var/state/reservations*"),
+        "reservations --clear-lost vhd --yes",
+        Lab.start_with_lost_reservations,
+        "reservations --clear-lost raw --yes",
     ],
     "offline snapshots": [
         *USED,
