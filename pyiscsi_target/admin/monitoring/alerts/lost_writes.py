@@ -89,7 +89,7 @@ class LostWrites:
         self._used_at_s = _later_than(now_s - KEPT_S, self._used_at_s)
         self._lost_at = _later_than(time.time() - REPORTED_S, self._lost_at)
         hosts = sorted(self._used_at_s)[:HOSTS_MAX]
-        document = {"boot_id": self._boot_id, "hosts": hosts, "lost": self._lost_at}
+        document = {"boot_id": self._boot_id, "hosts": hosts, "lost": self._lost_at.copy()}
         if self._boot_id and document != self._document:
             self._document = document
             self._changed.set()
@@ -116,9 +116,9 @@ class LostWrites:
         await periodically(self._save, None, wake=self._changed)
 
     async def end(self) -> None:
-        """Clear the list. Call this after the disks have been flushed and closed."""
-        if self._document["hosts"]:
-            self._document = {**self._document, "hosts": []}
+        """Clear the list and save the alerts. Call this after the disks are flushed and closed."""
+        if self._document["hosts"] or self._document["lost"]:
+            self._document = {**self._document, "hosts": [], "lost": self._lost_at.copy()}
             await self._save()
 
     async def _save(self) -> None:

@@ -89,6 +89,46 @@ async def test_the_alert_is_cleared_by_any_form_of_the_name(start, tmp_path, nam
         assert await alerts(live) == []
 
 
+def stored_losses(tmp_path):
+    return list(StateReader(tmp_path / "state").load(DOCUMENT)["lost"])
+
+
+async def test_changes_in_consecutive_updates_are_all_stored(start, tmp_path):
+    async with start("first") as live:
+        await connect(live)
+        tracker = live.app._lost_writes
+        tracker._disks.lost_writers.add(INITIATOR)
+        live.app.status.measure(0)
+        await live.until(lambda: stored_losses(tmp_path) == [INITIATOR])
+        assert tracker.dismiss(INITIATOR)
+        live.app.status.measure(0)
+        await live.until(lambda: stored_losses(tmp_path) == [])
+
+
+@pytest.mark.parametrize("reconnects", [True, False])
+async def test_alert_cleared_just_before_a_shutdown_stays_cleared(start, tmp_path, reconnects):
+    async with start("first", killed=True) as live:
+        await connect(live)
+    async with start("second") as live:
+        live.app.status.measure(0)
+        await live.until(lambda: stored_losses(tmp_path) == [INITIATOR])
+        if reconnects:
+            await connect(live)
+        live.app.status.measure(0)
+        assert live.app._lost_writes.dismiss(INITIATOR)
+    assert StateReader(tmp_path / "state").load(DOCUMENT)["hosts"] == []
+    assert stored_losses(tmp_path) == []
+
+
+async def test_loss_survives_a_shutdown_before_the_first_update(start, tmp_path, monkeypatch):
+    async with start("first", killed=True) as live:
+        await connect(live)
+    monkeypatch.setattr(lost_writes.LostWrites, "update", lambda *_: None)
+    async with start("second"):
+        pass
+    assert stored_losses(tmp_path) == [INITIATOR]
+
+
 @pytest.mark.slow
 async def test_alert_expires_after_a_day(start, monkeypatch):
     async with start("first", killed=True) as live:
