@@ -15,7 +15,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "9e989069"
+PREVIOUS = "e453a927"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -89,7 +89,8 @@ COMMANDS = {
         "disk snapshot four vhdx raw --config config.toml",
         "disk restore four vhdx raw --with-reservations --force --config config.toml",
     ],
-    PREVIOUS: ["disk restore four vhdx raw --config config.toml"],
+    "9e989069": ["disk restore four vhdx raw --config config.toml"],
+    PREVIOUS: ["disk snapshots --config config.toml"],
 }
 NEWEST_FIRST = [*reversed(COMMANDS)]  # CI runs only the previous release
 # One process runs them all, because starting each release's program takes seconds.
