@@ -3,6 +3,6 @@
 Such a process keeps running after the package has been upgraded.
 """
 
-from .alerts.disks import held_by_denied
+from .alerts.reservations import held_by_denied
 
 __all__ = ["held_by_denied"]

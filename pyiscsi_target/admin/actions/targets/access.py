@@ -187,7 +187,7 @@ def _warn_if_still_allowed(context: ActionContext, config: Config, target: str, 
 
 def warn_of_reservations(context: ActionContext, config: Config) -> None:
     """Show how to release the disks that are reserved by initiators that `config` denies."""
-    from ...monitoring.alerts.disks import held_by_denied  # imports most of the server
+    from ...monitoring.alerts.reservations import held_by_denied  # imports most of the server
 
     targets = ConfiguredTargets(config)
     mapped = {disk for target in config.targets.values() for disk in target.disks}

@@ -1,31 +1,25 @@
-"""Alerts about disks and their reservations."""
+"""Alerts about disks."""
 
 import os
 import time
-from collections.abc import Collection, Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
 
-from ....client.initiator import VALIDATOR_ISID
 from ....config.values import format_size
 from ....disks.disk import ServedDisk
-from ....scsi.logical_unit import LogicalUnit
-from ....scsi.reservations import Access
-from ....scsi.transport_ids import device_name
-from ....server.access.acl import ConfiguredTargets
 from ....server.running_config import RunningConfig
-from ....server.stale_registrations import left_registrations, why_left
 from ....storage.schemes import is_in_ceph
 from ....util.remedy import Remedy
 from ....util.restart_command import restart_command
 from ....util.shell import quote
 from ...control.command_line import command_line
 from .alert import Alert
+from .reservations import ReservationAlerts
 
 FULL_BYTES = 1 << 20  # with less free space than this, writes fail
 LOW_SPACE = 0.05  # as a fraction of the disk size; configs/alerts.yml uses the same value
 ERRORS_S = 600.0  # the alert for I/O errors clears this long after the last one
-_BLOCKING = 2  # an `extent`, so that a warning that becomes critical is reported again
 _REOPEN = "Reopen the disk, then check its file systems on the initiators:"
 _DELETED = " (deleted)"  # the suffix that proc(5) adds to the link of a deleted file
 
@@ -42,7 +36,7 @@ class DiskAlerts:
     """Detects the alerts about disks. `config_file` appears in suggested commands."""
 
     def __init__(self, running: RunningConfig, config_file: str) -> None:
-        self._running = running
+        self._reservations = ReservationAlerts(running, config_file)
         self._config_file = config_file
         self._shortages: dict[str, _Shortage] = {}  # by disk
 
@@ -57,8 +51,7 @@ class DiskAlerts:
         yield from self._io_errors(disk, is_full=any(one.kind == "disk_full" for one in space))
         yield from space
         yield from self._unreserved_writers(disk)
-        yield from self._left_registrations(disk)
-        yield from self._absent_holder(disk)
+        yield from self._reservations.of(disk)
 
     def _readiness(self, disk: ServedDisk) -> Iterator[Alert]:
         name = disk.name
@@ -227,8 +220,6 @@ class DiskAlerts:
                 harm=f"it is also in use on the server: {use.text}",
             )
 
-    # Nodes
-
     def _unreserved_writers(self, disk: ServedDisk) -> Iterator[Alert]:
         unit = disk.unit
         hosts = unit.monitor.writing_hosts.together
@@ -248,98 +239,6 @@ class DiskAlerts:
             harm="several hosts write to it without a reservation",
         )
 
-    def _left_registrations(self, disk: ServedDisk) -> Iterator[Alert]:
-        for port in left_registrations(disk.unit, self._running.validations):
-            initiator: str | None = device_name(port)
-            text = (
-                f"{initiator} reconnected {why_left(disk.unit, port)}, and its stale registration"
-                f' prevents it from writing to disk "{disk.name}".'
-            )
-            if _has_validator_isid(port):
-                text = _left_by_validator(disk, "registration")
-                initiator = None
-            yield Alert(
-                "registration_left",
-                text,
-                "Remove the stale registration:",
-                _purge(port, self._config_file),
-                disk=disk.name,
-                initiator=initiator,
-                port=port,
-            )
-
-    def _absent_holder(self, disk: ServedDisk) -> Iterator[Alert]:
-        """Yield an alert if the reservation holder is disconnected or no longer allowed."""
-        unit, state = disk.unit, disk.unit.reservations
-        if state.reservation is None or not unit.target_ports:  # it blocks no initiator
-            return
-        if self._running.validations.has_reserved(unit):
-            return
-        ports = sorted(key[0] for key in state.registrations if state.is_holder(key))
-        holders = {device_name(port) for port in ports}
-        removed = held_by_denied(holders, disk.name, self._running.targets, self._config_file)
-        if removed is not None:
-            if not (unit.monitor.is_off or _blocks_a_host(unit)):
-                # The cause keeps it apart from the critical ones in the summary.
-                yield replace(removed, is_harmless=True, cause="harmless")
-            else:
-                yield replace(removed, extent=_BLOCKING)
-            return
-        if not holders or holders & unit.hosts or disk.name in self._running.offline:
-            return
-        holder = device_name(ports[0])
-        if _has_validator_isid(ports[0]):  # it will not return, even if the cluster is only off
-            yield Alert(
-                "holder_gone",
-                _left_by_validator(disk, "reservation"),
-                "Remove it:",
-                _purge(ports[0], self._config_file),
-                disk=disk.name,
-                port=ports[0],
-            )
-        elif _blocks_a_host(unit):
-            yield Alert(
-                "holder_gone",
-                f'{holder} holds the reservation on disk "{disk.name}", but is not connected.'
-                " Other nodes may be unable to write.",
-                "Start that node, or let the cluster fail over. If the node will not return, remove"
-                " its registrations from all disks:",
-                _purge(holder, self._config_file),
-                disk=disk.name,
-                initiator=holder,
-                extent=_BLOCKING,
-            )
-        elif not unit.monitor.is_off:
-            # Offer no purge, which would release the reservation and let fenced nodes write.
-            yield Alert(
-                "holder_gone",
-                f'{holder} holds the reservation on disk "{disk.name}", but is not connected. All'
-                " connected nodes can still write.",
-                "If that node will not return, let the cluster fence it, so that another node"
-                " takes over the reservation.",
-                disk=disk.name,
-                initiator=holder,
-                is_harmless=True,
-            )
-
-
-def _blocks_a_host(unit: LogicalUnit) -> bool:
-    """Return whether the reservation prevents a host that responds from writing on any path."""
-    hosts = [nexus for nexus in unit.attentions.nexuses if nexus.is_live_host]
-    return any(unit.reservations.conflicts(nexus.key, Access.WRITES) for nexus in hosts)
-
-
-def _has_validator_isid(port: str) -> bool:
-    """Return whether a port looks like the validator's. Anyone can, so this hides no alert."""
-    return f",i,0x{VALIDATOR_ISID.hex()}" in port
-
-
-def _left_by_validator(disk: ServedDisk, what: str) -> str:
-    return (
-        f'An unfinished validation has left a {what} on disk "{disk.name}". Nodes may be unable to'
-        " write."
-    )
-
 
 def _is_low_on_space(disk: ServedDisk) -> bool:
     """Return whether the disk is not fully allocated, and has little room to grow."""
@@ -358,10 +257,6 @@ def _space_source(disk: ServedDisk) -> str:
     if is_in_ceph(disk.config.path):
         return "in the Ceph cluster"
     return "in the backing storage"
-
-
-def _purge(initiator: str, config_file: str) -> Remedy:
-    return Remedy("Remove registrations", "free", {"initiator": initiator}, config_file)
 
 
 def _rescue(disk: ServedDisk, config_file: str) -> tuple[str, str | None]:
@@ -404,21 +299,3 @@ def _storage_of(disk: ServedDisk) -> str:
 def _without_file_name(reason: str, disk: ServedDisk) -> str:
     """Return what a reason has in common with those of other disks in the same directory."""
     return reason if disk.path is None else reason.replace(str(disk.path), str(disk.path.parent))
-
-
-def held_by_denied(
-    holders: Collection[str], disk: str, targets: ConfiguredTargets, config_file: str
-) -> Alert | None:
-    """Return an alert if none of the reservation holders is allowed to use the disk any more."""
-    if not holders or any(targets.may_use(holder, disk) for holder in holders):
-        return None
-    holder = min(holders)
-    return Alert(
-        "holder_removed",
-        f'{holder} is no longer allowed to use disk "{disk}", but still holds its reservation.'
-        " Other nodes may be unable to write.",
-        "Remove its registrations from all disks:",
-        _purge(holder, config_file),
-        disk=disk,
-        initiator=holder,
-    )

@@ -4,7 +4,7 @@ import pytest
 
 from pyiscsi_target.admin.monitoring.alert_log import AlertLog
 from pyiscsi_target.admin.monitoring.alerts.alert import TRANSIENT_S, summary
-from pyiscsi_target.admin.monitoring.alerts.disks import held_by_denied
+from pyiscsi_target.admin.monitoring.alerts.reservations import held_by_denied
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from pyiscsi_target.client.initiator import random_isid
 from tests.support.frontends.commands import succeeds
