@@ -5,6 +5,7 @@ import logging
 from collections.abc import Sequence
 from dataclasses import asdict
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 
 from .. import __version__
@@ -77,6 +78,7 @@ _DAMAGED_HINT = (
 _log = logging.getLogger(__name__)
 
 load_backends()
+import_module("ifaddr")  # this runs ldconfig, which cannot start while a FUSE file system hangs
 
 
 class StartError(Exception):

@@ -19,6 +19,7 @@ from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers
 from ..storage.schemes import DRIVE, FILE, KINDS, Kind, kind_of
 from .identity.records import DiskRecords
+from .lost_files import LostFile
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,9 +42,8 @@ class ProbeResult:
     parent_bytes: int = 0  # the space used by its chain of parents
     available_bytes: int | None = None  # room to grow; None if fully allocated or unknown
     device: int | None = None  # the device number, for a block device
-    is_lost: bool = False  # the open file is no longer at its path, so new writes will be lost
-    is_replaced: bool = False  # another file is at its path
-    is_disconnected: bool = False  # it is lost because its file system or device has gone
+    lost_files: tuple[LostFile, ...] = ()
+    is_replaced: bool = False  # another file is at the disk's path
     local_writer: Use | None = None  # a local writer, such as a loop device
 
 
@@ -97,7 +97,7 @@ class Backend(ABC):
         """
 
     @abstractmethod
-    def require_usable(self) -> None:
+    def require_usable(self, locks: Locks | None = None) -> None:
         """Raise StorageError if the disk could not be opened now. Blocking. Changes nothing."""
 
     async def check_resize(self, store: BackingStore, size_bytes: int) -> None:
@@ -126,7 +126,11 @@ class Backend(ABC):
         """Examine the storage that is open as `store`. Blocking."""
         return ProbeResult(store.size_bytes)
 
-    def image(self, *, is_open: bool) -> Path | None:
+    def lost_files(self, store: BackingStore) -> tuple[LostFile, ...]:
+        """Return the files behind `store` that could not be opened again now. Blocking."""
+        return ()
+
+    def image(self) -> Path | None:
         """Return the file to take snapshots of, if any. Blocking. Raises StorageError."""
         return None
 

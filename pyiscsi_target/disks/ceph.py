@@ -10,6 +10,7 @@ from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.ceph.disk import CephDisk
 from ..storage.ceph.image import Image, Login, NoImage, create_image, open_unused
 from ..storage.ceph.image_name import ImageName
+from ..storage.file.locks import Locks
 from ..storage.filters import filtered
 from ..storage.schemes import split, without_filters
 from ..util.threads import run_in_thread
@@ -33,7 +34,7 @@ class Ceph(Backend):
             partial(self._open, opening), lambda store: store.close_blocking()
         )
 
-    def require_usable(self) -> None:
+    def require_usable(self, locks: Locks | None = None) -> None:
         try:
             with closing(open_unused(self._name, self._login, read_only=True)) as image:
                 if not self._is_read_only:

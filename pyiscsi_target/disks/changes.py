@@ -3,10 +3,13 @@
 New disks are opened while the old ones are still served. A disk that must be reopened keeps its
 logical unit, and therefore its reservations. It is quiesced meanwhile, and if it was ready before,
 its sessions are closed afterwards, unless they still see the same disk (see `replaces`).
+
+Closing a disk that has lost a file cannot be rolled back. Such a disk is therefore closed last, and
+only if it is removed or its new config opens.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -18,6 +21,7 @@ from ..scsi.logical_unit import LogicalUnit
 from ..scsi.sense import Asc
 from ..storage.base import StorageError, StorageFault
 from ..storage.file.locks import Locks
+from ..storage.kept_layers import KeptLayers
 from ..storage.unavailable import AbsentStore
 from ..util.threads import run_in_thread, shielded
 from .disk import ServedDisk
@@ -27,6 +31,7 @@ from .offline_disks import is_released, release
 from .served import ServedDisks
 
 PREPARE_TIMEOUT_S = 30.0
+CHECK_TIMEOUT_S = 5.0  # for `obstacles`, which a revocation of access waits for
 
 
 class DiskChanges:
@@ -46,6 +51,8 @@ class DiskChanges:
         self._disks = disks
         self._config = config
         self._removed = [one for name, one in disks.by_name.items() if name not in config.disks]
+        self.abandoned = [one for one in self._removed if one.is_file_lost]
+        """The removed disks that have lost a file."""
         kept = [one for name, one in disks.by_name.items() if name in config.disks]
         changed = [one for one in kept if one.config != config.disks[one.name]]
         reopened = {one for one in changed if reopens(one.config, config.disks[one.name])}
@@ -57,8 +64,7 @@ class DiskChanges:
         self.left_failed = [one for one in unchanged if one.has_failed and not force]
         self._failed_only = [one for one in unchanged if one.has_failed and force]
         self.failed += self._failed_only
-        self._replaced = [one for one in unchanged if one.is_replaced and not one.has_failed]
-        reopened.update(self._replaced)
+        reopened.update(one for one in unchanged if one.is_replaced and not one.has_failed)
         self.new_files = {one.name for one in reopened if one.is_replaced or one.has_failed}
         """The reopened disks whose path no longer leads to a working, open file."""
         self._offline = config.offline_disks
@@ -89,6 +95,41 @@ class DiskChanges:
         self._locks = Locks()  # for the disks in `_closed`
         self._current = ""  # the disk that is being prepared
         self._opening: dict[str, None] = {}  # new disks that are being opened, oldest first
+
+    async def obstacles(self) -> dict[str, str]:
+        """Return why disks that have lost a file could not be reopened now, by their name."""
+        reasons = {}
+
+        async def check(disk: ServedDisk) -> None:
+            try:
+                async with asyncio.timeout(CHECK_TIMEOUT_S):
+                    await self._require_reopenable(disk)
+            except TimeoutError:
+                reasons[disk.name] = f'disk "{disk.name}" cannot be reopened: it is not responding'
+            except StorageError as error:
+                reasons[disk.name] = str(error)
+
+        suspects = [disk for disk in self._reopened if disk.is_file_lost or disk.is_replaced]
+        await for_each(suspects, check)
+        return reasons
+
+    async def _require_reopenable(self, disk: ServedDisk) -> None:
+        """Raise StorageError, which names the edit to undo, if reopening could lose the disk."""
+        config = self._config.disks[disk.name]
+        try:
+            await run_in_thread(partial(disk.require_reopenable, config, self._config))
+        except StorageError as error:
+            keys = reopening_keys(disk.config, config)
+            lost = await run_in_thread(disk.find_lost_files)
+            if not (keys and lost):
+                raise StorageError(error.fault, f'disk "{disk.name}": {error}') from error
+            message = (
+                f'disk "{disk.name}" stays open, because {lost[0]}; undo the change of'
+                f" {' and '.join(keys)} in the config, then follow the alert in `status`"
+            )
+            if "path" in keys:
+                message += f". Its new path cannot be opened: {error}"
+            raise StorageError(error.fault, message) from error
 
     @asynccontextmanager
     async def prepared(self) -> AsyncIterator[None]:
@@ -137,16 +178,12 @@ class DiskChanges:
 
     async def _prepare(self, held: AsyncExitStack) -> None:
         config = self._config
-        for disk in self._replaced:  # before closing the old file, which may have been deleted
-            self._current = disk.name
-            await run_in_thread(disk.backend.require_usable)
         through = [  # switching to write-through
             disk
             for disk in self._changed
             if disk.config.write_cache and not config.disks[disk.name].write_cache
         ]
         closing = [*self._removed, *self._reopened] if self._reopened or self._in_use else []
-        may_stay_missing = {disk for disk in self._reopened if self._is_moved_while_not_ready(disk)}
         layers = {}
         for disk in self._reopened:
             has_same_path = disk.config.path == config.disks[disk.name].path
@@ -157,13 +194,34 @@ class DiskChanges:
             await self._flush(disk)
         for disk in (*through, *closing):
             await self._quiesce(disk, held)
+        first, last = [], []
+        for disk in closing:
+            self._current = disk.name
+            if not await run_in_thread(disk.is_endangered):
+                first.append(disk)
+            elif disk.name in config.disks:  # otherwise `close_removed` closes it
+                await self._require_reopenable(disk)
+                last.append(disk)
+        await self._reopen(first, self._in_use, layers)
+        await self._reopen(last, (), layers)
+
+    async def _reopen(
+        self,
+        closing: Sequence[ServedDisk],
+        added: Sequence[ServedDisk],
+        layers: Mapping[ServedDisk, KeptLayers],
+    ) -> None:
+        """Close quiesced disks. Then open those that are not removed, and the `added` ones."""
+        config = self._config
+        reopened = [disk for disk in closing if disk.name in config.disks]
+        may_stay_missing = {disk for disk in reopened if self._is_moved_while_not_ready(disk)}
         for disk in closing:
             if disk in self.failed:
                 self._disks.note_lost_writes(disk)
             await self._close(disk)
-        for disk in self._reopened:
+        for disk in reopened:
             disk.configure(config.disks[disk.name], config)
-        for disk in (*self._reopened, *self._in_use):
+        for disk in (*reopened, *added):
             self._current = disk.name
             try:
                 await disk.open(self._locks, layers.get(disk))
@@ -315,6 +373,10 @@ def replaces(before: DiskConfig, after: DiskConfig, *, is_new_file: bool) -> boo
 
 def reopens(before: DiskConfig, after: DiskConfig) -> bool:
     """Return whether this config change requires reopening the disk."""
-    return any(
-        getattr(before, key) != getattr(after, key) for key in keys_with(Effect.REOPENS, DiskConfig)
-    )
+    return bool(reopening_keys(before, after))
+
+
+def reopening_keys(before: DiskConfig, after: DiskConfig) -> list[str]:
+    """Return the changed keys that require reopening the disk."""
+    keys = keys_with(Effect.REOPENS, DiskConfig)
+    return [key for key in keys if getattr(before, key) != getattr(after, key)]

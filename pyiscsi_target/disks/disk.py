@@ -20,9 +20,10 @@ from ..log import log_event
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.settings import DiskSettings
 from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.blocks.chain import MissingParent
 from ..storage.file.drives import set_drive
 from ..storage.file.errors import open_error
-from ..storage.file.locks import Locks
+from ..storage.file.locks import IgnoredLock, Locks
 from ..storage.kept_layers import KeptLayers, image_chain, unchanging_layers
 from ..storage.unavailable import AbsentStore
 from ..util.errors import remedies_of
@@ -32,6 +33,7 @@ from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult, backend_of
 from .change_tracker import ChangeTracker
 from .free_space import FreeSpace, warning_bytes
+from .lost_files import LostFile
 
 RETRY_INTERVAL_S = 2.0  # between attempts to open a disk
 START_TIMEOUT_S = 15.0  # per disk; slower disks start as not ready
@@ -39,9 +41,8 @@ ATTEMPT_WAIT_S = 5.0  # for a running attempt, before `open_now` replaces it
 MAX_PHYSICAL_BLOCK_BYTES = 4096  # SQL Server and ESXi reject disks with larger physical blocks
 
 _LOST_HINT = (
-    "the file was moved, replaced or deleted, and initiators are still writing to the old one: move"
-    " it back, or copy the data from an initiator before the server stops; to serve the file that"
-    " is at the path now, reload the config"
+    "the file was moved, replaced or deleted, and the server may have its only copy: do not stop"
+    " the server, but move it back, or follow the alert in `status`"
 )
 _DISCONNECTED_HINT = (
     "its drive was disconnected or unmounted, so unflushed writes may be lost; mount it again, then"
@@ -63,6 +64,7 @@ class ServedDisk:
         self.tracker = ChangeTracker(unit, backend.records.store.directory)
         self.store: BackingStore | None = None  # None until it has been opened
         self.why_not_ready: str | None = None  # None if it is ready or still being opened
+        self.missing_parent: Path | None = None  # if that is why it is not ready
         self.remedies: Sequence[Remedy] = ()  # for `why_not_ready`
         self.configure(config, full_config)
         self._record_probe(ProbeResult(0))
@@ -152,7 +154,7 @@ class ServedDisk:
         self._record_probe(ProbeResult(store.size_bytes))
         self.unit.take_store(self.tracker.attach(store), settings_of(self.config, store))
         if self.why_not_ready is not None:
-            self.why_not_ready = None
+            self.why_not_ready = self.missing_parent = None
             log_event(_log, logging.WARNING, "disk_back", disk=self.name)
 
     def mark_not_ready(self, error: Exception) -> None:
@@ -161,10 +163,19 @@ class ServedDisk:
         if self.why_not_ready == reason:
             return
         self.why_not_ready, self.remedies = reason, remedies_of(error)
+        self.missing_parent = error.parent if isinstance(error, MissingParent) else None
         self.tracker.invalidate(reason)
         fault = error.fault if isinstance(error, StorageError) else StorageFault.INVALID
         store = AbsentStore(reason, like=self.unit.store, fault=fault)
         self.unit.take_store(store, self.unit.settings)
+        hint = (
+            "the disk will be served as soon as it can be opened; if you change the config,"
+            " reload it"
+        )
+        if fault is StorageFault.BUSY:
+            hint = "the disk will be served when the other process exits"
+        elif self.missing_parent is not None:
+            hint = "look for the parent in the trash, and move it back; `status` names a backup"
         log_event(
             _log,
             logging.ERROR,
@@ -172,10 +183,7 @@ class ServedDisk:
             disk=self.name,
             path=self.path or self.config.path,
             reason=reason,
-            hint="the disk will be served when the other process exits"
-            if fault is StorageFault.BUSY
-            else "the disk will be served as soon as it can be opened; if you change the config,"
-            " reload it",
+            hint=hint,
         )
 
     @property
@@ -188,6 +196,16 @@ class ServedDisk:
         if self.is_disconnected:
             return "its drive was disconnected or unmounted"
         return "its file was moved, replaced or deleted" if self.is_file_lost else None
+
+    @property
+    def is_file_lost(self) -> bool:
+        """Whether the last probe found that its image or a parent could not be opened again."""
+        return bool(self.lost_files)
+
+    @property
+    def is_disconnected(self) -> bool:
+        """Whether it has lost files, but only along with their drives."""
+        return self.is_file_lost and all(file.is_disconnected for file in self.lost_files)
 
     @property
     def has_failed(self) -> bool:
@@ -203,9 +221,58 @@ class ServedDisk:
 
     # Change
 
-    def image(self) -> Path | None:
-        """Return the file to take snapshots of, if any. Blocking. Raises StorageError."""
-        return self.backend.image(is_open=self.why_not_ready is None)
+    def find_lost_files(self) -> tuple[LostFile, ...]:
+        """Return the files that closing the disk now could lose. Blocking."""
+        store = self.store
+        if store is None or self.why_not_ready is not None:
+            return ()
+        return self.backend.lost_files(store)
+
+    def image(self, *, keeps_content: bool = True) -> Path | None:
+        """Return the file to take snapshots of, if any. Blocking. Raises StorageError.
+
+        The fault is GONE if the disk could not be reopened. Without `keeps_content`, the caller is
+        responsible for the parents that it needs.
+        """
+        image = self.backend.image()
+        if image is None:
+            return None
+        for lost in self.find_lost_files():
+            if not lost.is_parent:
+                message = (
+                    f"{self.path}: is not the file that is served: it was replaced or deleted; see"
+                    " `status`, or reload the config to serve the file that is there now"
+                )
+                raise StorageError(StorageFault.GONE, message)
+            if keeps_content:
+                message = f"{lost}, and the disk needs it; `status` shows how to put it back"
+                raise StorageError(StorageFault.GONE, message)
+        return image
+
+    def is_endangered(self) -> bool:
+        """Return whether closing the disk now could not be undone. Blocking.
+
+        Closing a file on a disconnected drive loses nothing more, and may be the only way back.
+        """
+        if lost := self.find_lost_files():
+            return not all(file.is_disconnected for file in lost)
+        return self.is_replaced  # the disc of a DVD drive
+
+    def require_reopenable(self, config: DiskConfig, full_config: Config) -> None:
+        """Raise StorageError if the disk `is_endangered`, and `config` would not open. Blocking."""
+        store, old = self.store, self.backend
+        if store is None or not self.is_endangered():
+            return
+        for lost in self.find_lost_files():
+            keeps_image = config.path == self.config.path and not self.is_replaced
+            if lost.is_parent and lost.is_replaced and keeps_image:  # even a partial copy may open
+                raise StorageError(StorageFault.GONE, str(lost))
+        backend = backend_of(config)(self.name, old.records, old.base_dir, old.changed)
+        backend.configure(config, full_config)
+        try:
+            backend.require_usable(IgnoredLock(store.locked_fd))
+        except OSError as error:
+            raise open_error(error, str(error.filename or config.path)) from error
 
     async def check_resize(self, size_bytes: int) -> None:
         """Raise StorageError if `resize` would be rejected. Changes nothing."""
@@ -333,7 +400,7 @@ class ServedDisk:
         reopening fails. With `keeps_content`, backups and change tracking continue afterwards.
         Raises StorageError and any exception from `change`.
         """
-        await run_in_thread(self.image)  # raises if the file was replaced
+        await run_in_thread(partial(self.image, keeps_content=keeps_content))  # for a lost file
         self._is_exchanging = True
         try:
             async with Locks() as locks:  # otherwise a waiting server could take the lock
@@ -365,27 +432,34 @@ class ServedDisk:
         self.allocated_bytes = None if own is None else own + found.parent_bytes  # the whole chain
         self.available_bytes = found.available_bytes
         self.device = found.device
-        self.is_file_lost, self.is_replaced = found.is_lost, found.is_replaced
-        self.is_disconnected = found.is_disconnected
+        self.lost_files, self.is_replaced = found.lost_files, found.is_replaced
         self.local_writer = found.local_writer
 
     def check_file(self) -> None:
         """Probe the disk's storage, and log if its file has disappeared or returned. Blocking."""
-        if self.store is None or self._is_exchanging or self.why_not_ready is not None:
+        store = self.store
+        if store is None or not self._is_serving(store):
             return
-        was_lost = self.is_file_lost
-        self._record_probe(self.backend.probe(self.store))
-        if self.is_file_lost and not was_lost:
-            log_event(
-                _log,
-                logging.ERROR,
-                "disk_file_lost",
-                disk=self.name,
-                path=self.path,
-                hint=_DISCONNECTED_HINT if self.is_disconnected else _LOST_HINT,
-            )
-        elif was_lost and not self.is_file_lost:
+        found = self.backend.probe(store)
+        if not self._is_serving(store):  # the probe may have seen our own renames
+            return
+        known = {file.path for file in self.lost_files}
+        self._record_probe(found)
+        for file in self.lost_files:
+            if file.path not in known:
+                log_event(
+                    _log,
+                    logging.ERROR,
+                    "disk_file_lost",
+                    disk=self.name,
+                    path=file.path if file.is_parent else self.path,
+                    hint=_DISCONNECTED_HINT if self.is_disconnected else _LOST_HINT,
+                )
+        if known and not self.is_file_lost:
             log_event(_log, logging.WARNING, "disk_file_back", disk=self.name, path=self.path)
+
+    def _is_serving(self, store: BackingStore) -> bool:
+        return self.store is store and not self._is_exchanging and self.why_not_ready is None
 
     def check_space(self) -> None:
         """Warn the initiators of a thin disk if `check_file` found little free space."""

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from ..storage.base import BackingStore, IoRoute, StorageError, StorageFault
 from ..storage.file.drives import drive_of
+from ..storage.file.locks import Locks
 from ..storage.formats import ImageFormat
 from ..storage.open import open_store
 from ..storage.request import DiskRequest
@@ -57,7 +58,7 @@ class DvdDrive(Backend):
                 self.drive, self._version = drive_of(path.stat()), _version_of(path)
         return open_disc(self.config.path, self.base_dir, IoRoute(self.config.io_route))
 
-    def require_usable(self) -> None:
+    def require_usable(self, locks: Locks | None = None) -> None:
         open_disc(self.config.path, self.base_dir).close_blocking()
 
     async def check_resize(self, store: BackingStore, size_bytes: int) -> None:

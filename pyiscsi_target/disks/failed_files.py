@@ -5,9 +5,11 @@ request. It is not part of a reload's transaction, because there is nothing to r
 """
 
 import asyncio
+from contextlib import suppress
+from functools import partial
 
 from ..storage.base import StorageError, StorageFault
-from ..util.threads import shielded
+from ..util.threads import run_in_thread, shielded
 from .disk import ServedDisk
 from .served import ServedDisks
 
@@ -22,10 +24,13 @@ async def reopen_failed(disks: ServedDisks, disk: ServedDisk) -> None:
     a file of its earlier mount is open.
     """
     can_flush = await _flush(disk)
-    is_missing = disk.is_file_lost and not disk.is_replaced
+    is_missing = any(not (file.is_parent or file.is_replaced) for file in disk.lost_files)
     if can_flush and is_missing and not disk.unit.read_only:  # it is the only way to the data
         message = f"{disk.path}: no such file, and the open one still works; mount its file system"
         raise StorageError(StorageFault.MISSING, message)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(TIMEOUT_S):
+            await run_in_thread(partial(disk.require_reopenable, disk.config, disk.full_config))
     try:
         async with disk.unit.tasks.quiesce():
             disk.mark_not_ready(StorageError(StorageFault.GONE, f"{disk.path}: is being reopened"))

@@ -56,6 +56,7 @@ from .identity.records import (
     state_errors,
     warn_of_unsaved_record,
 )
+from .lost_files import LostFile, file_id, lost_image, lost_parents, parent_times
 
 _log = logging.getLogger(__name__)
 
@@ -70,6 +71,7 @@ class File(Backend):
     ) -> None:
         super().__init__(name, records, base_dir, changed)
         self._file_id: tuple[int, int] | None = None  # of the open file
+        self._parent_times_ns: dict[str, int] = {}  # when it was opened
         self._knows_served = False
         self._served: DiskRecord | None = None  # see `_last_served`
 
@@ -112,6 +114,7 @@ class File(Backend):
             if opening.is_first:
                 self._mark_snapshots()
             self.drive = drive_of(self._path.stat())
+            self._parent_times_ns = parent_times(store)
         except BaseException:
             store.close_blocking()
             raise
@@ -129,8 +132,8 @@ class File(Backend):
         if is_new and self.config.image_format is ImageFormat.RAW and store.locked_fd is not None:
             sync_file(store.locked_fd, whole=True)
 
-    def require_usable(self) -> None:
-        self._open(self._last_served(), OpenOptions(), dry_run=True).close_blocking()
+    def require_usable(self, locks: Locks | None = None) -> None:
+        self._open(self._last_served(), OpenOptions(locks=locks), dry_run=True).close_blocking()
 
     def _open(
         self, served: DiskRecord | None, opening: OpenOptions, *, dry_run: bool = False
@@ -396,13 +399,11 @@ class File(Backend):
         size_bytes = store.size_bytes
         with suppress(StorageError):  # I/O will report the error
             size_bytes = store.measure()
+        lost = self.lost_files(store)
         try:
             status = self._path.stat()
         except OSError:
-            return ProbeResult(
-                size_bytes, is_lost=True, is_disconnected=self._is_disconnected(store)
-            )
-        is_other = _id_of(status) != self._file_id
+            return ProbeResult(size_bytes, lost_files=lost)
         is_file = stat.S_ISREG(status.st_mode)
         return ProbeResult(
             size_bytes,
@@ -410,30 +411,16 @@ class File(Backend):
             parent_bytes=_parent_bytes(store),
             available_bytes=self._room_to_grow() if is_file else None,
             device=getattr(status, "st_rdev", 0) or None,
-            is_lost=is_other,
-            is_replaced=is_other,
-            is_disconnected=is_other and self._is_disconnected(store),
+            lost_files=lost,
+            is_replaced=any(file.is_replaced and not file.is_parent for file in lost),
             local_writer=recent_writers(self._path) if self._is_writable else None,
         )
 
-    def _is_disconnected(self, store: BackingStore) -> bool:
-        """Return whether the open file has left its path along with its device or file system."""
-        descriptor = store.locked_fd
-        if descriptor is not None:
-            try:
-                status = os.fstat(descriptor)
-            except OSError:
-                return True
-            if stat.S_ISBLK(status.st_mode):
-                return status.st_nlink == 0  # the kernel has removed the device's node
-            if status.st_nlink == 0:
-                return False
-            with suppress(OSError):  # Linux knows the current name of an open file
-                if file_id(Path(os.readlink(f"/proc/self/fd/{descriptor}"))) == self._file_id:
-                    return False
-        path = Path(os.path.realpath(self._path))
-        nearest = next(filter(None, map(file_id, (path, *path.parents))), None)
-        return nearest is None or self._file_id is None or nearest[0] != self._file_id[0]
+    def lost_files(self, store: BackingStore) -> tuple[LostFile, ...]:
+        parents = lost_parents(store, self._parent_times_ns, self.config.differencing_of)
+        if file_id(self._path) == self._file_id:
+            return tuple(parents)
+        return (lost_image(store, self._path, self._file_id), *parents)
 
     def _room_to_grow(self) -> int | None:
         is_raw = self.config.image_format is ImageFormat.RAW
@@ -445,14 +432,9 @@ class File(Backend):
             log_event(_log, logging.ERROR, "no_space_known", disk=self.name, reason=error)
             return None
 
-    def image(self, *, is_open: bool) -> Path | None:
-        """Raises StorageError: GONE if the file was replaced, INVALID for a wrong file name."""
-        file = file_for_snapshots(self._path, self.config)
-        if file is not None and is_open and file_id(self._path) != self._file_id:
-            message = f"{self._path}: is not the file that is served: it was replaced or deleted"
-            hint = "move it back, or reload the config to serve the file that is there now"
-            raise StorageError(StorageFault.GONE, f"{message}; {hint}")
-        return file
+    def image(self) -> Path | None:
+        """Raises StorageError (INVALID) for a wrong file name."""
+        return file_for_snapshots(self._path, self.config)
 
     def keep_locked(self, store: BackingStore, locks: Locks) -> None:
         locks.keep(self._path, store.locked_fd)
@@ -472,15 +454,3 @@ def _with_known_serials(image: ImageRecord, before: ImageRecord | None) -> Image
     known = before.device_serials if before else []
     serials = [one for one in image.device_serials if one in known]
     return image | ImageRecord(device_serials=serials) if serials else image
-
-
-def file_id(path: Path) -> tuple[int, int] | None:
-    """Return the device and inode numbers of the file at `path`, or None if there is none."""
-    try:
-        return _id_of(path.stat())
-    except OSError:
-        return None
-
-
-def _id_of(status: os.stat_result) -> tuple[int, int]:
-    return status.st_dev, status.st_ino

@@ -1,6 +1,7 @@
 """The backend for RAM disks, which are empty at each start."""
 
 from ..storage.base import BackingStore
+from ..storage.file.locks import Locks
 from ..storage.open import open_store
 from ..storage.request import DiskRequest
 from ..util.threads import run_in_thread
@@ -13,7 +14,7 @@ class Memory(Backend):
     async def open(self, opening: OpenOptions) -> BackingStore:
         return await run_in_thread(self._open, lambda store: store.close_blocking())
 
-    def require_usable(self) -> None:
+    def require_usable(self, locks: Locks | None = None) -> None:
         self._open().close_blocking()
 
     def _open(self) -> BackingStore:

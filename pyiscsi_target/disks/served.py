@@ -62,6 +62,8 @@ class ServedDisks:
         self.probe_requested = asyncio.Event()  # set when a backend detects a change
         self._is_probe_deferred = False  # see `changing_together`
         self._background: set[asyncio.Task[None]] = set()
+        self._noticing: asyncio.Task[None] | None = None  # see `notice_lost_files`
+        self._notice_by_s = 0.0  # when its callers stop waiting
         self._base_dir = base_dir
         self.offline = OfflineDisks(self.by_name, self.locks, self.run_in_background)
 
@@ -274,6 +276,21 @@ class ServedDisks:
         await asyncio.wait({probing}, timeout=PROBE_TIMEOUT_S)
         probing.cancel()
 
+    async def notice_lost_files(self) -> None:
+        """Update which files are lost, unless an earlier call is still waiting for a hung disk."""
+        disks = [*self.by_name.values()]
+
+        def check() -> None:
+            for disk in disks:
+                if disk.find_lost_files() != disk.lost_files:
+                    disk.check_file()
+
+        loop = asyncio.get_running_loop()
+        if self._noticing is None or self._noticing.done():
+            self._noticing = asyncio.create_task(run_in_thread(check))
+            self._notice_by_s = loop.time() + PROBE_TIMEOUT_S
+        await asyncio.wait({self._noticing}, timeout=max(0, self._notice_by_s - loop.time()))
+
     def sizes_bytes(self) -> dict[str, int]:
         """Return the size of each open disk, by name."""
         return {
@@ -288,6 +305,8 @@ class ServedDisks:
         Logs the disks that are not responding.
         """
         self.offline.stop()
+        if self._noticing is not None:
+            self._noticing.cancel()
         disks = [*self.by_name.values(), *self.removed]
         closing = {asyncio.create_task(disk.end()): disk.name for disk in disks}
         waiting = set(closing)

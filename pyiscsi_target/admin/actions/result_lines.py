@@ -1,8 +1,14 @@
-"""Marks for the lines of an action's result. Commands print all lines alike."""
+"""Marks for the lines of an action's result."""
 
 
 class Routine(str):
     """A line about housekeeping, which the web UI's brief confirmation omits."""
+
+    __slots__ = ()
+
+
+class Advice(str):
+    """A line for people, which commands print only on a terminal."""
 
     __slots__ = ()
 

@@ -52,7 +52,16 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
         reloader, ignored_reservations=request.ignore_reservations, reopen=request.reopen
     )
     plan = await reloader.plan(config)
-    disk_changes = DiskChanges(reloader.disks, config, request.reopen, force=force)
+    obstacles = await DiskChanges(reloader.disks, config, request.reopen, force=force).obstacles()
+    errors = [*obstacles.values()]
+    if errors and revokes_access(reloader.running.config, config):  # that must never wait
+        reloader, config = reloader.leaving_alone(obstacles, config)
+        plan = await reloader.plan(config)
+    elif errors and request.candidate:
+        raise ControlError(errors[0])
+    elif errors and not dry_run:
+        raise _failed(file, errors[0])
+    disk_changes = DiskChanges(reloader.disks, config, reloader.reopen, force=force)
     findings: list[Finding] = []
     if not plan.impossible:
         findings += await reloader.next_logins(config)
@@ -61,16 +70,14 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
     if blocking and revokes_access(reloader.running.config, config):  # that must never wait
         blocking = []
     secret_warnings, secret_errors = reload_findings(reloader.running.config, config)
-    errors: list[str] = []
     applied = not (dry_run or plan.impossible or blocking or (plan.harmful and not force))
     if applied:
         try:
-            errors = await reloader.apply(config, force=force) + secret_errors
+            errors += await reloader.apply(config, force=force) + secret_errors
         except HarmfulReload as error:
             plan, applied = error.plan, False
         except (PortalError, StateError, StorageError) as error:
-            log_event(_log, logging.ERROR, "reload_failed", file=file, reason=error)
-            raise ControlError(f"nothing has changed: {error}") from error
+            raise _failed(file, error) from error
     plan = replace(plan, changes=(*plan.changes, *reopenings(disk_changes, applied=applied)))
     harmful = [] if force else [(key, text + OR_FORCE) for key, text in plan.harmful]
     reasons = [*map(_reason, harmful), *map(why_force, blocking)]
@@ -93,6 +100,12 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
         applied=applied,
         logs=not dry_run,
     )
+
+
+def _failed(file: Path, reason: object) -> ControlError:
+    """Log that a reload has failed, and return its error."""
+    log_event(_log, logging.ERROR, "reload_failed", file=file, reason=reason)
+    return ControlError(f"nothing has changed: {reason}")
 
 
 async def _next_start(reloader: Reloader, config: Config, file: Path) -> list[Finding]:

@@ -72,13 +72,18 @@ class RestoreRequests:
 
 
 async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | None) -> Json:
+    lost = await run_in_thread(disk.find_lost_files)
     if not request.file_is_missing:
         await _require_restorable(disk, request.size_bytes)
+        if lost:  # the restored data would not survive a restart
+            raise ControlError(f'disk "{disk.name}" was not changed: {lost[0]}; see `status`')
+    has_lost_parent = disk.missing_parent is not None or any(file.is_parent for file in lost)
     response: Json = {
         "users": initiators_of(disk.unit),
         "harmful": _why_not_restorable(disk, request),
         "size_bytes": disk.unit.store.size_bytes,
         "is_open": disk.unit.store.is_ready,
+        "has_lost_parent": has_lost_parent,
     }
     if request.dry_run:
         if room is not None and disk.unit.store.is_ready:

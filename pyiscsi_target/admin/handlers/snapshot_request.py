@@ -24,7 +24,7 @@ from ...storage.base import StorageError
 from ...storage.deletion_mark import deletion_mark
 from ...storage.file.locks import Locks
 from ...storage.images.merge import Progress
-from ...storage.images.orphans import ChildIndex, Images
+from ...storage.images.orphans import ChildIndex, Images, require_no_orphans
 from ...storage.images.prepared_child import PreparedChild
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotChange
 from ...storage.images.snapshot_deletion import Deletion, plan_deletion
@@ -133,6 +133,9 @@ async def change_snapshots(
     for disk, image in images.items():
         if change is TAKE and request.job:
             await disks.read(disk, partial(require_schedulable, image, reserves))
+        unit = disks.unit(disk)
+        if change is TAKE and (unit is None or unit.read_only):  # a writable disk has no children
+            await disks.read(disk, partial(require_no_orphans, image, index=index))
         await disks.read(disk, partial(change.check, image, name, index, **options))
     if change is DELETE:
         await _delete(disks, images, request, reserves)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from ...config.model import Config
+from ...disks.disk import ServedDisk
 from ...disks.in_parallel import for_each
 from ...disks.reserves import measure_reserves
 from ...disks.restore_marker import RestoreMarker
@@ -28,12 +29,13 @@ from ...state.store import DryRunStore
 from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.file.locks import Locks
 from ...storage.images.merge import Progress
-from ...storage.images.orphans import Images
+from ...storage.images.orphans import Images, parents_of
 from ...storage.images.prepared_child import PreparedChild
 from ...storage.images.snapshot_changes import RESTORE, SnapshotChange
 from ...storage.images.snapshot_deletion import Deletion, in_thread
 from ...storage.images.snapshots import supports_differencing
 from ...storage.kept_layers import KeptLayers
+from ...storage.snapshot_names import snapshot_path
 from ...storage.space import Reserves
 from ...util.memory import trim_heap
 from ...util.threads import run_in_thread, shielded
@@ -54,6 +56,7 @@ SILENT_S = 6.0  # Linux pings an idle target every 5 s, and Windows polls a clus
 _TIMER_DELAY_S = 2  # both the ping and its timeout wait for a check that runs once a second
 PING_WAIT_S = 1.0  # a running host responds within milliseconds
 _PING_POLL_S = 0.01
+_EARLY_FLUSH_FACTOR = 4  # the flush before a pause may take this many times as long as the pause
 
 _EVENTS = {
     "snapshot": "snapshot_taken",
@@ -163,7 +166,8 @@ class _ServedImages:
     async def image(self, disk: str, change: SnapshotChange) -> Path:
         if (served := self._disks.by_name.get(disk)) is None:
             raise unknown_disk(disk, self._disks.by_name)
-        if (image := await self.read(disk, served.image)) is None:
+        find_image = partial(served.image, keeps_content=change is not RESTORE)
+        if (image := await self.read(disk, find_image)) is None:
             raise ControlError(
                 f'disk "{disk}" cannot have snapshots because it is not stored in an image file'
             )
@@ -239,10 +243,16 @@ class _ServedImages:
     ) -> AsyncIterator[Children]:
         units = self._disks.units
         flushed = [disk for disk in images if change is not RESTORE or units[disk].store.is_ready]
-        async with (
-            self._prepared(images, change, name) as children,
-            quiesced(self._disks, [*images], flushed),
-        ):
+        async with AsyncExitStack() as stack:
+            # Hosts keep working during this flush, which leaves little for the one in the pause.
+            timeout_s = _EARLY_FLUSH_FACTOR * QUIESCE_TIMEOUT_S
+            await _flush(self._disks, flushed, asyncio.get_running_loop().time() + timeout_s)
+            children = await stack.enter_async_context(self._prepared(images, change, name))
+            if change is RESTORE:
+                for disk, image in images.items():
+                    served, snapshot = self._disks.by_name[disk], snapshot_path(image, name)
+                    await self.read(disk, partial(_require_intact, served, snapshot))
+            await stack.enter_async_context(quiesced(self._disks, [*images], flushed))
             try:
                 yield children
             finally:  # last, so that it covers every write that arrived during the pause
@@ -309,6 +319,16 @@ class _ServedImages:
         return LiveDeletion(deletion, self._disks.by_name[disk], pause, progress)
 
 
+def _require_intact(disk: ServedDisk, snapshot: Path) -> None:
+    """Raise StorageError if a snapshot needs a file that the disk has lost. Blocking.
+
+    A partial copy in its place may open, so `prepare` does not notice every such file.
+    """
+    for lost in disk.find_lost_files():
+        if lost.path in map(Path.resolve, (snapshot, *parents_of(snapshot))):
+            raise StorageError(StorageFault.GONE, f"{lost}, and the snapshot needs it")
+
+
 def _ports_at_next_start(config: Config, disk: str) -> list[int]:
     """Return the target ports that a server would give a disk. Blocking. Raises StateError."""
     state = DryRunStore(config.server.state_dir)
@@ -327,24 +347,32 @@ async def quiesced(
     """
     units = disks.units
     end_s = asyncio.get_running_loop().time() + QUIESCE_TIMEOUT_S
-    left = set(flushed)
+    async with AsyncExitStack() as stack:
+        try:
+            await stack.enter_async_context(quiesce_together([units[name].tasks for name in names]))
+        except TimeoutError:
+            slow = [name for name in names if any(units[name].tasks.running())]
+            raise ControlError(f'disk "{[*slow, *names][0]}" {IO_IN_PROGRESS}') from None
+        await _flush(disks, flushed, end_s)
+        yield end_s
+
+
+async def _flush(disks: ServedDisks, names: Sequence[str], end_s: float) -> None:
+    """Flush the disks concurrently, until the event loop time `end_s`. Raises ControlError."""
+    left = [*names]
 
     async def flush(name: str) -> None:
         try:
-            await shielded(units[name].store.flush())
+            await shielded(disks.units[name].store.flush())
         except StorageError as error:
             raise ControlError(f'disk "{name}": {error}') from error
         left.remove(name)
 
-    async with AsyncExitStack() as stack:
-        try:
-            await stack.enter_async_context(quiesce_together([units[name].tasks for name in names]))
-            async with asyncio.timeout_at(end_s):
-                await for_each(flushed, flush)
-        except TimeoutError:
-            slow = [name for name in names if any(units[name].tasks.running())]
-            raise ControlError(f'disk "{[*slow, *left, *names][0]}" {IO_IN_PROGRESS}') from None
-        yield end_s
+    try:
+        async with asyncio.timeout_at(end_s):
+            await for_each(names, flush)
+    except TimeoutError:
+        raise ControlError(f'disk "{[*left, *names][0]}" {IO_IN_PROGRESS}') from None
 
 
 def initiators_of(unit: LogicalUnit) -> list[str]:

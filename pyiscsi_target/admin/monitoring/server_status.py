@@ -185,6 +185,7 @@ class ServerStatus:
     # The report
 
     async def answer(self, request: Request) -> Json:
+        await self._disks.notice_lost_files()  # `stop --dry-run` must not trust the last probe
         await self.alerts.lost_disks.wait_briefly()
         return {**self.report()}
 

@@ -29,6 +29,7 @@ from ...admin.actions.disks.image_files import ImageFiles
 from ...admin.actions.disks.snapshot_selection import disks_to_snapshot, disks_with_snapshot
 from ...admin.actions.disks.snapshots import RevertToSnapshot, TakeSnapshot
 from ...admin.actions.inventory import current_status, list_targets
+from ...admin.actions.result_lines import Advice
 from ...admin.control import ControlError, Json
 from ...admin.control.config_detection import configs_with
 from ...admin.control.validation import describe_error
@@ -288,7 +289,10 @@ def print_outcome(outcome: Outcome, *, dry_run: bool) -> None:
     """Print the result of an action, and exit with an error if any part of it has failed."""
     add_result(**outcome.result)
     for line in outcome.lines:
-        echo(line)
+        if isinstance(line, Advice):
+            notice(line, is_routine=True)
+        else:
+            echo(line)
     if dry_run:
         add_result(changes=outcome.changes, harmful=outcome.harmful)
         if not wants_json():

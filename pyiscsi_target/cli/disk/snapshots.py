@@ -10,12 +10,18 @@ from ...admin.actions.disks.image_files import ImageFiles
 from ...admin.actions.disks.snapshot_selection import images_supporting_snapshots
 from ...admin.actions.disks.snapshots import images_with_snapshots
 from ...admin.control import Json
+from ...config.model import Config
+from ...config.pipe import base_dir_of
 from ...config.values import format_size
+from ...disks.file_checks import awaits_creation
 from ...disks.reservations import decode_record
 from ...log import iso_time
+from ...storage.base import StorageError, StorageFault
+from ...storage.directories import may_create
 from ...storage.images.neighbors import Neighbors
 from ...storage.images.snapshot_tree import NOW, Parents, snapshot_parents
 from ...storage.images.snapshots import Snapshot, list_snapshots, mapped_errors, snapshot_sizes
+from ...util.errors import ExpectedError
 from ...util.printable import one_line
 from ..common import completion
 from ..common.config_file import config_for_disks, default_config, image_config_argument
@@ -35,20 +41,51 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
     if disks:
         config = config or config_for_disks(disks)
         context = ImageFiles(Path(), names=disks) if config is None else ActionContext(config)
-        images = images_with_snapshots(context.load(), context.file, disks)
+        loaded = context.load()
+        images = images_with_snapshots(loaded, context.file, disks)
     else:
-        config = config or default_config()
-        images = images_supporting_snapshots(ActionContext(config).load(), config)
+        context = ActionContext(config or default_config())
+        loaded = context.load()
+        images = images_supporting_snapshots(loaded, context.file)
     neighbors = Neighbors()
-    found = {disk: _describe_all(image, neighbors) for disk, image in images.items()}
+    found: dict[str, list[Json]] = {}
+    errors = []
+    for disk, image in images.items():
+        try:
+            found[disk] = _describe_all(image, neighbors)
+            if not found[disk]:
+                _require_present(disk, image, loaded, base_dir_of(context.file))
+        except StorageError as error:
+            found.pop(disk, None)
+            errors.append(f'disk "{disk}": {error}')
     if as_json:
         echo_json(found)
+    elif not images:
+        echo("No disk supports snapshots.")
+    else:
+        _print(found)
+    if errors:
+        raise ExpectedError("; ".join(errors))
+
+
+def _require_present(disk: str, image: Path, config: Config, base_dir: Path) -> None:
+    """Raise StorageError if an image is missing, unless the server has yet to create it."""
+    with mapped_errors(image):
+        if image.exists():
+            return
+    if may_create(image.parent, base_dir) and awaits_creation(image, disk, config):
         return
+    missing = f"{image} is missing"
+    if not image.parent.is_dir():
+        missing = f"the directory {image.parent} is missing"
+    message = f"{missing}, so its snapshots are unknown; connect its drive, or correct `path`"
+    raise StorageError(StorageFault.MISSING, message)
+
+
+def _print(found: dict[str, list[Json]]) -> None:
     rows = [(disk, *row) for disk, ones in found.items() if ones for row in _rows(ones)]
     if rows:
         print_table(("Disk", "Snapshot", "Created", "Size", "Used", "Description"), rows)
-    if not found:
-        echo("No disk supports snapshots.")
     for disk, ones in found.items():
         if not ones:
             echo(f"{disk}: no snapshots")

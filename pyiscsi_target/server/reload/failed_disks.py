@@ -17,7 +17,13 @@ def reopenings(changes: DiskChanges, *, applied: bool) -> Iterator[Change]:
 
 
 def failure_warnings(changes: DiskChanges, *, applied: bool) -> Iterator[str]:
-    """Yield a warning for each failed disk that is left alone, or that has lost writes."""
+    """Yield a warning for each failed disk that is left alone, or that loses data."""
+    for disk in changes.abandoned:
+        for lost in disk.lost_files[:1]:
+            yield (
+                f'{lost}. Unless you still have that file, the data of disk "{disk.name}" is lost'
+                " with its removal."
+            )
     for disk in changes.left_failed:
         yield (
             f'The storage of disk "{disk.name}" has failed. To reopen the disk, reload the config'

@@ -11,7 +11,7 @@ Unaffected sessions are not touched.
 
 import asyncio
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple, Self
 
@@ -84,6 +84,13 @@ class Reloader:
         """Return the changes that applying this config would make."""
         await self.disks.probe(first=self.reopen or ())
         return self._plan(self._served(DiskChanges(self.disks, config, self.reopen)), config)
+
+    def leaving_alone(self, names: Collection[str], config: Config) -> tuple[Self, Config]:
+        """Return a reloader and a config that neither change nor reopen these disks."""
+        served = self.disks.by_name
+        disks = config.disks | {name: served[name].config for name in names}
+        reopen = {*(served if self.reopen is None else self.reopen)}.difference(names)
+        return replace(self, reopen=reopen), config.model_copy(update={"disks": disks})
 
     async def next_logins(self, config: Config) -> list[Finding]:
         """Return what this config would do to the next login of connected or registered hosts."""

@@ -39,6 +39,14 @@ class ParentPaths:
         return next((_file_name(text) for text in (*self.relative, *self.absolute)), "?")
 
 
+class MissingParent(StorageError):
+    """A child's parent does not exist. `parent` is the first path at which it would be found."""
+
+    def __init__(self, message: str, parent: Path | None) -> None:
+        super().__init__(StorageFault.MISSING, message)
+        self.parent = parent
+
+
 class ForbiddenParent(StorageError):
     """The `parent` of the image `child` exists, but not in an allowed directory."""
 
@@ -102,11 +110,12 @@ class Chain:
                 forbidden.append(candidate)
         if forbidden:
             raise self._forbidden(forbidden[0])
-        where = ", ".join(map(str, tried)) or "nowhere: no path is recorded"
-        message = f"{self.path}: its parent {paths.name!r} is missing; looked for {where}"
         if denial := _first_denial(tried):
             message = f"{self.path}: its parent {paths.name!r} cannot be reached: {denial}"
-        raise StorageError(StorageFault.MISSING, message)
+            raise StorageError(StorageFault.MISSING, message)
+        where = ", ".join(map(str, tried)) or "nowhere: no path is recorded"
+        message = f"{self.path}: its parent {paths.name!r} is missing; looked for {where}"
+        raise MissingParent(message, next(iter(tried), None))
 
     def _allows(self, parent: Path) -> bool:
         """Return whether the file, with links resolved, is in an allowed directory."""

@@ -215,6 +215,19 @@ class Locks:
             raise
 
 
+class IgnoredLock(Locks):
+    """Lets a dry run read the image that this process has locked as `fd`, under any name."""
+
+    def __init__(self, fd: int | None) -> None:
+        super().__init__()
+        self._fd = fd
+
+    def lend(self, path: Path, *, shared: bool) -> int | None:
+        if self._fd is not None and _has_name(self._fd, path):
+            return _descriptor(path)  # a duplicate would share the position and the lock
+        return None
+
+
 def open_locked(path: Path, flags: int, *, shared: bool, locks: Locks | None = None) -> int:
     """Open an image file or block device, with a shared or an exclusive lock.
 

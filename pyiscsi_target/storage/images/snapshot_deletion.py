@@ -39,6 +39,7 @@ from ...util.permissions import give_to_owner
 from ...util.tasks import uninterrupted
 from ...util.threads import run_in_thread
 from ..base import StorageError, StorageFault
+from ..blocks.chain import MissingParent
 from ..blocks.image import BlockImage
 from ..deletion_mark import deletion_mark
 from ..file.engine import FileIo
@@ -52,7 +53,7 @@ from ..vhdx.header import read_headers
 from ..vhdx.journal.file import discard_journal
 from ..vhdx.relink import renew_parent
 from .merge import Merge, Progress, open_pair
-from .orphans import parent_of, unlocked
+from .orphans import identity, parent_of, parents_of, unlocked
 from .snapshot_marks import label_file, protect
 from .snapshot_tree import NOW, line_of, snapshot_parents
 from .snapshots import (
@@ -120,7 +121,11 @@ class Deletion:
     def finish(self, locks: Locks) -> None:
         """Replace the child with the snapshot that has adopted its identity. Both are closed."""
         assert self.child is not None
+        assert self._status is not None
         with mapped_errors(self.image):
+            if not os.path.samestat(self._status, self.snapshot.stat()):
+                message = f"{self.snapshot}: was replaced during the merge, so it lacks some data"
+                raise StorageError(StorageFault.GONE, message)
             status = self.child.stat()
             _set_mode_and_time(self.snapshot, stat.S_IMODE(status.st_mode), status.st_mtime_ns)
             replace_file(self.snapshot, self.child, locks)
@@ -239,13 +244,23 @@ def delete_snapshot(
 def _children(image: Path, snapshot: Path) -> list[Path]:
     """Return the snapshot's children among the other snapshots and the image.
 
-    Raises StorageError if one of them is unreadable, because it could be a child.
+    Raises StorageError if one of them is unreadable, because it could be a child. A snapshot that
+    has lost its parent is no obstacle, unless the image needs it.
     """
     if not (supports_differencing(image) and snapshot.exists()):
         return []
     relatives = [*(one.path for one in list_snapshots(image) if one.path != snapshot), image]
-    parents = {one: parent_of(one, strict=True) for one in relatives}
-    return [one for one, parent in parents.items() if parent and parent.samefile(snapshot)]
+    children = []
+    for relative in relatives:
+        try:
+            parent = parent_of(relative, strict=True)
+        except MissingParent:
+            if identity(relative) in map(identity, (image, *parents_of(image))):
+                raise
+            continue
+        if parent is not None and parent.samefile(snapshot):
+            children.append(relative)
+    return children
 
 
 async def _relink(child: Path, snapshot: Path, locks: Locks) -> dict[Header, Header]:

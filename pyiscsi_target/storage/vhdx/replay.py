@@ -259,7 +259,7 @@ class OverlaidFile:
     def __init__(self, file: ImageFile, sectors: dict[int, bytes], size_bytes: int) -> None:
         self.name = file.name
         self.size_bytes = size_bytes
-        self._file = file
+        self.inner = file
         self._file_bytes = file.size_bytes
         self._sectors = sectors
         self._offsets = sorted(sectors)
@@ -271,10 +271,10 @@ class OverlaidFile:
         return end > self._file_bytes or (at < len(self._offsets) and self._offsets[at] < end)
 
     def describe_route(self) -> RouteInUse:
-        return self._file.describe_route()
+        return self.inner.describe_route()
 
     def read_now(self, offset_bytes: int, into: memoryview) -> bool:
-        return not self._has_changed(offset_bytes, len(into)) and self._file.read_now(
+        return not self._has_changed(offset_bytes, len(into)) and self.inner.read_now(
             offset_bytes, into
         )
 
@@ -284,7 +284,7 @@ class OverlaidFile:
     def submit_read(
         self, offset_bytes: int, length_bytes: int, on_complete: OnComplete, token: object
     ) -> bool:
-        return not self._has_changed(offset_bytes, length_bytes) and self._file.submit_read(
+        return not self._has_changed(offset_bytes, length_bytes) and self.inner.submit_read(
             offset_bytes, length_bytes, on_complete, token
         )
 
@@ -299,7 +299,7 @@ class OverlaidFile:
         return False
 
     async def drain(self) -> None:
-        await self._file.drain()
+        await self.inner.drain()
 
     def measure_blocking(self) -> int:
         return self.size_bytes
@@ -312,23 +312,23 @@ class OverlaidFile:
         return [Extent(at, end - at, Provisioning.MAPPED) for at, end in ranges[:limit]]
 
     async def available_bytes(self) -> int | None:
-        return await self._file.available_bytes()
+        return await self.inner.available_bytes()
 
     async def send(
         self, offset_bytes: int, length_bytes: int, target: BackingStore, at_bytes: int
     ) -> int:
         if self._has_changed(offset_bytes, length_bytes):
             return 0
-        return await self._file.send(offset_bytes, length_bytes, target, at_bytes)
+        return await self.inner.send(offset_bytes, length_bytes, target, at_bytes)
 
     async def prefetch(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._file.prefetch(offset_bytes, length_bytes)
+        await self.inner.prefetch(offset_bytes, length_bytes)
 
     async def close(self) -> None:
-        await self._file.close()
+        await self.inner.close()
 
     def close_blocking(self) -> None:
-        self._file.close_blocking()
+        self.inner.close_blocking()
 
     def _length_in_file(self, offset_bytes: int, length_bytes: int) -> int:
         """Return how many bytes of the range are in the file. Raises StorageError (SHORT)."""
@@ -350,7 +350,7 @@ class OverlaidFile:
 
     def read_blocking(self, offset_bytes: int, length_bytes: int) -> bytes:
         length = self._length_in_file(offset_bytes, length_bytes)
-        found = self._file.read_blocking(offset_bytes, length) if length else b""
+        found = self.inner.read_blocking(offset_bytes, length) if length else b""
         data = bytearray(found.ljust(length_bytes, b"\0"))
         self._replay(offset_bytes, memoryview(data))
         return bytes(data)
@@ -358,7 +358,7 @@ class OverlaidFile:
     async def read(self, offset_bytes: int, into: memoryview) -> None:
         length = self._length_in_file(offset_bytes, len(into))
         if length:
-            await self._file.read(offset_bytes, into[:length])
+            await self.inner.read(offset_bytes, into[:length])
         into[length:] = bytes(len(into) - length)
         self._replay(offset_bytes, into)
 

@@ -19,7 +19,7 @@ from ....backup.destination import (
     local_directory,
 )
 from ....backup.output_file import FileSystem
-from ....backup.restore.extraction import extracted, require_space
+from ....backup.restore.extraction import extracted, in_place_of, require_space
 from ....backup.restore.recovery import Content, Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.selection import copies_of
@@ -74,7 +74,7 @@ class RestoreDisk(Action):
     FOLDER is a destination or a single backup. Copies are found by the disk's WWN, so it may have
     been renamed. The server may be running: DISK is not ready while it is restored, and its hosts
     then receive a unit attention. The disk keeps its serial number, WWN, reservations, image format
-    and snapshots. If its image file is missing, it is recreated without a parent. If the state
+    and snapshots. If its image or a parent is missing, a standalone image is written. If the state
     directory was lost too, the disk also gets back the serial number and WWN of the backup. A
     warning reports another destination that has a newer copy, or that is absent and may have one.
 
@@ -211,15 +211,16 @@ class RestoreDisk(Action):
     def _restore_existing(
         self, context: ActionContext, config: Config, images: list[Image]
     ) -> Outcome:
-        """Restore a disk of the config: overwrite it, or recreate its missing `file`."""
+        """Restore a disk of the config: overwrite it, or write a new image to `file`."""
         seed = current_seeds(config)[self.disk]
         file = image_path(config.disks[self.disk].path, base_dir_of(context.file))
-        if file is None or os.path.lexists(file) or file.is_relative_to("/dev"):
-            file = None
-        if file is None and self._is_served_from_elsewhere(context, config):
+        is_missing = not (file is None or os.path.lexists(file) or file.is_relative_to("/dev"))
+        if not is_missing and self._is_served_from_elsewhere(context, config):
             remedy = Remedy("Reload the config", "reload", config=str(context.file))
             message = f'the server does not use the new path of disk "{self.disk}" yet'
             raise ControlError(f"{message}; run: {remedy}").with_remedy(remedy)
+        if not is_missing and not self._has_lost_parent(context, config, images[0]):
+            file = None
         if file is not None and IdentityMatch(config, self.disk, images[0]).yields_if_recreated:
             require_state_dir(config.server.state_dir, base_dir_of(context.file))
             seed = images[0].seed
@@ -235,6 +236,15 @@ class RestoreDisk(Action):
         return replace(outcome, errors=errors).with_result(
             disk=self.disk, backup=str(image.backup.path), size_bytes=image.entry.size_bytes
         )
+
+    def _has_lost_parent(self, context: ActionContext, config: Config, image: Image) -> bool:
+        """Return whether overwriting the disk would leave it dependent on a lost file."""
+        disk = config.disks[self.disk]
+        if disk.image_format is ImageFormat.RAW or disk.read_only or disk.is_volatile:
+            return False
+        request = {**self._request(image), "dry_run": True, "file_is_missing": True}
+        response = context.ask(config, "restore_disk", opens=[self.disk], **request)
+        return bool(response.get("has_lost_parent"))  # older servers do not report it
 
     def _is_served_from_elsewhere(self, context: ActionContext, config: Config) -> bool:
         """Return whether the disk's path has been edited since the server last read the config."""
@@ -270,7 +280,7 @@ class RestoreDisk(Action):
         if file is None:
             self._require_space(context, config, content, response)
         else:
-            self._explain_new_file(context, config, image, is_open=response["is_open"])
+            self._explain_new_file(context, config, image, file, is_open=response["is_open"])
         response = self._check(context, config, image, file)
         if response["harmful"] and not context.dry_run:  # an initiator has connected meanwhile
             raise ControlError(response["harmful"])
@@ -338,9 +348,9 @@ class RestoreDisk(Action):
                 context.inform(logging.WARNING, text)
 
     def _explain_new_file(
-        self, context: ActionContext, config: Config, image: Image, *, is_open: bool
+        self, context: ActionContext, config: Config, image: Image, file: Path, *, is_open: bool
     ) -> None:
-        """Point out what else changes if a missing image is recreated, and what may be newer."""
+        """Point out what else changes if the image is created anew, and what may be newer."""
         match = IdentityMatch(config, self.disk, image)
         if match.yields_if_recreated:
             context.explain(
@@ -352,6 +362,11 @@ class RestoreDisk(Action):
             context.explain(
                 f"The new image will contain all data, and will no longer depend on {parent}."
                 " differencing_of will be removed from the config."
+            )
+        if os.path.lexists(file):
+            context.inform(
+                logging.WARNING,
+                f'Disk "{self.disk}" has lost a parent, so a standalone image replaces {file}.',
             )
         if is_open:
             context.inform(
@@ -469,7 +484,7 @@ class RestoreDisk(Action):
             context.explain(f"In this backup, {problem}")
         self._explain_choice(context, config, image)
         if file is not None:
-            self._explain_new_file(context, config, image, is_open=response["is_open"])
+            self._explain_new_file(context, config, image, file, is_open=response["is_open"])
         if foreign := self._other_identity(config, image, seed):
             if IdentityMatch(config, self.disk, image).may_be_of_later_disk:
                 self._check_identity(config, image, seed)  # instead of offering "Continue anyway"
@@ -548,7 +563,7 @@ class RestoreDisk(Action):
         *,
         is_open: bool,
     ) -> None:
-        """Create the missing file of the disk."""
+        """Create the missing file of the disk, or replace one that has lost a parent."""
         wanted = self._new_image(config, chosen.image, size_bytes)
         space, owner = _restore_space(config, file), config.server.state_dir
         is_child = config.disks[self.disk].differencing_of is not None
@@ -556,8 +571,9 @@ class RestoreDisk(Action):
         with (
             ExitStack() as resized,
             context.progress("restoring") as progress,
+            in_place_of(file) as new_file,
             extracted(
-                chosen.image, file, wanted, space, context.inform, progress, owner=owner
+                chosen.image, new_file, wanted, space, context.inform, progress, owner=owner
             ) as content,
         ):
             _require_unchanged(chosen, content)

@@ -17,8 +17,15 @@ from ....server.reload.change import Detail, Difference, Fact, Predicate, Subjec
 from ....state.store import is_in_use
 from ....storage.base import StorageError, StorageFault
 from ....storage.formats import ImageFormat
-from ....storage.images.snapshots import Snapshot, existing_snapshot, list_snapshots, snapshot_size
+from ....storage.images.snapshots import (
+    Snapshot,
+    existing_snapshot,
+    list_snapshots,
+    snapshot_size,
+    supports_differencing,
+)
 from ....storage.schemes import image_path, is_in_ceph
+from ....storage.snapshot_names import snapshot_path
 from ....util.errors import ErrorKind, UsageError
 from ....util.times import time_in_message
 from ...control import ControlError, Json, OutdatedServer
@@ -29,6 +36,7 @@ from ...handlers.snapshot_request import ChangedDisks, changed_disks
 from ..action import Action, Button, Description, Flags, Force, FormField, Positional, Text
 from ..configs import reject_drive, require_disk
 from ..context import ActionContext, Outcome, change
+from ..result_lines import Advice
 from .image_files import ImageFiles
 from .resize import check_sizes_in_config, sizes_in_config
 from .silent_sessions import PAUSED_NODES, find_silent_sessions, wait_for_silent_sessions
@@ -73,7 +81,7 @@ class _SnapshotAction(Action):
             ):
                 response = self._ask(context, config, [*images])
             self.warn(context, config, response)
-            return self.outcome(response).with_result(**facts)
+            return self.outcome(response, images).with_result(**facts)
         response = self._ask(context, config, [*images], dry_run=True)
         check_sizes_in_config(context.file, config, sizes_bytes)
         self.warn(context, config, response)
@@ -132,7 +140,7 @@ class _SnapshotAction(Action):
         """Return further entries for `Outcome.result`, given the response to the dry run."""
         return {}
 
-    def outcome(self, response: Json) -> Outcome:
+    def outcome(self, response: Json, images: Mapping[str, Path]) -> Outcome:
         """Return the result, given the response to the request."""
         disks = response["disks"]
         return Outcome(
@@ -167,8 +175,8 @@ class TakeSnapshot(_SnapshotAction):
     VHD and VHDX snapshots are instant: DISK becomes a differencing image of its snapshot. Raw
     images are copied, which takes no space on file systems that support reflinks.
 
-    Do not take a snapshot of an image that is the parent of other images (create --parent),
-    because they would become unusable.
+    An image that is the parent of other images (create --parent) is rejected, because they would
+    become unusable.
     """
 
     command = "disk snapshot"
@@ -193,6 +201,18 @@ class TakeSnapshot(_SnapshotAction):
 
     def warn(self, context: ActionContext, config: Config, response: Json) -> None:
         warn_of_ambiguous_name(self.snapshot, response["disks"], config, context)
+
+    def outcome(self, response: Json, images: Mapping[str, Path]) -> Outcome:
+        outcome = super().outcome(response, images)
+        children = [image for image in images.values() if supports_differencing(image)]
+        if not children:
+            return outcome
+        file = snapshot_path(children[0], self.snapshot).name
+        need = f"The disk now needs {file}"
+        if len(images) > 1:
+            need = f"Each VHD or VHDX disk now needs its snapshot's file, such as {file}"
+        advice = Advice(f"{need}, so remove that only with `disk delete-snapshot`.")
+        return Outcome((*outcome.lines, advice))
 
     def after_ctrl_c(
         self, context: ActionContext, images: Mapping[str, Path], changed: ChangedDisks
@@ -339,8 +359,8 @@ class RevertToSnapshot(_SnapshotAction):
             f" from the snapshot's. {advice}",
         )
 
-    def outcome(self, response: Json) -> Outcome:
-        lines, errors = [*super().outcome(response).lines], []
+    def outcome(self, response: Json, images: Mapping[str, Path]) -> Outcome:
+        lines, errors = [*super().outcome(response, images).lines], []
         reports = response["reservations"] if self.with_reservations else {}
         for disk, report in reports.items():
             if report["error"]:

@@ -1,6 +1,5 @@
 """Alerts about disks."""
 
-import os
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -12,16 +11,14 @@ from ....server.running_config import RunningConfig
 from ....storage.schemes import is_in_ceph
 from ....util.remedy import Remedy
 from ....util.restart_command import restart_command
-from ....util.shell import quote
-from ...control.command_line import command_line
 from .alert import Alert
+from .lost_files import TRASH, lost_file_alert
 from .reservations import ReservationAlerts
 
 FULL_BYTES = 1 << 20  # with less free space than this, writes fail
 LOW_SPACE = 0.05  # as a fraction of the disk size; configs/alerts.yml uses the same value
 ERRORS_S = 600.0  # the alert for I/O errors clears this long after the last one
 _REOPEN = "Reopen the disk, then check its file systems on the initiators:"
-_DELETED = " (deleted)"  # the suffix that proc(5) adds to the link of a deleted file
 
 
 @dataclass(slots=True)
@@ -56,15 +53,22 @@ class DiskAlerts:
     def _readiness(self, disk: ServedDisk) -> Iterator[Alert]:
         name = disk.name
         if disk.why_not_ready is not None:
-            advice = "If you change the config, reload it"
-            action = self._remedy("Reload the config", "reload")
+            comes_online = "It will come online as soon as it can be opened."
+            remedy = f"{comes_online} If you change the config, reload it:"
+            action: Remedy | None = self._remedy("Reload the config", "reload")
             if disk.config.cdrom:
-                advice = "To use another ISO file"
+                remedy = f"{comes_online} To use another ISO file:"
                 action = self._remedy("Change disc", "change-disc", disk=name, image=None)
+            elif disk.missing_parent is not None:
+                remedy = (
+                    f"The disk cannot be read without that file. Look for it in {TRASH}, and put it"
+                    f" back as {disk.missing_parent}, or connect its drive."
+                )
+                action = None
             yield Alert(
                 "disk_not_ready",
                 f'Disk "{name}" is not ready: {disk.why_not_ready.removesuffix(".")}.',
-                f"It will come online as soon as it can be opened. {advice}:",
+                remedy,
                 action,
                 others=disk.remedies,
                 disk=name,
@@ -92,16 +96,7 @@ class DiskAlerts:
         if disk.why_not_ready is None and disk.is_disconnected:
             yield self._disconnected(disk)
         elif disk.why_not_ready is None and disk.is_file_lost and not disk.has_failed:
-            remedy, command = _rescue(disk, self._config_file)
-            yield Alert(
-                "disk_file_lost",
-                f'The file of disk "{name}" was moved, replaced or deleted, and initiators are'
-                " still writing to the old file.",
-                remedy,
-                command,
-                disk=name,
-                harm="its file was moved, replaced or deleted",
-            )
+            yield lost_file_alert(disk, self._config_file)
 
         harm = getattr(disk.backend, "harm", None)
         if disk.why_not_ready is None and harm is not None:
@@ -118,7 +113,7 @@ class DiskAlerts:
         if not disk.unit.read_only:
             text += " Writes that were not flushed may be lost."
         remedy = f"It is available again. {_REOPEN}"
-        if not disk.is_replaced:
+        if not all(file.is_replaced for file in disk.lost_files):
             remedy = f"Mount it again (XFS only after the disk has been reopened). {_REOPEN}"
         return Alert(
             "disk_file_lost",
@@ -143,6 +138,8 @@ class DiskAlerts:
             if disk.has_failed:
                 remedy += f" {_REOPEN}"
                 action = self._remedy("Reopen the disk", "reload", force=True)
+            elif disk.is_file_lost:  # a restart would close the only copy
+                remedy += " Then follow the alert about its lost file."
             else:
                 remedy += " Then restart the server, and check the file systems on the initiators."
                 action = restart_command(self._config_file)
@@ -257,36 +254,6 @@ def _space_source(disk: ServedDisk) -> str:
     if is_in_ceph(disk.config.path):
         return "in the Ceph cluster"
     return "in the backing storage"
-
-
-def _rescue(disk: ServedDisk, config_file: str) -> tuple[str, str | None]:
-    """Return the remedy, and a command if there is one, for a moved or deleted disk file.
-
-    Linux keeps a deleted file for as long as a process has it open, so it can be copied from /proc.
-    """
-    path, descriptor = disk.path, disk.store and disk.store.locked_fd
-    try:
-        now = os.readlink(f"/proc/self/fd/{descriptor}")
-    except OSError:  # not Linux, or the disk is read-only
-        return (
-            f"Move it back to {path}, or copy the data from an initiator before the server stops.",
-            None,
-        )
-    old = quote(str(path))
-    if not now.endswith(_DELETED):
-        return "Move it back:", f"mv -n {quote(now)} {old}"
-    copy = f"cp -p /proc/{os.getpid()}/fd/{descriptor}"
-    if disk.is_replaced:
-        return (
-            f"A different file is now at {path}. Shut down the initiators of this disk, and save"
-            " its data before the server stops:",
-            f"{copy} {quote(f'{path}.rescued')}",
-        )
-    return (
-        "Do not stop the server, because it has the only copy of the data. Shut down the"
-        " initiators of this disk, then copy the file back and switch the server to the copy:",
-        f"{copy} {old} && {command_line('reload', config_file, '--force')}",
-    )
 
 
 def _storage_of(disk: ServedDisk) -> str:

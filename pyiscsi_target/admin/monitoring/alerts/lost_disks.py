@@ -31,7 +31,7 @@ from ....disks.served import ServedDisks
 from ....linux.mount_table import missing_mount
 from ....state.store import StateError, StateReader
 from ....storage.base import StorageError
-from ....storage.images.snapshots import Snapshot, list_snapshots
+from ....storage.images.snapshots import Snapshot, list_snapshots, snapshot_sizes
 from ....storage.schemes import image_path
 from ....util.remedy import Remedy
 from ....util.similar_names import SimilarNames
@@ -49,11 +49,12 @@ WAIT_S = 2.0  # for which `status` waits for a search
 
 @dataclass(frozen=True, slots=True)
 class _Loss:
-    """A missing image, and the newest good copy of its disk that is available."""
+    """A missing image or parent, and the newest good copy of its disk that is available."""
 
     image: Path
     copy: Image | None
     snapshot: Snapshot | None  # the newest one, if it is newer than the copy
+    is_parent: bool
 
 
 class _Basis(NamedTuple):
@@ -123,8 +124,9 @@ class LostDisks:
 
     async def _search(self) -> None:
         last, not_ready = self._found, {*self._not_ready}
+        orphaned = {name for name, disk in self._disks.by_name.items() if disk.missing_parent}
         try:
-            found = await run_in_thread(partial(_find, self._config(), not_ready, last))
+            found = await run_in_thread(partial(_find, self._config(), not_ready, orphaned, last))
         except StateError:  # a damaged state has its own alerts
             found = last
         if self._found is last:  # otherwise it is outdated, and another search follows
@@ -246,14 +248,17 @@ def _with_backup(alert: Alert, loss: _Loss, absent: Absent, config_file: str) ->
     arguments = {"folder": str(backup.parent), "disk": alert.disk}
     others = [other for other in (alert.command, *alert.others) if isinstance(other, Remedy)]
     newest = "newest available" if warnings else "newest"
+    problem = f'Disk "{alert.disk}" is not ready: {loss.image}: no such file.'
     text = (
-        f'Disk "{alert.disk}" is not ready: {loss.image}: no such file. Its {newest} backup is'
-        f" {backup}, from {time_in_message(loss.copy.manifest.time_s)}."
+        f"{alert.text if loss.is_parent else problem} Its {newest} backup is {backup}, from"
+        f" {time_in_message(loss.copy.manifest.time_s)}."
     )
     remedy = (
         "If the file was moved or its drive is disconnected, bring it back, or correct `path` and"
         " reload the config, because that file has the newest data."
     )
+    if loss.is_parent:
+        remedy = f"{alert.remedy} That brings back the newest data."
     if loss.snapshot is not None:
         remedy += (
             f' If it is lost, you can revert the disk to snapshot "{loss.snapshot.name}", from'
@@ -272,11 +277,16 @@ def _with_backup(alert: Alert, loss: _Loss, absent: Absent, config_file: str) ->
 # The search, which blocks
 
 
-def _find(config: Config, not_ready: Collection[str], last: _Findings) -> _Findings:
-    """Search the backups, unless the `last` result still applies. Raises StateError."""
+def _find(
+    config: Config, not_ready: Collection[str], orphaned: Collection[str], last: _Findings
+) -> _Findings:
+    """Search the backups, unless the `last` result still applies. Raises StateError.
+
+    The `orphaned` disks are not ready because a parent is missing.
+    """
     state = StateReader(config.server.state_dir)
     records = load_records(state)
-    missing = _lost_images(config, not_ready)
+    missing = _lost_images(config, not_ready, orphaned)
     unconfirmed = unconfirmed_disks(config, records)
     began_empty = [disk for disk in config.disks if disk in records and records[disk].began_empty]
     results = destinations_of(config, load_results(state))
@@ -305,7 +315,7 @@ def _find(config: Config, not_ready: Collection[str], last: _Findings) -> _Findi
         snapshot = None
         if copy is not None:
             snapshot = _newer_snapshot(image, copy)
-        images[disk] = _Loss(image, copy, snapshot)
+        images[disk] = _Loss(image, copy, snapshot, is_parent=disk in orphaned)
 
     known = Catalog(remembered, records)
     identities = lost_identities(config, known, unconfirmed)
@@ -341,12 +351,19 @@ def _is_unplugged(
     return not is_emptied
 
 
-def _lost_images(config: Config, disks: Collection[str]) -> dict[str, Path]:
+def _lost_images(
+    config: Config, not_ready: Collection[str], orphaned: Collection[str]
+) -> dict[str, Path]:
+    """Return the images that a restore would create anew, by disk."""
     names = SimilarNames()
     images = {}
-    for disk in config.disks.keys() & disks:
-        image = image_path(config.disks[disk].path, Path())
-        if image is not None and config.disks[disk].is_backed_up and _is_lost(image, names):
+    for disk in config.disks.keys() & not_ready:
+        settings = config.disks[disk]
+        image = image_path(settings.path, Path())
+        if image is None or not settings.is_backed_up:
+            continue
+        is_overwritable = not (settings.read_only or settings.is_volatile)
+        if (disk in orphaned and is_overwritable) or _is_lost(image, names):
             images[disk] = image
     return images
 
@@ -368,7 +385,10 @@ def _copy_to_restore(disk: str, config: Config, catalog: Catalog) -> Image | Non
 
 def _newer_snapshot(image: Path, copy: Image) -> Snapshot | None:
     with suppress(StorageError):  # its directory may be lost too
-        for snapshot in reversed(list_snapshots(image)):
-            if snapshot.is_intact and snapshot.taken_s > copy.manifest.time_s:
+        snapshots = list_snapshots(image)
+        restorable = snapshot_sizes(snapshots)  # the others have lost a parent
+        for snapshot in reversed(snapshots):
+            is_usable = snapshot.is_intact and snapshot.name in restorable
+            if is_usable and snapshot.taken_s > copy.manifest.time_s:
                 return snapshot
     return None

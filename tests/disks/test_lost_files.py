@@ -1,0 +1,510 @@
+"""A served disk is its image and its parents. Nothing closes it while one of them is lost."""
+
+import asyncio
+import shlex
+import shutil
+import subprocess
+import sys
+from contextlib import asynccontextmanager
+
+import pytest
+
+from pyiscsi_target.admin.control import ask
+from pyiscsi_target.client.cdbs import read_16, write_16
+from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks.served import ServedDisks
+from pyiscsi_target.storage.images.merge import Merge
+from pyiscsi_target.storage.images.snapshots import list_snapshots
+from tests.support.frontends.commands import fails, succeeds
+from tests.support.frontends.disk_commands import done
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
+from tests.support.storage.backups import read_image
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the rescue needs /proc")
+
+DATA = b"".join(bytes([value]) * 512 for value in (1, 2, 3))
+
+
+async def data_in(image):
+    return (await asyncio.to_thread(read_image, image))[: len(DATA)]
+
+
+class Chain:
+    """Disk "data" with one block in each of the snapshots "one" and "two", and in its image."""
+
+    def __init__(self, directory, suffix="vhdx"):
+        self.directory = directory
+        self.config = directory / "config.toml"
+        self.disk = {"path": f"disks/data.{suffix}", "size": "4 MiB"}
+        self.image = directory / self.disk["path"]
+        self.one, self.two = (self.image.with_stem(f"data@{name}") for name in ("one", "two"))
+        self.edit()
+
+    def edit(self, initiators=("*",), **changes):
+        disks, targets = {"data": self.disk | changes}, {TARGET: {"initiators": [*initiators]}}
+        config_of(self.directory, disks=disks, targets=targets)
+
+    @asynccontextmanager
+    async def served(self):
+        async with serving(load_config(self.config), self.directory) as self.live:
+            self.live.allowed_error = ("disk_file_lost", "disk_not_ready", "reload_")
+            yield self.live
+
+    async def fill(self):
+        for lba, snapshot in enumerate(("one", "two", None)):
+            peer = await self.live.log_in()
+            data = DATA[512 * lba :][:512]
+            assert not (await peer.command(write_16(lba, 1, fua=True), data=data)).status
+            await peer.log_out()
+            if snapshot:
+                await self.succeeds(f"disk snapshot {snapshot} data")
+
+    async def read(self):
+        peer = await self.live.log_in()
+        data = (await peer.command(read_16(0, 3), read_bytes=len(DATA))).data
+        await peer.log_out()
+        return data
+
+    async def stored(self):
+        """Return what the disk would hold after a restart."""
+        return await data_in(self.image)
+
+    async def succeeds(self, command):
+        return await succeeds(*shlex.split(command), "--config", self.config)
+
+    async def fails(self, command):
+        return await fails(*shlex.split(command), "--config", self.config, status=1)
+
+    async def alerts(self):
+        status = await asyncio.to_thread(ask, self.directory / "state", "status")
+        return [alert for alert in status["alerts"] if alert["disk"]]
+
+    async def paste(self, command):
+        for part in command.split(" && "):
+            if part.startswith("pyiscsi-target "):
+                await succeeds(*shlex.split(part)[1:])
+            else:
+                await asyncio.to_thread(subprocess.run, part, shell=True, check=True)
+
+    async def rescue(self):
+        (alert,) = await self.alerts()
+        assert alert["kind"] == "disk_file_lost"
+        await self.paste(alert["command"])
+        assert await self.alerts() == []
+
+
+@asynccontextmanager
+async def filled(directory, suffix="vhdx"):
+    chain = Chain(directory, suffix)
+    async with chain.served():
+        await chain.fill()
+        yield chain
+
+
+def delete(file):
+    file.unlink()
+
+
+def trash(file):
+    file.rename(file.parent.parent / f"{file.name} (deleted)")
+
+
+def other_image(file):
+    """Create an unrelated image that has the length of `file`."""
+    other = file.with_stem("other")
+    done("create", other, "--size", "4MiB")
+    content = other.read_bytes()
+    footer = content[-512:] if file.suffix == ".vhd" else b""
+    other.write_bytes(content.ljust(file.stat().st_size - len(footer), b"\0") + footer)
+    return other
+
+
+def replace(file):
+    other_image(file).replace(file)
+
+
+def trash_and_replace(file):
+    other = other_image(file)
+    trash(file)
+    other.replace(file)
+
+
+def sync(file, extra=b""):
+    """Replace a file with a copy that has another time, as a sync tool does."""
+    copy = file.with_name("copy")
+    copy.write_bytes(file.read_bytes() + extra)
+    copy.chmod(file.stat().st_mode)
+    copy.replace(file)
+
+
+def lengthen(file):
+    sync(file, bytes(1 << 20))
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize(
+    ("suffix", "lose"),
+    [("vhdx", delete), ("vhd", trash), ("vhdx", replace), ("vhd", replace), ("vhdx", lengthen)],
+)
+async def test_lost_parent_raises_an_alert_and_nothing_closes_the_disk(tmp_path, suffix, lose):
+    async with filled(tmp_path, suffix) as chain:
+        lose(chain.one)
+        for command in ("snapshot new", "delete-snapshot two", "change --set read_only=true"):
+            assert chain.one.name in await chain.fails(f"disk {command} data")
+        await chain.fails("disk restore two data")
+        await chain.succeeds(f"target disable {TARGET}")
+        await chain.succeeds(f"target enable {TARGET}")
+        assert await chain.read() == DATA
+        assert chain.one.name in await chain.fails("stop --dry-run")
+        assert [event["path"] for event in chain.live.events("disk_file_lost")] == [chain.one]
+        await chain.rescue()
+    assert await chain.stored() == DATA
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize(
+    ("suffix", "losses"),
+    [
+        ("vhdx", (delete, trash, delete)),
+        ("vhd", (delete, delete, delete)),
+        ("vhdx", (trash, trash, trash)),
+        ("vhdx", (trash_and_replace, delete, trash_and_replace)),
+        ("vhd", (trash, replace, replace)),
+    ],
+)
+async def test_command_of_the_alert_brings_back_every_file(tmp_path, suffix, losses):
+    async with filled(tmp_path, suffix) as chain:
+        files = chain.one, chain.two, chain.image
+        for lose, file in zip(losses, files, strict=True):
+            lose(file)
+        (alert,) = await chain.alerts()
+        assert all(str(file) in alert["text"] for file in files)
+        await chain.rescue()
+        assert await chain.read() == DATA
+    assert await chain.stored() == DATA
+    assert [one.name for one in list_snapshots(chain.image)] == ["one", "two"]
+    replacements = len([lose for lose in losses if "replace" in lose.__name__])
+    assert len([*chain.image.parent.glob("*.~1~")]) == replacements
+
+
+@pytest.mark.slow
+async def test_alert_stays_until_the_last_file_is_back(tmp_path):
+    async with filled(tmp_path) as chain:
+        moved = chain.image.parent.rename(tmp_path / "moved")
+        chain.image.parent.mkdir()
+        (moved / chain.image.name).rename(chain.image)
+        (alert,) = await chain.alerts()
+        assert str(chain.image) not in alert["text"]
+        await chain.rescue()
+    assert await chain.stored() == DATA
+
+
+@pytest.mark.slow
+async def test_rescue_recreates_the_directory_and_is_harmless_a_second_time(tmp_path):
+    async with filled(tmp_path) as chain:
+        shutil.rmtree(chain.image.parent)
+        (alert,) = await chain.alerts()
+        await chain.paste(alert["command"])
+        copies = alert["command"].rpartition(" && ")[0].replace("&&", ";")
+        await asyncio.to_thread(subprocess.run, copies, shell=True, capture_output=True)
+        assert await chain.alerts() == []
+    assert await chain.stored() == DATA
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("key", ["discard_on_exit", "read_only"])
+@pytest.mark.parametrize("suffix", ["img", "vhdx"])
+async def test_rescue_copies_an_image_that_is_not_written_to(tmp_path, key, suffix):
+    chain = Chain(tmp_path, suffix)
+    chain.image.parent.mkdir()
+    done("create", chain.image, "--size", "4MiB")
+    content = chain.image.read_bytes()
+    chain.edit(**{key: True})
+    async with chain.served() as live:
+        await (await live.log_in()).command(write_16(0, 3), data=DATA)
+        chain.image.unlink()
+        await live.peers[0].log_out()
+        await chain.rescue()
+    assert chain.image.read_bytes() == content
+
+
+@pytest.mark.slow
+async def test_parent_that_is_overwritten_in_place_raises_an_alert_without_a_command(tmp_path):
+    async with filled(tmp_path) as chain:
+        original = chain.one.read_bytes()
+        chain.one.chmod(0o600)
+        chain.one.write_bytes(other_image(chain.one).read_bytes())
+        (alert,) = await chain.alerts()
+        assert (alert["kind"], alert["command"]) == ("disk_file_lost", None)
+        chain.one.write_bytes(original)
+        assert await chain.alerts() == []
+
+
+# False alerts
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("suffix", ["vhdx", "vhd"])
+async def test_copy_of_a_parent_raises_no_alert_and_receives_the_merge(tmp_path, suffix):
+    async with filled(tmp_path, suffix) as chain:
+        for command in ("delete-snapshot one", "snapshot three", "delete-snapshot three"):
+            for file in chain.image.parent.glob("data@*"):
+                sync(file)
+            assert await chain.alerts() == []
+            await chain.succeeds(f"disk {command} data")
+        assert await chain.read() == DATA
+        assert not chain.live.events("disk_file_lost")
+    assert await chain.stored() == DATA
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("suffix", ["vhd", "vhdx"])
+async def test_merge_fails_if_its_parent_is_replaced_with_a_copy(tmp_path, monkeypatch, suffix):
+    """The copy passes the linkage check, but lacks the merged data."""
+    copy_all = Merge.copy_all
+
+    async def copy_after_a_sync(merge, after_batch):
+        await asyncio.to_thread(sync, chain.two)
+        await copy_all(merge, after_batch)
+
+    async with filled(tmp_path, suffix) as chain:
+        with monkeypatch.context() as patch:
+            patch.setattr(Merge, "copy_all", copy_after_a_sync)
+            assert "delete it again" in await chain.fails("disk delete-snapshot two data")
+        assert await chain.read() == DATA
+        if await chain.alerts():  # the merge has made the open file longer than the copy
+            await chain.rescue()
+        await chain.succeeds("disk delete-snapshot two data")
+    assert await chain.stored() == DATA
+
+
+@pytest.mark.slow
+async def test_probe_that_overlaps_a_snapshot_is_discarded(tmp_path, monkeypatch):
+    async with filled(tmp_path) as chain:
+        disk = chain.live.app._disks.by_name["data"]
+        loop, probe = asyncio.get_running_loop(), disk.backend.probe
+
+        def probe_after_a_merge(store):
+            monkeypatch.undo()
+            merge = chain.succeeds("disk delete-snapshot one data")
+            asyncio.run_coroutine_threadsafe(merge, loop).result()
+            found = probe(store)
+            assert found.lost_files
+            return found
+
+        await chain.live.until(lambda: disk.available_bytes is not None)
+        monkeypatch.setattr(disk.backend, "probe", probe_after_a_merge)
+        await asyncio.to_thread(disk.check_file)
+        assert not chain.live.events("disk_file_lost")
+
+
+def golden_lab(directory):
+    """Configure the disks "a" and "b" as children of the read-only disk "golden"."""
+    done("create", directory / "golden.vhdx", "--size", "4MiB")
+    disks = {name: {"path": f"{name}.vhdx", "differencing_of": "golden.vhdx"} for name in "ab"}
+    config_of(directory, disks=disks | {"golden": {"path": "golden.vhdx", "read_only": True}})
+
+
+@pytest.mark.slow
+async def test_own_operations_raise_no_alert_for_disks_that_share_a_parent(tmp_path):
+    lab = Chain(tmp_path)
+    golden_lab(tmp_path)
+    async with lab.served() as live:
+        for command in ("snapshot one", "snapshot two", "restore one", "delete-snapshot two"):
+            await lab.succeeds(f"disk {command} a b")
+            assert await lab.alerts() == []
+        await lab.succeeds("disk delete-snapshot one a")
+        assert "b@one.vhdx" in await lab.fails("disk snapshot new golden")
+        assert await lab.alerts() == []
+        assert not live.events("disk_file_lost")
+        (tmp_path / "golden.vhdx").unlink()
+        alerts = await lab.alerts()
+        assert [alert["disk"] for alert in alerts] == ["a", "b", "golden"]
+        await lab.paste(alerts[0]["command"])
+        assert [alert["disk"] for alert in await lab.alerts()] == ["golden"]
+
+
+@pytest.mark.slow
+async def test_parent_that_the_child_finds_elsewhere_is_not_lost(tmp_path):
+    lab = Chain(tmp_path)
+    parent = tmp_path / "disks/golden/golden.vhdx"
+    parent.parent.mkdir(parents=True)
+    done("create", parent, "--size", "4MiB")
+    done("create", lab.image, "--parent", parent)
+    async with lab.served():
+        parent.rename(lab.image.with_name(parent.name))
+        assert await lab.alerts() == []
+        await lab.succeeds("disk snapshot one data")
+
+
+# Reloads
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize(
+    ("lost", "key", "value"),
+    [("one", "read_only", True), ("image", "path", "disks/typo.vhdx"), ("image", "vendor", "X")],
+)
+async def test_reload_names_the_edit_that_would_lose_the_disk(
+    tmp_path, monkeypatch, lost, key, value
+):
+    async def outdated_probe(disks, first=()):
+        pass
+
+    monkeypatch.setattr(ServedDisks, "probe", outdated_probe)
+    async with filled(tmp_path) as chain:
+        getattr(chain, lost).unlink()
+        chain.edit(**{key: value})
+        assert f"undo the change of {key}" in await chain.fails("reload --force")
+        assert await chain.read() == DATA
+        monkeypatch.undo()
+        assert f"undo the change of {key}" in await chain.fails("reload --dry-run")
+        chain.edit()
+        await chain.rescue()
+    assert await chain.stored() == DATA
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_revocation_is_applied_although_a_disk_cannot_be_reopened(tmp_path, is_replaced):
+    async with filled(tmp_path) as chain:
+        peer = await chain.live.log_in()
+        chain.one.unlink()
+        if is_replaced:
+            sync(chain.image)
+        chain.edit(initiators=[f"{INITIATOR}2"], read_only=not is_replaced)
+        reload = asyncio.create_task(asyncio.to_thread(ask, tmp_path / "state", "reload"))
+        await chain.live.until(lambda: "*" not in chain.live.app.running.config.source.text)
+        peer.close()
+        response = await reload
+        assert response["applied"]
+        assert [change["kind"] for change in response["changes"]] == ["target"]
+        assert ['disk "data"' in error for error in response["errors"]] == [True]
+        chain.edit()
+        await chain.rescue()
+    assert await chain.stored() == DATA
+
+
+@pytest.mark.slow
+async def test_failed_reload_has_not_closed_a_disk_that_has_lost_a_file(tmp_path):
+    chain, other = Chain(tmp_path), {"path": "other.img", "size": "1 MiB"}
+    config_of(tmp_path, disks={"data": chain.disk, "other": other})
+    async with chain.served():
+        await chain.fill()
+        chain.one.unlink()
+        done("create", tmp_path / "new.vhdx", "--size", "4MiB")
+        moved, broken = chain.disk | {"path": "new.vhdx"}, other | {"path": "typo.img"}
+        for disks in (
+            {"data": moved, "other": broken},
+            {"other": broken},
+            {"renamed": chain.disk, "other": other},
+        ):
+            config_of(tmp_path, disks=disks)
+            await chain.fails("reload --force")
+            assert await chain.read() == DATA
+
+
+# The ways out
+
+
+@pytest.mark.slow
+async def test_moved_directory_is_served_from_its_new_path_and_stays_locked(tmp_path):
+    async with filled(tmp_path) as chain:
+        chain.image.parent.rename(tmp_path / "moved")
+        chain.edit(path="moved/data.vhdx")
+        preview = await asyncio.to_thread(ask, tmp_path / "state", "reload", dry_run=True)
+        assert preview["errors"] == []
+        assert "in use" in await fails("disk", "check", tmp_path / "moved/data.vhdx", status=1)
+        await chain.succeeds("reload")
+        assert await chain.alerts() == []
+        assert await chain.read() == DATA
+
+
+@pytest.mark.slow
+async def test_snapshot_with_an_intact_chain_is_restored_and_the_rest_can_be_deleted(tmp_path):
+    async with filled(tmp_path) as chain:
+        for name in ("three", "four"):
+            await chain.succeeds(f"disk snapshot {name} data")
+        chain.two.unlink()
+        await chain.succeeds("disk restore one data")
+        assert await chain.alerts() == []
+        for name in ("four", "three", "one"):
+            await chain.succeeds(f"disk delete-snapshot {name} data")
+    assert await chain.stored() == DATA[:512].ljust(len(DATA), b"\0")
+
+
+@pytest.mark.slow
+async def test_backup_and_clone_save_the_data_and_detach_warns_of_its_loss(tmp_path):
+    async with filled(tmp_path) as chain:
+        for file in (chain.one, chain.image):
+            file.unlink()
+        await chain.succeeds(f"backup {tmp_path}/backups")
+        await chain.succeeds("disk clone data copy --no-target")
+        assert chain.image.name in (await chain.succeeds("disk detach data")).stderr
+    for copy in (*tmp_path.glob("backups/2*/**/data.vhdx"), *tmp_path.rglob("copy.vhdx")):
+        assert await data_in(copy) == DATA
+    assert copy.name == "copy.vhdx"
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize(("suffix", "lose"), [("vhdx", delete), ("vhd", replace)])
+async def test_restore_of_a_backup_writes_a_standalone_image(tmp_path, suffix, lose):
+    async with filled(tmp_path, suffix) as chain:
+        await chain.succeeds(f"backup {tmp_path}/backups")
+        lose(chain.two)
+        await chain.succeeds(f"backups restore {tmp_path}/backups data")
+        assert await chain.alerts() == []
+        assert await chain.read() == DATA
+    chain.one.unlink()
+    assert await chain.stored() == DATA
+    assert not [*chain.image.parent.glob(".pyiscsi-target-*")]
+
+
+@pytest.mark.slow
+async def test_backup_is_not_restored_into_an_image_that_was_replaced(tmp_path):
+    async with filled(tmp_path) as chain:
+        await chain.succeeds(f"backup {tmp_path}/backups")
+        replace(chain.image)
+        assert chain.image.name in await chain.fails(f"backups restore {tmp_path}/backups data")
+
+
+# While the disk is not served
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("way_out", ["alert", "offline", "trash"])
+async def test_alert_for_a_missing_parent_has_steps_that_work(tmp_path, way_out):
+    async with filled(tmp_path) as chain:
+        await chain.succeeds(f"backup {tmp_path}/backups")
+        await chain.succeeds("disk snapshot newer data")
+    trashed = chain.one.rename(tmp_path / "trashed")
+    async with chain.served() as live:
+        await live.until(lambda: "backups" in str(live.app.alerts.find()))
+        (alert,) = await chain.alerts()
+        assert str(next(tmp_path.glob("backups/2*"))) in alert["text"]
+        assert f"trash, and put it back as {chain.one}" in alert["remedy"]
+        assert '"newer"' not in alert["remedy"]  # it needs the missing file too
+        assert [action["action"] for action in alert["actions"]] == ["restore-disk"]
+        if way_out == "alert":
+            await chain.paste(alert["command"])
+            assert await chain.read() == DATA
+    if way_out == "offline":
+        await chain.paste(alert["command"])
+    elif way_out == "trash":
+        trashed.rename(chain.one)
+    assert await chain.stored() == DATA
+
+
+@pytest.mark.slow
+async def test_restore_after_a_lost_golden_image_removes_it_from_the_config(tmp_path):
+    lab = Chain(tmp_path)
+    golden_lab(tmp_path)
+    async with lab.served():
+        await lab.succeeds(f"backup {tmp_path}/backups")
+        (tmp_path / "golden.vhdx").unlink()
+        await lab.succeeds(f"backups restore {tmp_path}/backups a")
+    async with lab.served():
+        await lab.succeeds(f"backups restore {tmp_path}/backups b")
+        assert [alert["disk"] for alert in await lab.alerts()] == ["golden"]
