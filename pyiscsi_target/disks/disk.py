@@ -443,19 +443,19 @@ class ServedDisk:
         found = self.backend.probe(store)
         if not self._is_serving(store):  # the probe may have seen our own renames
             return
-        known = {file.path for file in self.lost_files}
+        was_lost = self.is_file_lost
         self._record_probe(found)
-        for file in self.lost_files:
-            if file.path not in known:
-                log_event(
-                    _log,
-                    logging.ERROR,
-                    "disk_file_lost",
-                    disk=self.name,
-                    path=file.path if file.is_parent else self.path,
-                    hint=_DISCONNECTED_HINT if self.is_disconnected else _LOST_HINT,
-                )
-        if known and not self.is_file_lost:
+        if self.is_file_lost and not was_lost:
+            first = self.lost_files[0]
+            log_event(
+                _log,
+                logging.ERROR,
+                "disk_file_lost",
+                disk=self.name,
+                path=first.path if first.is_parent else self.path,
+                hint=_DISCONNECTED_HINT if self.is_disconnected else _LOST_HINT,
+            )
+        elif was_lost and not self.is_file_lost:
             log_event(_log, logging.WARNING, "disk_file_back", disk=self.name, path=self.path)
 
     def _is_serving(self, store: BackingStore) -> bool:

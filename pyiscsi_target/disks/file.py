@@ -56,7 +56,7 @@ from .identity.records import (
     state_errors,
     warn_of_unsaved_record,
 )
-from .lost_files import LostFile, file_id, lost_image, lost_parents, parent_times
+from .lost_files import LostFile, file_id, lost_image, lost_parents, parent_statuses
 
 _log = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ class File(Backend):
     ) -> None:
         super().__init__(name, records, base_dir, changed)
         self._file_id: tuple[int, int] | None = None  # of the open file
-        self._parent_times_ns: dict[str, int] = {}  # when it was opened
+        self._parents: dict[str, os.stat_result] = {}  # as they were when it was opened
         self._knows_served = False
         self._served: DiskRecord | None = None  # see `_last_served`
 
@@ -114,7 +114,7 @@ class File(Backend):
             if opening.is_first:
                 self._mark_snapshots()
             self.drive = drive_of(self._path.stat())
-            self._parent_times_ns = parent_times(store)
+            self._parents = parent_statuses(store)
         except BaseException:
             store.close_blocking()
             raise
@@ -417,7 +417,7 @@ class File(Backend):
         )
 
     def lost_files(self, store: BackingStore) -> tuple[LostFile, ...]:
-        parents = lost_parents(store, self._parent_times_ns, self.config.differencing_of)
+        parents = lost_parents(store, self._parents, self.config.differencing_of)
         if file_id(self._path) == self._file_id:
             return tuple(parents)
         return (lost_image(store, self._path, self._file_id), *parents)

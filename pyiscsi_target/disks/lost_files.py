@@ -62,29 +62,30 @@ def lost_image(store: BackingStore, path: Path, opened: FileId | None) -> LostFi
     return _describe(path, _file_of(store).fd, opened, is_parent=False)
 
 
-def parent_times(store: BackingStore) -> dict[str, int]:
-    """Return the modification time of each parent, by its name. Raises OSError."""
+def parent_statuses(store: BackingStore) -> dict[str, os.stat_result]:
+    """Return the status of each parent, by its name. Raises OSError."""
     files = (_file_of(parent) for _, parent in pairwise(image_chain(store)))
-    return {file.name: os.fstat(file.fd).st_mtime_ns for file in files}
+    return {file.name: os.fstat(file.fd) for file in files}
 
 
 def lost_parents(
-    store: BackingStore, times_ns: Mapping[str, int], configured: Path | None
+    store: BackingStore, statuses: Mapping[str, os.stat_result], configured: Path | None
 ) -> Iterator[LostFile]:
-    """Yield the lost parents, nearest first. `times_ns` were the `parent_times` at the opening.
+    """Yield the lost parents, nearest first, given their `statuses` when the store was opened.
 
     If a parent is `configured` with `differencing_of`, the disk opens only while that path exists.
     """
     for child, parent in pairwise(image_chain(store)):
-        file, opened = _file_of(parent), None
-        path = Path(file.name)
+        file = _file_of(parent)
+        path, opened = Path(file.name), statuses.get(file.name)
+        if opened is None:  # the disk has just been reopened with other files
+            return
         with suppress(OSError):
-            status = os.fstat(file.fd)
-            opened = _id_of(status)
-            is_untouched = not file.read_only or status.st_mtime_ns == times_ns.get(file.name)
-            if is_untouched and file_id(path) == opened:
+            now = path.stat()
+            is_untouched = now.st_mtime_ns == opened.st_mtime_ns or not file.read_only
+            if is_untouched and os.path.samestat(now, opened):
                 continue
-        lost = _describe(path, file.fd, opened, is_parent=True)
+        lost = _describe(path, file.fd, _id_of(opened), is_parent=True)
         may_move = configured is None or os.path.exists(configured)
         if lost.is_disconnected or not _finds_parent(child, file, may_move=may_move):
             yield lost
