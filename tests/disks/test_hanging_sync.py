@@ -72,16 +72,48 @@ async def test_hosts_write_during_the_flush_for_write_through_and_lose_nothing(t
                 await reload
 
 
-async def test_snapshot_gives_up_on_a_hanging_flush(tmp_path, monkeypatch, hang):
-    """Closing the image would flush it too, but could not be abandoned."""
-    monkeypatch.setattr(snapshots, "QUIESCE_TIMEOUT_S", 0.1)
+async def test_hosts_keep_working_during_the_first_flush_of_a_snapshot(tmp_path, hang):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         host = await live.log_in()
+        begun, released = hang()
+        request = {"disks": ["hanging"], "snapshot": "one"}
+        snapshot = asyncio.to_thread(ask, tmp_path / "state", "snapshot", **request)
+        snapshot = asyncio.create_task(snapshot)
+        try:
+            assert await asyncio.to_thread(begun.wait, PATIENCE_S)
+            assert not live.app._units["hanging"].tasks.quiesces
+            assert not (await host.command(write_16(0, 1), data=b"x" * 512)).status
+        finally:
+            released.set()
+            await snapshot
+    assert (tmp_path / "hanging@one.img").read_bytes()[:512] == b"x" * 512
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_snapshot_gives_up_on_a_hanging_flush(tmp_path, monkeypatch, hang, is_paused):
+    """Closing the image would flush it too, but could not be abandoned."""
+    pauses, released = [], threading.Event()
+    quiesced = snapshots.quiesced
+
+    def pause_and_hang(*arguments):
+        nonlocal released
+        pauses.append(arguments)
+        monkeypatch.setattr(snapshots, "QUIESCE_TIMEOUT_S", 0.1)
         _, released = hang()
+        return quiesced(*arguments)
+
+    monkeypatch.setattr(snapshots, "quiesced", pause_and_hang)
+    if not is_paused:
+        monkeypatch.setattr(snapshots, "_EARLY_FLUSH_FACTOR", 0.005)
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        host = await live.log_in()
+        if not is_paused:
+            _, released = hang()
         request = {"disks": ["hanging"], "snapshot": "one"}
         try:
-            with pytest.raises(ControlError, match='disk "hanging"'):
+            with pytest.raises(ControlError, match='disk "hanging" still has I/O'):
                 await asyncio.to_thread(ask, tmp_path / "state", "snapshot", **request)
+            assert bool(pauses) == is_paused
             assert not (await host.command(read_16(0, 1), read_bytes=512)).status
         finally:
             released.set()

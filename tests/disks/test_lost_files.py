@@ -453,8 +453,12 @@ async def test_backup_and_clone_save_the_data_and_detach_warns_of_its_loss(tmp_p
 async def test_restore_of_a_backup_writes_a_standalone_image(tmp_path, suffix, lose):
     async with filled(tmp_path, suffix) as chain:
         await chain.succeeds(f"backup {tmp_path}/backups")
+        peer = await chain.live.log_in()
+        assert not (await peer.command(write_16(1, 1), data=bytes(512))).status
         lose(chain.two)
-        await chain.succeeds(f"backups restore {tmp_path}/backups data")
+        await chain.fails(f"backups restore {tmp_path}/backups data")
+        await chain.succeeds(f"backups restore {tmp_path}/backups data --connected")
+        assert (await peer.command(read_16(0, 1), read_bytes=512)).status  # a unit attention
         assert await chain.alerts() == []
         assert await chain.read() == DATA
     chain.one.unlink()

@@ -29,8 +29,9 @@ PERMITTED = {
     "admin/actions/backups/recovery_messages.py": {"backups restore-server"},
     "admin/actions/backups/restore_server.py": {"notification add"},  # only for the CLI
     "admin/actions/disks/reservations.py": {"reservations"},  # only for the CLI
+    "admin/actions/disks/snapshots.py": {"disk delete-snapshot"},  # for whoever tidies up files
     "admin/monitoring/delivery.py": {"status"},  # only in notifications
-    "admin/monitoring/alerts/disks.py": {"reload"},  # it must follow a `cp` in the shell
+    "admin/monitoring/alerts/lost_files.py": {"reload"},  # it must follow a `cp` in the shell
     "admin/monitoring/notifier.py": {"notify", "notification add"},  # for the on_problem program
     "backup/restore/server.py": {"backups restore-server"},  # an error of `restore`
     "config/edit.py": {"reload"},  # the web UI cannot use a config that is a mount point

@@ -251,6 +251,8 @@ class RestoreDiskRequest(DiskRequest):
     """Proceed although initiators are connected, but not during a backup."""
     file_is_missing: bool = False
     """The client will create a new file, so the disk need not be writable."""
+    new_image: str | None = None
+    """The name of a temporary file next to the image, which replaces it. No content follows."""
     estimate: bool = False
     """Only check that the content would fit. Needs `spare_blocks` in a dry run."""
 

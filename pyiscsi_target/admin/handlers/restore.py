@@ -3,6 +3,8 @@
 This works in place, for any kind of disk, and leaves its identity, reservations and snapshots
 alone. The disk is NOT READY meanwhile. A marker in the state directory keeps it that way if the
 restore is interrupted, so hosts never see a mixture of old and new content.
+
+A disk that has lost a parent could not be opened again, so the client writes a `new_image` instead.
 """
 
 import asyncio
@@ -11,6 +13,7 @@ import logging
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from struct import Struct
 
 from ...backup.output_file import drop_cache
@@ -23,8 +26,13 @@ from ...disks.served import ServedDisks
 from ...log import log_event
 from ...storage.base import BackingStore, Buffer, StorageError, StorageFault
 from ...storage.dirty_bitmap import BLOCK_BYTES
+from ...storage.file.locks import Locks, replace_file
+from ...storage.file.new_file import TEMPORARY_PREFIX
+from ...storage.images.snapshots import drop_unfinished, mapped_errors
 from ...storage.space import RESERVE_BYTES, SpacePlan
 from ...storage.unavailable import AbsentStore
+from ...storage.vhdx.journal.file import discard_journal
+from ...util.durability import sync_directory
 from ...util.threads import run_in_thread
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
@@ -54,6 +62,8 @@ class RestoreRequests:
         if (disk := self._disks.by_name.get(request.disk)) is None:
             raise unknown_disk(request.disk, self._disks.by_name)
         try:
+            if request.new_image is not None and not request.dry_run:
+                return await _replace_image(disk, request, request.new_image)
             return await _begin(disk, request, await self._room_for(disk))
         except StorageError as error:
             raise ControlError(f'disk "{disk.name}": {error}') from error
@@ -77,13 +87,13 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | Non
         await _require_restorable(disk, request.size_bytes)
         if lost:  # the restored data would not survive a restart
             raise ControlError(f'disk "{disk.name}" was not changed: {lost[0]}; see `status`')
-    has_lost_parent = disk.missing_parent is not None or any(file.is_parent for file in lost)
+    has_lost_parent = bool(lost) and all(file.is_parent for file in lost)
     response: Json = {
         "users": initiators_of(disk.unit),
         "harmful": _why_not_restorable(disk, request),
         "size_bytes": disk.unit.store.size_bytes,
         "is_open": disk.unit.store.is_ready,
-        "has_lost_parent": has_lost_parent,
+        "has_lost_parent": has_lost_parent or disk.missing_parent is not None,
     }
     if request.dry_run:
         if room is not None and disk.unit.store.is_ready:
@@ -102,6 +112,35 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | Non
     return _Restore(
         {**response, "size_bytes": store.size_bytes}, disk, store, store.size_bytes, room
     )
+
+
+async def _replace_image(disk: ServedDisk, request: RestoreDiskRequest, name: str) -> Json:
+    """Serve the standalone image with this name instead of the disk's chain."""
+    image = await run_in_thread(partial(disk.image, keeps_content=False))
+    if image is None or not name.startswith(TEMPORARY_PREFIX) or name != Path(name).name:
+        raise ControlError(f'the image of disk "{disk.name}" cannot be replaced with {name}')
+
+    def replace(locks: Locks) -> None:
+        with mapped_errors(image):
+            locks.lock(image)
+            drop_unfinished(image)
+            replace_file(image.with_name(name), image, locks)
+            discard_journal(image)
+            sync_directory(image.parent)
+        RestoreMarker(disk.backend).clear()
+
+    try:
+        async with disk.unit.tasks.quiesce():
+            if reason := _why_not_restorable(disk, request):
+                raise ControlError(reason)
+            try:
+                await disk.exchange(replace)
+            finally:
+                disk.unit.content_replaced()
+    except TimeoutError:
+        raise ControlError(f'disk "{disk.name}" is not responding, and was not changed') from None
+    log_event(_log, logging.INFO, "backup_restored", disk=disk.name)
+    return {}
 
 
 async def _require_restorable(disk: ServedDisk, size_bytes: int) -> None:

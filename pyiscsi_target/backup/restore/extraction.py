@@ -2,11 +2,9 @@
 
 import asyncio
 import logging
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from pathlib import Path
-from secrets import token_hex
 
 from crc32c import crc32c
 
@@ -15,18 +13,12 @@ from ...storage.base import ImageKind
 from ...storage.blocks.content import read_into
 from ...storage.create import NewImage, new_image
 from ...storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap, runs
-from ...storage.file.new_file import TEMPORARY_PREFIX
 from ...storage.formats import ImageFormat
 from ...storage.images.convert import open_writer
-from ...storage.images.snapshots import mapped_errors
 from ...storage.open import open_image
 from ...storage.space import SpacePlan
 from ...storage.vhdx.format import DISK_BYTES_MAX
-from ...storage.vhdx.journal.file import discard_journal
-from ...util import files
-from ...util.durability import sync_directory
 from ...util.errors import ExpectedError
-from ...util.permissions import copy_permissions
 from ..checksums import ZERO, read_records
 from ..destination import Image
 from ..output_file import FileSystem, unreliable
@@ -107,31 +99,6 @@ def extracted(
             raise unreliable(path)
         record(image, content.check, inform)
         yield content
-
-
-@contextmanager
-def in_place_of(image: Path) -> Iterator[Path]:
-    """Yield the path for a new image, which has the name `image` if the block succeeds.
-
-    An existing image may be open. Windows cannot replace such a file, so it is first renamed.
-    Raises StorageError.
-    """
-    if not os.path.lexists(image):
-        yield image
-        return
-    image = image.resolve()
-    old, new = (image.with_name(f"{TEMPORARY_PREFIX}{token_hex(4)}.tmp") for _ in range(2))
-    try:
-        yield new
-        with mapped_errors(image):
-            copy_permissions(image, new)  # a Windows service may have a grant on the file
-            files.rename(image, old)
-            discard_journal(image)
-            files.rename(new, image)
-            files.discard(old)
-            sync_directory(image.parent)
-    finally:
-        files.discard(new)
 
 
 async def _copy(

@@ -5,7 +5,8 @@ import re
 
 import pytest
 
-from tests.support.frontends.commands import fails, succeeds
+from tests.support.frontends.commands import command, fails, succeeds
+from tests.support.servers.live import config_of, serving
 
 
 @pytest.fixture(params=["data.vhdx", "data.img", "data.vhd"])
@@ -60,3 +61,27 @@ async def test_description_changes_and_nothing_else_does(image):
     for text in ("new", ""):
         await succeeds(*edit, "--description", text)
         assert await listed() == [{**before, "description": text}]
+
+
+async def test_only_a_terminal_is_told_that_the_disk_needs_the_snapshots_file(image, monkeypatch):
+    said = (await succeeds("disk", "snapshot", "one", image)).stderr
+    is_told = f"data@one{image.suffix}" in said and "disk delete-snapshot" in said
+    assert is_told == (image.suffix != ".img")
+    monkeypatch.setattr("pyiscsi_target.cli.common.output._is_watched", lambda: False)
+    assert "delete-snapshot" not in (await succeeds("disk", "snapshot", "two", image)).output
+
+
+@pytest.mark.parametrize("is_mount_point", [False, True])
+async def test_unplugged_drive_is_an_error_and_other_disks_are_listed(tmp_path, is_mount_point):
+    disks = {name: {"path": f"{name}/data.img", "size": "1 MiB"} for name in ("usb", "local")}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
+        pass
+    config_of(tmp_path, disks=disks | {"new": {"path": "new/data.img", "size": "1 MiB"}})
+    (tmp_path / "usb").rename(tmp_path / "unplugged")
+    if is_mount_point:
+        (tmp_path / "usb").mkdir()
+    result = await command("disk", "snapshots", "--config", tmp_path / "config.toml")
+    assert result.exit_code == 1
+    assert result.stdout.splitlines() == ["local: no snapshots", "new: no snapshots"]
+    missing = tmp_path / ("usb/data.img" if is_mount_point else "usb")
+    assert f"{missing} is missing" in result.stderr

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import replace
 from pathlib import Path
+from secrets import token_hex
 from typing import Annotated, Literal, Self
 
 from pydantic import Field
@@ -18,8 +19,6 @@ from ....backup.destination import (
     is_backup,
     local_directory,
 )
-from ....backup.output_file import FileSystem
-from ....backup.restore.extraction import extracted, in_place_of, require_space
 from ....backup.restore.recovery import Content, Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.selection import copies_of
@@ -32,21 +31,18 @@ from ....disks.identity.document import IdentityRecord, load_records
 from ....disks.restore_marker import delete_marker
 from ....server.reload.change import Detail, Difference, Predicate
 from ....state.store import StateError, StateReader, require_state_dir
-from ....storage.base import ImageKind
-from ....storage.create import NewImage, require_possible
 from ....storage.dirty_bitmap import BLOCK_BYTES
+from ....storage.file.new_file import TEMPORARY_PREFIX
 from ....storage.formats import ImageFormat
-from ....storage.open import require_creatable
 from ....storage.schemes import image_path
-from ....storage.space import SpacePlan
 from ....util.errors import ExpectedError, UsageError
+from ....util.files import discard
 from ....util.permissions import make_directories_for
 from ....util.remedy import Remedy
 from ...control import ControlError, Incoming, Json, NotRunning, answer_in, ask
 from ...control.applied_config import running_config
 from ...handlers.offline import ask_for_data
 from ...handlers.restore import PIECE
-from ...jobs.backup_client import server_reserves
 from ...jobs.backup_report import current_seeds, is_removed
 from ..action import Action, Button, Disk, FormField, Text
 from ..configs import listed, require_disk
@@ -60,6 +56,7 @@ from .other_copies import other_copies, where_else
 from .recovery import recreate_state_dir, source_lock, warn_of_space_limits
 from .recovery_sources import newer_data
 from .restore_new_disk import restore_copy, restore_deleted
+from .standalone_image import remove_parent, require_room, require_unchanged, standalone_image
 from .web_backups import is_permitted, require_permitted_backup
 
 _LOST_STATE = (
@@ -231,7 +228,9 @@ class RestoreDisk(Action):
         if context.dry_run:
             outcome = self._preview(image, response)
         else:
-            outcome = self._restore(context, config, content, file, response)
+            outcome = self._restore(
+                context, config, content, file, response, replaces=not is_missing
+            )
         errors = tuple(f"{image.backup.path}: {problem}" for problem in content.problems)
         return replace(outcome, errors=errors).with_result(
             disk=self.disk, backup=str(image.backup.path), size_bytes=image.entry.size_bytes
@@ -363,15 +362,15 @@ class RestoreDisk(Action):
                 f"The new image will contain all data, and will no longer depend on {parent}."
                 " differencing_of will be removed from the config."
             )
-        if os.path.lexists(file):
-            context.inform(
-                logging.WARNING,
-                f'Disk "{self.disk}" has lost a parent, so a standalone image replaces {file}.',
-            )
+        is_replaced = os.path.lexists(file)
+        if is_replaced:
+            text = f'Disk "{self.disk}" has lost a parent, so a standalone image replaces {file}.'
+            context.inform(logging.WARNING, text)
         if is_open:
+            missing = "parent" if is_replaced else "image"
             context.inform(
                 logging.WARNING,
-                f'The server still has the missing image of disk "{self.disk}" open, with its'
+                f'The server still has the missing {missing} of disk "{self.disk}" open, with its'
                 " newest data. To keep that data, follow the disk's alert instead of restoring.",
             )
         for text in newer_data(context, config, self.disk, image):
@@ -392,17 +391,7 @@ class RestoreDisk(Action):
         request = {**self._request(image), "dry_run": True}
         if new_file is None:
             return context.ask(config, "restore_disk", opens=[self.disk], **request)
-        require_creatable(new_file, base_dir_of(context.file))
-        require_possible(new_file, wanted := self._new_image(config, image, entry.size_bytes))
-        space = _restore_space(config, new_file)
-        if disk.image_format is ImageFormat.RAW:
-            drive = FileSystem.probe(next(one for one in new_file.parents if one.is_dir()))
-            if not drive.fits_raw(entry.size_bytes, space.reserves.get(drive.device, 0)):
-                raise ExpectedError(
-                    f"{new_file}: a raw image of {format_size(entry.size_bytes)} does not fit"
-                    ' there; in the config, give the disk a .vhdx path and format = "vhdx"'
-                )
-        require_space(space, [(image, wanted)])
+        require_room(config, context.file, self.disk, image, new_file)
         response: Json = {"users": [], "harmful": None, "size_bytes": 0, "is_open": False}
         with suppress(NotRunning):
             response = ask(config.server.state_dir, "restore_disk", file_is_missing=True, **request)
@@ -503,6 +492,8 @@ class RestoreDisk(Action):
         content: Content,
         file: Path | None,
         response: Json,
+        *,
+        replaces: bool,
     ) -> Outcome:
         size_bytes = content.image.entry.size_bytes
         largest = max(size_bytes, response["size_bytes"], config.disks[self.disk].size_bytes or 0)
@@ -510,6 +501,8 @@ class RestoreDisk(Action):
             self._overwrite(context, config, content, largest)
             # Only now, so that hosts never see an empty disk with the old WWN
             self._restore_identity(context, config, content.image, file)
+        elif replaces:
+            self._replace(context, config, content, file, largest)
         else:
             self._recreate(context, config, content, file, largest, is_open=response["is_open"])
         if largest > size_bytes:
@@ -542,17 +535,6 @@ class RestoreDisk(Action):
                 message = f'disk "{self.disk}" stays offline until it is restored again: {error}'
                 raise ControlError(message) from error
 
-    def _new_image(self, config: Config, image: Image, size_bytes: int) -> NewImage:
-        disk = config.disks[self.disk]
-        kind = ImageKind.FIXED if image.entry.fixed else ImageKind.DYNAMIC
-        return NewImage(
-            disk.image_format,
-            kind,
-            size_bytes,
-            sector_bytes=disk.block_size,
-            physical_sector_bytes=image.entry.physical_block_size or 0,
-        )
-
     def _recreate(
         self,
         context: ActionContext,
@@ -563,24 +545,16 @@ class RestoreDisk(Action):
         *,
         is_open: bool,
     ) -> None:
-        """Create the missing file of the disk, or replace one that has lost a parent."""
-        wanted = self._new_image(config, chosen.image, size_bytes)
-        space, owner = _restore_space(config, file), config.server.state_dir
+        """Create the missing file of the disk."""
         is_child = config.disks[self.disk].differencing_of is not None
-        make_directories_for(file.parent, owner)
+        make_directories_for(file.parent, config.server.state_dir)
         with (
             ExitStack() as resized,
-            context.progress("restoring") as progress,
-            in_place_of(file) as new_file,
-            extracted(
-                chosen.image, new_file, wanted, space, context.inform, progress, owner=owner
-            ) as content,
+            standalone_image(context, config, self.disk, chosen, file, size_bytes),
         ):
-            _require_unchanged(chosen, content)
             # Before the file appears, because the server may then open it at any moment
             self._restore_identity(context, config, chosen.image, file)
-            if is_child:
-                self._remove_parent(context, chosen.image)
+            remove_parent(context, config, self.disk, chosen.image)
             resized.enter_context(sizes_in_config(context.file, config, {self.disk: size_bytes}))
         announce_new_image(file, config.server.state_dir)
         delete_marker(config.server.state_dir, self.disk)
@@ -591,6 +565,24 @@ class RestoreDisk(Action):
         else:  # this opens the disk without waiting for the server's next attempt
             with suppress(ControlError):
                 ask(config.server.state_dir, "resize", disk=self.disk, size_bytes=size_bytes)
+
+    def _replace(
+        self, context: ActionContext, config: Config, chosen: Content, file: Path, size_bytes: int
+    ) -> None:
+        """Have the server, which holds the lock, replace an image that has lost a parent."""
+        new_file = file.resolve().with_name(f"{TEMPORARY_PREFIX}{token_hex(4)}.tmp")
+        request = {**self._request(chosen.image), "new_image": new_file.name}
+        try:
+            with standalone_image(context, config, self.disk, chosen, new_file, size_bytes):
+                self._restore_identity(context, config, chosen.image, file)
+                remove_parent(context, config, self.disk, chosen.image)
+            with sizes_in_config(context.file, config, {self.disk: size_bytes}):
+                context.ask(config, "restore_disk", opens=[self.disk], **request)
+        finally:
+            discard(new_file)
+        warn_of_space_limits(context, config, [self.disk])
+        if config.disks[self.disk].differencing_of is not None:
+            self._reopen(context, config, file, force=False)
 
     def _reopen(self, context: ActionContext, config: Config, file: Path, *, force: bool) -> None:
         try:
@@ -615,19 +607,6 @@ class RestoreDisk(Action):
         text = f'Disk "{self.disk}" has {match.describe_former_identity()}.'
         context.inform(logging.INFO, text)
 
-    def _remove_parent(self, context: ActionContext, image: Image) -> None:
-        """Edit the config for an image that has all of the data, because its parent may be lost."""
-        with context.edit() as edit:
-            table = edit.document["disks"][self.disk]
-            table.pop("differencing_of", None)
-            if not image.entry.thin:  # as inherited from a fixed parent
-                table["thin"] = False
-            edit.write()
-        text = (
-            f'Removed differencing_of from disk "{self.disk}", because it no longer has a parent.'
-        )
-        context.inform(logging.INFO, text)
-
     def _shrink(self, context: ActionContext, size_bytes: int) -> None:
         config = context.load()
         try:
@@ -645,16 +624,6 @@ def _name_now(image: Image, seeds: Mapping[str, str | None]) -> str | None:
     return next((name for name, seed in seeds.items() if seed and seed == image.seed), None)
 
 
-def _restore_space(config: Config, file: Path) -> SpacePlan:
-    return SpacePlan(file, "the restored image", server_reserves(config, file))
-
-
-def _require_unchanged(chosen: Content, again: Content) -> None:
-    """Raise ExpectedError if an image has lost more data since it was chosen."""
-    if again.problems and again.problems != chosen.problems:
-        raise ExpectedError(f"{chosen.image.path}: was damaged while it was being read")
-
-
 def _send(incoming: Incoming, chosen: Content, progress: Progress) -> None:
     """Send an image after a `restore_disk` request. Raises ExpectedError."""
     content = Content(chosen.image)
@@ -669,7 +638,7 @@ def _send(incoming: Incoming, chosen: Content, progress: Progress) -> None:
 
     with suppress(OSError):  # the server has failed, and its response says why
         asyncio.run(send_pieces())
-        _require_unchanged(chosen, content)
+        require_unchanged(chosen, content)
         incoming.send(PIECE.pack(0, 0, 0, 0, 0))
     try:
         answer_in(incoming.line())

@@ -102,9 +102,6 @@ async def test_child_of_a_golden_image_is_restored_without_a_parent(tmp_path, lo
     for name in lost.split():
         (lab.directory / f"{name}.vhdx").unlink()
     async with running(lab) if is_running else nullcontext() as live:
-        if lost == "golden":
-            assert "move the file away" in await restore(lab, status=1)
-            (lab.directory / "a.vhdx").rename(tmp_path / "orphan.vhdx")
         assert "differencing_of" in await restore(lab, "--dry-run")
         assert load_config(lab.config).disks["a"].differencing_of is not None
         await restore(lab)
@@ -136,7 +133,7 @@ def test_image_whose_name_is_only_misspelled_needs_no_restore(tmp_path):
     lab = Lab(tmp_path)
     (lab.directory / "a.img").rename(lab.directory / " a.img")
     (lab.directory / "b.img").unlink()
-    assert [*lost_disks._lost_images(load_config(lab.config), {"a", "b"})] == ["b"]
+    assert [*lost_disks._lost_images(load_config(lab.config), {"a", "b"}, ())] == ["b"]
 
 
 @pytest.mark.slow

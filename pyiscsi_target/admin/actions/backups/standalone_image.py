@@ -1,0 +1,90 @@
+"""Writes a disk's copy to a new image without a parent, if the disk cannot be overwritten."""
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from ....backup.destination import Image
+from ....backup.output_file import FileSystem
+from ....backup.restore.extraction import extracted, require_space
+from ....backup.restore.recovery import Content
+from ....config.model import Config, DiskConfig
+from ....config.pipe import base_dir_of
+from ....config.values import format_size
+from ....storage.base import ImageKind
+from ....storage.create import NewImage, require_possible
+from ....storage.formats import ImageFormat
+from ....storage.open import require_creatable
+from ....storage.space import SpacePlan
+from ....util.errors import ExpectedError
+from ...jobs.backup_client import server_reserves
+from ..context import ActionContext
+
+
+def require_room(config: Config, config_file: Path, name: str, image: Image, file: Path) -> None:
+    """Raise ExpectedError unless a copy of the disk `name` can be written to `file`."""
+    disk, size_bytes = config.disks[name], image.entry.size_bytes
+    require_creatable(file, base_dir_of(config_file))
+    require_possible(file, wanted := _new_image(disk, image, size_bytes))
+    space = _restore_space(config, file)
+    if disk.image_format is ImageFormat.RAW:
+        drive = FileSystem.probe(next(one for one in file.parents if one.is_dir()))
+        if not drive.fits_raw(size_bytes, space.reserves.get(drive.device, 0)):
+            raise ExpectedError(
+                f"{file}: a raw image of {format_size(size_bytes)} does not fit"
+                ' there; in the config, give the disk a .vhdx path and format = "vhdx"'
+            )
+    require_space(space, [(image, wanted)])
+
+
+@contextmanager
+def standalone_image(
+    context: ActionContext, config: Config, name: str, chosen: Content, file: Path, size_bytes: int
+) -> Iterator[None]:
+    """Write an image for the disk `name`, which appears as `file` after the block."""
+    wanted = _new_image(config.disks[name], chosen.image, size_bytes)
+    space, owner = _restore_space(config, file), config.server.state_dir
+    with (
+        context.progress("restoring") as progress,
+        extracted(
+            chosen.image, file, wanted, space, context.inform, progress, owner=owner
+        ) as content,
+    ):
+        require_unchanged(chosen, content)
+        yield
+
+
+def remove_parent(context: ActionContext, config: Config, name: str, image: Image) -> None:
+    """Edit the config for an image that has all of the data, because its parent may be lost."""
+    if config.disks[name].differencing_of is None:
+        return
+    with context.edit() as edit:
+        table = edit.document["disks"][name]
+        table.pop("differencing_of", None)
+        if not image.entry.thin:  # as inherited from a fixed parent
+            table["thin"] = False
+        edit.write()
+    text = f'Removed differencing_of from disk "{name}", because it no longer has a parent.'
+    context.inform(logging.INFO, text)
+
+
+def require_unchanged(chosen: Content, again: Content) -> None:
+    """Raise ExpectedError if an image has lost more data since it was chosen."""
+    if again.problems and again.problems != chosen.problems:
+        raise ExpectedError(f"{chosen.image.path}: was damaged while it was being read")
+
+
+def _new_image(disk: DiskConfig, image: Image, size_bytes: int) -> NewImage:
+    kind = ImageKind.FIXED if image.entry.fixed else ImageKind.DYNAMIC
+    return NewImage(
+        disk.image_format,
+        kind,
+        size_bytes,
+        sector_bytes=disk.block_size,
+        physical_sector_bytes=image.entry.physical_block_size or 0,
+    )
+
+
+def _restore_space(config: Config, file: Path) -> SpacePlan:
+    return SpacePlan(file, "the restored image", server_reserves(config, file))
