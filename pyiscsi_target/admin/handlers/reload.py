@@ -79,7 +79,8 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
         except (PortalError, StateError, StorageError) as error:
             raise _failed(file, error) from error
     plan = replace(plan, changes=(*plan.changes, *reopenings(disk_changes, applied=applied)))
-    harmful = [] if force else [(key, text + OR_FORCE) for key, text in plan.harmful]
+    override = OR_FORCE if request.offers_force else ""
+    harmful = [] if force else [(key, text + override) for key, text in plan.harmful]
     reasons = [*map(_reason, harmful), *map(why_force, blocking)]
     harmful += [(one.key, why_force(one)) for one in blocking]
     clauses = secret_warnings if applied else secret_warnings + secret_errors

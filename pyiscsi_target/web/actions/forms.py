@@ -31,6 +31,7 @@ def forms() -> list[Json]:
             **asdict(one.button),
             "may_affect_sessions": name in MAY_AFFECT_SESSIONS,
             "edits": name in EDITS,
+            "can_force": "force" in one.model_fields,
             "fields": _fields(one),
         }
         for one in ACTIONS

@@ -2,6 +2,7 @@
 
 import pytest
 
+from pyiscsi_target.web.actions.forms import forms
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.live import MIB
 from tests.support.servers.server import TARGET
@@ -87,3 +88,8 @@ async def test_only_a_plain_success_has_a_confirmation(tmp_path):
             "change-settings", discovery_secret="twelve letters"
         )  # a warning
         assert not await confirmation("change-settings", set=["poll_us=7"])  # a next step
+
+
+def test_only_actions_with_force_offer_to_continue_anyway():
+    can_force = {form["action"]: form["can_force"] for form in forms()}
+    assert (can_force["detach"], can_force["create-disk"]) == (True, False)

@@ -438,7 +438,7 @@ const STEPS = {
       form.may_affect_sessions && !preview.silent_sessions && changes.every(({ sessions }) => !sessions.length) && h("p.soft", reassurance),
       firstFew("div.notes", warnings.map((text) => h("p", withCode(sentence(text))))),
       drawObstacles(preview),
-      (harmful.length > 0 || isForced) && h("label.check", { key: "force" },
+      form.can_force && (harmful.length > 0 || isForced) && h("label.check", { key: "force" },
         h("input", { type: "checkbox", onchange: force, disabled: isBusy }), isRestore(form) ? "Restore anyway" : "Continue anyway"),
       buttons(
         h("button", { class: form.destructive ? "main danger" : "main", onclick, disabled: isBusy || !id }, form.verb),

@@ -15,7 +15,7 @@ from pyiscsi_target.client import (
     Session,
 )
 from pyiscsi_target.config.load import load_config
-from tests.support.frontends.commands import change, error_kind, listed, result_of
+from tests.support.frontends.commands import change, error_kind, fails, listed, result_of, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
 
@@ -96,6 +96,22 @@ async def test_lun_that_a_session_has_used_is_not_given_to_another_disk(tmp_path
         assert await error_kind(file, "disk", "map", "b", "--lun", 0) == "in_use"
         assert (await change(file, "disk", "map", "b"))["lun"] == 1
         assert (await change(file, "disk", "map", "a"))["lun"] == 0
+
+
+async def test_refusal_to_reuse_a_lun_suggests_force_only_to_a_command_that_has_it(tmp_path):
+    file = tmp_path / "config.toml"
+    add = ("disk", "add", file, "new", "1MiB", "--lun", 0)
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        async with connect(live) as host:
+            await host.ready(0)
+            assert "--force" in await fails("disk", "detach", file, "a", status=1)
+            await change(file, "disk", "detach", "a", "--force")
+            for options in ([], ["--dry-run"]):
+                refusal = await fails(*add, *options, status=1)
+                assert "another LUN" in refusal
+                assert "--force" not in refusal
+        await live.until(lambda: not live.app.connections.sessions.by_key)
+        await succeeds(*add)
 
 
 @pytest.mark.slow
