@@ -20,8 +20,9 @@ from ..config.load import load_config
 from ..config.values import format_size
 from ..iscsi.constants import LoginStatus
 from ..load_generator.load import fill, run
-from ..load_generator.probe import NotMeasured, ProbeResult, probe
+from ..load_generator.probe import NotMeasured, ProbeResult, explaining_failures, probe
 from ..load_generator.workloads import LOADS, DiskInfo, Load, Measured
+from ..storage.file_names import is_text
 from .common.config_file import config_option
 from .common.login_options import (
     TARGET_NEEDS_CONFIG,
@@ -88,7 +89,9 @@ def _urls_or_config(
 @click.option(
     "--overwrite",
     metavar="SERIAL",
-    help="With --allow-writes, overwrite the disk with this serial number even if it is in use.",
+    multiple=True,
+    help="With --allow-writes, overwrite the disk with this serial number even if it is in use."
+    " Can be repeated.",
 )
 @click.option("--initiator-name", "name", help="Initiator name (IQN) to log in with.")
 @chap_file_option
@@ -100,7 +103,7 @@ def bench(
     lun: int | None,
     seconds: float,
     allow_writes: bool,
-    overwrite: str | None,
+    overwrite: tuple[str, ...],
     name: str | None,
     chap_file: Path | None,
     timeout_s: float,
@@ -118,7 +121,7 @@ def bench(
 
     Exit status: 0 on success, 1 if a disk cannot be measured, 2 on a usage error.
     """
-    if overwrite is not None and not allow_writes:
+    if overwrite and not allow_writes:
         raise click.UsageError("--overwrite requires --allow-writes")
     credentials = credentials_of(chap_file)
     login_name = DEFAULT_NAME if name is None else name
@@ -134,13 +137,17 @@ def bench(
     elif target is not None:
         raise click.UsageError(TARGET_NEEDS_CONFIG)
     urls = [with_lun(url, lun) for url in urls]
+    for text in (login_name, *map(str, urls)):
+        if not is_text(text):
+            raise click.UsageError(f"{text!r} is not UTF-8 text; type the name again")
     # The name may be a node's. The ISID is random, so that its sessions are not replaced.
     initiator = Initiator(login_name, credentials=credentials)
     with _client_errors(), announced_connections(state_dir, urls[0].target):
-        probes = [
-            asyncio.run(probe(url, initiator, timeout_s, writes=allow_writes, overwrite=overwrite))
-            for url in urls
-        ]
+        probes = []
+        for url in urls:
+            probing = probe(url, initiator, timeout_s, writes=allow_writes, overwrite=overwrite)
+            with explaining_failures(url):
+                probes.append(asyncio.run(probing))
         disks = [probed.info for probed in probes]
         urls = [replace(url, lun=disk.lun) for url, disk in zip(urls, disks, strict=True)]
         for url, probed in zip(urls, probes, strict=True):
@@ -198,9 +205,13 @@ def _progress() -> Iterator[Callable[[str], None]]:
         yield lambda line: live.update(plain(line), refresh=True)
 
 
+def _url_of(disk: DiskInfo) -> TargetUrl:
+    return TargetUrl(disk.portal, disk.target, disk.lun)
+
+
 def _fill(disk: DiskInfo, timeout_s: float) -> None:
     step = f"Filling {format_size(disk.range_bytes)} of LUN {disk.lun}"
-    with _progress() as show:
+    with _progress() as show, explaining_failures(_url_of(disk)):
         show(step)
         fill(disk, timeout_s, lambda done: show(f"{step}: {done / disk.range_bytes:.0%}"))
 
@@ -218,7 +229,8 @@ def _measure(
             show(f"Measuring {number}/{len(loads)} for {seconds * len(disks):g} s: {load.title}")
             for _ in range(rounds):
                 for disk, result in zip(disks, measured[load], strict=True):
-                    result.merge(run(disk, load, seconds / rounds, timeout_s))
+                    with explaining_failures(_url_of(disk)):
+                        result.merge(run(disk, load, seconds / rounds, timeout_s))
     return measured
 
 

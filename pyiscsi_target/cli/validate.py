@@ -15,6 +15,7 @@ from ..admin.actions.targets.own_target import find_access
 from ..admin.actions.targets.validation_events import announced
 from ..client import ConnectionLost, TargetUrl
 from ..config.load import load_config
+from ..storage.file_names import is_text
 from ..validate import (
     CHECKS,
     NODES_DEFAULT,
@@ -139,6 +140,9 @@ def validate(
         echo(f"Validating {url} as {', '.join(dict.fromkeys(initiators))}", err=True)
     elif target is not None:
         raise click.UsageError(TARGET_NEEDS_CONFIG)
+    for text in (*initiators, str(url)):
+        if not is_text(text):
+            raise click.UsageError(f"{text!r} is not UTF-8 text; type the name again")
     options = Options(
         url=with_lun(url, lun),
         initiator_names=initiators,

@@ -1,8 +1,12 @@
 """Probe a disk before benchmarking it: find its LUN, and check that writing to it is safe."""
 
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from ..client import ClientError, CommandFailed, Initiator, Reservations, Session, TargetUrl, cdbs
+from ..scsi.sense import Asc, SenseKey
+from ..scsi.task import Status
 from ..util import shell
 from ..util.errors import ExpectedError
 from ..util.printable import one_line
@@ -15,6 +19,11 @@ _SAMPLES = 64  # blocks sampled across the disk
 _SERIAL_PAGE = 0x80
 _DISK_TYPE = 0x00  # peripheral qualifier 0, device type 0 (SPC-5)
 _DISKS_MAXIMUM = 32
+_WRITE_PROTECT = 0x80  # in the same byte as DPOFUA
+
+_RESERVED = "the disk is reserved by another host; release it there, or use a scratch disk"
+_READ_ONLY = "the disk is read-only; omit --allow-writes, or use a writable disk"
+_SEE_TARGET = "see the target's status or log, or use another disk"
 
 
 class NotMeasured(ExpectedError):
@@ -30,12 +39,35 @@ class ProbeResult:
     supports_fua: bool
 
 
+@contextmanager
+def explaining_failures(url: TargetUrl) -> Iterator[None]:
+    """Convert a failed command to NotMeasured, with its cause and the next step."""
+    try:
+        yield
+    except CommandFailed as error:
+        sense = error.result.sense
+        if error.result.status == Status.RESERVATION_CONFLICT:
+            why = _RESERVED
+        elif sense is not None and sense.code == Asc.WRITE_PROTECTED.value:
+            why = _READ_ONLY
+        elif sense is not None and sense.key == SenseKey.NOT_READY:
+            why = f"the disk is not ready, and its storage may be missing; {_SEE_TARGET}"
+        else:
+            why = f"a command has failed; {_SEE_TARGET}"
+        raise NotMeasured(f"{url}: {why} ({error})") from error
+
+
 async def probe(
-    url: TargetUrl, initiator: Initiator, timeout_s: float, *, writes: bool, overwrite: str | None
+    url: TargetUrl,
+    initiator: Initiator,
+    timeout_s: float,
+    *,
+    writes: bool,
+    overwrite: Collection[str],
 ) -> ProbeResult:
     """Find the disk. With `writes`, also check that it is not in use.
 
-    `overwrite` is the serial number of a disk whose data may be destroyed. Raises NotMeasured,
+    `overwrite` has the serial numbers of disks whose data may be destroyed. Raises NotMeasured,
     ClientError.
     """
     async with Session.connect(url.portal, url.target, initiator, timeout_s=timeout_s) as session:
@@ -53,10 +85,13 @@ async def probe(
                 f"{url}: the disk is too small ({size_bytes} bytes); use a larger one"
             )
         with_data = await _samples_with_data(session, info)
+        flags = await _device_flags(session, lun)
         if writes:
+            if flags & _WRITE_PROTECT:
+                raise NotMeasured(f"{url}: {_READ_ONLY}")
             has_data = with_data > 0 or await _starts_with_data(session, info)
             await _require_unused(session, url, info, overwrite, has_data=has_data)
-        return ProbeResult(info, with_data < _SAMPLES / 2, await _supports_fua(session, lun))
+        return ProbeResult(info, with_data < _SAMPLES / 2, bool(flags & DPOFUA))
 
 
 async def _find_lun(session: Session, url: TargetUrl) -> int:
@@ -98,24 +133,28 @@ async def _samples_with_data(session: Session, info: DiskInfo) -> int:
     return with_data
 
 
-async def _supports_fua(session: Session, lun: int) -> bool:
+async def _device_flags(session: Session, lun: int) -> int:
+    """Return the device-specific parameter of the mode parameter header, or 0 if there is none."""
     request = mode_sense_6(ALL)
     result = await session.execute(lun, request.cdb, read_length=request.read_length)
-    return result.good and len(result.data) > 2 and bool(result.data[2] & DPOFUA)
+    return result.data[2] if result.good and len(result.data) > 2 else 0
 
 
 async def _require_unused(
-    session: Session, url: TargetUrl, info: DiskInfo, overwrite: str | None, *, has_data: bool
+    session: Session, url: TargetUrl, info: DiskInfo, overwrite: Collection[str], *, has_data: bool
 ) -> None:
     reasons = ["contains data"] if has_data else []
+    reservations = Reservations(session, info.lun)
     try:
-        if (await Reservations(session, info.lun).read_keys())[1]:
+        if (await reservations.read_keys())[1]:
             reasons.append("has registered hosts")
+            if await reservations.read_reservation():  # no type lets an unregistered host write
+                raise NotMeasured(f"{url}: {_RESERVED}")
     except CommandFailed as error:
         if not is_illegal_request(error.result):  # persistent reservations are optional
             reasons.append(f"may have registered hosts ({error})")
     serial = await _serial(session, info.lun)
-    if not reasons or (overwrite is not None and overwrite == serial):
+    if not reasons or serial in overwrite:
         return
     hint = (
         f"use a new scratch disk, or to overwrite this one, add --overwrite {shell.quote(serial)}"
