@@ -31,6 +31,7 @@ class Loss:
 
     time_s: float
     targets: set[str]
+    """Those on which the path is still expected: none once it has been denied or replaced."""
     other_paths: set[NetworkPath]
     """The paths that the initiator had at the same time."""
     was_sharing: bool = False
@@ -122,7 +123,7 @@ class LostPaths:
                 "time": iso_time(loss.time_s),
             }
             for path, loss in self.losses.items()
-            if time.time() - loss.time_s < KEPT_S
+            if loss.targets and time.time() - loss.time_s < KEPT_S
         ]
 
 

@@ -144,6 +144,7 @@ async def test_a_new_address_replaces_only_a_silent_one(cluster, monkeypatch, us
         await first.ready(0)
     await cluster.end(first)
     assert bool(cluster.alerts()) == uses_both
+    assert bool(cluster.live.app.status.report()["lost_paths"]) == uses_both
 
 
 @pytest.mark.slow
@@ -181,8 +182,10 @@ async def test_warning_ends_if_the_config_excludes_the_path(cluster, tmp_path, c
     await cluster.connect(A)
     await cluster.end(await cluster.connect(B, 1))
     *words, argument = command.split()
+    assert cluster.live.app.status.report()["lost_paths"]
     await succeeds(*words, tmp_path / "config.toml", argument)
     assert (cluster.alerts(), cluster.notified()) == ([], (1, 1))
+    assert cluster.live.app.status.report()["lost_paths"] == []
 
 
 async def test_warning_lasts_while_the_config_allows_one_of_its_targets(cluster):
