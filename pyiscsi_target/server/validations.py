@@ -5,14 +5,24 @@ only by the local address and port of each connection, which it announces over t
 before it logs in. No initiator has access to that socket. The mark affects only what is reported.
 """
 
-import time
+from __future__ import annotations
 
-from ..scsi.logical_unit import LogicalUnit
-from ..scsi.task import Nexus
-from .portal import Peer
+import time
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:  # the `list` commands import this module, and must start quickly
+    from ..scsi.logical_unit import LogicalUnit
+    from ..scsi.task import Nexus
+    from .portal import Peer
 
 ANNOUNCED_S = 60.0  # for an announced connection to log in
 PAUSE_S = 10.0  # a validator that has had no session for this long has been killed
+VALIDATOR = "a `bench` or `validate` session"  # in place of the name that it borrows
+
+
+def reported_name(nexus: Nexus) -> str:
+    """Return who uses a session, for messages."""
+    return VALIDATOR if nexus.is_validator else nexus.initiator_name
 
 
 class Validations:

@@ -16,7 +16,7 @@ from pyiscsi_target.scsi.task import Nexus
 from pyiscsi_target.server import validations
 from pyiscsi_target.server.stale_registrations import left_registrations
 from pyiscsi_target.validate.nodes import isid_of
-from tests.support.frontends.commands import succeeds
+from tests.support.frontends.commands import fails, listed, succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
@@ -88,6 +88,22 @@ async def test_initiator_with_the_validators_name_and_isid_is_not_hidden(tmp_pat
         await impostor.logout()
         events = [one["event"] for one in retained(live)]
         assert events == ["login", "reservation_changed", "logout"]
+        validator.drop()
+
+
+async def test_lists_and_refusals_name_the_session_instead_of_the_absent_node(tmp_path):
+    file, targets = tmp_path / "config.toml", {TARGET: {"initiators": [INITIATOR]}}
+    async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
+        validator = await log_in(live, isid_of(1, 1), is_announced=True)
+        assert (await listed("initiator", file))[INITIATOR]["state"] == "disconnected"
+        assert "`bench`" in (await succeeds("initiator", "list", file)).stdout
+        target = (await listed("target", file))[TARGET]
+        assert target["initiators"][0]["connected"] == []
+        assert [one["initiator"] for one in target["connections"]] == [validations.VALIDATOR]
+        for command in (["disk", "unmap", file, "disk"], ["target", "disable", file, TARGET]):
+            assert f"in use by {validations.VALIDATOR};" in await fails(*command, status=1)
+        await live.log_in()
+        assert (await listed("initiator", file))[INITIATOR]["sessions"] == 1
         validator.drop()
 
 

@@ -15,6 +15,7 @@ from ...config.values import Endpoint, parse_endpoint, parse_host
 from ...server.access.acl import ConfiguredTargets, parse_address
 from ...server.access.acl_index import RuleIndex
 from ...server.local_addresses import is_wildcard, specific_endpoints
+from ...server.validations import VALIDATOR
 from ..control import Json, NotRunning, ask
 from ..control.names import (
     OperatingSystem,
@@ -152,6 +153,16 @@ def address_of(session: SessionReport) -> str:
     return session["address"].rpartition(":")[0].strip("[]")
 
 
+def reported_name_of(session: SessionReport) -> str:
+    """Return who uses a session. `bench` and `validate` only borrow the name of a node."""
+    return VALIDATOR if session.get("validator") else session["initiator"]
+
+
+def host_sessions(sessions: Iterable[SessionReport]) -> list[SessionReport]:
+    """Return the sessions that belong to neither `bench` nor `validate`."""
+    return [session for session in sessions if not session.get("validator")]
+
+
 def list_portals(config: Config, status: StatusReport | None) -> list[PortalInfo]:
     """List the portals of the running server, or else those in the config."""
     portals = map(parse_endpoint, status["server"]["portals"]) if status else config.server.portals
@@ -214,7 +225,7 @@ def list_targets(config: Config, status: StatusReport | None) -> list[TargetInfo
 
 def _connection(session: SessionReport) -> ConnectionInfo:
     isid = session.get("initiator_port", "").rpartition(",0x")[2]
-    return {"initiator": session["initiator"], "address": address_of(session), "isid": isid}
+    return {"initiator": reported_name_of(session), "address": address_of(session), "isid": isid}
 
 
 def _rules(
@@ -222,7 +233,7 @@ def _rules(
 ) -> list[AccessRuleInfo]:
     index = RuleIndex(target.initiators)
     connected: dict[int, set[str]] = defaultdict(set)  # by the id of the rule
-    for session in sessions or ():
+    for session in host_sessions(sessions or ()):
         rule = index.first(session["initiator"], parse_address(address_of(session)))
         connected[id(rule)].add(session["initiator"])
     return [
@@ -261,7 +272,7 @@ def list_initiators(config: Config, status: StatusReport | None) -> list[Initiat
         for name in named_initiators([target]):
             targets[name].add(target_name)
     sessions: dict[str, list[SessionReport]] = defaultdict(list)
-    for session in status["sessions"] if status else ():
+    for session in host_sessions(status["sessions"] if status else ()):
         sessions[session["initiator"]].append(session)
         targets[session["initiator"]].add(session["target"])
     denied = {login["initiator"]: login for login in denied_logins(config)} if status else {}
@@ -296,10 +307,10 @@ def _denied_login(login: Json) -> DeniedLoginInfo:
 
 
 def disk_users(config: Config, sessions: Iterable[SessionReport]) -> dict[str, set[str]]:
-    """Return the initiators of these sessions by the disks that `config` gives them."""
+    """Return the users of these sessions by the disks that `config` gives them."""
     targets, users = ConfiguredTargets(config), defaultdict(set)
     for one in sessions:
         luns = targets.luns_for(one["target"], one["initiator"], address_of(one)) or {}
         for disk in luns.values():
-            users[disk].add(one["initiator"])
+            users[disk].add(reported_name_of(one))
     return dict(users)

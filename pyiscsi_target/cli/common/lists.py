@@ -29,6 +29,7 @@ from ...admin.control.schema import StatusReport
 from ...config.load import load_config
 from ...config.model import Config
 from ...config.values import Endpoint
+from ...server.validations import VALIDATOR
 from . import completion
 from .config_file import config_argument
 from .options import INITIATOR_NAME
@@ -175,6 +176,8 @@ def initiator_list(file: Path, as_json: bool) -> None:
     rows = [_initiator_row(initiator, targets) for initiator in initiators]
     hint = f"No initiators. To allow one, run: {command_line('allow', str(file), 'INITIATOR')}"
     print_list(titles, rows, hint, running=status is not None)
+    if status is not None and any(one.get("validator") for one in status["sessions"]):
+        echo(f"The server also has {VALIDATOR}.")
 
 
 def _initiator_row(initiator: InitiatorInfo, targets: dict[str, str]) -> Row:

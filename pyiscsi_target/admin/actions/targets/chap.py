@@ -26,7 +26,7 @@ from ....util.shell import quote, quote_for_cmdlet
 from ..action import Action, Button, Flags, FormField, FromStdin, Target, Text
 from ..configs import listed, relative_path, require_target
 from ..context import ActionContext, Outcome, Password, change
-from ..inventory import address_of, current_status
+from ..inventory import address_of, current_status, host_sessions
 from ..result_lines import NextStep
 from ..secret_files import saved_copy
 
@@ -334,7 +334,7 @@ def _warn_of_lockout(context: ActionContext, config: Config, target: str) -> Non
     targets, status = ConfiguredTargets(config), current_status(config)
     initiators = {
         one["initiator"]
-        for one in (status["sessions"] if status else ())
+        for one in host_sessions(status["sessions"] if status else ())
         if one["target"] == target
         # Other initiators have their own secret.
         and targets.authentication(target, one["initiator"], address_of(one)) is targets.get(target)

@@ -22,7 +22,7 @@ from ..configs import find_target, listed, require_target, targets_called
 from ..context import ActionContext, Outcome
 from ..disks.disks import explain_removal
 from ..disks.mappings import IgnoreReservations, ignored_reservations, require_unused, uses_of
-from ..inventory import current_status
+from ..inventory import current_status, reported_name_of
 from ..locks import Lock, disk_lock
 from .access import initiator_entries
 
@@ -120,7 +120,7 @@ def sessions_on(config: Config, target: str) -> Iterator[str]:
     """Yield a reason for `require_unused` if initiators are logged in to the target."""
     status = current_status(config)
     sessions = status["sessions"] if status else []
-    initiators = sorted({one["initiator"] for one in sessions if one["target"] == target})
+    initiators = sorted({reported_name_of(one) for one in sessions if one["target"] == target})
     if initiators:
         yield f"target {target} is in use by {listed(initiators)}; log out first"
 
