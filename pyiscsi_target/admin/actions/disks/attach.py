@@ -72,7 +72,7 @@ class Attach(Action):
 
     A running server starts serving the disk immediately. An image that was detached gets its
     previous serial number and WWN again. To keep those of a disk from another iSCSI target, use
-    --serial, --naa and the related options.
+    --serial, --naa and the related options. A RAM disk is always new, and has no reservations.
     """
 
     command = "disk attach"
@@ -224,9 +224,11 @@ class Attach(Action):
             lun = (
                 None
                 if target is None
-                else map_disk(context, edit, target, disk, self.lun, is_new=self.create)
+                else map_disk(context, edit, target, disk, self.lun, is_new=self._is_new)
             )
-            if self.cdrom or (self.create and not self.name and disk not in config.disks):
+            # A file that is attached with a name may be that disk, but a RAM disk never is.
+            is_successor = is_volatile(self.disk) or (self.create and not self.name)
+            if self.cdrom or (is_successor and disk not in config.disks):
                 take_name(context, config, disk)
             noun = "DVD drive" if self.cdrom else "disk"
             result = f'Attached {noun} "{disk}" {describe_mapping(target, lun)}.'
@@ -283,14 +285,14 @@ class Attach(Action):
         rename = "detach it and attach it again " + context.wording(
             cli="with --name {}", web="as {}"
         )
-        if self.create:
+        if self._is_new:
             name = name or fresh_name(disk_name(image), config.disks)
         name = name or unused_name(image, config.disks, known, rename, context.inform)
         keys = _previous_settings(name, image, config, context) | self._config_keys(context)
         if self.close_when_unmapped and _can_close(config, context):
             keys["close_when_unmapped"] = True
         new = self._inspect(context, config, keys.get("differencing_of"))
-        if self.name:
+        if self.name and not is_volatile(self.disk):
             warn_of_known_name(name, image, known, context.inform)
         block_size = keys.pop("block_size", new.block_size)
         is_raw = (FORMATS[self.format] if self.format else format_of(image)) is ImageFormat.RAW
@@ -343,6 +345,10 @@ class Attach(Action):
             login=Login(config.server.ceph_conf, config.server.ceph_user),
             ignore_children=self.ignore_children,
         )
+
+    @property
+    def _is_new(self) -> bool:
+        return self.create or is_volatile(self.disk)
 
     @property
     def _creates_file(self) -> bool:

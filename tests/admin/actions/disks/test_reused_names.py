@@ -103,3 +103,29 @@ async def test_disk_can_be_renamed_to_the_name_of_a_former_disk(tmp_path):
         data = lab.stored("data")
         await lab.disk("rename", "data", "quorum")
         assert (lab.stored("quorum"), lab.stored("quorum-old")) == (data, lab.former)
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("options", [["--name", "ram"], []])
+async def test_ram_disk_starts_without_the_reservations_of_its_namesake(tmp_path, options):
+    lab = Lab(tmp_path)
+    disks = {"ram": {"path": "ram:", "size": MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        peer = await live.log_in()
+        await reserve_out(peer, REGISTER, 0, 7)
+        await reserve_out(peer, RESERVE, 7)
+        former_seed, _ = lab.stored("ram")
+        await lab.disk("detach", "ram", "--force")
+        assert "inherits" not in await lab.disk("attach", "ram:", "--size", "1MiB", *options)
+        seed, keys = lab.stored("ram")
+        assert (seed != former_seed, keys, lab.luns()) == (True, [], {1: "ram"})
+
+
+@pytest.mark.slow
+async def test_file_keeps_its_reservations_when_a_ram_disk_takes_its_name(tmp_path):
+    async with lab_with_detached_quorum(tmp_path, is_running=True) as lab:
+        output = await lab.disk("attach", "ram:", "--size", "1MiB", "--name", "quorum")
+        assert "inherits" not in output
+        assert lab.stored("quorum")[1] == []
+        await lab.disk("attach", tmp_path / "disks/quorum.vhdx")
+        assert lab.stored("quorum-old") == lab.former
