@@ -7,7 +7,7 @@ from typing import Literal
 
 from typing_extensions import TypedDict
 
-from ...backup.catalog import Catalog, Order
+from ...backup.catalog import Catalog, Order, lost_identities, unconfirmed_disks
 from ...backup.chains import Chains
 from ...backup.destination import (
     VERIFY_LOCK,
@@ -128,6 +128,19 @@ def last_data_warning(config: Config, copy: Image, backups: Sequence[Backup]) ->
     )
 
 
+def disks_with_lost_identity(config: Config, backups: Sequence[Backup]) -> set[str]:
+    """Return the names in `backups` of the disks that may need their identity. Raises StateError.
+
+    This includes disks without an identity, because `identity_lost` is raised only after a start.
+    """
+    records = load_records(StateReader(config.server.state_dir))
+    catalog = Catalog(backups, records)
+    names = config.disks.keys() - records.keys()
+    for disk in lost_identities(config, catalog, unconfirmed_disks(config, records)):
+        names.update(copy.disk for copy in catalog.copies(disk, config.disks[disk].path).lookalikes)
+    return names
+
+
 def kept_backups(
     config: Config | None, file: Path | None, folder: Path, backups: Sequence[Backup]
 ) -> list[KeptReport]:
@@ -137,11 +150,13 @@ def kept_backups(
         return []
     names = (*manifest.disks, *manifest.missing, *manifest.excluded)
     current, keep = {name: newest.seeds.get(name) for name in names}, None
+    lost: set[str] = set()
     if config is not None:
         jobs = config.backup_jobs.values()
         keep = next((job.keep for job in jobs if job.destination == folder), None)
         with suppress(StateError):
             current = current_seeds(config)
+            lost = disks_with_lost_identity(config, backups)
     reports: list[KeptReport] = []
     for images in copies_by_identity(backups):
         last, removed = images[0], is_removed(images[0], current)
@@ -149,7 +164,12 @@ def kept_backups(
             last.disk in manifest.excluded or (last.backup is newest and last.is_good)
         ):
             continue
-        if removed:
+        if removed and last.disk in lost:
+            removed = False
+            about = f'disk "{last.disk}" with an identity that it may have lost'
+            status = command_line("status", str(file or "CONFIG"))
+            remedy = f"While the server is running, `{status}` shows whether to restore it."
+        elif removed:
             about = f'{"an earlier" if last.disk in current else "the removed"} disk "{last.disk}"'
             words = ("backups", "forget", str(file or "CONFIG"), str(folder), "--disk", last.disk)
             remedy = f"If you no longer need them, run `{command_line(*words)}`."

@@ -25,7 +25,12 @@ from ....storage.space import Reserves
 from ....util.durability import sync_directory
 from ....util.errors import ExpectedError, UsageError
 from ...jobs.backup_client import point_in_time_of
-from ...jobs.backup_report import current_seeds, is_removed, last_data_warning
+from ...jobs.backup_report import (
+    current_seeds,
+    disks_with_lost_identity,
+    is_removed,
+    last_data_warning,
+)
 from ..context import ActionContext, Outcome, change
 from ..locks import backups_lock
 
@@ -94,6 +99,12 @@ def release_disk(context: ActionContext, config: Config, folder: Path, disk: str
         if not images:
             why = "; the disk with this name is still in the config" if disk in current else ""
             raise UsageError(f'{folder}: keeps no backups for a removed disk "{disk}"{why}')
+        if disk in disks_with_lost_identity(config, backups):
+            context.inform(
+                logging.WARNING,
+                f'Disk "{disk}" may have lost the identity that these backups have. If so, run'
+                " `backups restore-identity` before the next backup with --keep.",
+            )
         for image in images:
             if warning := last_data_warning(config, image, backups):
                 advice = "If you need that data, restore it before the next backup with --keep."

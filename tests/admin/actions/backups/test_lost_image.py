@@ -1,6 +1,7 @@
 """An image is lost but the config is not: the alert offers a restore that brings it back."""
 
 import asyncio
+import json
 import shlex
 import shutil
 import sys
@@ -160,3 +161,26 @@ async def test_restore_warns_while_the_server_has_the_deleted_image_open(tmp_pat
         (lab.directory / "a.img").unlink()
         assert "still has the missing image" in await restore(lab, "--dry-run")
     assert "still has the missing image" not in await restore(lab, "--dry-run")
+
+
+async def test_backup_with_a_lost_identity_is_not_offered_for_release(tmp_path):
+    lab = Lab(tmp_path, {"a": {"path": "a.img"}})
+    (lab.directory / "a.img").write_bytes(bytes(4096))
+
+    async def kept():
+        listed = await command("backups", "list", lab.config, lab.destination, "--json")
+        (destination,) = json.loads(listed)["destinations"]
+        return [(one["removed"], "forget" in one["remedy"]) for one in destination["kept"]]
+
+    for _ in range(2):
+        await command("backup", lab.config, lab.destination)
+    shutil.rmtree(lab.state_dir)
+    assert await kept() == [(False, False)]
+    async with running(lab):
+        await command("backup", lab.config, lab.destination)
+        assert await kept() == [(False, False)]
+        forget = ("backups", "forget", lab.config, lab.destination, "--disk", "a", "--dry-run")
+        assert "restore-identity" in await command(*forget)
+        await command("backups", "restore-identity", lab.config, "--keep-current")
+        assert await kept() == [(True, True)]
+        assert "restore-identity" not in await command(*forget)
