@@ -8,6 +8,7 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
 from hypothesis import settings
 
 from pyiscsi_target import log
@@ -24,6 +25,7 @@ from pyiscsi_target.storage.file.freeze import probe
 from pyiscsi_target.util.event_loop import PollingEventLoop
 from scripts.deletion import delete_tree
 from tests.support.ceph.cluster import running_ceph
+from tests.support.frontends.advice import checking_advice
 from tests.support.system.io_engines import ENGINES
 from tests.support.system.process import NO_HISTORY, NOT_INSTALLED
 from tests.support.system.temporary_space import allocated_bytes, unmount_all
@@ -37,6 +39,8 @@ _WAS_SKIPPED = pytest.StashKey[bool]()
 
 settings.register_profile("quick", deadline=None, max_examples=25)
 settings.register_profile("thorough", deadline=None)  # the tests assert no timings
+
+CliRunner.invoke = checking_advice(CliRunner.invoke)
 
 
 def pytest_addoption(parser):

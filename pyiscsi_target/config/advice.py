@@ -39,7 +39,7 @@ _VALUE_CHECKS: Mapping[str | int, Callable[[object], str | None]] = {
 def advise(config: Config) -> Iterator[Message]:
     """Yield warnings with their keys. Checks the permissions of secret files and programs."""
     if not config.targets:
-        remedy = "create one in the web UI or with `pyiscsi-target target add`"
+        remedy = "create one in the web UI or with `pyiscsi-target target add NAME`"
         yield (), Unfinished(f"has no targets yet; {remedy}")
     yield from unused_advertised_addresses(config.server)
     yield from _notification_program(config.server.on_problem)
@@ -49,7 +49,7 @@ def advise(config: Config) -> Iterator[Message]:
         for why in _check_mode(notification.secret):
             yield ("notifications", name, "secret_file"), why
         if notification.secret.is_available and (warning := notification.warning) is not None:
-            remedy = "Enter its settings again with `pyiscsi-target notification change`"
+            remedy = f"Enter its settings again with `pyiscsi-target notification change {name}`"
             yield ("notifications", name, "secret_file"), f"{warning}. {remedy}"
     yield from _authentication(("server", "discovery"), config.server.discovery)
     for name, target in config.targets.items():

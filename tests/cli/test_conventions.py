@@ -1,5 +1,7 @@
 """The conventions that every command follows. The cases are generated from the command tree."""
 
+import re
+from contextlib import nullcontext
 from pathlib import Path
 
 import click
@@ -11,7 +13,9 @@ from pyiscsi_target.cli import load, main
 from pyiscsi_target.cli.common.config_file import CONFIG_VARIABLE
 from pyiscsi_target.cli.common.group import _RELATED
 from pyiscsi_target.cli.common.options import INITIATOR_NAME
+from pyiscsi_target.util.errors import ExpectedError
 from tests.support.servers.live import config_of
+from tests.support.servers.server import ROOT
 
 # A new command must have --config and --json, unless it is added here.
 WITHOUT_CONFIG = {"demo failover", "powershell", "restore", "uninstall"}
@@ -175,3 +179,38 @@ def test_the_help_of_similar_commands_compares_them(related):
     for name in related:
         text = run(*name.split(), "--help").stdout
         assert all(summary in text for summary in related.values())
+
+
+def test_the_manual_and_the_help_compare_every_kind_of_restore():
+    page = (ROOT / "docs/reference/commands.md").read_text(encoding="utf-8")
+    table = page.partition("## Similar commands")[2].partition("##")[0]
+    compared = [name for related in _RELATED for name in related]
+    assert re.findall(r"\[`(.*)`\]", table) == compared
+    assert {name for name in COMMANDS if "restore" in name} <= {*compared}
+
+
+@pytest.mark.parametrize(
+    ("message", "works"),
+    [
+        ("log out first, or use --force", False),
+        ("choose another --lun, or use `disk detach --force`", True),
+        ("use `disk attach` with --force", False),
+        ("run: pyiscsi-target disk detach 'my disk' --force. Then try again.", True),
+        ("run: pyiscsi-target disk detach", False),
+        ("run: pyiscsi-target disk detach a --lun 1", False),
+        ("run: pyiscsi-target disk detach a --config", False),
+        ("run: pyiscsi-target disk detach config.toml a b", False),
+        ("run `pyiscsi-target disk remove a`", False),
+        ("run `pyiscsi-target detach a`", False),
+        ("pyiscsi-target cannot do this; use `docker run --volume a:b`", True),
+    ],
+)
+def test_every_failure_in_the_tests_is_checked_for_advice_that_cannot_work(
+    message, works, monkeypatch
+):
+    def fail(**parameters):
+        raise ExpectedError(message)
+
+    monkeypatch.setattr(COMMANDS["disk add"], "callback", fail)
+    with nullcontext() if works else pytest.raises(AssertionError, match="in the output of"):
+        assert message in run("disk", "add", "a", "1M", "--config", "lab.toml").stderr

@@ -289,8 +289,8 @@ class Notifier:
             raise ControlError("on_problem has changed; reload the config and try again")
         if not program:
             raise ControlError(
-                "no notifications are configured; add one with `pyiscsi-target notification add`,"
-                " or set on_problem under [server]"
+                "no notifications are configured; add one with"
+                " `pyiscsi-target notification add NAME`, or set on_problem under [server]"
             )
         status, output = await self._run_program(TEST)
         if not status and _PROGRAM in self._backlogs:

@@ -13,6 +13,7 @@ from ...admin.actions.configs import disk_path
 from ...admin.actions.disk_inventory import list_disks
 from ...admin.actions.disks.resize import in_whole_blocks, sector_bytes_of
 from ...admin.actions.inventory import current_status
+from ...admin.control.command_line import command_line
 from ...admin.control.config_detection import configs_with, disks_by_file
 from ...admin.jobs.backup_client import server_reserves
 from ...config.load import load_config
@@ -546,8 +547,8 @@ def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:
         echo_json({"path": str(path), "sound": not damaged, "findings": listed})
     else:
         for finding in found:
-            remedy = finding.remedy.value
-            hint = "" if finding.remedy is Remedy.NONE else f" (run: pyiscsi-target disk {remedy})"
+            command = command_line("disk", finding.remedy.value, str(path))
+            hint = "" if finding.remedy is Remedy.NONE else f" (run: {command})"
             echo(f"{path}: {finding.text}{hint}")
         if not found:
             echo(f"{path}: no errors found")

@@ -6,6 +6,7 @@ fails or hangs, such as a disk on an unresponsive network file system, does not 
 
 import asyncio
 import json
+import os
 import sys
 import time
 import traceback
@@ -19,6 +20,7 @@ import click
 import tomlkit
 
 from ...config.load import ConfigError, load_config
+from ...storage.base import StorageError, StorageFault
 from ...storage.file.new_file import new_file
 from ...util.durability import sync_file
 from ...util.errors import ExpectedError
@@ -52,6 +54,10 @@ def report(config: Path, output: Path | None) -> None:
     CHAP secrets, tokens and disk contents are excluded. Initiator names and addresses are included,
     so review the bundle before you share it.
     """
+    path = output or Path(time.strftime("pyiscsi-target-report-%Y%m%d-%H%M%S.zip"))
+    if os.path.lexists(path):
+        message = f"{path}: already exists; delete it, or choose another name with --output"
+        raise StorageError(StorageFault.INVALID, message)
     cleaner = Cleaner(config)
     shown = cleaner.config()
     calls: dict[str, Part] = {
@@ -78,7 +84,6 @@ def report(config: Path, output: Path | None) -> None:
         calls |= windows_parts(config, loaded)
     found = {"config.toml": shown, **asyncio.run(_collect(calls))}
     found["images.json"] = asyncio.run(_collect(images))
-    path = output or Path(time.strftime("pyiscsi-target-report-%Y%m%d-%H%M%S.zip"))
     with new_file(path) as temporary, open(temporary, "wb") as stream:
         with zipfile.ZipFile(stream, "w", zipfile.ZIP_DEFLATED) as file:
             for name, content in found.items():

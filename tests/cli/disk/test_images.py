@@ -328,7 +328,7 @@ def test_footers_are_repaired(tmp_path, offset, which):
     result = disk("check", path)
     assert result.exit_code == 1
     assert which in result.stdout
-    assert "(run: pyiscsi-target disk repair)" in result.stdout
+    assert f"(run: pyiscsi-target disk repair {path})" in result.stdout
     assert path.read_bytes() == damaged
     assert f"{path}: repaired: " in done("repair", path)
     assert path.read_bytes() == intact
@@ -344,7 +344,7 @@ def test_repair_replays_the_log(tmp_path):
         with mock.patch.object(vhdx_replay, "_MEMORY_BYTES_MAX", limit):
             result = disk("check", path)
         assert result.exit_code == 1
-        assert "(run: pyiscsi-target disk repair)" in result.stdout
+        assert f"(run: pyiscsi-target disk repair {path})" in result.stdout
         assert path.read_bytes() == left
         with mock.patch.object(vhdx_replay, "_MEMORY_BYTES_MAX", limit):
             assert f"{path}: repaired: " in done("repair", path)
@@ -419,10 +419,7 @@ def test_unused_space_is_reported(tmp_path):
     table = 1536
     damage(path, table + 4, b"\xff" * 4)
     printed = done("check", path)  # unused space is not damage
-    assert (
-        "the file has unused space for 1 blocks of 2097152 bytes (run: pyiscsi-target disk compact)"
-        in printed
-    )
+    assert f"1 blocks of 2097152 bytes (run: pyiscsi-target disk compact {path})" in printed
     done("compact", path)
     assert done("check", path) == f"{path}: no errors found\n"
 

@@ -10,6 +10,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -17,6 +18,7 @@ from typing import Any, ClassVar, NoReturn
 
 import pytest
 
+from tests.support.frontends.advice import assert_advice_works
 from tests.support.servers.forked import Forked
 
 NOT_INSTALLED = "is not installed"
@@ -69,6 +71,9 @@ def run_tool(
         raise AssertionError(
             f"{' '.join(map(str, command))}: exit {done.returncode}\n{done.stdout}{done.stderr}"
         )
+    is_this_program = [*command[:3]] == [sys.executable, "-m", "pyiscsi_target"] and not env
+    if is_this_program and done.returncode != 0:
+        assert_advice_works([*map(str, command[3:])], done.stdout + done.stderr)
     return done
 
 

@@ -121,7 +121,8 @@ def _how_to_keep(words: Vocabulary, disk: str, survivor: Survivor, is_image: boo
     if is_image and survivor.is_usable:
         return f"To keep it, choose {words.image.format(disk=disk)}{modified}."
     if words.path is None:
-        return f"To keep it{modified}, run `pyiscsi-target backups restore-server` on the server."
+        command = "pyiscsi-target backups restore-server FOLDER"
+        return f"To keep it{modified}, run `{command}` on the server."
     return f"To keep it, choose {words.path.format(disk=disk, path=path)}{modified}."
 
 
