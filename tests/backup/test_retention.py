@@ -42,6 +42,7 @@ def test_the_last_backups_of_a_removed_disk_are_explained_and_can_be_released(la
     assert "still in the config" in run(*forget, "a", status=2)
     lose_volume(lab)
     lab.back_up("--keep", 1)
+    run("backups", "restore-identity", lab.config, "--keep-current")
     listed = run("backups", "list", lab.config)
     assert f'{old.name}: Retention keeps the last copies of an earlier disk "a"' in listed
     assert f"backups forget {lab.config} {lab.destination} --disk a`" in listed
