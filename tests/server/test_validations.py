@@ -91,6 +91,18 @@ async def test_initiator_with_the_validators_name_and_isid_is_not_hidden(tmp_pat
         validator.drop()
 
 
+async def test_restore_is_blocked_by_the_session_without_blaming_the_absent_node(tmp_path):
+    file, disks = tmp_path / "config.toml", {"disk": {"path": "disk.vhdx", "size": "8MiB"}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        await succeeds("disk", "snapshot", file, "start", "disk")
+        validator = await log_in(live, isid_of(1, 1), is_announced=True)
+        refusal = await fails("disk", "restore", file, "start", "disk", status=1)
+        assert f"in use by {validations.VALIDATOR}; wait" in refusal
+        preview = await succeeds("disk", "restore", file, "start", "disk", "--force", "--dry-run")
+        assert INITIATOR not in preview.output
+        validator.drop()
+
+
 async def test_lists_and_refusals_name_the_session_instead_of_the_absent_node(tmp_path):
     file, targets = tmp_path / "config.toml", {TARGET: {"initiators": [INITIATOR]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:

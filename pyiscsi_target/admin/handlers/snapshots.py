@@ -25,6 +25,7 @@ from ...scsi.logical_unit import LogicalUnit
 from ...scsi.scheduling.task_set import IO_IN_PROGRESS, QUIESCE_TIMEOUT_S, quiesce_together
 from ...scsi.task import Nexus, shortest_silence_s
 from ...server.identity.port_numbers import number_ports, portal_tags
+from ...server.validations import VALIDATOR, reported_name
 from ...state.store import DryRunStore
 from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.file.locks import Locks
@@ -97,7 +98,7 @@ async def _ping_sessions(disks: ServedDisks, request: PingSessionsRequest) -> Js
     has_responded = await _ping(disks, request.disks)
     response: Json = {"initiators": [], "has_responded": has_responded}
     if nexuses := _nexuses_of(disks, request.disks):
-        response["initiators"] = sorted({nexus.initiator_name for nexus in nexuses})
+        response["initiators"] = sorted(set(map(reported_name, nexuses)))
         response["silent_s"] = silent_s = shortest_silence_s(nexuses)
         response["closes_in_s"] = _closes_in_s(disks, silent_s)
     return response
@@ -216,10 +217,12 @@ class _ServedImages:
         """Return who uses the disks, and what to do. Silent hosts count only if all are silent."""
         nexuses = _nexuses_of(self._disks, disks)
         responding = [nexus for nexus in nexuses if _may_respond([nexus])]
-        initiators = sorted({nexus.initiator_name for nexus in responding or nexuses})
+        initiators = sorted(set(map(reported_name, responding or nexuses)))
         owners = [host for host in initiators if host in reserved_by(self.unit(disks[0]))]
         who, advice = " and ".join(initiators), "disconnect it first"
-        if len(disks) == 1 and owners:
+        if initiators == [VALIDATOR]:
+            advice = "wait until it has finished"
+        elif len(disks) == 1 and owners:
             who = f"{owners[0]}, which has reserved it"
         elif len(disks) > 1 and len(initiators) > 1:
             advice = "disconnect them first"
@@ -377,7 +380,7 @@ async def _flush(disks: ServedDisks, names: Sequence[str], end_s: float) -> None
 
 def initiators_of(unit: LogicalUnit) -> list[str]:
     """Return the names of the initiators that have a session with the disk."""
-    return sorted({nexus.initiator_name for nexus in unit.attentions.nexuses})
+    return sorted(set(map(reported_name, unit.attentions.nexuses)))
 
 
 def reserved_by(unit: LogicalUnit) -> set[str]:
