@@ -114,6 +114,11 @@ async def test_lists_and_refusals_name_the_session_instead_of_the_absent_node(tm
         assert [one["initiator"] for one in target["connections"]] == [validations.VALIDATOR]
         for command in (["disk", "unmap", file, "disk"], ["target", "disable", file, TARGET]):
             assert f"in use by {validations.VALIDATOR};" in await fails(*command, status=1)
+        assert f"in use by {validations.VALIDATOR};" in await fails(
+            "disk", "detach", file, "disk", status=1
+        )
+        for command in (["target", "secret", file], ["deny", file, INITIATOR]):
+            assert f"{INITIATOR} at" not in (await succeeds(*command, "--dry-run")).output
         await live.log_in()
         assert (await listed("initiator", file))[INITIATOR]["sessions"] == 1
         validator.drop()

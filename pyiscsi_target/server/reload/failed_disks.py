@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from ...disks.changes import DiskChanges
+from ..validations import reported_name
 from .change import Change, Subject
 
 
@@ -12,7 +13,7 @@ def reopenings(changes: DiskChanges, *, applied: bool) -> Iterator[Change]:
         if applied and (disk.has_failed or not disk.unit.store.is_ready):
             continue  # an error reports why
         if disk.name not in changes.new_files:
-            initiators = dict.fromkeys(one.initiator_name for one in disk.unit.attentions.nexuses)
+            initiators = dict.fromkeys(map(reported_name, disk.unit.attentions.nexuses))
             yield Change("reopened", Subject("disk", disk.name), sessions=tuple(initiators))
 
 
@@ -27,7 +28,7 @@ def failure_warnings(changes: DiskChanges, *, applied: bool) -> Iterator[str]:
     for disk in changes.left_failed:
         yield (
             f'The storage of disk "{disk.name}" has failed. To reopen the disk, reload the config'
-            " with --force."
+            " with `reload --force`."
         )
     for disk in changes.failed:
         if applied and disk.has_failed:

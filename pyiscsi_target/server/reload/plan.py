@@ -15,6 +15,7 @@ from ...config.model import Config, DiskConfig, ServerConfig, TargetConfig
 from ...disks.changes import reopens, replaces
 from ...util.times import time_zone_name
 from ..access.acl import ConfiguredTargets
+from ..validations import VALIDATOR
 from .change import Change, Detail, Fact, Subject, compare
 
 
@@ -28,6 +29,11 @@ class OpenSession:
     luns: Mapping[int, str]
     lost_luns: Mapping[int, str] = field(default_factory=dict)
     local_address: str = "0.0.0.0"  # the address of the server that it has connected to
+    is_validator: bool = False
+
+    @property
+    def user(self) -> str:
+        return VALIDATOR if self.is_validator else self.initiator
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +182,7 @@ def _remapped(effects: _Effects) -> Iterator[Message]:
         if effect is SessionEffect.LOGS_IN_AGAIN:
             yield (
                 ("targets", session.target, "luns"),
-                f"maps a different disk to a LUN that {session.initiator} uses or has used, which"
+                f"maps a different disk to a LUN that {session.user} uses or has used, which"
                 " it may not notice; use another LUN or log the initiator out",
             )
 
@@ -185,7 +191,7 @@ def _cut_off(sessions: Iterable[OpenSession]) -> Iterator[Message]:
     for one in sessions:
         yield (
             ("targets", one.target),
-            f"is in use by {one.initiator} through {one.local_address}, which would be disabled;"
+            f"is in use by {one.user} through {one.local_address}, which would be disabled;"
             " log out first",
         )
 
@@ -199,7 +205,7 @@ def _server(before: Config, after: Config, cut_off: Iterable[OpenSession]) -> It
     if after.source.deferred.items() - before.source.deferred.items():
         details += (Fact("requires a restart", "This takes effect when the server is restarted"),)
     if details:
-        ends = (f"{one.initiator} at {one.address} {SessionEffect.ENDS.value}" for one in cut_off)
+        ends = (f"{one.user} at {one.address} {SessionEffect.ENDS.value}" for one in cut_off)
         yield Change("changed", "server", details, tuple(ends))
 
 
@@ -234,7 +240,7 @@ def _targets(before: Config, after: Config, effects: _Effects) -> Iterator[Chang
     touched: dict[str, list[str]] = {}
     for session, effect in effects:
         if effect is not SessionEffect.STAYS:
-            who = f"{session.initiator} at {session.address} {effect.value}"
+            who = f"{session.user} at {session.address} {effect.value}"
             touched.setdefault(session.target, []).append(who)
     for name in {**before.targets, **after.targets}:
         sessions = tuple(touched.get(name, ()))

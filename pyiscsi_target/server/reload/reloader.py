@@ -30,6 +30,7 @@ from ..identity.port_numbers import number_ports, portal_tags, target_ports
 from ..portal import Peer, Portals
 from ..running_config import RunningConfig
 from ..sessions import Session
+from ..validations import reported_name
 from .next_login import ConnectedHost, Layout, next_login_findings
 from .plan import DiskUse, Finding, OpenSession, Plan, SessionEffect, effect_on, make_plan
 from .registrations import Registrations
@@ -95,7 +96,9 @@ class Reloader:
     async def next_logins(self, config: Config) -> list[Finding]:
         """Return what this config would do to the next login of connected or registered hosts."""
         sessions = self.connections.sessions.by_key.values()
-        hosts = [ConnectedHost.of(session) for session in sessions if session.nexus is not None]
+        hosts = [
+            ConnectedHost.of(one) for one in sessions if one.nexus and not one.nexus.is_validator
+        ]
         before = Layout.planned(self.running.config, self.portals, self.running)
         after = Layout.planned(config, self.portals, self.running)
         findings = await run_in_thread(partial(self._registrations(before).findings, after, before))
@@ -246,6 +249,7 @@ def _open_session(session: Session, nexus: MappedNexus, peer: Peer) -> OpenSessi
         _names(nexus.luns),
         nexus.lost_luns,
         peer.local_address,
+        nexus.is_validator,
     )
 
 
@@ -264,7 +268,7 @@ def _use(unit: LogicalUnit, served: _Served, ignored: Collection[str]) -> DiskUs
     users = [nexus for nexus in attentions.nexuses if nexus not in attentions.unseen]
     return DiskUse(
         served.sizes_bytes.get(unit.name),
-        initiators=tuple(dict.fromkeys(nexus.initiator_name for nexus in users)),
+        initiators=tuple(dict.fromkeys(map(reported_name, users))),
         reserved=is_reserved and unit.name not in ignored,
         is_replaced=unit.name in served.replaced,
     )
