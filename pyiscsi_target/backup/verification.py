@@ -98,7 +98,7 @@ def _store(images: Iterable[Image], inform: Inform) -> None:
             write_verification(backup.path, stored)
         except OSError as error:
             if is_damaged:
-                text = f"the damage cannot be recorded ({reason(error)}); back up with --full"
+                text = f"the damage cannot be recorded ({reason(error)}); run `backup --full`"
                 inform(logging.WARNING, f"{backup.path}: {text}")
 
 

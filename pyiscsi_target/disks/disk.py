@@ -46,7 +46,7 @@ _LOST_HINT = (
 )
 _DISCONNECTED_HINT = (
     "its drive was disconnected or unmounted, so unflushed writes may be lost; mount it again, then"
-    " reload the config with --force"
+    " reload the config with `reload --force`"
 )
 
 _log = logging.getLogger(__name__)

@@ -148,7 +148,7 @@ def _cautions(backup: Backup, config: Config, options: RestoreOptions) -> Iterat
         for path in [*filter(former.may_be_at, former.locations(options.into))][:1]:
             yield (
                 f'{path} may have newer data of disk "{disk}" than the backup. To keep it, use'
-                " `pyiscsi-target backups restore-server` instead."
+                " `pyiscsi-target backups restore-server FOLDER` instead."
             )
 
 

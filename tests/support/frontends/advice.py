@@ -22,8 +22,7 @@ _STRUCTURED_LINE = re.compile(r'^(?: *["{]|time=).*', re.M)  # of JSON, or of th
 _STRING = re.compile(r'"((?:[^"\\]|\\.)*)"')
 _NOT_ADVICE = re.compile(
     r"^(?:Usage: |Try ').*"
-    r"|\b(?:docker|iscsiadm|esxcli|udevadm|ceph)(?:'s)? [^`;\n]*"
-    r"|use `pyiscsi-target backups restore-server` instead",
+    r"|\b(?:docker|iscsiadm|esxcli|udevadm|ceph)(?:'s)? [^`;\n]*",
     re.M,
 )
 # What precedes the program's name if it starts a command, and if the command is only referred to.
