@@ -38,7 +38,12 @@ class Portal:
         port = int(match["port"] or ISCSI_PORT)
         if not 0 < port <= _PORT_MAXIMUM:
             raise ValueError(f"the port in {text!r} must be between 1 and {_PORT_MAXIMUM}")
-        return cls(match["v6"] or match["host"], port)
+        host = match["v6"] or match["host"]
+        try:
+            host.encode("idna")  # as the resolver does
+        except UnicodeError:
+            raise ValueError(f"{host!r} is not a valid host name or address") from None
+        return cls(host, port)
 
 
 @dataclass(frozen=True, slots=True)

@@ -87,3 +87,7 @@ async def test_name_that_is_not_utf_8_is_a_usage_error(tmp_path, name):
         url = url_of(live, 0)
         for words in ([url, "--initiator-name", "iqn.\udcff"], [url.replace("disks", "\udcff")]):
             assert "not UTF-8" in await fails(name, *words, status=2)
+
+
+async def test_host_with_an_empty_label_is_a_usage_error():
+    assert "not a valid host" in await fails("bench", f"iscsi://127.0..1/{TARGET}", status=2)
