@@ -80,6 +80,8 @@ def _length_after_growing(image: Path, image_format: ImageFormat) -> int:
         if image_format is ImageFormat.VHDX:
             _, metadata = read_header_and_metadata(file)
             is_complete = length_bytes >= metadata.disk_bytes + _VHDX_OVERHEAD_BYTES
+            if metadata.has_parent:  # its sector bitmaps take space too
+                is_complete = False
             block_bytes = metadata.block_bytes
         else:
             footer = read_origin(file.read_blocking, length_bytes, file.name).footer
