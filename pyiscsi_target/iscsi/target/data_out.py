@@ -27,6 +27,7 @@ PDUs for its tag.
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from itertools import count
 from struct import Struct
 
 from ..constants import FINAL, RESERVED_TAG, SERIAL_MASK, AhsType, CommandFlag, RejectReason
@@ -35,6 +36,8 @@ from ..pdu import ReadyToTransfer
 from ..text import ProtocolError
 
 SOLICITED_LENGTH_MAX = 16 * 1024 * 1024  # bytes that have been solicited and not yet received
+
+_request_numbers = count()
 
 
 class Command:
@@ -101,14 +104,15 @@ def extended_cdb(ahs: bytes) -> bytes:
 
 
 class DataSequence:
-    """A sequence of Data-Out PDUs that has not ended."""
+    """A sequence of Data-Out PDUs that has not ended: an unsolicited burst, or that of an R2T."""
 
-    __slots__ = ("data_sn", "end", "ttt")
+    __slots__ = ("data_sn", "end", "number", "ttt")
 
     def __init__(self, ttt: int, end: int) -> None:
         self.ttt = ttt
         self.end = end  # buffer offset; the data of this sequence ends here at the latest
         self.data_sn = 0
+        self.number = next(_request_numbers)  # orders the sequences of different commands by age
 
 
 class Transfer:

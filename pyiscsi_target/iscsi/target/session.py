@@ -15,8 +15,10 @@ from ..command_window import CommandWindow, precedes, serial_distance
 from ..constants import IMMEDIATE, RESERVED_TAG, TaskManagement
 from ..keys import Parameters
 from ..pdu import TaskManagementRequest
-from .data_out import Command
+from .data_out import Command, DataSequence
 from .session_queue import ABORTS_TASK_SETS, Pingable, Request, SessionQueue
+
+Awaited = dict[DataSequence | int, int]  # see `TargetSession.awaited`
 
 
 class TargetSession:
@@ -127,18 +129,23 @@ class TargetSession:
         """Return whether a connection has outstanding commands, or may hold a missing CmdSN."""
         return any(command.cid == cid for command in self.commands.values()) or self.has_gap
 
-    def awaited(self, cid: int) -> dict[int, int]:
+    def awaited(self, cid: int) -> Awaited:
         """Return what the initiator must send next. If this stays the same, it has stalled.
 
-        Each key is the task tag of a command of this connection that needs data, and its value is
-        the number of bytes received. If there is a gap in CmdSN, or a response fence needs a reply
-        on this connection, RESERVED_TAG maps to the next CmdSN.
+        The oldest open data sequence of this connection maps to the bytes that its command has
+        received. Later sequences are left out, because on a slow link they wait behind that one.
+        If there is a gap in CmdSN, or a response fence needs a reply on this connection,
+        RESERVED_TAG maps to the next CmdSN.
         """
-        awaited = {
-            command.itt: command.transfer.received
+        awaited: Awaited = {}
+        transfers = [
+            command.transfer
             for command in self.commands_of(cid)
             if command.transfer is not None and command.transfer.expects_data
-        }
+        ]
+        if transfers:
+            oldest = min(transfers, key=lambda transfer: transfer.sequences[0].number)
+            awaited[oldest.sequences[0]] = oldest.received
         if self.has_gap or (self.queue is not None and cid in self.queue.unconfirmed):
             awaited[RESERVED_TAG] = self.window.expected
         return awaited

@@ -1,5 +1,6 @@
 """Detects initiators that stall in the middle of a transfer, and so tie up memory."""
 
+from ...iscsi.target.session import Awaited
 from ..close_reason import CloseReason
 
 
@@ -10,10 +11,10 @@ class StallWatch:
 
     def __init__(self, now_s: float) -> None:
         self.sent_at_s = now_s  # when the socket last accepted data, or became full
-        self._owed: dict[int, tuple[int, float]] = {}  # by task tag: bytes received, and when
+        self._owed: dict[object, tuple[int, float]] = {}  # the progress of each, and since when
 
     def overdue(
-        self, now_s: float, timeout_s: float, *, unread: bool, owed: dict[int, int]
+        self, now_s: float, timeout_s: float, *, unread: bool, owed: Awaited
     ) -> CloseReason | None:
         """Return what has stalled for longer than `timeout_s`. Call it about once a second.
 
@@ -22,9 +23,9 @@ class StallWatch:
         if unread and now_s - self.sent_at_s > timeout_s:
             return CloseReason.RESPONSES_UNREAD
         before, self._owed = self._owed, {}
-        for tag, length in owed.items():
-            known = before.get(tag)
-            self._owed[tag] = known if known is not None and known[0] == length else (length, now_s)
-            if now_s - self._owed[tag][1] > timeout_s:
+        for key, length in owed.items():
+            known = before.get(key)
+            self._owed[key] = known if known is not None and known[0] == length else (length, now_s)
+            if now_s - self._owed[key][1] > timeout_s:
                 return CloseReason.DATA_MISSING
         return None
