@@ -5,11 +5,12 @@ import socket
 import struct
 from typing import NamedTuple
 
-_HEADERS = {socket.AF_INET: 40, socket.AF_INET6: 60}  # of IP and TCP, without options
+HEADERS_LENGTH = {socket.AF_INET: 40, socket.AF_INET6: 60}  # of IP and TCP, without options
 _TIMESTAMPS, _TIMESTAMPS_LENGTH = 1, 12  # the option that nearly all connections have
 
-# backoff, options, snd_mss, unacked, sacked, bytes_acked, bytes_received and notsent_bytes
-_INFO = struct.Struct("=4xBB10xI4xII88xQQ8xI")  # Linux' tcp_info
+# backoff, options, snd_mss, unacked, sacked, total_retrans, bytes_acked, bytes_received,
+# notsent_bytes and data_segs_out
+_INFO = struct.Struct("=4xBB10xI4xII68xI16xQQ8xI8xI")  # Linux' tcp_info
 
 
 class TcpState(NamedTuple):
@@ -22,6 +23,7 @@ class TcpState(NamedTuple):
     acknowledged_bytes: int
     received_bytes: int
     unsent_bytes: int = 0
+    acknowledged_packets: int = 0  # that had data
 
 
 def tcp_state(connection: socket.socket) -> TcpState | None:
@@ -29,8 +31,19 @@ def tcp_state(connection: socket.socket) -> TcpState | None:
     with contextlib.suppress(AttributeError, OSError, struct.error):
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
         timeouts, options, segment_length, *counters = _INFO.unpack(info)
-        headers_length = _HEADERS[connection.family]
+        unacknowledged, overtaken, retransmitted, *byte_counts, sent = counters
+        acknowledged_bytes, received_bytes, unsent_bytes = byte_counts
+        headers_length = HEADERS_LENGTH[connection.family]
         if options & _TIMESTAMPS:
             headers_length += _TIMESTAMPS_LENGTH
-        return TcpState(timeouts, segment_length + headers_length, *counters)
+        return TcpState(
+            timeouts,
+            segment_length + headers_length,
+            unacknowledged,
+            overtaken,
+            acknowledged_bytes,
+            received_bytes,
+            unsent_bytes,
+            acknowledged_packets=sent - retransmitted - unacknowledged,
+        )
     return None

@@ -47,6 +47,30 @@ def network_namespace() -> Iterator[int]:
             enter(before)
 
 
+@contextlib.contextmanager
+def narrow_bridge(mtu: int, bridge_mtu: int, version: int = 4) -> Iterator[tuple[int, int]]:
+    """A bridge that drops large packets, between the network namespaces of a server and a host.
+
+    Yields both namespaces, and leaves this thread in the server's, whose address ends in 1.
+    """
+    addresses = ("192.0.2.1/24", "192.0.2.2/24")
+    if version == 6:
+        addresses = ("2001:db8::1/64 nodad", "2001:db8::2/64 nodad")
+    with network_namespace() as server, network_namespace() as host:
+        enter(server)
+        ip("link add bridge type bridge")
+        ip("link add port type veth peer name cable")
+        ip(f"link set cable netns /proc/{os.getpid()}/fd/{host}")
+        ip(f"link set port master bridge mtu {bridge_mtu} up")
+        ip(f"link set bridge mtu {mtu} gso_max_segs 1 up")
+        ip(f"address add {addresses[0]} dev bridge")
+        enter(host)
+        ip(f"link set cable mtu {mtu} up")
+        ip(f"address add {addresses[1]} dev cable")
+        enter(server)
+        yield server, host
+
+
 def enter(network: int) -> None:
     """Move this thread to another network namespace."""
     _call("setns", network, _CLONE_NEWNET)

@@ -2,14 +2,14 @@
 
 An MTU mismatch has this effect: small packets arrive and large ones do not. The initiator logs in,
 its first large read hangs, and it reconnects. The kernel's TCP state reveals this, because the
-initiator keeps sending but never acknowledges the data.
+initiator keeps sending but never acknowledges the data. A brief outage can look the same, so a
+connection that has just carried large packets is not suspected. If a mismatch begins in
+mid-session, the initiator's next connection reveals it.
 
 Hosts that are saved or turned off also time out. If two or more hosts of a target have stopped
 responding and none remains, the loss of their connections therefore does not count.
 """
 
-import ipaddress
-import shlex
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -18,16 +18,16 @@ from ....server.close_reason import PATH_FAILURES, CloseReason
 from ....server.connection import Connection
 from ....server.sessions import Session
 from ....server.transport.tcp_info import TcpState
+from ....util.sockets import ping_command
 
 WINDOW_S = 600.0  # how long a failure counts
 TIMEOUTS_MIN = 3  # consecutive TCP retransmission timeouts, which take a second or two
 LOSSES_MIN = 3
 SILENCE_S = 4.0  # an initiator that reconnects deliberately is silent for less than this
-PROOF_BYTES = 1 << 20  # acknowledging this much proves that large packets arrive
+PROOF_S = 60.0  # how long the arrival of large packets rules out an MTU mismatch
 HOSTS_KEPT = 256
 
 IPXE_ISID = bytes.fromhex("40002723")  # its IANA enterprise number
-_HEADERS_LENGTH = {4: 28, 6: 48}  # of IP and ICMP
 
 
 @dataclass(slots=True)
@@ -42,12 +42,10 @@ class FlappingPath:
 
     @property
     def ping(self) -> str | None:
-        """The Linux command that sends a full-size packet, or None if that size is unknown."""
+        """The command that sends a full-size packet, or None if that size is unknown."""
         if self.packet_length is None:
             return None
-        version = ipaddress.ip_address(self.address.partition("%")[0]).version
-        length = self.packet_length - _HEADERS_LENGTH[version]
-        return shlex.join(["ping", "-M", "do", "-s", str(length), self.address])
+        return ping_command(self.address, self.packet_length)
 
     def forget(self, before_s: float) -> bool:
         """Drop the failures before `before_s`. Return True if none remain."""
@@ -66,6 +64,7 @@ class _Traffic:
     received_at_s: float
     received_bytes: int  # when packet loss began
     timeouts_at_data: int | None = None  # the timeout count when data first arrived after that
+    proven_at_s: float | None = None  # when large packets last arrived
 
 
 class FlappingPaths:
@@ -85,7 +84,10 @@ class FlappingPaths:
         for session in sessions:
             for connection in session.connections.values():
                 if (state := connection.tcp_state()) is not None:
-                    traffic = before.get(connection) or _Traffic(state, now_s, state.received_bytes)
+                    traffic = before.get(connection)
+                    if traffic is None:
+                        at_start = state._replace(acknowledged_bytes=0, acknowledged_packets=0)
+                        traffic = _Traffic(at_start, now_s, state.received_bytes)
                     self._traffic[connection] = traffic
                     self._compare(session, connection, traffic, state)
         for key in [key for key, host in self._hosts.items() if host.forget(now_s - WINDOW_S)]:
@@ -115,17 +117,19 @@ class FlappingPaths:
             traffic.received_bytes, traffic.timeouts_at_data = state.received_bytes, None
         elif traffic.timeouts_at_data is None and state.received_bytes > traffic.received_bytes:
             traffic.timeouts_at_data = state.timeouts
+        if _large_packets_arrived(traffic.state, state):
+            traffic.proven_at_s = self._now_s
+            if known := self._hosts.get(_name_and_address(session, connection)):
+                known.hung_at_s = None
         traffic.state = state
+        if traffic.proven_at_s is not None and self._now_s - traffic.proven_at_s < PROOF_S:
+            return
         is_there = state.overtaken > 0 or (  # small packets get through while others time out
             traffic.timeouts_at_data is not None and state.timeouts > traffic.timeouts_at_data
         )
         if is_there and state.unacknowledged and state.timeouts >= TIMEOUTS_MIN:
             host = self._host(session, connection)
             host.hung_at_s, host.packet_length = self._now_s, state.packet_length
-        elif state.acknowledged_bytes > PROOF_BYTES and (
-            known := self._hosts.get(_name_and_address(session, connection))
-        ):
-            known.hung_at_s = None
 
     def closed(self, session: Session, connection: Connection, reason: CloseReason | str) -> None:
         """Record a session that ended without a logout."""
@@ -164,6 +168,21 @@ class FlappingPaths:
         for host in self._hosts.values():
             if host.hung_at_s is not None or len(host.lost_at_s) >= LOSSES_MIN:
                 yield host
+
+
+def _large_packets_arrived(before: TcpState, after: TcpState) -> bool:
+    """Return whether the initiator has acknowledged large packets between two states.
+
+    The kernel reports only totals, so this judges by the average length. That is less than a full
+    packet, because each response ends with a short one.
+    """
+    length = after.acknowledged_bytes - before.acknowledged_bytes
+    if length < after.packet_length:
+        return False
+    if before.timeouts >= TIMEOUTS_MIN:
+        return True  # the packets that hung have arrived after all
+    packets = after.acknowledged_packets - before.acknowledged_packets
+    return length > packets * after.packet_length / 2
 
 
 def _name_and_address(session: Session, connection: Connection) -> tuple[str, str]:

@@ -1,7 +1,6 @@
 """Detection of hosts that keep reconnecting, and of paths that drop large packets."""
 
 import asyncio
-import os
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -9,7 +8,12 @@ from unittest.mock import Mock
 import pytest
 
 from pyiscsi_target.admin.control.requests import SnapshotRequest
-from pyiscsi_target.admin.monitoring.alerts.flapping import WINDOW_S, FlappingPath, FlappingPaths
+from pyiscsi_target.admin.monitoring.alerts.flapping import (
+    PROOF_S,
+    WINDOW_S,
+    FlappingPath,
+    FlappingPaths,
+)
 from pyiscsi_target.client import cdbs
 from pyiscsi_target.server.close_reason import CloseReason
 from pyiscsi_target.server.transport.tcp_info import TcpState
@@ -17,7 +21,7 @@ from tests.support.frontends.commands import succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
-from tests.support.system.network import enter, ip, needs_root, network_namespace
+from tests.support.system.network import enter, narrow_bridge, needs_root
 
 
 class Host:
@@ -35,10 +39,18 @@ class Host:
             login_result=SimpleNamespace(initiator_name=INITIATOR, isid=isid),
         )
 
-    def update(self, *, timeouts=0, overtaken=0, sent=0, received=0):
-        self._state = TcpState(timeouts, 9000, 2 * bool(timeouts), overtaken, sent, received)
+    def update(self, *, timeouts=0, overtaken=0, sent=0, received=0, packets=0):
+        unacknowledged = 2 * bool(timeouts)
+        self._state = TcpState(
+            timeouts, 9000, unacknowledged, overtaken, sent, received, 0, packets
+        )
         self.now_s += 1
         self.hosts.update([self._session], self.now_s)
+
+    def hang(self, **totals):
+        """Lose packets for some seconds, although a later one has arrived."""
+        for timeouts in range(1, 6):
+            self.update(timeouts=timeouts, overtaken=1, **totals)
 
     def lose(self, reason):
         self.hosts.closed(self._session, self._connection, reason)
@@ -73,6 +85,46 @@ def test_host_that_receives_only_the_last_packet_raises_an_alert():
         assert not host.alerts()
         host.update(timeouts=timeouts, overtaken=1, received=100)
     assert host.alerts()
+
+
+LARGE_READ = {"sent": 65584, "packets": 8}
+SMALL_READS = {"sent": 560 * 4000, "packets": 4000}
+
+
+def test_outage_after_large_packets_raises_no_alert():
+    host = Host()
+    host.update(**LARGE_READ)
+    host.hang(**LARGE_READ)
+    assert not host.alerts()
+
+
+def test_many_small_packets_do_not_hide_a_mismatch():
+    host = Host()
+    host.update(**SMALL_READS)
+    host.hang(**SMALL_READS)
+    assert host.alerts()
+    host.update(sent=SMALL_READS["sent"] + 20000, packets=SMALL_READS["packets"] + 20)
+    assert not host.alerts(), "the packets that hung have arrived"
+
+
+def test_large_packets_of_long_ago_do_not_hide_a_mismatch():
+    host = Host()
+    host.update(**LARGE_READ)
+    host.now_s += PROOF_S
+    host.hang(**LARGE_READ)
+    assert host.alerts()
+
+
+def test_mismatch_that_begins_in_mid_session_raises_an_alert_at_the_next_login():
+    """An idle connection that has carried much data before does not clear it."""
+    host = Host()
+    idle_state = TcpState(0, 9000, 0, 0, 90 * MIB, 0, 0, 11000)
+    host._session.connections[1] = Mock(peer=host._connection.peer, tcp_state=lambda: idle_state)
+    host.update(**LARGE_READ)
+    host.hang(**LARGE_READ)
+    host.lose("reinstated")
+    host.hang(sent=2000, packets=10)
+    assert host.alerts() == ["ping -M do -s 8972 192.0.2.2"]
 
 
 @pytest.mark.parametrize(
@@ -201,24 +253,8 @@ async def test_repeated_ping_timeouts_raise_an_alert(tmp_path):
 
 @pytest.fixture
 def narrow(request):
-    """A bridge that drops large packets, between the network namespaces of a server and a host."""
-    mtu, bridge_mtu, version = request.param
-    addresses = ("192.0.2.1/24", "192.0.2.2/24")
-    if version == 6:
-        addresses = ("2001:db8::1/64 nodad", "2001:db8::2/64 nodad")
-    with network_namespace() as server, network_namespace() as host:
-        enter(server)
-        ip("link add bridge type bridge")
-        ip("link add port type veth peer name cable")
-        ip(f"link set cable netns /proc/{os.getpid()}/fd/{host}")
-        ip(f"link set port master bridge mtu {bridge_mtu} up")
-        ip(f"link set bridge mtu {mtu} gso_max_segs 1 up")
-        ip(f"address add {addresses[0]} dev bridge")
-        enter(host)
-        ip(f"link set cable mtu {mtu} up")
-        ip(f"address add {addresses[1]} dev cable")
-        enter(server)
-        yield server, host
+    with narrow_bridge(*request.param) as networks:
+        yield networks
 
 
 @pytest.mark.exhaustive(after=1)
