@@ -63,6 +63,7 @@ class Connection(asyncio.BufferedProtocol):
         self.portal = portal
         self.engine = InitiatorConnection(settings, secrets.token_bytes)
         self.gone = asyncio.Event()
+        self.received_bytes = 0
         self.login: asyncio.Future[LoginFinished] = asyncio.get_running_loop().create_future()
         self._slots = asyncio.Semaphore(queue_depth)
         self._on_message = on_message
@@ -78,6 +79,12 @@ class Connection(asyncio.BufferedProtocol):
     def closed(self) -> bool:
         """Whether the connection is closed or closing."""
         return self._error is not None
+
+    @property
+    def tcp_socket(self) -> socket.socket:
+        """The socket, for its addresses and options only."""
+        assert self._transport is not None
+        return cast(socket.socket, self._transport.get_extra_info("socket"))
 
     def send(self, queue: Callable[[InitiatorConnection], int]) -> tuple[int, ResponseFuture]:
         """Send the request that `queue` creates. Return its task tag and its response future.
@@ -132,7 +139,7 @@ class Connection(asyncio.BufferedProtocol):
     def cut(self, reason: str) -> None:
         """Close as in a power failure: send RST and discard unsent data."""
         if self._transport is not None and not self._transport.is_closing():
-            reset_on_close(cast(socket.socket, self._transport.get_extra_info("socket")))
+            reset_on_close(self.tcp_socket)
         self.end(reason)
 
     def _end(self, error: ConnectionLost) -> None:
@@ -182,6 +189,7 @@ class Connection(asyncio.BufferedProtocol):
         return self.engine.writable()
 
     def buffer_updated(self, nbytes: int) -> None:
+        self.received_bytes += nbytes
         for event in self.engine.receive(nbytes):
             _HANDLERS[type(event)](self, event)
         self._flush()

@@ -20,6 +20,7 @@ from .wording import describe_keys
 
 MIB = 1 << 20
 SCRATCH_BLOCKS = 2
+READ_DEPTH_MAXIMUM = 32
 KEY_MARK = int.from_bytes(b"pyVa", "big")  # the low half of every key that the validator registers
 _PROBE_PATH = 200
 
@@ -64,8 +65,10 @@ class Cluster:
         self.scratch_before: bytes | None = None
         self.scratch_changed = False
         self.may_be_registered = False
+        self.read_depth = READ_DEPTH_MAXIMUM  # how many large reads to queue; fewer on a slow link
         # Reasons why the remaining checks cannot run; empty if they can
         self.login_error = ""
+        self.read_error = ""
         self.refused = ""  # every login was denied; includes advice
         self.in_use = ""  # the disk must not be reserved
 

@@ -95,6 +95,8 @@ async def free_disk(cluster: Cluster) -> None:
     """
     await all_nodes(cluster)
     await disk(cluster)
+    if cluster.read_error:
+        raise Skipped(cluster.read_error, prevented=True)
     if cluster.in_use:
         raise Skipped(cluster.in_use, prevented=True)
     try:

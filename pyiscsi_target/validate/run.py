@@ -28,6 +28,8 @@ from .vpd import SERIAL_NUMBER, read_page
 from .wording import describe_keys, field_text, printable
 
 _SEEN_MAXIMUM = 2000  # characters
+# For an error before a check has begun, to which the check's own advice does not apply
+_GATE_FIX = "check the target's log, its disk and the network"
 
 _log = logging.getLogger(__name__)
 
@@ -129,10 +131,12 @@ async def _run(check: Check, cluster: Cluster) -> CheckResult:
 
 async def _result_of(check: Check, cluster: Cluster) -> CheckResult:
     """Run the gates and the check, and turn every exception into a result."""
+    fix = _GATE_FIX
     try:
         async with asyncio.timeout(cluster.options.check_timeout_s):
             for gate in check.gates:
                 await gate(cluster)
+            fix = check.fix
             outcome = await check.run(cluster)
             await _restore_scratch(cluster)
     except Skipped as skipped:
@@ -140,29 +144,29 @@ async def _result_of(check: Check, cluster: Cluster) -> CheckResult:
     except Failed as failure:
         if check is not clean_up:  # the cleanup has already tried, and has a timeout
             await _try_to_restore_scratch(cluster)
-        return _failed(check, failure)
+        return _failed(check, failure, fix)
     except (ClientError, TimeoutError) as error:
         cluster.drop_all()
         seen = str(error) or f"timed out after {cluster.options.check_timeout_s:g} s"
-        return _failed(check, Failed(seen, "a response to every command"))
+        return _failed(check, Failed(seen, "a response to every command"), fix)
     except Exception as error:
         _log.exception("check %s crashed", check.id)
         cluster.drop_all()
         seen = f"internal error in the check ({type(error).__name__}: {error}); please report this"
-        return _failed(check, Failed(seen, "a response that the validator can parse"))
+        return _failed(check, Failed(seen, "a response that the validator can parse"), fix)
     if isinstance(outcome, str):
         outcome = Passed(outcome)
     return CheckResult(check, Verdict.PASS, outcome.seen, figures=outcome.figures)
 
 
-def _failed(check: Check, failure: Failed) -> CheckResult:
+def _failed(check: Check, failure: Failed, default_fix: str) -> CheckResult:
     required = check.importance is Importance.REQUIRED and not failure.warns
     return CheckResult(
         check,
         Verdict.FAIL if required else Verdict.WARN,
         failure.seen,
         failure.expected,
-        failure.fix or check.fix,
+        failure.fix or default_fix,
     )
 
 

@@ -6,6 +6,7 @@ in the meantime, its PREEMPT fails and the owner keeps the disk.
 """
 
 import asyncio
+import statistics
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -26,6 +27,8 @@ area = Area("Arbitration", free_disk)
 _DEFENCES = 2  # how often the owner defends the disk while a challenger waits
 _DISKS = 100
 _TAKEOVERS_MAXIMUM_S = 5.0
+_COMMANDS_PER_TAKEOVER = 3  # REGISTER, READ RESERVATION and PREEMPT
+_PINGS = 5
 
 
 async def _challenge(cluster: Cluster, nexus: Nexus, wait: Callable[[], Awaitable[object]]) -> bool:
@@ -152,8 +155,25 @@ async def hundred_disks(cluster: Cluster) -> Passed:
     await pr.expect_holder(challenger, owner.key)
     seen = f"{_DISKS} takeovers in {duration_s:.2f} s"
     if duration_s > _TAKEOVERS_MAXIMUM_S:
-        raise Failed(seen, f"at most {_TAKEOVERS_MAXIMUM_S:g} s")
+        fix = ""
+        round_trip_s = await _round_trip_s(owner)
+        network_s = _DISKS * _COMMANDS_PER_TAKEOVER * round_trip_s
+        if network_s > min(duration_s / 2, _TAKEOVERS_MAXIMUM_S):
+            round_trip = f"the network's round trip of {round_trip_s * 1000:.0f} ms"
+            seen += f", because {round_trip} adds up to {network_s:.1f} s"
+            fix = "use a network with a shorter round trip, or expect slow failovers of many disks"
+        raise Failed(seen, f"at most {_TAKEOVERS_MAXIMUM_S:g} s", fix=fix)
     return Passed(seen, {"takeovers_s": duration_s})
+
+
+async def _round_trip_s(nexus: Nexus) -> float:
+    """Return the median time of a few pings, which do not involve the disk."""
+    durations_s = []
+    for _ in range(_PINGS):
+        started_s = time.perf_counter()
+        await nexus.session.ping()
+        durations_s.append(time.perf_counter() - started_s)
+    return statistics.median(durations_s)
 
 
 @area.check("SPC-5 clause 5.14.9", windows=WindowsTest.MULTIPLE_ARBITRATION)

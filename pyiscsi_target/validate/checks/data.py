@@ -17,6 +17,7 @@ from ..check import Area, Importance, WindowsTest
 from ..cluster import SCRATCH_BLOCKS, Cluster
 from ..gates import free_disk, writes
 from ..mode_pages import has_write_cache
+from ..mtu import large_read
 from ..nodes import Nexus
 from ..outcome import Failed, Passed, Skipped
 from ..requests import is_illegal_request
@@ -29,7 +30,6 @@ _WORST_MAXIMUM_S = 3.0
 _P99_MAXIMUM_S = 1.0
 _RESERVATION_SAMPLES = 50
 _FENCED_WRITES = 32
-_READS, _LONG_READ = 32, 256 << 10  # bytes; large enough that some reads are still in flight
 _FENCED_ANSWERS_S = 0.5  # with TAS=0, aborted commands get no response
 
 
@@ -251,18 +251,18 @@ async def abort_amid_reads(cluster: Cluster) -> str:
     """
     nexus, victim = cluster.members[:2]
     rounds = cluster.options.rounds
-    count = min(_LONG_READ // cluster.disk.block_size, cluster.disk.block_count)
-    request = requests.read(0, count, cluster.disk.block_size)
+    depth = cluster.read_depth  # the response to PREEMPT AND ABORT waits behind their data
+    request = large_read(cluster.disk.block_size, cluster.disk.block_count)
     await pr.register(nexus)
     for _ in range(rounds):
         await pr.hold(victim)
         reads = [
             nexus.session.submit(nexus.lun, request.cdb, read_length=request.read_length)
-            for _ in range(_READS)
+            for _ in range(depth)
         ]
         await _preempt_and_abort(nexus, victim)
         results = await asyncio.gather(*(command.result() for command in reads))
         if wrong := [result for result in results if not result.good]:
-            raise Failed(f"{len(wrong)} of {_READS} reads: {wrong[0]}", "GOOD")
+            raise Failed(f"{len(wrong)} of {depth} reads: {wrong[0]}", "GOOD")
         await pr.release(nexus)
-    return f"{rounds} rounds of PREEMPT AND ABORT with {_READS} reads in flight, all GOOD"
+    return f"{rounds} rounds of PREEMPT AND ABORT with {depth} reads in flight, all GOOD"

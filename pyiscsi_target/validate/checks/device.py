@@ -1,14 +1,19 @@
 """Checks of the commands that the Windows disk driver sends first, and of their responses."""
 
-from ...client import Result, Status
+import asyncio
+import time
+
+from ...client import Result, Status, TimedOut
 from ...client.answers import decode_luns, inquiry_length, lun_list_length
 from ...scsi.commands.inquiry import PERIPHERAL_DISK
 from ...scsi.sense import Asc, SenseKey
 from .. import mode_pages, requests
+from ..access import is_conflict
 from ..check import Area, Importance, WindowsTest
-from ..cluster import Cluster
+from ..cluster import READ_DEPTH_MAXIMUM, Cluster
 from ..gates import disk, disk_luns, first_node, no_attentions
 from ..mode_pages import read_mode_data, read_mode_page
+from ..mtu import LargePacketsLost, large_read, try_large_read
 from ..nodes import Nexus
 from ..outcome import Failed, Skipped
 from ..requests import is_illegal_request
@@ -33,6 +38,10 @@ _ISCSI_VERSION_DESCRIPTOR = 0x0960
 _BLOCK_LIMITS_MINIMUM = 0x24  # Windows ignores the UNMAP limits in a shorter page
 _CHARACTERISTICS_LENGTH = 0x3C
 _BLOCK_SIZES = (512, 4096)
+_RATE_MINIMUM_MBIT_S = 50
+_RATE_ROUNDS = 3  # the first also measures TCP's slow start and the round trip
+_READING_S = 1.0  # how long a queue of large reads should take at most
+_READ_DEPTH_MINIMUM = 2
 # With these codes, NOT READY describes the path. The disk may be ready on another one.
 _PORT_STATES = (
     Asc.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION.value,
@@ -87,12 +96,16 @@ def _residual(result: Result) -> str:
 
 @area.check("SPC-5, INQUIRY command", first_node)
 async def lun_0(cluster: Cluster) -> str:
-    """LUN 0 responds to INQUIRY.
+    """LUN 0 exists and responds to INQUIRY.
 
-    Initiators can scan the target even if no disk is mapped to LUN 0.
+    Initiators can scan the target. A LUN 0 that responds but is not listed is only a warning,
+    because Windows needs one but Linux does not.
     """
     data = (await cluster.first.good(requests.inquiry(), lun=0)).data
     inquiry_length(data)
+    if 0 not in decode_luns((await cluster.first.good(requests.report_luns(), lun=0)).data):
+        fix = "for Windows, add a disk as LUN 0; do not renumber LUNs that are in use"
+        raise Failed("the target has no LUN 0", "a LUN 0, which Windows needs", fix=fix, warns=True)
     return f"peripheral qualifier and device type {data[0]:02X}h"
 
 
@@ -377,3 +390,53 @@ async def vpd_unlisted(cluster: Cluster) -> str:
     if not is_illegal_request(result):
         raise Failed(f"{request.name}: {result}", "CHECK CONDITION, ILLEGAL REQUEST")
     return f"{request.name}: {result}"
+
+
+@area.check("", disk, windows=WindowsTest.LATENCY, fix="check the target's log and its disk")
+async def large_reads(cluster: Cluster) -> str:
+    """Large reads work.
+
+    The network carries full-size packets. A rate below 50 Mbit/s is only a warning: reservation
+    commands wait behind queued reads, so a busy owner may defend its disk too late.
+    """
+    await _expect_large_read(cluster)
+    mbit_s = await _measure_reads(cluster) * 8 / 1e6
+    seen = f"reads at {mbit_s:.1f} Mbit/s"
+    if mbit_s < _RATE_MINIMUM_MBIT_S:
+        fix = "the link or the disk may be the cause; a cluster needs a link of at least 100 Mbit/s"
+        raise Failed(seen, f"at least {_RATE_MINIMUM_MBIT_S} Mbit/s", fix=fix, warns=True)
+    return seen
+
+
+async def _expect_large_read(cluster: Cluster) -> None:
+    """Send one large read. If it gets no response, the checks that need such reads are skipped."""
+    nexus = cluster.first
+    block_size, block_count = cluster.disk.block_size, cluster.disk.block_count
+    try:
+        result = await try_large_read(nexus.session, nexus.lun, block_size, block_count)
+    except LargePacketsLost as lost:
+        cluster.read_error = "large reads get no response"
+        raise Failed(lost.symptom, "a response to every read", fix=lost.remedy) from None
+    except TimedOut:
+        cluster.read_error = "a read got no response"
+        raise
+    if is_conflict(result):
+        raise Skipped("another initiator has reserved the disk for exclusive access")
+    if not result.good:
+        raise Failed(f"{large_read(block_size, block_count).name}: {result}", "GOOD")
+
+
+async def _measure_reads(cluster: Cluster) -> float:
+    """Return the rate of large reads in bytes per second, and adapt `read_depth` to it."""
+    request = large_read(cluster.disk.block_size, cluster.disk.block_count)
+    reading_s = min(_READING_S, cluster.options.timeout_s / 4)
+    cluster.read_depth = _READ_DEPTH_MINIMUM
+    rate = 0.0
+    for _ in range(_RATE_ROUNDS):
+        reads = [cluster.first.good(request) for _ in range(cluster.read_depth)]
+        started_s = time.perf_counter()
+        await asyncio.gather(*reads)
+        rate = max(rate, len(reads) * request.read_length / (time.perf_counter() - started_s))
+        depth = int(rate * reading_s / request.read_length)
+        cluster.read_depth = max(_READ_DEPTH_MINIMUM, min(depth, READ_DEPTH_MAXIMUM))
+    return rate

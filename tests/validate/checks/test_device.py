@@ -12,9 +12,10 @@ from pyiscsi_target.validate import Verdict
 from tests.support.frontends.validation import Breakage, judge
 from tests.support.servers.broken_target import Breaker, illegal_request, with_bytes
 from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 INQUIRY, MODE_SENSE_6, READ_CAPACITY_10, REPORT_LUNS = 0x12, 0x1A, 0x25, 0xA0
-TEST_UNIT_READY = 0x00
+TEST_UNIT_READY, READ_10 = 0x00, 0x28
 
 
 def standard(**at):
@@ -125,6 +126,7 @@ BROKEN: list[Breakage] = [
     ("report-luns-16", lambda b: b.answer(REPORT_LUNS, illegal_request)),
     ("residual", no_residual),
     ("lun-0", lun_0_rejects_inquiry),
+    ("large-reads", lambda b: b.answer(READ_10, illegal_request)),
     ("one-lun", every_lun_is_a_disk),
     ("one-lun", hidden_before_report_luns),
     ("luns", luns(0, 1, 1)),
@@ -167,6 +169,14 @@ async def test_the_reason_is_reported(live, breaker):
         " 20h/00h INVALID COMMAND OPERATION CODE"
     )
     assert result.expected == "GOOD"
+
+
+async def test_target_without_lun_0_is_a_warning(tmp_path):
+    config = config_of(tmp_path, targets={TARGET: {"luns": {1: "disk"}}})
+    async with serving(config, tmp_path) as live:
+        result = await judge(live, "lun-0")
+    assert result.verdict is Verdict.WARN
+    assert "Windows" in result.expected
 
 
 async def test_lun_that_windows_cannot_use_is_a_warning(live, breaker):
