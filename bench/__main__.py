@@ -73,6 +73,7 @@ NAMES = (*(workload.name for workload in WORKLOADS), *MEASUREMENTS)
 # What a complete run measures for RESULTS.md. Everything else runs only on request.
 PUBLISHED = (
     *("log", "checkpoint", "oltp", "miss-q32", "busy-log", "copy"),
+    *("gigabit-log", "gigabit-oltp", "gigabit-write-64k", "gigabit-copy"),
     *("threads-read", "threads-write", "threads-log", "threads-oltp"),
     *("xfs-log", "xfs-checkpoint", "xfs-oltp", "xfs-scattered-q32", "xfs-scattered-q1"),
     *("xfs-flushed-scattered-q32", "xfs-threads-scattered-q32"),
@@ -205,7 +206,7 @@ def choose_reference(options: argparse.Namespace) -> str:
         return options.against or "tgtd"
     log(f"{reason}, so only this server will be measured, and {RESULTS} will not be updated.")
     if os.geteuid():
-        log("Workloads that mount a file system also need root, and will be skipped.")
+        log("Workloads that mount a file system or emulate a link need root, and will be skipped.")
     if options.output and options.output.resolve() == RESULTS.resolve():
         options.output = None
     return "none"

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from bench.progress import Progress
 from bench.sampling import Comparison, RunOptions, ratio_text
-from docs.benchmark_results import NOT_MEASURED, SYSTEM, Tables
+from docs.benchmark_results import NOT_MEASURED, P99, PLAIN_TCP, SYSTEM, Tables
 from tests.support.markdown import table
 from tests.support.storage.images import MIB
 
@@ -17,7 +17,7 @@ range. Two values are the medians of this server and of the reference."""
 _DETAILS = (  # column, field of `Sample`, unit, decimals
     ("IOPS", "operations_per_s", 1, 0),
     ("CPU us per command", "cpu_us", 1, 0),
-    ("99th percentile ms", "p99_ms", 1, 1),
+    (P99, "p99_ms", 1, 1),
     ("peak MiB", "peak_bytes", MIB, 0),
     ("CPUs left to busy processes", "busy_cpus", 1, 1),
 )
@@ -31,6 +31,8 @@ def _comparison_cells(comparison: Comparison) -> dict[str, str]:
         medians = comparison.medians(field)
         if any(medians):
             cells[column] = " / ".join(f"{value / unit:.{decimals}f}" for value in medians)
+    if comparison.plain_tcp:
+        cells[PLAIN_TCP] = comparison.plain_tcp
     return cells
 
 

@@ -48,6 +48,7 @@ class Comparison:
     title: str
     disk: str
     rounds: Sequence[Sequence[Sample]]
+    plain_tcp: str = ""  # the throughput and the round trip of an emulated link, if there is one
 
     @property
     def ratios(self) -> list[float]:

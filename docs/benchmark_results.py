@@ -3,11 +3,12 @@
 A measurement can be missing from the results, so each function prints what there is.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 RESULTS = Path(__file__).parents[1] / "bench" / "RESULTS.md"
 NOT_MEASURED, SYSTEM = "Not measured", "Test system"
+P99, PLAIN_TCP = "99th percentile ms", "plain TCP"  # columns
 
 Row = dict[str, str]  # the cells that are not empty, by column
 Tables = dict[str, list[Row]]  # by section
@@ -16,6 +17,7 @@ Tables = dict[str, list[Row]]  # by section
 CONDITIONS = {
     "cached": "cached {disk} file",
     "cluster": "{disk} file",
+    "gigabit": "{disk} file, emulated gigabit link",
     "threads": "{disk} file, thread route",
     "xfs": "{disk} file with a new snapshot, XFS",
     "btrfs": "{disk} file with a new snapshot, btrfs",
@@ -74,19 +76,21 @@ def _rank(row: Row) -> tuple[float, float]:
     return _median(row), ours / theirs
 
 
-def ratios(**sections: str) -> None:
+def ratios(*, details: Mapping[str, str] | None = None, **sections: str) -> None:
     """Print a row for each workload of the sections, and a column for each kind of disk.
 
     Each value is the title of a section's columns, in which `{disk}` is the kind of disk.
+    `details` maps other columns of the results to such titles, which follow those of the ratios.
     """
     tables = read_tables(RESULTS)
     columns: dict[str, None] = {}
     workloads: dict[str, Row] = {}
     for section, title in sections.items():
-        for row in tables.get(section, ()):
-            column = title.format(disk=row["disk"])
-            columns[column] = None
-            workloads.setdefault(row["workload"], {})[column] = row["ratio"]
+        for source, template in {"ratio": title, **(details or {})}.items():
+            for row in tables.get(section, ()):
+                column = template.format(disk=row["disk"])
+                columns[column] = None
+                workloads.setdefault(row["workload"], {})[column] = row[source]
     if not workloads:
         print("These workloads were not measured.")
         return

@@ -1,13 +1,14 @@
 /* A load generator that behaves like Windows cluster nodes, and needs little CPU itself.
  *
  *   cc -O2 -o cluster_load cluster_load.c
- *   cluster_load PORT TARGET_IQN LUN [options]          # connects to 127.0.0.1; overwrites the disk
+ *   cluster_load PORT TARGET_IQN LUN [options]          # overwrites the disk
  *
  *   -b BYTES  transfer size (4096)      -d N  queue depth of each node (1)      -t SECONDS (2)
  *   -w N      percentage of writes (0)  -f    writes have FUA                   -s  sequential, not random
  *   -n N      nodes, one session each   -p    all nodes register, the first reserves (type 5)
  *   -r BYTES  use only the start of the disk                                   -c N  stop after N commands
  *   -F N      SYNCHRONIZE CACHE after every N writes, which is not counted as a command
+ *   -a ADDRESS  the target's IPv4 address (127.0.0.1)
  *
  * It offers the login keys of Microsoft's initiator, so writes above 64 KiB need R2Ts.
  * Prints: IOPS, the number of commands, and the median and 99th percentile latency in microseconds.
@@ -40,6 +41,7 @@ struct node {
 static struct node nodes[MAX_NODES];
 static uint8_t payload[4 << 20], input[1 << 20];
 static float samples[MAX_SAMPLES];
+static const char *host = "127.0.0.1";
 static int lun, size = 4096, depth = 1, write_percent, fua, sequential, node_count = 1, reserve;
 static uint64_t blocks, block_size, completed, seed, range, flush_every, unflushed, limit = UINT64_MAX;
 
@@ -76,7 +78,7 @@ static uint32_t exchange(struct node *n, uint8_t *h, const void *data, uint32_t 
 }
 
 static void log_in(struct node *n, int port, const char *target) {
-    struct sockaddr_in address = {AF_INET, htons(port), {htonl(INADDR_LOOPBACK)}};
+    struct sockaddr_in address = {AF_INET, htons(port), {inet_addr(host)}};
     char text[2][1024];
     int one = 1;
     n->fd = socket(AF_INET, SOCK_STREAM, 0);
@@ -206,7 +208,8 @@ static int by_value(const void *a, const void *b) { return (*(float *)a > *(floa
 
 int main(int argc, char **argv) {
     double seconds = 2;
-    for (int option; (option = getopt(argc, argv, "b:d:t:w:n:r:c:F:fsp")) != -1;) switch (option) {
+    for (int option; (option = getopt(argc, argv, "a:b:d:t:w:n:r:c:F:fsp")) != -1;) switch (option) {
+        case 'a': host = optarg; break;
         case 'b': size = atoi(optarg); break;
         case 'd': depth = atoi(optarg); break;
         case 't': seconds = atof(optarg); break;

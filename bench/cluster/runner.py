@@ -10,7 +10,14 @@ from functools import cached_property, partial
 from pathlib import Path
 
 from bench.clients import MARGIN_S
-from bench.cluster.servers import LoadGenerator, ServedDisk, serve_images, serve_images_with_tgtd
+from bench.cluster.link import SERVER_ADDRESS, gigabit_link
+from bench.cluster.servers import (
+    LOOPBACK,
+    LoadGenerator,
+    ServedDisk,
+    serve_images,
+    serve_images_with_tgtd,
+)
 from bench.cluster.slices import DEFAULT_WEIGHT, top_level_group
 from bench.cluster.storage import SUFFIXES, filled_images, settle
 from bench.cluster.workloads import RAW, RBD, Disk, Route, Storage, Workload
@@ -77,6 +84,8 @@ class ClusterBenchmark:
             runs = self.options.rounds * len([*workload.formats, *self._their_formats(workload)])
             run_s = self.options.duration_s * workload.duration_factor + workload.storage.reset_s
             total_s += _SERVER_START_S + runs * run_s
+            if workload.uses_link:
+                total_s += self.options.duration_s  # for the calibration
         return total_s
 
     def run(self, workloads: Sequence[Workload]) -> None:
@@ -122,6 +131,7 @@ class ClusterBenchmark:
     def _servers(self, workload: Workload, images: Path) -> Iterator[list[list[ServedDisk]]]:
         """Start both servers, and yield each round's disks: this server's, then the reference's."""
         storage, route, pin = workload.storage, workload.route, pinned(self.options.server_pin)
+        host = SERVER_ADDRESS if workload.uses_link else LOOPBACK
         with ExitStack() as stack:
             endings = [""]
             if workload.disk in (Disk.EMPTY, Disk.ZEROED):
@@ -135,7 +145,7 @@ class ClusterBenchmark:
 
             prefix = stack.enter_context(_scheduling_group(route, is_service=True)) + pin
             our_images = paths("this", workload.formats)
-            ours = serve_images(our_images, storage, self.directory, prefix, ROOT, route)
+            ours = serve_images(our_images, storage, self.directory, prefix, ROOT, route, host)
             prefix = (
                 stack.enter_context(_scheduling_group(route, is_service=bool(self.against))) + pin
             )
@@ -143,12 +153,14 @@ class ClusterBenchmark:
             if not their_images:
                 theirs = nullcontext([])
             elif self._uses_tgtd(storage):
-                theirs = serve_images_with_tgtd(their_images, storage, prefix)
+                theirs = serve_images_with_tgtd(their_images, storage, prefix, host)
             else:
                 if not self.against:
                     storage = replace(storage, snapshots=0)
                 source = self.against or ROOT
-                theirs = serve_images(their_images, storage, self.directory, prefix, source, route)
+                theirs = serve_images(
+                    their_images, storage, self.directory, prefix, source, route, host
+                )
             disks = [*stack.enter_context(ours), *stack.enter_context(theirs)]
             step = len(endings)
             yield [disks[number % step :: step] for number in range(self.options.rounds)]
@@ -156,7 +168,13 @@ class ClusterBenchmark:
     def _compare(self, workload: Workload, images: Path) -> Iterator[Comparison]:
         count = len(workload.formats)
         rounds = []
-        with self._servers(workload, images) as disks_of_rounds:
+        plain_tcp = ""
+        with ExitStack() as stack:
+            link = stack.enter_context(gigabit_link(self.directory)) if workload.uses_link else None
+            disks_of_rounds = stack.enter_context(self._servers(workload, images))
+            if link is not None:
+                plain_tcp = link.calibrate(self.options.duration_s)
+                stack.enter_context(link.at_client())
             for disks in disks_of_rounds:
                 # The reference runs between the two formats, so that both are next to it in time.
                 order = [disks[0], *disks[count:], *disks[1:count]]
@@ -164,7 +182,7 @@ class ClusterBenchmark:
         sides = 2 if self._their_formats(workload) else 1
         pairs = [r[:sides] for r in rounds], [r[::-1][:sides] for r in rounds]
         for name, paired in zip(workload.formats, pairs, strict=False):
-            yield Comparison(workload.section, workload.title, name, paired)
+            yield Comparison(workload.section, workload.title, name, paired, plain_tcp)
 
     def _run_once(self, workload: Workload, disk: ServedDisk) -> Sample:
         if workload.preparation:

@@ -24,6 +24,7 @@ from tests.support.storage.images import MIB, sparse_image
 from tests.support.system.meter import Meter
 from tests.support.system.process import run_tool
 
+LOOPBACK = "127.0.0.1"
 _FICLONE = 0x40049409
 _TGT_RBD = Path("/usr/lib/tgt/backing-store/bs_rbd.so")
 
@@ -60,7 +61,8 @@ class LoadGenerator:
 
     def run(self, disk: ServedDisk, arguments: str, seconds: float) -> Sample:
         command = [*self._command, *arguments.split(), "-t", str(seconds)]
-        command += [str(disk.server.address[1]), TARGET, str(disk.lun)]
+        host, port = disk.server.address
+        command += ["-a", host, str(port), TARGET, str(disk.lun)]
         with Meter(disk.server.process.pid) as meter:
             output = run_tool(command, timeout_s=seconds + MARGIN_S).stdout
         iops, commands, _, p99_us = map(float, output.split())
@@ -76,6 +78,7 @@ def serve_images(
     prefix: Sequence[str],
     source: Path,
     route: Route = Route.ANY,
+    host: str = LOOPBACK,
 ) -> Iterator[list[ServedDisk]]:
     """Serve the images with the checkout `source`. Those that do not exist become thin disks."""
     with ExitStack() as stack:
@@ -102,7 +105,8 @@ def serve_images(
         def request(name: str, lun: int, number: int) -> None:
             ask(home / "state", name, disks=[f"disk{lun}"], snapshot=f"s{number}", force=True)
 
-        with serving(Setup(disks, server=settings), home, command=prefix, source=source) as server:
+        setup = Setup(disks, server=settings, portals=[f"{host}:0"])
+        with serving(setup, home, command=prefix, source=source) as server:
             served = []
             for lun, image in enumerate(images):
                 restore = None
@@ -122,7 +126,7 @@ def _clone_original(image: Path) -> None:
 
 @contextmanager
 def serve_images_with_tgtd(
-    images: Sequence[Path], storage: Storage, prefix: Sequence[str]
+    images: Sequence[Path], storage: Storage, prefix: Sequence[str], host: str
 ) -> Iterator[list[ServedDisk]]:
     """The same with tgtd."""
     stores, options = images, []
@@ -135,7 +139,7 @@ def serve_images_with_tgtd(
         for image in images:
             if not image.exists():
                 sparse_image(image, LARGE.image_bytes)
-    with tgtd(stores, command=prefix, lun_options=options) as server:
+    with tgtd(stores, command=prefix, lun_options=options, host=host) as server:
         yield [
             ServedDisk(
                 server, lun, image, partial(_clone_original, image) if storage.snapshots else None

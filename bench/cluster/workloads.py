@@ -73,10 +73,13 @@ class Workload:
     route: Route = Route.ANY
     duration_factor: int = 1
     preparation: str = ""  # the arguments of a run that precedes each run, and is not measured
+    uses_link: bool = False  # whether the client is behind an emulated gigabit link
 
     @property
     def section(self) -> str:
         """The part of the results that this workload belongs to."""
+        if self.uses_link:
+            return "gigabit"
         if self.storage.shows_snapshot_cost:
             return "snapshot-cost"
         if self.storage.kind:
@@ -160,6 +163,14 @@ _CLUSTER = (
         duration_factor=2,
     ),
 )
+_GIGABIT = tuple(
+    load.variant("gigabit", formats=(VHDX,), uses_link=True)
+    for load in (
+        *(_LOG, _OLTP),
+        Workload("write-64k", "Random 64 KiB write-back, QD 1", "-b 65536 -w 100"),
+        _COPY,
+    )
+)
 _THREADS = (
     *(load.variant("threads", route=Route.THREADS, formats=(RAW,)) for load in (_READ, _WRITE)),
     *(
@@ -229,4 +240,4 @@ _CEPH = tuple(
         Workload("write-1m", "Sequential 1 MiB write, QD 8", f"-b {MIB} -w 100 -s -d 8"),
     )
 )
-WORKLOADS = (*_CLUSTER, *_THREADS, *_BOTH_HAVE_SNAPSHOTS, *_SNAPSHOT_COST, *_CEPH)
+WORKLOADS = (*_CLUSTER, *_GIGABIT, *_THREADS, *_BOTH_HAVE_SNAPSHOTS, *_SNAPSHOT_COST, *_CEPH)

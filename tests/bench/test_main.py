@@ -1,5 +1,6 @@
 """`python -m bench` from its command line to the tables of the manual."""
 
+import os
 import re
 import signal
 import sys
@@ -7,7 +8,7 @@ import sys
 import pytest
 
 from bench import __main__ as bench
-from bench.cluster import workloads
+from bench.cluster import link, workloads
 from docs import benchmark_results
 from scripts.deletion import mount_points_in
 from tests.support.servers.server import ROOT
@@ -100,6 +101,27 @@ def test_partial_runs_reach_the_manual_although_a_measurement_fails(
     assert "| Log: sequential" in printed
     assert "Just after a snapshot" in printed
     assert "not measured: `digests`." in printed
+
+
+@pytest.mark.exhaustive
+def test_link_limits_plain_tcp_and_both_servers_to_its_rate(tmp_path, monkeypatch, capsys):
+    """A busy machine can only lower these figures."""
+    output = tmp_path / "RESULTS.md"
+    monkeypatch.setattr(Child, "alive", set())
+    monkeypatch.setattr(workloads, "SMALL", workloads.Storage(8 * MIB))
+    monkeypatch.setattr(link, "MBIT_S", 200)
+    network = os.readlink("/proc/thread-self/ns/net")
+    status = bench.main(
+        [*SHORT, f"--directory={tmp_path}", f"--output={output}", "--only", "gigabit-copy"]
+    )
+    skip_if_left_out(capsys.readouterr().err)
+    assert status == 0
+    assert os.readlink("/proc/thread-self/ns/net") == network
+    (row,) = benchmark_results.read_tables(output)["gigabit"]
+    plain_mib_s, round_trip_ms = re.findall(r"[\d.]+", row[benchmark_results.PLAIN_TCP])
+    assert float(round_trip_ms) >= link.ROUND_TRIP_MS
+    for mib_s in (plain_mib_s, *row["IOPS"].split("/")):
+        assert 0 < int(mib_s) <= 23
 
 
 @pytest.mark.exhaustive

@@ -68,6 +68,29 @@ def test_every_published_comparison_with_tgtd_can_reach_the_readme():
     assert {name for name, _ in benchmark_results.HEADLINES} <= set(bench.PUBLISHED)
 
 
+def test_manual_shows_the_percentiles_of_both_servers_after_the_ratios(record, capsys):
+    rows = [
+        {"workload": "OLTP", "disk": disk, "ratio": ratio, benchmark_results.P99: p99}
+        for disk, ratio, p99 in (("raw", "1.1", "5.8 / 19.6"), ("VHDX", "1.2", "6.1 / 19.6"))
+    ]
+    record({"cluster": rows})
+    benchmark_results.ratios(cluster="{disk}", details={benchmark_results.P99: "p99 {disk}"})
+    head, _, row = capsys.readouterr().out.splitlines()
+    assert head == "| Workload | raw | VHDX | p99 raw | p99 VHDX |"
+    assert row == "| OLTP | 1.1 | 1.2 | 5.8 / 19.6 | 6.1 / 19.6 |"
+
+
+def test_calibration_of_the_link_reaches_the_manual(record, capsys):
+    workload = WORKLOADS["gigabit-log"]
+    pairs = [(Sample(90, 15, 0), Sample(100, 15, 0))]
+    result = Comparison(workload.section, workload.title, "VHDX", pairs, "110 MiB/s, 0.30 ms")
+    progress = Progress([workload.name], math.inf, lambda _: None)
+    progress.measure(workload.name, lambda: [result])
+    record(report.tables_of(progress, RunOptions(5, 2, "", ""), "abc"))
+    benchmark_results.ratios(gigabit="Ratio", details={benchmark_results.PLAIN_TCP: "TCP"})
+    assert capsys.readouterr().out.endswith("| 0.9 (0.9 to 0.9) | 110 MiB/s, 0.30 ms |\n")
+
+
 def test_table_columns_are_aligned():
     assert table(["a", "long"], [["wide cell", "b"]]).splitlines() == [
         "| a         | long |",

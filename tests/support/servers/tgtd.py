@@ -39,6 +39,7 @@ def tgtd(
     command: Sequence[str] = (),
     uncached: Container[int] = (),
     lun_options: Sequence[str] = (),
+    host: str = "127.0.0.1",
 ) -> Iterator[Server]:
     """Run tgtd during the block, with the images as LUN 1, 2 and so on.
 
@@ -48,7 +49,7 @@ def tgtd(
         pytest.skip("needs root")  # for its control socket in /run
     port = _free_port()
     number = port % 32768  # the port is unique, so this number is too
-    full = [*command, tool("tgtd"), "-f", "-C", str(number), "--iscsi", f"portal=127.0.0.1:{port}"]
+    full = [*command, tool("tgtd"), "-f", "-C", str(number), "--iscsi", f"portal={host}:{port}"]
     with child(full) as process:
         new_target = ("--op", "new", "--mode", "target", "--tid", "1", "-T", TARGET)
         deadline = time.monotonic() + 30
@@ -63,6 +64,6 @@ def tgtd(
                 update = ("--op", "update", *unit[2:], "--params", _UNCACHED)
                 assert _control(number, *update), "tgtd keeps its cache"
         assert _control(number, "--op", "bind", "--mode", "target", "--tid", "1", "-I", "ALL")
-        yield Server(process, [f"127.0.0.1:{port}"])
+        yield Server(process, [f"{host}:{port}"])
         if lun_options:  # a killed client would keep the lock of an RBD image for 30 s
             _control(number, "--op", "delete", "--force", "--mode", "target", "--tid", "1")
