@@ -11,6 +11,7 @@ from ..util import shell
 from ..util.errors import ExpectedError
 from ..util.printable import one_line
 from ..validate.mode_pages import ALL, DPOFUA
+from ..validate.mtu import try_large_read
 from ..validate.requests import is_illegal_request, mode_sense_6
 from .workloads import LOADS, DiskInfo
 
@@ -84,6 +85,8 @@ async def probe(
             raise NotMeasured(
                 f"{url}: the disk is too small ({size_bytes} bytes); use a larger one"
             )
+        # Only the first large transfer can show an MTU mismatch. A later timeout has another cause.
+        await try_large_read(session, lun, block_size, capacity.block_count)
         with_data = await _samples_with_data(session, info)
         flags = await _device_flags(session, lun)
         if writes:
