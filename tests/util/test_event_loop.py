@@ -5,7 +5,8 @@ import os
 import signal
 import socket
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
@@ -229,15 +230,58 @@ def test_only_a_fast_disk_is_polled_for(monkeypatch, latency_s, polled):
     assert polls_after((1, 1), monkeypatch, lambda it: it.expect_interrupt(latency_s)) == polled
 
 
+@pytest.mark.parametrize("is_accepted", [False, True], ids=["dropped", "intruder"])
+def test_wake_up_connection_must_arrive_in_time_and_be_our_own(monkeypatch, is_accepted):
+    connect = socket.create_connection
+    with socket.create_server(("127.0.0.1", 0)) as elsewhere, ExitStack() as opened:
+
+        def divert(address, timeout_s):
+            if is_accepted:
+                opened.enter_context(connect(address))
+            return connect(elsewhere.getsockname())
+
+        monkeypatch.setattr(socket, "create_connection", divert)
+        with pytest.raises(ConnectionError if is_accepted else TimeoutError):
+            event_loop._loopback_pair()
+
+
+@pytest.mark.parametrize("connects", [False, True], ids=["dropped", "closed immediately"])
+def test_attempts_to_reconnect_back_off_while_the_loop_keeps_waking(monkeypatch, connects):
+    with closing(PollingEventLoop()) as loop:
+        now_s, attempts_s, timers = 0.0, [], []
+
+        def attempt():
+            attempts_s.append(now_s)
+            if not connects:
+                raise TimeoutError
+            return socket.socketpair()
+
+        monkeypatch.setattr(event_loop, "_loopback_pair", attempt)
+        monkeypatch.setattr(loop, "time", lambda: now_s)
+        monkeypatch.setattr(loop, "call_later", lambda *timer: timers.append(timer))
+        while now_s < 20 and len(attempts_s) < 20:
+            if timers:
+                delay_s, callback = timers.pop()
+                assert delay_s == 0.05
+                now_s += delay_s
+                callback()
+            else:
+                assert connects or not attempts_s
+                loop._csock.close()
+                loop._read_wake_ups()
+    gaps_s = [later - earlier for earlier, later in pairwise(attempts_s)]
+    assert gaps_s == pytest.approx([0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5], abs=0.051)
+
+
 @pytest.mark.parametrize("failures", [0, 2])
 @pytest.mark.parametrize("is_reset", [False, True])
 def test_closed_wake_up_connection_is_replaced(monkeypatch, is_reset, failures):
     async def main():
         loop, signalled = asyncio.get_running_loop(), asyncio.Event()
         loop.add_signal_handler(signal.SIGUSR1, signalled.set)
-        attempts = [*[OSError()] * failures, socket.socketpair()]
-        monkeypatch.setattr(socket, "socketpair", Mock(side_effect=attempts))
-        monkeypatch.setattr(event_loop, "RECONNECT_S", 0)
+        attempts = [*[OSError()] * failures, event_loop._loopback_pair()]
+        monkeypatch.setattr(event_loop, "_loopback_pair", Mock(side_effect=attempts))
+        monkeypatch.setattr(event_loop, "WAKE_UP_S", 0)
         old = loop._ssock
         if is_reset:
             old.send(b"unread")
