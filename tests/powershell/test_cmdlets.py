@@ -423,26 +423,31 @@ def test_ctrl_c_stops_the_script_after_the_current_change(config, tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("event", ["nothing", "login", "kill"])
+@pytest.mark.parametrize("event", ["nothing", "login", "kill", "quiet kill", "failed preview"])
 async def test_restore_waits_for_silent_sessions_and_then_for_a_login(tmp_path, event):
     script = tmp_path / "restore.ps1"
+    action = "SilentlyContinue" if event == "quiet kill" else "Continue"
     script.write_text(
         "Import-Module $args[0]; Set-Location $PSScriptRoot\n"
-        "Get-IscsiVirtualDiskSnapshot | Restore-IscsiVirtualDisk -Verbose -ErrorVariable failure\n"
-        '"outcome=$($failure.CategoryInfo.Category)."'
+        "$snapshots = Get-IscsiVirtualDiskSnapshot\n"
+        f"$snapshots | Restore-IscsiVirtualDisk -Verbose -ErrorAction {action}\n"
+        '"outcome=$(if ($Error) { $Error[0].CategoryInfo.Category })."'
     )
-    disks = {"data": {"path": "data.vhdx", "size": 16 * MIB}}
+    names = ["data"] if event == "login" else ["data", "logs"]  # a new session means another wait
+    disks = {name: {"path": f"{name}.vhdx", "size": 16 * MIB} for name in names}
     # The session must outlast the start of PowerShell, so the test closes it before it times out.
     settings = {"ping_interval_s": 50, "ping_timeout_s": 5}
     with serving(Setup(disks, server=settings), tmp_path) as server:
-        await change(tmp_path / "config.toml", "disk", "snapshot", "start", "data")
+        await change(tmp_path / "config.toml", "disk", "snapshot", "start", *disks)
         node = await (await Peer.connect(server.address)).log_in()  # it responds to no ping
         command = [*pwsh_command(script), str(MODULE_DIRECTORY)]
         with child(command, merge=True, env=environment()) as pwsh:
             await asyncio.to_thread(pwsh.wait_for_line, "Waiting up to")
             node.close()
-            if event == "kill":
+            if event.endswith("kill"):
                 server.process.kill()
+            if event == "failed preview":
+                await change(tmp_path / "config.toml", "disk", "delete-snapshot", "start", "data")
             if event == "login":
                 previews = len(pwsh.matches("--dry-run"))
                 while len(pwsh.matches("--dry-run|outcome=")) < previews + 2:  # noqa: ASYNC110
@@ -450,6 +455,7 @@ async def test_restore_waits_for_silent_sessions_and_then_for_a_login(tmp_path, 
                 node = await (await Peer.connect(server.address)).log_in()
             await asyncio.to_thread(pwsh.wait)
             node.close()
-        category = {"nothing": "", "login": "ResourceBusy", "kill": "ResourceUnavailable"}[event]
+        category = {"nothing": "", "login": "ResourceBusy"}.get(event, "ResourceUnavailable")
         assert f"outcome={category}." in pwsh.output
+        assert bool(pwsh.matches("disk restore .* logs")) == (event == "nothing")
         assert bool(server.process.matches("event=snapshot_restored")) == (event == "nothing")

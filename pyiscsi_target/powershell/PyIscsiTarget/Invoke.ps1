@@ -145,11 +145,13 @@ function Get-LocalName {
     }
 }
 
-function Write-Failure($Cmdlet, [string] $Kind, [string] $Message) {
-    <# Writes a non-terminating error. Unlike Write-Error, this sets $? for the cmdlet's caller. #>
+function Write-Failure($Cmdlet, [string] $Kind, [string] $Message, [switch] $EndPipeline) {
+    <# Writes an error, which is non-terminating by default. Unlike Write-Error, this sets $? for the cmdlet's caller. #>
     $category = if ($ErrorCategories.ContainsKey($Kind)) { $ErrorCategories[$Kind] } else { 'InvalidOperation' }
     $exception = [IscsiCmdException]::new($Message)
-    Write-Stream $Cmdlet Error ([Management.Automation.ErrorRecord]::new($exception, $Kind, $category, $null))
+    $record = [Management.Automation.ErrorRecord]::new($exception, $Kind, $category, $null)
+    if ($EndPipeline) { $Cmdlet.ThrowTerminatingError($record) }
+    Write-Stream $Cmdlet Error $record
 }
 
 function Write-Stream($Cmdlet, [string] $Stream, $Value) {

@@ -113,7 +113,7 @@ function Restore-IscsiVirtualDisk {
     .DESCRIPTION
     Everything that was written after the snapshot is lost. A disk that is in use is not reverted without -Force.
     If its initiators do not respond, as after they were turned off, the cmdlet waits up to 60 seconds for their
-    sessions to time out.
+    sessions to time out. If the server stops during that wait, the pipeline ends.
     .EXAMPLE
     Restore-IscsiVirtualDisk -SnapshotId $snapshot.SnapshotId
     #>
@@ -215,10 +215,13 @@ function Wait-SilentSession($Cmdlet, [hashtable] $Snapshot) {
             continue
         }
         if ($harmful) { return Write-Failure $Cmdlet in_use ((@($harmful) + $ForceNote) -join [Environment]::NewLine) }
-        if (-not (Get-Fact $run ok)) { return $run -and (Receive-Result $Cmdlet $run) }
-        if (-not $announced) { return $true }
-        if (-not (Get-Fact $run running)) {
-            return Write-Failure $Cmdlet not_running 'Nothing was restored, because the server has stopped, and the nodes may still be running.'
+        $isOk = (Get-Fact $run ok) -or ($run -and (Receive-Result $Cmdlet $run))
+        if (-not $announced) { return $isOk }
+        if (-not ($isOk -and (Get-Fact $run running))) {
+            # A preview fails if the server stops during it. Without a server, the next disk would appear unused.
+            $why = if ($isOk) { 'the server has stopped' } else { 'the wait has failed' }
+            Write-Failure $Cmdlet not_running -EndPipeline ("Nothing was restored on disk `"$($Snapshot.Arguments[1])`" " +
+                "or any later one, because $why, and the nodes may still be running.")
         }
         if (-not $end) { $end = [Math]::Min($clock.Elapsed.TotalSeconds + $announced.grace_s, [double] $announced.closes_in_s) }
         if ($clock.Elapsed.TotalSeconds -ge $end) { return $true }
