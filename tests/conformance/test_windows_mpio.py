@@ -71,14 +71,14 @@ class Node:
     async def request(self, action, victim_key=0):
         """Try the paths from the last one until one succeeds, as DsmpPersistentReserveOut does.
 
-        Return the status of each attempt.
+        It sends PREEMPT AND ABORT on only one path. Return the status of each attempt.
         """
         cdb, data = reserve_out(action, self.kind, self.key, victim_key)
         statuses = []
         for path in reversed(self.paths):
             response = await path.send(cdb, data=data, attribute=HEAD_OF_QUEUE)
             statuses.append(response.status)
-            if response.status == GOOD:
+            if response.status == GOOD or action == PREEMPT_AND_ABORT:
                 break
         return statuses
 
@@ -176,6 +176,8 @@ async def test_preemption_on_one_path_fences_all_paths_of_the_owner(tmp_path, di
         for action in (PREEMPT, PREEMPT_AND_ABORT):
             assert await challenger.reservation() == (owner.key, owner.kind)
             assert await challenger.write_statuses() == {RESERVATION_CONFLICT}
+            attempts = 1 if action == PREEMPT_AND_ABORT else 2
+            assert await challenger.request(action, owner.key) == [RESERVATION_CONFLICT] * attempts
             await challenger.register(REGISTER_AND_IGNORE, new_key=challenger.key)
             assert await challenger.request(RESERVE) == [RESERVATION_CONFLICT] * 2
             assert await challenger.request(action, owner.key) == [GOOD]

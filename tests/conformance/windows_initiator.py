@@ -76,6 +76,7 @@ _UNDERFLOW, _OVERFLOW = 0x02, 0x04
 RETRIED_BY_MSDSM = (0x29, 0x2A, 0x3F)  # DsmpShouldRetryPassThroughRequest
 RETRIED_BY_CLASSPNP = (*RETRIED_BY_MSDSM, 0x38)
 _RETRIES = 4  # the default for I/O, according to classpnp's ClassPnpStartDevice
+_READ_CAPACITY_RETRIES = 1  # classpnp's NUM_DRIVECAPACITY_RETRIES
 
 
 @dataclass(frozen=True)
@@ -240,7 +241,9 @@ class WindowsSession:
 
     async def send(self, cdb: bytes, read_bytes: int = 0, **options: Any) -> Response:
         """Like `send_once`, but retry as Windows does."""
-        for _ in range(1 + _RETRIES):
+        is_read_capacity = cdb.startswith((b"\x25", b"\x9e\x10"))
+        retries = _READ_CAPACITY_RETRIES if is_read_capacity else _RETRIES
+        for _ in range(1 + retries):
             response = await self.send_once(cdb, read_bytes, **options)
             if not response.is_attention(self.retried_attentions):
                 break
