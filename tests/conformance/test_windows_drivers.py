@@ -17,6 +17,7 @@ import pytest
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import cdbs
+from pyiscsi_target.scsi.reservations import State
 from tests.conformance.windows_disks import (
     DISK_BYTES,
     DISK_TYPES,
@@ -115,6 +116,16 @@ async def connected(directory, disk_type=DISK_TYPES[0], **settings):
 
 
 # Starting a disk
+
+
+async def test_write_cache_is_reported_while_reservations_are_lost(tmp_path):
+    """If MODE SENSE fails, DiskStartFdo assumes that there is no write cache to flush."""
+    async with connected(tmp_path) as disk:
+        expected = await disk.mode_sense(CACHING)
+        assert mode_pages(expected)[CACHING][2] & WCE
+        await disk.live.app._units["disk"].restore_reservations(State(lost=True))
+        assert (await disk.session.send(READ_CAPACITY_10, 8)).sense == (0x07, 0x44, 0x01)
+        assert await disk.mode_sense(CACHING) == expected
 
 
 async def check_fixed_disk_with_queueing(disk):

@@ -454,7 +454,7 @@ async def test_purge_that_cannot_be_saved_has_no_effect():
 
 
 def test_lost_reservation_blocks_commands_until_it_is_replaced():
-    """SPC-4 clause 5.13.5.3.2: only the commands of clause 5.13.5.2 are allowed."""
+    """SPC-4 clause 5.13.5.3.2: only the commands of clause 5.13.5.2 and MODE SENSE are allowed."""
     lu = disk(State(lost=True))
     lost = (SenseKey.DATA_PROTECT, Asc.PERSISTENT_RESERVATION_INFORMATION_LOST)
     passing = set()
@@ -466,6 +466,8 @@ def test_lost_reservation_blocks_commands_until_it_is_replaced():
     assert passing == {
         "INQUIRY",
         "LOG SENSE",
+        "MODE SENSE(6)",
+        "MODE SENSE(10)",
         "PERSISTENT RESERVE OUT, REPLACE LOST RESERVATION",
         "REPORT LUNS",
         "REQUEST SENSE",
