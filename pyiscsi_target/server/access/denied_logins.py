@@ -13,7 +13,7 @@ from ...config.iscsi_names import normalise
 from ...config.model import Config
 from ...iscsi.constants import LoginStatus
 from ...iscsi.target.login import NO_TARGET
-from ...log import iso_time
+from ...log import iso_time, never_raises
 from ...util.printable import one_line
 
 DENIED_LOGINS_MAX = 64
@@ -62,6 +62,7 @@ class DeniedLogins:
         """Return the entries of which only the address is known."""
         return [login for login in self._logins.values() if not login.initiator]
 
+    @never_raises
     def add(
         self,
         initiator: str,
@@ -96,6 +97,7 @@ class DeniedLogins:
             self._dismissed = dict(kept[-DENIED_LOGINS_MAX:]) | new
         return len(keys)
 
+    @never_raises
     def forget(self, initiator: str, address: str, target: str) -> None:
         """Remove the entries that a successful login to `target` resolves.
 
@@ -109,6 +111,7 @@ class DeniedLogins:
             if key[0] in (initiator, "") and key[1] == address and is_solved:
                 del self._logins[key]
 
+    @never_raises
     def config_changed(self, before: Config, after: Config) -> None:
         """Remove the entries that the change may have resolved, if nothing else would tell."""
         for key, login in list(self._logins.items()):

@@ -19,7 +19,7 @@ from pyiscsi_target.scsi.reservations import (
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.storage.base import StorageError, StorageFault
-from tests.support.protocol.peer import INITIATOR
+from tests.support.protocol.peer import INITIATOR, LoginRefused
 from tests.support.protocol.reserving import PREEMPT, REGISTER, RESERVE, reserve_out
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.storage.logical_unit import (
@@ -137,6 +137,17 @@ async def test_observers_of_sessions_may_fail(live):
         connections.monitor.add_trace(trace)
         await fence_and_reconnect(live)
     assert broken.callers >= {"emit", "login_accepted", "command_ended", "session_closed", "closed"}
+
+
+async def test_list_of_denied_logins_may_fail(live):
+    broken = Broken()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(live.app.running.denied_logins, "_logins", broken)
+        await live.log_in()
+        with pytest.raises(LoginRefused):
+            await live.log_in("iqn.2026-11.lab.example:unknown")
+        live.app.running.denied_logins.config_changed(*[live.app.running.config] * 2)
+    assert broken.callers >= {"forget", "add", "config_changed"}
 
 
 @pytest.mark.parametrize("action", ["PREEMPT", "PREEMPT_AND_ABORT", "purge"])
