@@ -37,7 +37,8 @@ from .common.results import result_as_json
     "purged",
     type=INITIATOR_NAME,
     help="Remove the registrations of an initiator (full or short name), or of one of its ports"
-    " (IQN,i,0xISID), from all disks, and abort its running commands.",
+    " (IQN,i,0xISID), from all disks, and abort its running commands. This releases its"
+    " reservations, so fenced hosts can write again.",
 )
 @click.option(
     "--clear-lost",
@@ -71,9 +72,9 @@ def reservations(
     if purged is not None:
         purge = make(PurgeRegistrations, {"initiator": purged})
         if as_json and not dry_run:
-            found = purge.ask(context)["purged"]
-            echo_json({"purged": found})
-            if found:
+            response = purge.ask(context)
+            echo_json(response)
+            if response["purged"]:
                 return
         with result_as_json(as_json and dry_run, config, dry_run=dry_run):
             run_action(purge, context)

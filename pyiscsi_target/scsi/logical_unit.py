@@ -335,11 +335,11 @@ class LogicalUnit:
         await self.tasks.stopped([it for it in ending if not it.is_stale_read], by=task)
         return Result()
 
-    async def purge_registrations(self, initiator: str) -> int:
+    async def purge_registrations(self, initiator: str) -> State:
         """Remove the registrations of an initiator for the operator (see `reservations.purge`).
 
-        Returns their number. Their running writes become stale but are not awaited, so that a disk
-        that hangs does not keep the others from being purged. Raises ReservationsNotSaved.
+        Returns the former state. Their running writes become stale but are not awaited, so that a
+        disk that hangs does not keep the others from being purged. Raises ReservationsNotSaved.
         """
         async with self.reservations_changing:
             before = self._reservations
@@ -349,7 +349,7 @@ class LogicalUnit:
             self._abort_preempted(result.aborts)
             self.tasks.mark_stale(self._fenced_tasks())
             self.monitor.purged(before, result.state)
-        return len(result.aborts)
+        return before
 
     async def clear_lost_reservations(self) -> bool:
         """If the reservations are lost, serve the disk without any. Returns whether they were lost.

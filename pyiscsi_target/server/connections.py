@@ -238,7 +238,7 @@ class Connections:
                 connection.peer.address,
                 login_result.options.name or "",
             )
-            warn_of_stale_registrations(session.nexus, self._running.validations)
+            warn_of_stale_registrations(session.nexus, self._running)
         return session
 
     def login_held(self, event: LoginHeld, connection: Connection) -> None:
@@ -287,7 +287,7 @@ class Connections:
         self._running.validations.session_closed(session.nexus)
         if not session.nexus.is_validator:
             # The initiator may already have reconnected.
-            warn_of_stale_registrations(session.nexus, self._running.validations)
+            warn_of_stale_registrations(session.nexus, self._running)
             is_frozen = session.login_result.initiator_name in self._cut_cables
             if not (session.connection.closing or is_frozen):
                 never_raises(self.on_lost)(session, session.connection, reason)

@@ -12,22 +12,19 @@ from ..scsi.logical_unit import LogicalUnit, MappedNexus
 from ..scsi.reservations import Access
 from ..scsi.transport_ids import device_name
 from ..util import shell
+from .running_config import RunningConfig
+from .unfencing import advice_without_purge, blocked_hosts, unfenced_by_purge
 from .validations import Validations
 
 _log = logging.getLogger(__name__)
 
 
 def left_registrations(unit: LogicalUnit, validations: Validations) -> list[str]:
-    """Return the registered ports whose initiator is connected on another and cannot write."""
+    """Return the registered ports whose initiator is connected on others and cannot write."""
     if unit.unrestricted is None:
         return []
-    nexuses = unit.attentions.nexuses
-    connected = {nexus.key for nexus in nexuses}
-    shut_out = {
-        device_name(nexus.initiator_port_name)
-        for nexus in nexuses
-        if not nexus.is_validator and unit.reservations.conflicts(nexus.key, Access.WRITES)
-    }
+    connected = {nexus.key for nexus in unit.attentions.nexuses}
+    shut_out = blocked_hosts(unit, unit.reservations)
     left = unit.reservations.registrations.keys() - connected
     ports = {port for port, _ in left if device_name(port) in shut_out}
     # A validation leaves registrations behind deliberately, and removes them again.
@@ -44,19 +41,31 @@ def why_left(unit: LogicalUnit, port: str) -> str:
 
 
 @never_raises
-def warn_of_stale_registrations(nexus: MappedNexus, validations: Validations) -> None:
+def warn_of_stale_registrations(nexus: MappedNexus, running: RunningConfig) -> None:
     """Log the stale registrations of an initiator whose session has just started or ended."""
     initiator = device_name(nexus.initiator_port_name)
-    for unit in set(nexus.luns.values()):
-        for port in left_registrations(unit, validations):
-            if device_name(port) == initiator:
-                log_event(
-                    _log,
-                    logging.WARNING,
-                    "registration_left",
-                    disk=unit.name,
-                    port=port,
-                    hint=f"the initiator reconnected {why_left(unit, port)}, and its stale"
-                    " registration prevents it from writing. If it does not recover, run:"
-                    f" pyiscsi-target reservations CONFIG --purge {shell.quote(port)}",
-                )
+    stale = [
+        (unit, port)
+        for unit in set(nexus.luns.values())
+        for port in left_registrations(unit, running.validations)
+        if device_name(port) == initiator
+    ]
+    if not stale:
+        return
+    unfenced = unfenced_by_purge(running.units.values())
+    for unit, port in stale:
+        advice = (  # a fenced host may reconnect before this is read
+            "If it does not recover, and no fenced host is running, run:"
+            f" pyiscsi-target reservations CONFIG --purge {shell.quote(port)}"
+        )
+        if others := unfenced[port] - {initiator}:
+            advice = advice_without_purge(others)
+        log_event(
+            _log,
+            logging.WARNING,
+            "registration_left",
+            disk=unit.name,
+            port=port,
+            hint=f"the initiator reconnected {why_left(unit, port)}, and its stale registration"
+            f" prevents it from writing. {advice}",
+        )

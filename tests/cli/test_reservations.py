@@ -115,7 +115,10 @@ async def test_purge_removes_one_port_while_the_server_runs(tmp_path):
         first, second = await two_sessions_of_one_initiator(live)
         result = await command(tmp_path, "--purge", PORT)
         assert result.exit_code == 0
-        assert result.stdout == f'Removed 1 registration of {PORT} from disk "quorum".\n'
+        assert result.stdout.splitlines() == [
+            f'Removed 1 registration of {PORT} from disk "quorum".',
+            'Released the reservation on disk "quorum".',
+        ]
         assert (await first.command(bytes(6))).asc == (0x2A, 0x05)
         assert (await second.command(bytes(6))).asc == (0x2A, 0x04)
         assert await reserve_out(first, RESERVE, 0x11, kind=WE_RO) == CONFLICT
@@ -136,7 +139,10 @@ async def test_purge_removes_all_ports_of_an_initiator_without_a_server(tmp_path
         await two_sessions_of_one_initiator(live)
     result = await command(tmp_path, "--purge", INITIATOR.partition(":")[2])  # its short name
     assert result.exit_code == 0
-    assert result.stdout == f'Removed 2 registrations of {INITIATOR} from disk "quorum".\n'
+    assert result.stdout.splitlines() == [
+        f'Removed 2 registrations of {INITIATOR} from disk "quorum".',
+        'Released the reservation on disk "quorum".',
+    ]
     async with serving(config, tmp_path) as live:
         peer = await live.log_in(isid=ISID)
         done = await peer.command(bytes.fromhex("5e000000000000100000"), read_bytes=4096)

@@ -119,7 +119,7 @@ async def test_purge_fails_if_the_running_server_cannot_be_reached(serve, tmp_pa
         await session.ready(0)
         await reservations.register(0x11)
         purged = await asyncio.to_thread(ask, state, "purge", initiator=NODE_1)
-        assert purged == {"purged": {"disk": 1}}
+        assert purged["purged"] == {"disk": 1}
         await session.ready(0)
         await reservations.register(0x22)
         (state / "loopback" / "control.json").unlink()

@@ -39,6 +39,7 @@ PERMITTED = {
     "server/access/denied_logins.py": {"allow"},  # for the log; the alert has a button
     "server/connections.py": {"portal enable"},  # for the log
     "server/reload/plan.py": {"disk resize"},  # the web UI may not shrink disks
+    "server/unfencing.py": {"reservations"},  # a button would unfence a host
     "state/store.py": {"reload"},  # the server cannot start
     "web/static/views/backups.js": {"settings change"},  # the web UI may not set backup_folder
     "web/static/views/settings.js": {"settings change"},  # for the settings that no form has

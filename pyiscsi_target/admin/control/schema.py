@@ -147,7 +147,7 @@ class DiskReport(Activity):
     reservations: ReservationReport
     left_registrations: list[str]
     """stale registrations: initiator ports whose initiator has reconnected with a different ISID
-    and is now unable to write"""
+    and is now unable to write through any session"""
     validator_ports: list[str]
     """the connected or registered initiator ports of `validate` or `bench`, not of real nodes"""
 

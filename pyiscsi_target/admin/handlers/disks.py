@@ -16,6 +16,7 @@ from ...scsi.transport_ids import device_name
 from ...scsi.write_cache import change_cache_off_by
 from ...server.access.denied_logins import DeniedLogins
 from ...server.identity.port_numbers import PORTS
+from ...server.unfencing import blocked_hosts
 from ...state.store import StateError
 from ...storage.base import StorageError
 from ...storage.images.orphans import Images
@@ -144,34 +145,29 @@ class DiskRequests:
     async def _purge(self, request: InitiatorChangeRequest) -> Json:
         """Remove the registrations of an `initiator` from all disks, and count them per disk.
 
-        With `dry_run`, only count them; `freed` then lists the disks that would become unreserved.
+        `freed` lists the disks that become unreserved, and `unfenced` has, for each of them, the
+        connected hosts that could not write to it before. With `dry_run`, nothing changes.
         """
-        initiator = request.initiator
-        if request.dry_run:
-            return self._would_purge(initiator)
         purged: dict[str, int] = {}
+        unfenced: dict[str, list[str]] = {}
         for name, unit in [*self._units.items()]:  # a reload may change them meanwhile
+            before = unit.reservations
             try:
-                count = await unit.purge_registrations(initiator)
+                if not request.dry_run:
+                    before = await unit.purge_registrations(request.initiator)
             except ReservationsNotSaved as error:
                 done = ", ".join(purged) or "none"
+                if hosts := sorted(set().union(*unfenced.values())):
+                    done += f"; {' and '.join(hosts)} can now write"
                 raise ControlError(
                     f'disk "{name}": {error}; disks already purged: {done}'
                 ) from error
-            if count:
-                purged[name] = count
-        return {"purged": purged}
-
-    def _would_purge(self, initiator: str) -> Json:
-        purged: dict[str, int] = {}
-        freed = []
-        for name, unit in self._units.items():
-            before, result = unit.reservations, purge(unit.reservations, initiator)
+            result = purge(before, request.initiator)
             if result.aborts:
                 purged[name] = len(result.aborts)
-                if before.reservation is not None and result.state.reservation is None:
-                    freed.append(name)
-        return {"purged": purged, "freed": freed}
+            if before.reservation is not None and result.state.reservation is None:
+                unfenced[name] = sorted(blocked_hosts(unit, before))
+        return {"purged": purged, "freed": [*unfenced], "unfenced": unfenced}
 
     async def _clear_lost(self, request: ClearLostRequest) -> Json:
         """Bring a `disk` whose reservations were lost back online, without any reservations."""

@@ -428,7 +428,7 @@ async def test_purge_removes_the_registration_and_aborts_its_tasks():
         lu.attentions.attach(nexus)
     writing = start(execute(lu, task_for(ONE, WRITE, [bytes(512)])))
     await settle()
-    assert await lu.purge_registrations(NAMES[0]) == 1
+    assert await lu.purge_registrations(NAMES[0]) == held()
     reading = start(execute(lu, task_for(THREE, "28 00 00000000 00 0001")))
     await settle()
     assert not medium.requests("read")
@@ -440,7 +440,7 @@ async def test_purge_removes_the_registration_and_aborts_its_tasks():
         ONE: [Asc.REGISTRATIONS_PREEMPTED],
         TWO: [Asc.RESERVATIONS_RELEASED],
     }
-    assert await lu.purge_registrations(NAMES[0]) == 0
+    assert await lu.purge_registrations(NAMES[0]) == lu.reservations
 
 
 async def test_purge_that_cannot_be_saved_has_no_effect():

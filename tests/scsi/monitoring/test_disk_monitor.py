@@ -87,7 +87,8 @@ async def fence_and_reconnect(live):
         assert written.status == status
     assert (await new.command(read_16(0, 1), read_bytes=512)).data == b"n" * 512
 
-    assert await unit.purge_registrations(f"{INITIATOR}2") == 1
+    await unit.purge_registrations(f"{INITIATOR}2")
+    assert not unit.reservations.registrations
     await old.ready()
     assert (await old.command(RESERVE_6)).status == Status.GOOD
     old.close()

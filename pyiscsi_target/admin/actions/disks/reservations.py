@@ -62,29 +62,31 @@ class PurgeRegistrations(Action):
             disk: f"{count} registration{'' if count == 1 else 's'} of {name}"
             for disk, count in response["purged"].items()
         }
-        facts = {"initiator": name, "purged": response["purged"]}
+        details = {disk: [f"{count} will be removed"] for disk, count in counts.items()}
+        lines = [f'Removed {count} from disk "{disk}".' for disk, count in counts.items()]
+        for disk in response.get("freed", ()):
+            details[disk].append("the reservation will be released")
+            lines.append(f'Released the reservation on disk "{disk}".')
+            if hosts := " and ".join(response.get("unfenced", {}).get(disk, ())):
+                details[disk].append(f"{hosts} will be able to write")
+                lines.append(f'{hosts} can now write to disk "{disk}".')
         if not context.dry_run:
-            lines = (f'Removed {count} from disk "{disk}".' for disk, count in counts.items())
-            return Outcome(tuple(lines), result=facts)
-        context.explain(
-            "Other initiators will be able to write to these disks. Make sure that this initiator"
-            " is powered off or no longer uses them."
-        )
+            return Outcome(tuple(lines), result=response)
+        warning = f"Make sure that {name} no longer uses these disks."
+        if response["freed"]:
+            warning = (
+                f"Power off any fenced host first, because it will be able to write. {warning}"
+            )
+        context.explain(warning)
         status = current_status(context.load())
         sessions = status["sessions"] if status else []
         if any(name in (one["initiator"], one["initiator_port"]) for one in sessions):
             context.explain("It is still connected. Its running commands will be aborted.")
-        freed = {disk: ["the reservation will be released"] for disk in response["freed"]}
-        changes = [
-            change(
-                "changed", Subject("disk", disk), [f"{count} will be removed", *freed.get(disk, [])]
-            )
-            for disk, count in counts.items()
-        ]
-        return Outcome(changes=tuple(changes), result=facts)
+        changes = [change("changed", Subject("disk", disk), details[disk]) for disk in details]
+        return Outcome(changes=tuple(changes), result=response)
 
     def ask(self, context: ActionContext) -> Json:
-        """Send the request. In the response, `purged` counts the registrations by disk."""
+        """Send the request. An older server's response may lack `freed` and `unfenced`."""
         config, name = context.load(), initiator_name(self.initiator)
         if not name.startswith(PREFIXES):
             disks = read_reservations(config)[0]

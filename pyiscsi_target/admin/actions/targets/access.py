@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache, partial
 from typing import Annotated, Literal, Self
 
 from pydantic import BeforeValidator, Field
@@ -14,7 +15,7 @@ from ....config.model import Config, InitiatorRule, is_pattern
 from ....server.access.acl import ConfiguredTargets
 from ....server.access.acl_index import RuleIndex
 from ....util.errors import ErrorKind, UsageError
-from ...control import ControlError, ask
+from ...control import ControlError, NotRunning, OutdatedServer, ask
 from ...control.names import WINDOWS_AUTHORITY, expand_initiator, split_initiators
 from ..action import INITIATOR, Action, Button, FormField, Target, Text
 from ..configs import full_initiator_name, listed, require_target
@@ -187,19 +188,31 @@ def _warn_if_still_allowed(context: ActionContext, config: Config, target: str, 
 
 def warn_of_reservations(context: ActionContext, config: Config) -> None:
     """Show how to release the disks that are reserved by initiators that `config` denies."""
-    from ...monitoring.alerts.reservations import held_by_denied  # imports most of the server
+    # This imports most of the server.
+    from ...monitoring.alerts.reservations import held_by_denied, with_unfenced
 
     targets = ConfiguredTargets(config)
     mapped = {disk for target in config.targets.values() for disk in target.disks}
+    unfenced = cache(partial(_unfenced_by_purge, config))
     for disk in (one for one in read_reservations(config)[0] if one["disk"] in mapped):
         holders = {one["initiator"] for one in disk["registrations"] if one["holder"]}
         alert = held_by_denied(holders, disk["disk"], targets, str(context.file))
         if alert is not None:
             registrations = f"the registrations of {alert.initiator}"
             web = f"An alert will offer to remove {registrations}."
-            cli = f'To release disk "{alert.disk}", remove {registrations}:\n  {alert.command}'
+            advice = f'To release disk "{alert.disk}", remove {registrations}:'
+            cli = f"{with_unfenced(advice, unfenced(alert.initiator))}\n  {alert.command}"
             for line in context.wording(cli=cli, web=web).splitlines():
                 context.inform(logging.WARNING, line)
+
+
+def _unfenced_by_purge(config: Config, initiator: str) -> set[str]:
+    """Return the other connected hosts that the purge of an initiator would let write."""
+    try:
+        preview = ask(config.server.state_dir, "purge", initiator=initiator, dry_run=True)
+    except (NotRunning, OutdatedServer):
+        return set()
+    return set().union(*preview.get("unfenced", {}).values()) - {initiator}
 
 
 class DismissDeniedLogin(Action):

@@ -1,6 +1,6 @@
 """Alerts about registrations and reservations that keep a node from writing."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
 from ....client.initiator import VALIDATOR_ISID
@@ -11,14 +11,19 @@ from ....scsi.transport_ids import device_name
 from ....server.access.acl import ConfiguredTargets
 from ....server.running_config import RunningConfig
 from ....server.stale_registrations import left_registrations, why_left
+from ....server.unfencing import advice_without_purge, unfenced_by_purge
 from ....util.remedy import Remedy
 from .alert import Alert
 
-_BLOCKING = 2  # an `extent`, so that a warning that becomes critical is reported again
+# An `extent` above any count of hosts, so that a warning that becomes critical is reported again
+_BLOCKING = 1 << 16
 
 
 class ReservationAlerts:
-    """Detects the alerts about reservations. `config_file` appears in suggested commands."""
+    """Detects the alerts about reservations. `config_file` appears in suggested commands.
+
+    They must pass through `with_safe_purges` before they are shown.
+    """
 
     def __init__(self, running: RunningConfig, config_file: str) -> None:
         self._running = running
@@ -102,6 +107,34 @@ class ReservationAlerts:
                 initiator=holder,
                 is_harmless=True,
             )
+
+
+def with_safe_purges(alerts: list[Alert], units: Iterable[LogicalUnit]) -> Iterator[Alert]:
+    """Yield the alerts, so that none offers a purge without naming the hosts that it unfences."""
+    unfenced = None
+    for alert in alerts:
+        if not isinstance(alert.command, Remedy) or alert.command.action != "free":
+            yield alert
+            continue
+        if unfenced is None:
+            unfenced = unfenced_by_purge(units)
+        # A validator's leftover has no `initiator`, so the host whose name it has borrowed counts.
+        hosts = unfenced[alert.command.arguments["initiator"]] - {alert.initiator}
+        extent = alert.extent + len(hosts)  # an earlier notification has not named a new one
+        if hosts and alert.kind == "registration_left" and alert.initiator is not None:
+            yield replace(alert, remedy=advice_without_purge(hosts), command=None, extent=extent)
+        else:
+            yield replace(alert, remedy=with_unfenced(alert.remedy, hosts), extent=extent)
+
+
+def with_unfenced(advice: str, hosts: Collection[str]) -> str:
+    """Add the hosts that a purge would let write to the advice that introduces its command."""
+    if not hosts:
+        return advice
+    return (
+        f"{advice.removesuffix(':')}. This lets {' and '.join(sorted(hosts))} write, so first power"
+        " off any host that was fenced:"
+    )
 
 
 def _blocks_a_host(unit: LogicalUnit) -> bool:

@@ -1,0 +1,45 @@
+"""Predicts which hosts a purge would let write. Whatever offers a purge must name them.
+
+A purge releases the reservations of the registrations that it removes. The server cannot tell a
+fenced host from one that has never registered, so every connected host that cannot write counts.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+
+from ..scsi.logical_unit import LogicalUnit
+from ..scsi.reservations import Access, State
+
+
+def blocked_hosts(unit: LogicalUnit, state: State) -> set[str]:
+    """Return the connected hosts that cannot write through any of their sessions under `state`."""
+    writers = {
+        nexus.initiator_name
+        for nexus in unit.attentions.nexuses
+        if not (nexus.is_validator or state.conflicts(nexus.key, Access.WRITES))
+    }
+    return unit.hosts - writers
+
+
+def unfenced_by_purge(units: Iterable[LogicalUnit]) -> defaultdict[str, set[str]]:
+    """Return, by initiator and by initiator port, the blocked hosts that its purge would let write.
+
+    A purge covers all disks. One pass judges all purges, because each disk can have an alert.
+    """
+    unfenced: defaultdict[str, set[str]] = defaultdict(set)
+    for unit in units:
+        state = unit.reservations
+        ports = {key[0] for key in state.registrations if state.is_holder(key)}
+        for holders in (ports, state.holders):
+            if len(holders) == 1:  # otherwise, another holder keeps the reservation
+                unfenced[holders.pop()] |= blocked_hosts(unit, state)
+    return unfenced
+
+
+def advice_without_purge(unfenced: Collection[str]) -> str:
+    """Return how to recover from a stale registration whose purge would let these hosts write."""
+    return (
+        "On that host, register again, and preempt the old key if it still cannot write. As a last"
+        f" resort, power off {' and '.join(sorted(unfenced))}, which `reservations --purge` would"
+        " let write. The alert then shows that command."
+    )
