@@ -263,6 +263,7 @@ def test_attempts_to_reconnect_back_off_while_the_loop_keeps_waking(monkeypatch,
             if timers:
                 delay_s, callback = timers.pop()
                 assert delay_s == 0.05
+                assert loop.reactor.get_map(), "Windows cannot wait without a socket"
                 now_s += delay_s
                 callback()
             else:
