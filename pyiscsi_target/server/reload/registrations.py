@@ -22,7 +22,10 @@ from .plan import Finding
 _DISKS_NAMED = 5
 _DENIED = "it is not allowed"
 _IF_CONNECTED = "To avoid reservation conflicts, stop its cluster service before the change."
-_IF_DISCONNECTED = "To avoid reservation conflicts, keep that path, or remove its registrations."
+_IF_DISCONNECTED = (
+    "To avoid reservation conflicts, keep that path, or remove its registrations, which can let"
+    " fenced hosts write."
+)
 
 
 class _Loss(NamedTuple):
@@ -56,7 +59,8 @@ class Registrations:
             if cause == _DENIED:
                 text = (
                     f"{host} will not be allowed to use {named}, but holds the reservation. Other"
-                    " nodes may be unable to write until you remove its registrations."
+                    " nodes may be unable to write until you remove its registrations, which also"
+                    " lets fenced hosts write."
                 )
                 findings.append(Finding(("targets",), text))
                 continue
