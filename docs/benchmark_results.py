@@ -28,10 +28,8 @@ HEADLINES = (
     ("read-4k-q32", "raw"),
     ("oltp", "VHDX"),
     ("log", "VHDX"),
-    ("copy", "VHDX"),
+    ("gigabit-oltp", "VHDX"),
     ("threads-oltp", "VHDX"),
-    ("xfs-oltp", "VHDX"),
-    ("ceph-oltp", "RBD"),
 )
 _BAR_UNIT = 0.2
 

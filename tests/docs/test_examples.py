@@ -33,7 +33,7 @@ ELSEWHERE = re.compile("# On (a|the|each) ")
 FILE_NAME = re.compile(r"# ([\w-]+\.toml)\b")
 EXAMPLE_CONFIG_LINK = re.compile(r"\[the\s+example\s+config\]\((\.\./)?configuration\.md#example\)")
 EXAMPLE_CONFIG = next(text for language, text in PAGES["configuration.md"] if language == "toml")
-SERVE = re.compile(r"^(make serve|\S*pyiscsi-target serve .*[^&\n])$", re.MULTILINE)
+SERVE = re.compile(r"^(make serve(?: +#.*)?|\S*pyiscsi-target serve .*[^&\n])$", re.MULTILINE)
 EXISTING_IMAGES = {"migration.md": "data.img"}  # the reader brings these
 TIMEOUT_S = 300  # per block: each command starts a process, on a busy machine
 
