@@ -2,6 +2,7 @@
 
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -10,7 +11,7 @@ from ..admin.control import ControlError, Json, ask
 from ..config.load import load_config
 from ..state.store import is_in_use
 from .common.config_file import config_argument
-from .common.output import echo
+from .common.output import echo, on_terminal
 from .common.results import add_result, json_result
 
 INTERVAL_S = 0.1
@@ -30,7 +31,7 @@ def stop(config: Path, dry_run: bool) -> None:
 
     The server asks initiators to log out, waits up to drain_timeout_s for them, and flushes all
     disks. A service manager may restart it, so use `systemctl stop` for a systemd service, and
-    `Stop-Service` for a Windows service.
+    `Stop-Service` for a Windows service. On a terminal, it asks first if a disk would be lost.
 
     Exit status: 0 if the server has stopped, 1 if it is not running, 2 if CONFIG is invalid. With
     --dry-run: 0 if nothing would be lost, otherwise 1.
@@ -39,10 +40,23 @@ def stop(config: Path, dry_run: bool) -> None:
     if dry_run:
         _explain(ask(state_dir, "status"))
         return
+    if on_terminal():
+        _confirm_losses(state_dir)
     ask(state_dir, "stop")
     while is_in_use(state_dir):  # until all disks are closed
         time.sleep(INTERVAL_S)
     echo("The server has stopped.")
+
+
+def _confirm_losses(state_dir: Path) -> None:
+    """Ask before a stop closes the only copy of a disk. Raises Abort."""
+    harmful = []
+    with suppress(ControlError):  # a server that cannot report must still stop
+        harmful = ask(state_dir, "status").get("if_stopped", {}).get("harmful", [])
+    for line in harmful:
+        echo(line, err=True)
+    if harmful:
+        click.confirm("Stop the server anyway?", abort=True, err=True)
 
 
 def _explain(report: Json) -> None:

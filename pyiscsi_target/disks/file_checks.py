@@ -107,20 +107,20 @@ def require_right_file(
         _require_plausible_content(image, disk, state_dir)
 
 
-def awaits_creation(image: Path, name: str, config: Config) -> bool:
-    """Return whether the server has yet to create a new disk's image. Raises StateError."""
+def require_created(image: Path, name: str, config: Config) -> None:
+    """Raise StorageError if the server has yet to create a new disk's image. Raises StateError."""
     disk = config.disks[name]
     if os.path.lexists(image) or (disk.size_bytes is None and disk.differencing_of is None):
-        return False
-    record = load_records(StateReader(config.server.state_dir)).get(name)
-    return record is None or not record.was_served
-
-
-def require_created(image: Path, name: str, config: Config) -> None:
-    """Raise StorageError if the image `awaits_creation`. Raises StateError."""
-    if awaits_creation(image, name, config):
+        return
+    if not was_served(name, config):
         message = f"{image}: no such file; the server creates this image when it starts"
         raise StorageError(StorageFault.MISSING, message)
+
+
+def was_served(name: str, config: Config) -> bool:
+    """Return whether the state directory knows that a disk has been served. Raises StateError."""
+    record = load_records(StateReader(config.server.state_dir)).get(name)
+    return record is not None and record.was_served
 
 
 def _require_plausible_content(image: Path, disk: DiskConfig, state_dir: Path | None) -> None:

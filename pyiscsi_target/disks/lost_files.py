@@ -14,7 +14,7 @@ import stat
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import count, pairwise
 from pathlib import Path
 
 from ..storage.base import BackingStore, StorageError
@@ -41,11 +41,16 @@ class LostFile:
 
     path: Path  # where the disk needs it, with links resolved
     descriptor: int
+    inode: int
     is_parent: bool
     moved_to: Path | None  # its current name, which only Linux reveals; `path` if overwritten
-    is_replaced: bool  # another file is at its path
+    spare_path: Path | None  # if another file is at its path, an unused name for that one
     is_disconnected: bool  # its file system or device has gone
     has_directory: bool
+
+    @property
+    def is_replaced(self) -> bool:
+        return self.spare_path is not None
 
     def __str__(self) -> str:
         return f"{self.path} was moved, replaced or deleted"
@@ -131,12 +136,18 @@ def _describe(path: Path, descriptor: int, opened: FileId | None, *, is_parent: 
     return LostFile(
         path,
         descriptor,
+        opened[1] if opened else 0,
         is_parent,
         moved_to,
-        is_replaced=os.path.exists(path),
+        spare_path=_spare_path(path) if os.path.exists(path) else None,
         is_disconnected=moved_to is None and _is_disconnected(path, descriptor, opened),
         has_directory=os.path.isdir(path.parent),
     )
+
+
+def _spare_path(path: Path) -> Path:
+    names = (Path(f"{path}.replacement{number}") for number in count(1))
+    return next(name for name in names if not os.path.lexists(name))
 
 
 def _is_disconnected(path: Path, descriptor: int, opened: FileId | None) -> bool:

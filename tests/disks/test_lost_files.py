@@ -186,7 +186,7 @@ async def test_command_of_the_alert_brings_back_every_file(tmp_path, suffix, los
     assert await chain.stored() == DATA
     assert [one.name for one in list_snapshots(chain.image)] == ["one", "two"]
     replacements = len([lose for lose in losses if "replace" in lose.__name__])
-    assert len([*chain.image.parent.glob("*.~1~")]) == replacements
+    assert len([*chain.image.parent.glob("*.replacement1")]) == replacements
 
 
 @pytest.mark.slow
@@ -240,6 +240,39 @@ async def test_parent_that_is_overwritten_in_place_raises_an_alert_without_a_com
         assert (alert["kind"], alert["command"]) == ("disk_file_lost", None)
         chain.one.write_bytes(original)
         assert await chain.alerts() == []
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("lose_first", [delete, sync])
+async def test_rescue_of_one_disk_does_not_give_up_another_that_was_replaced(tmp_path, lose_first):
+    chain = Chain(tmp_path)
+    config_of(tmp_path, disks={name: {"path": f"{name}.img", "size": "1 MiB"} for name in "ab"})
+    images = [tmp_path / f"{name}.img" for name in "ab"]
+    async with chain.served() as live:
+        lose_first(images[0])
+        sync(images[1])
+        peer = await live.log_in()
+        for lun in (0, 1):
+            for _ in range(2):  # the first may get a unit attention
+                await peer.command(write_16(0, 1), data=bytes([lun + 1]) * 512, lun=lun)
+        await peer.log_out()
+        (command,) = filter(None, [alert["command"] for alert in await chain.alerts()])
+        await chain.paste(command)
+        assert await chain.alerts() == []
+        for spare in tmp_path.glob("*.replacement1"):
+            spare.unlink()
+        with pytest.raises(subprocess.CalledProcessError):
+            await chain.paste(command)
+    assert [image.read_bytes()[0] for image in images] == [1, 2]
+
+
+@pytest.mark.slow
+async def test_stop_asks_on_a_terminal_before_it_loses_a_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr("pyiscsi_target.cli.stop.on_terminal", lambda: True)
+    async with filled(tmp_path) as chain:
+        chain.one.unlink()
+        assert chain.one.name in await fails("stop", chain.config, status=1, stdin="\n")
+        assert await chain.read() == DATA
 
 
 # False alerts

@@ -13,7 +13,7 @@ from ...admin.control import Json
 from ...config.model import Config
 from ...config.pipe import base_dir_of
 from ...config.values import format_size
-from ...disks.file_checks import awaits_creation
+from ...disks.file_checks import was_served
 from ...disks.reservations import decode_record
 from ...log import iso_time
 from ...storage.base import StorageError, StorageFault
@@ -69,11 +69,11 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
 
 
 def _require_present(disk: str, image: Path, config: Config, base_dir: Path) -> None:
-    """Raise StorageError if an image is missing, unless the server has yet to create it."""
+    """Raise StorageError if an image is missing, unless it may not have been created yet."""
     with mapped_errors(image):
         if image.exists():
             return
-    if may_create(image.parent, base_dir) and awaits_creation(image, disk, config):
+    if may_create(image.parent, base_dir) and not was_served(disk, config):
         return
     missing = f"{image} is missing"
     if not image.parent.is_dir():
