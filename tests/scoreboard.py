@@ -7,7 +7,6 @@ import json
 import sys
 import tempfile
 from collections.abc import Mapping
-from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +19,7 @@ from tests.support.system.process import run_tool
 
 PAGE = ROOT / "docs" / "reference" / "validator.md"
 MARK = "<!-- What follows is written by: python -m tests.scoreboard -->\n"
+INTRODUCTION = "All other checks have the same verdict on every target."
 VERDICT_LABELS = {"pass": "pass", "fail": "**FAIL**", "warn": "warn", "skip": "skip"}
 SIZE_BYTES = 64 * MIB
 
@@ -53,14 +53,12 @@ def reports(directory):
 
 
 def verdicts(found):
-    """Return a table with a row for each check and a column for each target."""
+    """Return a table with a column for each target, and a row for each check where they differ."""
     rows = []
-    columns = [report["checks"] for report in found.values()]
-    for area, checks in groupby(zip(*columns, strict=True), lambda row: row[0]["area"]):
-        rows.append([f"**{area}**", "", *("" for _ in found)])
-        for row in checks:
-            words = (VERDICT_LABELS[check["verdict"]] for check in row)
-            rows.append([row[0]["title"], f"`{row[0]['id']}`", *words])
+    for checks in zip(*(report["checks"] for report in found.values()), strict=True):
+        labels = [VERDICT_LABELS[check["verdict"]] for check in checks]
+        if len(set(labels)) > 1:
+            rows.append([checks[0]["title"], f"`{checks[0]['id']}`", *labels])
     return table(["Check", "ID", *found], rows)
 
 
@@ -80,7 +78,7 @@ def main():
     with tempfile.TemporaryDirectory() as directory:
         found = reports(Path(directory))
     head, mark, _ = PAGE.read_text(encoding="utf-8").partition(MARK)
-    parts = ["### Results by check", verdicts(found)]
+    parts = ["### Results by check", INTRODUCTION, verdicts(found)]
     parts += [reasons(name, report) for name, report in found.items()]
     PAGE.write_text(head + mark + "\n" + "\n\n".join(parts) + "\n", encoding="utf-8")
 

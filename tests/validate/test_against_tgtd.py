@@ -16,9 +16,8 @@ SIZE_BYTES = 64 << 20
 ROW = re.compile(r"^\|[^|]+\| `(?P<id>[\w-]+)` +\|[^|]+\|\W+(?P<tgtd>\w+)\W+\|[^|]+\|$", re.M)
 
 
-def documented():
-    """Read the verdict on tgtd of each check from the documentation."""
-    page = (ROOT / "docs" / "reference" / "validator.md").read_text(encoding="utf-8")
+def documented(page):
+    """Read the verdicts on tgtd, which are listed for the checks on which the targets differ."""
     return {row["id"]: row["tgtd"].lower() for row in ROW.finditer(page)}
 
 
@@ -34,4 +33,8 @@ async def test_verdicts_for_tgtd_match_the_documentation(tmp_path):
     assert report.results[-1].verdict is Verdict.PASS
     assert not any(image.read_bytes()), "the scratch blocks are as they were"
     seen = {result.check.id: result.verdict.value for result in report.results}
-    assert seen == documented()
+    page = (ROOT / "docs" / "reference" / "validator.md").read_text(encoding="utf-8")
+    listed = documented(page)
+    assert {check: seen[check] for check in listed} == listed
+    assert {seen[check] for check in seen.keys() - listed} == {"pass", "skip"}
+    assert report.headline.partition(";")[0] in page
