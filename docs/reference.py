@@ -73,6 +73,12 @@ TYPES: dict[Any, str] = {
     InitiatorRule: "rule",
     Throughput: "size per second",
 }
+# These are described once. A command whose help for one of them differs keeps its own description.
+COMMON_OPTIONS = {
+    "--config FILE": ("The same as CONFIG.",),
+    "--dry-run": ("Show the changes and affected sessions, but change nothing.",),
+    "--json": ("Print the output as JSON.", "Print the result as JSON."),
+}
 SIZE_PARSERS = {get_args(size)[1].func for size in (Size, DiskSize, SpaceWarning)}
 
 
@@ -143,6 +149,9 @@ def commands() -> None:
     for name, command in all_commands():
         summary = _markdown(command.get_short_help_str(limit=200))
         print(f"| [`{name}`](#{name.replace(' ', '-')}) | {summary} |")
+    print("\n## Common options\n")
+    for option, descriptions in COMMON_OPTIONS.items():
+        print(f"- `{option}`: {descriptions[0]}")
     for name, command in all_commands():
         _print_command(name, command)
 
@@ -153,8 +162,15 @@ def _print_command(name: str, command: click.Command) -> None:
         print(f"\n{_markdown(paragraph)}")
     if options := documented_options(command):
         print()
+    common = []
     for option, description in options:
-        print(f"- `{option}`: {_markdown(' '.join(description.split()))}")
+        text = " ".join(description.split())
+        if text in COMMON_OPTIONS.get(option, ()):
+            common.append(f"`{option.split()[0]}`")
+        else:
+            print(f"- `{option}`: {_markdown(text)}")
+    if common:
+        print(f"- [Common options](#common-options): {', '.join(common)}")
 
 
 def _markdown(text: str) -> str:
