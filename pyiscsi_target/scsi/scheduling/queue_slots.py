@@ -130,7 +130,8 @@ class QueueSlots(Slots):
     If each of n commands takes t seconds, that number is n * TARGET_LATENCY_S / t. Each command
     moves the limit by its share of the difference, and at most by one. A drive that needs 30 ms
     for each write thus gets 13 slots. One that needs 60 ms for a sync gets all of them, because its
-    latency does not grow with the number of writes that share the sync.
+    latency does not grow with the number of writes that share the sync. A fast drive that suddenly
+    becomes slow still has up to `SLOTS_MAX` commands once.
     """
 
     __slots__ = ()

@@ -4,6 +4,11 @@ Writes continue during a commit, in the other half of the journal, but more slow
 write estimates what it costs to sync. A commit starts when most of the permitted load has
 accumulated, and at the limit, writes wait for that. The limit follows the speed of the drive, so
 that such a wait is short.
+
+Committing less often is not an option: a rewrite of a pending page is journaled with its data, so
+on a small disk, a burst fills the journal within a second. On a large disk, nearly every write
+changes a separate sector of the bitmaps, which goes through the image's log. Writing on the event
+loop during the sync gains nothing with a deep queue, because the write-back itself is the limit.
 """
 
 import asyncio
