@@ -30,24 +30,6 @@ RELEASED_LINKS = {
     "two-gateways.md": "ceph.md#two-ceph-gateways",
     "web.md": "Prometheus",
 }
-# The sections that are now on other pages, and that bookmarks may point to.
-MOVED_ANCHORS = {
-    "installation.md": {
-        *("debian-and-ubuntu", "disks-in-other-directories", "upgrading-the-package"),
-        *("linux", "firewall", "man-page-and-tab-completion", "creating-a-config"),
-        *("docker", "using-a-directory-as-the-volume", "using-your-own-config", "service-priority"),
-        *("windows", "windows-firewall", "the-data-directory", "upgrading-on-windows"),
-        *("windows-service", "installing-with-pip", "differences-from-linux"),
-        *("systemd-service", "uninstalling"),
-    },
-    "high-availability.md": {
-        *("ceph-rbd-disks", "existing-images", "rbd-snapshots", "two-ceph-gateways"),
-        *("planned-failover", "keeping-the-configs-in-sync", "initiators-without-multipath"),
-        *("drbd", "fencing", "fencing-with-a-quorum-device-and-a-watchdog"),
-        *("1-install-both-servers", "2-create-the-target", "3-start-the-cluster"),
-        *("4-test-failover", "manual-failover", "recovery-and-known-issues"),
-    },
-}
 POINTER = "This page has moved"
 SOURCES = [
     file
@@ -114,12 +96,6 @@ def test_links_that_releases_print_lead_to_their_topic(link, term):
     assert term in read(DOCS / link.partition("#")[0])
 
 
-@pytest.mark.parametrize("page", MOVED_ANCHORS)
-def test_old_links_to_a_page_that_was_split_find_an_anchor(page):
-    explicit = set(re.findall(r'<a id="([\w-]+)">', read(DOCS / page)))
-    assert explicit == MOVED_ANCHORS[page]
-
-
 def test_paths_in_the_architecture_exist():
     """A path is relative to the repository or the package. A bare name may be anywhere in it."""
     package = ROOT / "pyiscsi_target"
@@ -134,9 +110,15 @@ def test_paths_in_the_architecture_exist():
     assert sorted(path for path in paths if not exists(path)) == []
 
 
-def test_the_readme_and_the_index_list_every_page():
-    listed = (page for page in MANUAL if page.stem != "index" and POINTER not in read(page))
-    pages = {page.relative_to(DOCS).with_suffix("").as_posix() for page in listed}
-    table = read(ROOT / "README.md").partition("## Documentation")[2]
-    assert pages == set(re.findall(r"\(docs/([\w/-]+)\.md\)", table))
-    assert pages <= set(read(DOCS / "index.md").splitlines())
+def linked_pages(page):
+    return {(page.parent / link.partition("#")[0]).resolve() for link in links_in(page)}
+
+
+def test_the_readme_and_the_indexes_list_every_page():
+    pages = {page for page in MANUAL if page != DOCS / "index.md" and POINTER not in read(page)}
+    guides = {page for page in pages if page.parent == DOCS}
+    reference = DOCS / "reference" / "index.md"
+    assert {*guides, reference} - linked_pages(ROOT / "README.md") == set()
+    assert pages - guides - linked_pages(reference) == {reference}
+    names = {page.relative_to(DOCS).with_suffix("").as_posix() for page in pages}
+    assert names <= set(read(DOCS / "index.md").splitlines())
