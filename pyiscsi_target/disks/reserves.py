@@ -39,7 +39,7 @@ async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk
 
     def measure(directory: Path, some: Sequence[ServedDisk]) -> None:
         with suppress(OSError):
-            if not some:
+            if not some or any(disk.is_file_lost for disk in some):  # hosts still write there
                 totals[directory.stat().st_dev] = shutil.disk_usage(directory).total
         for disk in some:
             with suppress(OSError):

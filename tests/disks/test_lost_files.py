@@ -12,6 +12,7 @@ import pytest
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks.reserves import measure_reserves
 from pyiscsi_target.disks.served import ServedDisks
 from pyiscsi_target.storage.images.merge import Merge
 from pyiscsi_target.storage.images.snapshots import list_snapshots
@@ -21,6 +22,7 @@ from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 from tests.support.storage.backups import read_image
+from tests.support.system.small_file_system import small_file_system
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the rescue needs /proc")
 
@@ -273,6 +275,18 @@ async def test_stop_asks_on_a_terminal_before_it_loses_a_disk(tmp_path, monkeypa
         chain.one.unlink()
         assert chain.one.name in await fails("stop", chain.config, status=1, stdin="\n")
         assert await chain.read() == DATA
+
+
+@pytest.mark.slow
+async def test_space_stays_reserved_for_a_disk_whose_image_is_lost(tmp_path):
+    chain = Chain(tmp_path)
+    with small_file_system(tmp_path) as drive:
+        chain.edit(path=str(drive / "data.img"))
+        async with chain.served() as live:
+            (drive / "data.img").unlink()
+            await chain.alerts()
+            reserves, _ = await measure_reserves(live.app._disks)
+            assert drive.stat().st_dev in reserves
 
 
 # False alerts
