@@ -89,6 +89,7 @@ EXIT_READY, EXIT_NOT_READY, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
     help="How long a node waits before it preempts another's reservation. Windows waits 7 s.",
 )
 @timeout_option(10.0)
+@click.option("--verbose", is_flag=True, help="On a terminal, list every check, not a summary.")
 @click.option("--json", "json_output", is_flag=True, help="Print the report as JSON.")
 @click.option(
     "--html",
@@ -108,6 +109,7 @@ def validate(
     allow_writes: bool,
     challenge_wait_s: float,
     timeout_s: float,
+    verbose: bool,
     json_output: bool,
     html_file: Path | None,
 ) -> None:
@@ -130,6 +132,7 @@ def validate(
     the target is unreachable or denies every login, or on a usage error; 130 after Ctrl-C.
     """
     initiators, credentials = _names(nodes, names), credentials_of(chap_file)
+    console = Console()
     state_dir = None
     if isinstance(url, Path):
         state_dir = load_config(url).server.state_dir
@@ -137,7 +140,9 @@ def validate(
         url, credentials = access.url, credentials or access.credentials
         if not names:
             initiators = access.names_for(len(initiators))
-        echo(f"Validating {url} as {', '.join(dict.fromkeys(initiators))}", err=True)
+        is_summary = console.is_terminal and not verbose and not json_output
+        if not (is_summary and sys.stderr.isatty()):  # these names would take several lines
+            echo(f"Validating {url} as {', '.join(dict.fromkeys(initiators))}", err=True)
     elif target is not None:
         raise click.UsageError(TARGET_NEEDS_CONFIG)
     for text in (*initiators, str(url)):
@@ -164,7 +169,7 @@ def validate(
     if json_output:
         click.echo(as_json(report), nl=False)  # noqa: TID251
     elif not report.refused:  # otherwise the error message is enough
-        print_report(report, Console())
+        print_report(report, console, verbose=verbose)
     if html_file is not None:
         _write(html_file, as_html(report))
     sys.exit(_status(report))

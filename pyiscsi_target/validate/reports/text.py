@@ -1,9 +1,11 @@
-"""The human-readable report: tables on a terminal, and plain lines otherwise.
+"""The human-readable report: a summary or tables on a terminal, and plain lines otherwise.
 
 The last line is the verdict. Text from the target is never interpreted as markup or control
 characters.
 """
 
+import textwrap
+from collections import Counter
 from collections.abc import Iterator
 from itertools import groupby
 
@@ -15,11 +17,18 @@ from rich.text import Text
 from ..report import CheckResult, Conclusion, Report, Verdict
 from ..wording import printable
 
+_INDENT = " " * len("PASS  ")
 _STYLES = {
     Verdict.PASS: "green",
     Verdict.FAIL: "bold red",
     Verdict.WARN: "yellow",
     Verdict.SKIP: "dim",
+}
+_COUNTED = {
+    Verdict.PASS: "passed",
+    Verdict.FAIL: "failed",
+    Verdict.WARN: "warned",
+    Verdict.SKIP: "skipped",
 }
 _CONCLUSION_STYLES = {
     Conclusion.READY: "bold green",
@@ -28,21 +37,66 @@ _CONCLUSION_STYLES = {
 }
 
 
-def print_report(report: Report, console: Console) -> None:
-    """Print the report as tables if the console is a terminal, and as plain lines otherwise."""
-    lines = list(describe_target(report))
-    if console.is_terminal:
+def print_report(report: Report, console: Console, *, verbose: bool = False) -> None:
+    """Print the report. A terminal gets a summary, or with `verbose` a table for each area."""
+    if not console.is_terminal:
+        for line in (*describe_target(report), *plain_lines(report), report.headline):
+            console.print(Text(line), soft_wrap=True)
+        return
+    if verbose:
         console.print()
-        for line in lines:
+        for line in describe_target(report):
             console.print(Text(line))
         for area, results in by_area(report):
             console.print(_table(area, results))
-        console.print(Text(report.headline, _CONCLUSION_STYLES[report.conclusion]))
-        return
-    lines += plain_lines(report)
-    lines.append(report.headline)
-    for line in lines:
-        console.print(Text(line), soft_wrap=True)
+    else:
+        _print_summary(report, console)
+    console.print(Text(report.headline, _CONCLUSION_STYLES[report.conclusion]))
+
+
+def _print_summary(report: Report, console: Console) -> None:
+    """Print a line for each area and for each reason to skip, and then the problems in full."""
+    heading = [f"target: {printable(report.target.name)} at {printable(report.target.portal)}"]
+    if report.conclusion is not Conclusion.READY:
+        heading = list(describe_target(report))
+    for line in heading:
+        console.print(Text(line))
+    width = max((len(result.check.area) for result in report.results), default=0)
+    for area, results in by_area(report):
+        counts = Counter(result.verdict for result in results)
+        parts = [f"{counts[verdict]} {_COUNTED[verdict]}" for verdict in Verdict if counts[verdict]]
+        _print_row(console, _area_verdict(results), f"{area:{width}}  {', '.join(parts)}")
+    reasons = Counter(result.seen for result in report.results if result.verdict is Verdict.SKIP)
+    for reason, count in reasons.items():
+        console.print(Text(f"{count} skipped: {printable(reason)}", _STYLES[Verdict.SKIP]))
+    for verdict in (Verdict.WARN, Verdict.FAIL):  # the end of the output stays on the screen
+        for result in report.results:
+            if result.verdict is verdict:
+                _print_row(console, verdict, *_result_lines(result))
+
+
+def _area_verdict(results: list[CheckResult]) -> Verdict:
+    """Return the worst verdict. An area has not passed if a required check could not run."""
+    verdicts = {result.verdict for result in results}
+    for verdict in (Verdict.FAIL, Verdict.WARN):
+        if verdict in verdicts:
+            return verdict
+    if Verdict.PASS not in verdicts or any(result.leaves_doubt for result in results):
+        return Verdict.SKIP
+    return Verdict.PASS
+
+
+def _print_row(console: Console, verdict: Verdict, text: str, *details: str) -> None:
+    """Print a verdict and its text. `details` are not wrapped, so that commands can be copied."""
+    wrapped = textwrap.wrap(text, max(1, console.width - len(_INDENT)), break_on_hyphens=False)
+    body = f"\n{_INDENT}".join((*wrapped, *details))
+    console.print(Text.assemble((verdict.name, _STYLES[verdict]), "  ", body), soft_wrap=True)
+
+
+def _result_lines(result: CheckResult) -> Iterator[str]:
+    yield f"{result.check.title}: {printable(result.seen)}"
+    for label, text in remarks(result):
+        yield f"{label}: {text}"
 
 
 def by_area(report: Report) -> Iterator[tuple[str, list[CheckResult]]]:
@@ -80,9 +134,10 @@ def plain_lines(report: Report) -> Iterator[str]:
         yield ""
         yield area
         for result in results:
-            yield f"  {result.verdict.name}  {result.check.title}: {printable(result.seen)}"
-            for label, text in remarks(result):
-                yield f"        {label}: {text}"
+            first, *others = _result_lines(result)
+            yield f"  {result.verdict.name}  {first}"
+            for line in others:
+                yield f"        {line}"
 
 
 def _table(area: str, results: list[CheckResult]) -> Table:
