@@ -20,7 +20,7 @@ NODES = [f"sqlclusternode{number}" for number in range(1, 5)]
 VIEWS = [
     ("Overview", None),
     ("Targets", None),
-    ("Targets", "disks"),
+    ("Targets", "SQL Server cluster"),
     ("Disks", None),
     ("Disks", "quorum"),
     ("Initiators", None),

@@ -20,12 +20,14 @@ EUI, NODE = "eui.02004567a425678d", "iqn.2026-11.lab.example:node1.lab.example"
 @pytest.mark.exhaustive
 async def test_names_and_changes_come_from_the_server(tmp_path, browser):
     disks = {name: {"path": f"{name}.img", "size": "8 MiB"} for name in ("data", "logs")}
-    setup = Setup(disks, target={"initiators": [EUI, NODE]}, server={"web": "127.0.0.1:0"})
+    target = {"initiators": [EUI, NODE], "alias": "SQL cluster"}
+    setup = Setup(disks, target=target, server={"web": "127.0.0.1:0"})
     with serving(setup, tmp_path) as server:
         url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
         connected = Session.connect(Portal(*server.address), TARGET, Initiator(EUI))
         async with connected as session, open_page(browser, url) as page:
             await session.ready(1)
+            await go_to(page, "Targets", "SQL cluster")
             await go_to(page, "Initiators")
             for name in (EUI, "node1"):
                 await expect(page.get_by_role("link", name=name, exact=True).first).to_be_visible()

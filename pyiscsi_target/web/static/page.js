@@ -72,7 +72,7 @@ function render() {
   if (isGated) return drawGate();
   if (!status) return draw(main, h("h1", state), outage && outageBanner());
   loadForms(status.server.config, model);
-  learn(status);
+  learn(status, model.inventory);
   updateDialog(model);
   // The view comes first, because it may show an operation itself.
   const drawnView = h("div.view", { key: href(view, name) }, drawView({ ...model, samples, now, request }, name));

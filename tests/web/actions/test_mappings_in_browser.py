@@ -49,6 +49,5 @@ async def test_disk_is_created_without_a_target_and_then_mapped_and_unmapped(tmp
             await apply({})
             await press(page, "Edit")
             await apply({"Name": "SQL Cluster 1", "IQN": NEW})
-            await go_to(page, "Targets", "sql")
-            await expect(page.get_by_text("SQL Cluster 1", exact=True)).to_be_visible()
+            await go_to(page, "Targets", "SQL Cluster 1")
     assert load_config(file).targets[NEW].luns == {0: "data"}

@@ -16,7 +16,7 @@ const PARENT = ["targets", "Targets"];
 const connectedTo = ({ sessions }) => new Set(sessions.filter(({ responding = true }) => responding).map((one) => one.initiator));
 
 const COLUMNS = [
-  { title: "Target", cell: ({ name, alias }) => [link("targets", name), alias && ` (${alias})`, h("div.iqn", name)], sort: ({ name }) => nameOf(name) },
+  { title: "Target", cell: ({ name, alias }) => [link("targets", name), alias && alias !== nameOf(name) && ` (${alias})`, h("div.iqn", name)], sort: ({ name }) => nameOf(name) },
   { title: "Status", cell: targetState },
   { title: "LUNs", style: "wide number", cell: ({ luns }) => luns.length, sort: ({ luns }) => luns.length },
   { title: "Connected initiators", style: "wide", cell: (one) => links("initiators", connectedTo(one)), sort: (one) => connectedTo(one).size },
