@@ -48,13 +48,19 @@ class Outcome:
 
 
 def summary(outcome: Outcome) -> list[str]:
-    """Return the outcome in a few lines."""
+    """Return the outcome in a few lines for a terminal."""
     return [
         *(line for result in outcome.results for line in _describe(result)),
-        f"All {outcome.last_record} records are on the disk, unchanged.",
+        _INTACT.format(outcome.last_record),
     ]
 
 
+def paragraphs(outcome: Outcome) -> list[str]:
+    """Return a paragraph for each incident, which can be wrapped at any width."""
+    return [*map(_paragraph, outcome.results), _INTACT.format(outcome.last_record)]
+
+
+_INTACT = "All {} records are on the disk, unchanged."
 _KEPT = {
     "power": "Node {other} lost power. Node {owner} continued writing.",
     "network": "The network was partitioned. Node {owner} defended and kept the disk.",
@@ -75,6 +81,16 @@ def _describe(it: Takeover | Kept) -> list[str]:
         lines.append(_unfinished(it))
     lines.append(f"After the takeover, node {it.old} tried to write. The disk rejected the write.")
     return lines
+
+
+def _paragraph(it: Takeover | Kept) -> str:
+    if isinstance(it, Kept):
+        return _describe(it)[0]
+    return (
+        f"Failover: node {it.new} took over after {it.gap_s:.1f} s without writes"
+        f" ({it.noticed_s:.1f} s to detect the failure, {it.challenge_s:.1f} s for the challenge,"
+        f" {it.target_s:.2f} s on the target). The disk then rejected a write from node {it.old}."
+    )
 
 
 def _unfinished(it: Takeover) -> str:

@@ -15,7 +15,7 @@ from ..admin.control.requests import DemoRequest
 from ..admin.control.schema import DemoAction, DemoReport
 from ..client import ClientError
 from .incidents import SEED_MAXIMUM, IncidentType, plan
-from .outcome import summary
+from .outcome import paragraphs
 from .scene import Timing
 from .server import DemoServer
 from .shared_log import DemoFailed
@@ -86,7 +86,7 @@ class WebDemo:
 
     async def _perform(self) -> None:
         try:
-            self._outcome = summary(await self._server.perform(self._simulation))
+            self._outcome = paragraphs(await self._server.perform(self._simulation))
         except (DemoFailed, ClientError) as error:
             self.failures.append(f"seed {self._seed}: {error}")
             self._outcome = [f"The demo failed: {error}"]

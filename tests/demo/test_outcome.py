@@ -1,12 +1,13 @@
 """The summary of a simulation."""
 
+import re
 from dataclasses import replace
 from typing import get_args
 
 import pytest
 
 from pyiscsi_target.demo.incidents import IncidentType
-from pyiscsi_target.demo.outcome import Kept, Outcome, Takeover, summary
+from pyiscsi_target.demo.outcome import Kept, Outcome, Takeover, paragraphs, summary
 
 TAKEOVER = Takeover(
     old="A",
@@ -43,3 +44,10 @@ def test_summary_lists_incidents_in_which_the_owner_kept_the_disk():
         "The disk was slow. Node B remained the owner.",
         "All 9 records are on the disk, unchanged.",
     ]
+
+
+def test_web_ui_gets_one_paragraph_for_each_incident():
+    failover, kept, total = paragraphs(Outcome([TAKEOVER, Kept("slow", "B", "A")], 32))
+    assert re.findall(r"[\d.]+(?= s)", failover) == ["3.3", "1.1", "2.1", "0.08"]
+    assert "node B took over" in failover
+    assert [kept, total] == summary(Outcome([Kept("slow", "B", "A")], 32))
