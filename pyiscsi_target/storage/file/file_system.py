@@ -32,7 +32,8 @@ _RELIABLE_HOLES = frozenset(
 # they do not cache the file, and an overlay depends on its upper file system.
 _SYNCS_RANGES = frozenset({EXT4, XFS, BTRFS, F2FS, TMPFS, NFS})
 _STATFS_BYTES = 512  # struct statfs has about 120, and begins with the type
-_FSID = slice(56, 64)
+_FSID_OFFSET = 2 * ctypes.sizeof(ctypes.c_long) + 40  # after the type, the block size and 5 counts
+_FSID = slice(_FSID_OFFSET, _FSID_OFFSET + 8)
 _ZFS_VERSION = Path("/sys/module/zfs/version")
 
 # linux/fs.h: FS_IOC_GETFLAGS and FS_IOC_SETFLAGS of 64-bit Linux, and inode flags
@@ -74,7 +75,9 @@ def statx(file: int | Path, field: int) -> bytes | None:
 
 def file_system_type(fd: int) -> int:
     """Return the file system's number in linux/magic.h, or 0 if it is unknown."""
-    function = getattr(c_library(), "fstatfs", None) if sys.platform == "linux" else None
+    library = c_library() if sys.platform == "linux" else None
+    # With 32-bit glibc, `fstatfs` fails if the file system has 2**32 or more blocks or inodes.
+    function = getattr(library, "fstatfs64", None) or getattr(library, "fstatfs", None)
     answer = ctypes.create_string_buffer(_STATFS_BYTES)
     if function is None or function(fd, answer):
         return 0

@@ -2,6 +2,7 @@
 
 import os
 from functools import cache
+from types import SimpleNamespace
 
 import pytest
 
@@ -34,6 +35,14 @@ def test_a_block_device_syncs_ranges_wherever_its_node_is(tmp_path, monkeypatch)
     monkeypatch.setattr(file_system, "file_system_type", lambda fd: file_system.OVERLAY)
     with loop_device(tmp_path) as device, device.open("rb") as file:
         assert file_system.syncs_ranges(file.fileno())
+
+
+@pytest.mark.parametrize("name", ["fstatfs64", "fstatfs"], ids=["32-bit glibc", "musl"])
+def test_a_large_file_system_is_identified_with_any_c_library(fd, monkeypatch, name):
+    functions = {"fstatfs": lambda *_: -1}  # EOVERFLOW
+    functions[name] = file_system.c_library().fstatfs
+    monkeypatch.setattr(file_system, "c_library", lambda: SimpleNamespace(**functions))
+    assert file_system.file_system_type(fd) == file_system.TMPFS
 
 
 @pytest.mark.parametrize("has_statx", [True, False])
