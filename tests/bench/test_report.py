@@ -1,6 +1,7 @@
 """The tables of the benchmark, and what the README takes from them."""
 
 import math
+import platform
 
 import pytest
 
@@ -10,7 +11,7 @@ from bench.progress import Progress
 from bench.sampling import Comparison, RunOptions, Sample
 from docs import benchmark_results
 from tests.support.markdown import table
-from tests.support.system.machine import is_optimized
+from tests.support.system.machine import is_optimized, machine
 
 WORKLOADS = {workload.name: workload for workload in bench.WORKLOADS}
 
@@ -109,3 +110,10 @@ def test_table_columns_are_aligned():
 )
 def test_unoptimized_python_build_is_detected(prefix, configure_arguments, expected):
     assert is_optimized(prefix, configure_arguments) is expected
+
+
+@pytest.mark.parametrize("release", ["6.1.0-18-amd64", "6.1.0+"])
+def test_kernel_is_recorded_without_its_local_suffix(release, monkeypatch, tmp_path):
+    monkeypatch.setattr(platform, "release", lambda: release)
+    system = next(value for name, value in machine(tmp_path) if name == "system")
+    assert ", Linux 6.1.0, " in system

@@ -47,6 +47,11 @@ def processor() -> str:
     return f"{name} ({family}/{model})" if family else name
 
 
+def kernel_version(release: str) -> str:
+    """Return a kernel's version without its local suffix: "6.1.0" for "6.1.0-18-amd64"."""
+    return re.split(r"[^\d.]", release)[0].rstrip(".")
+
+
 def is_optimized(prefix: str, configure_arguments: str) -> bool:
     """Return whether a Python was built with profile-guided optimization.
 
@@ -77,6 +82,6 @@ def machine(images: Path) -> Iterator[tuple[str, str]]:
     yield "commit", _version_of_the_tree()
     yield "processor", f"{os.cpu_count()} x {processor()}"
     yield "memory", f"{memory_kib / (1 << 20):.0f} GiB"
-    yield "system", f"{system}, Linux {platform.release()}, {python}"
+    yield "system", f"{system}, Linux {kernel_version(platform.release())}, {python}"
     yield "file system", _output("findmnt", "--noheadings", "--output=FSTYPE", f"--target={images}")
     yield "programs", _packages("tgt", "libiscsi-bin", "qemu-utils")
