@@ -18,14 +18,24 @@ from pathlib import Path
 from tests.hostile.attacks import ATTACKS
 from tests.hostile.runner import run_in_new_loop
 from tests.support.markdown import table
-from tests.support.scenarios.attack_harness import server_under_attack
+from tests.support.scenarios.attack_harness import LIMIT_BYTES, SLACK_BYTES, server_under_attack
 from tests.support.servers.server import ROOT
 from tests.support.storage.images import MIB
 from tests.support.system.machine import machine
 
 WORST_S = 0.25  # the latency limit for the well-behaved client, on an otherwise idle machine
 RESULTS = ROOT / "bench" / "ATTACKS.md"
-MARK = "<!-- What follows is written by: python -m tests.hostile --write -->\n"
+LIMIT_MIB, SLACK_MIB = LIMIT_BYTES // MIB, SLACK_BYTES // MIB
+INTRODUCTION = f"""# Attack test results
+
+`python -m tests.hostile --write` runs each attack in `tests/hostile` against a server with a
+`memory_limit` of {LIMIT_MIB} MiB, and writes this page. A well-behaved client runs during each
+attack. The server passes if that client read no wrong data, lost no session and waited less than
+{WORST_S * 1000:.0f} ms for each command, and if the server's memory grew by less than
+{LIMIT_MIB + SLACK_MIB} MiB: the limit, which covers data in transit, plus an allowance of
+{SLACK_MIB} MiB for reusable buffers, PDUs and fragmentation.
+[Security](../SECURITY.md) describes what the server guarantees.
+"""
 HEAD = ["attack", "connections", "MB sent", "client commands"]
 HEAD += ["median ms", "p99 ms", "worst ms", "memory growth MiB", "passed"]
 
@@ -92,8 +102,7 @@ def main():
     text = f"{options.seconds:g} s each, {system}:\n\n{table(HEAD, rows)}"
     print(text)
     if options.write:
-        before, mark, _ = RESULTS.read_text("utf-8").partition(MARK)
-        RESULTS.write_text(f"{before}{mark}\n{text}\n", "utf-8")
+        RESULTS.write_text(f"{INTRODUCTION}\n{text}\n", "utf-8")
     return int(any(row[-1] != "yes" for row in rows))
 
 

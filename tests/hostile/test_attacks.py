@@ -7,6 +7,7 @@ and keep its session, and the memory use of the server must stay bounded.
 import pytest
 
 from tests.hostile import commands
+from tests.hostile.__main__ import INTRODUCTION, RESULTS
 from tests.hostile.attacks import ATTACKS
 from tests.hostile.runner import AREAS, run_attack
 from tests.support.scenarios.attack_harness import attacking
@@ -32,3 +33,7 @@ async def test_every_io_engine_withstands_the_command_attacks(tmp_path, io_engin
             if attack.__module__ == commands.__name__:
                 print(name)
                 await run_attack(attacker, name)
+
+
+def test_published_results_state_the_limits_that_the_tests_apply():
+    assert RESULTS.read_text("utf-8").startswith(INTRODUCTION)
