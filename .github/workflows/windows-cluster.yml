@@ -1,4 +1,4 @@
-# NEVER RUN YET. Test-Cluster with two Windows guests, started by hand. It takes about two hours.
+# NEVER RUN YET. Test-Cluster with two Windows guests, started manually. It takes about two hours.
 name: Windows cluster (two guests)
 
 on:
