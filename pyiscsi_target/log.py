@@ -19,6 +19,7 @@ from logging.handlers import QueueHandler, QueueListener
 from queue import SimpleQueue
 from typing import Literal, ParamSpec, TextIO, TypeVar
 
+from .util.sizes import format_number
 from .util.times import utc_datetime
 
 LogFormat = Literal["kv", "json"]
@@ -334,7 +335,7 @@ def _spell_value(value: Field) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, float):
-        return f"{value:.6g}"
+        return format_number(value)
     text = str(value)
     if _BARE.fullmatch(text) and text.isprintable():
         return text

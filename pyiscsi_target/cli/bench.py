@@ -23,6 +23,7 @@ from ..load_generator.load import fill, run
 from ..load_generator.probe import NotMeasured, ProbeResult, explaining_failures, probe
 from ..load_generator.workloads import LOADS, DiskInfo, Load, Measured
 from ..storage.file_names import is_text
+from ..util.sizes import format_number
 from .common.config_file import config_option
 from .common.login_options import (
     TARGET_NEEDS_CONFIG,
@@ -226,7 +227,8 @@ def _measure(
     ordered = sorted(loads, key=lambda load: load.writes and not load.fua)
     with _progress() as show:
         for number, load in enumerate(ordered, 1):
-            show(f"Measuring {number}/{len(loads)} for {seconds * len(disks):g} s: {load.title}")
+            duration = format_number(seconds * len(disks))
+            show(f"Measuring {number}/{len(loads)} for {duration} s: {load.title}")
             for _ in range(rounds):
                 for disk, result in zip(disks, measured[load], strict=True):
                     with explaining_failures(_url_of(disk)):
@@ -249,7 +251,7 @@ def _describe(
                 "commands_per_second": round(one.per_second, 1),
                 "bytes_per_second": round(one.per_second * load.block_bytes),
                 "latency_s": {
-                    f"p{percent:g}": round(one.latencies.percentile_s(percent), 9)
+                    f"p{format_number(percent)}": round(one.latencies.percentile_s(percent), 9)
                     for percent in _PERCENTILES
                 },
                 "range_bytes": disk.range_bytes,

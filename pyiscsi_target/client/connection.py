@@ -32,6 +32,7 @@ from ..iscsi.initiator.events import (
     TextFinished,
 )
 from ..iscsi.initiator.login import InitiatorSettings
+from ..util.sizes import format_number
 from ..util.sockets import reset_on_close
 from .address import Portal
 from .errors import ConnectionLost, LoginRefused, ProtocolViolated, TimedOut
@@ -123,7 +124,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def timed_out(self, what: str, timeout_s: float) -> TimedOut:
         """Return the error for a request that has timed out."""
-        return TimedOut(f"{self.portal}: no response to {what} within {timeout_s:g} s")
+        return TimedOut(f"{self.portal}: no response to {what} within {format_number(timeout_s)} s")
 
     def abandon(self, tag: int, error: Exception) -> None:
         """Forget a command that will get no response, and fail its future with `error`."""

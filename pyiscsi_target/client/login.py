@@ -2,6 +2,7 @@
 
 import asyncio
 
+from ..util.sizes import format_number
 from .address import Portal, TargetAddress
 from .connection import Connection, OnMessage, open_connection
 from .errors import MOVED, ConnectionLost, LoginRefused
@@ -32,7 +33,9 @@ async def log_in(
                 except LoginRefused as refusal:
                     portal = _moved_to(refusal)
     except TimeoutError:
-        raise ConnectionLost(portal, f"login timed out after {timeout_s:g} s") from None
+        raise ConnectionLost(
+            portal, f"login timed out after {format_number(timeout_s)} s"
+        ) from None
     raise ConnectionLost(portal, f"redirected more than {REDIRECTIONS_MAXIMUM} times")
 
 

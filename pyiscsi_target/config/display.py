@@ -5,6 +5,7 @@ from enum import StrEnum
 
 from pydantic.fields import FieldInfo
 
+from ..util.sizes import format_number
 from .values import format_size
 
 
@@ -62,7 +63,7 @@ class Display:
             return format_size(int(value))
         if self.unit is Unit.THROUGHPUT:
             return f"{format_size(int(value))}/s"
-        return f"{value:.10g} {self.unit}"
+        return f"{format_number(value, 10)} {self.unit}"
 
 
 def display_of(field: FieldInfo) -> Display | None:

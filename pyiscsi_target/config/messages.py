@@ -19,6 +19,7 @@ from tomlkit.container import OutOfOrderTableProxy
 from tomlkit.exceptions import TOMLKitError
 from tomlkit.items import AoT, Item, Table
 
+from ..util.sizes import format_number
 from .model import Config
 
 KeyPath = tuple[str | int, ...]  # such as ("targets", "iqn...", "initiators", 0)
@@ -228,6 +229,8 @@ def spell_value(value: object) -> str:
     """Format a value on one line, shortened and with control characters escaped."""
     if isinstance(value, int) and value.bit_length() > 64:
         text = hex(value)  # Python limits the length of decimal numbers
+    elif isinstance(value, float) and "e" in repr(value):
+        text = format_number(value)
     else:
         text = json.dumps(value, ensure_ascii=False, default=str)
     if not text.isprintable():

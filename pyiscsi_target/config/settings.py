@@ -5,6 +5,7 @@ Every key of their tables is a setting, with the type, limits and description of
 """
 
 import re
+import sys
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -20,6 +21,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 from ..util.errors import UsageError
+from ..util.sizes import format_number
 from .display import Display, display_of
 from .model import Config, DiskConfig, InitiatorRule, ServerConfig, TargetConfig
 from .values import Endpoint
@@ -215,5 +217,5 @@ def find_setting(model: type[BaseModel], text: str) -> Setting:
 def as_text(value: object) -> str:
     """Return a value as a user would type it."""
     if isinstance(value, float):
-        return f"{value:g}"
+        return format_number(value, sys.float_info.dig)
     return str(value).lower() if isinstance(value, bool) else str(value)

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from ..iscsi.constants import ISCSI_PORT
 from ..util.os_errors import reason
+from ..util.sizes import format_number
 from ..util.sizes import format_size as format_size
 from ..util.user_text import TextFileError, nonblank_lines, read_text
 
@@ -157,7 +158,7 @@ def _in_bytes(text: str) -> str | None:
     """Suggest a spelling in bytes per second for "400 Mbit/s", "50 MBps" or "50 MB"."""
     amount = _PER_SECOND.sub("", text.strip())
     if bits := _BITS.fullmatch(amount):
-        return f"{float(bits[1].replace(',', '.')) / 8:.12g} {bits[2].upper()}B/s"
+        return f"{format_number(float(bits[1].replace(',', '.')) / 8, 12)} {bits[2].upper()}B/s"
     size = _as_size(amount)
     return f"{size}/s" if size and _has_unit(size) else None
 

@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from ..util.sizes import format_number
+
 EventType = Literal["step", "record", "wait", "power", "refused", "good"]
 """Determines the color of an event."""
 
@@ -33,6 +35,9 @@ class Line(NamedTuple):
 
     def event(self, at_s: float, node: str, **values: object) -> Event:
         """Create an event by substituting `values` into the template."""
+        for name, value in values.items():
+            if isinstance(value, float):
+                values[name] = format_number(value)
         text, sentence, disk = (
             part.format(node=node, **values) for part in (self.text, self.sentence, self.disk)
         )
@@ -70,8 +75,8 @@ NETWORK_CUT = Line(
 NETWORK_BACK = Line("step", "can reach {other} again", "can reach node {other} again.")
 DISK_SLOW = Line(
     "power",
-    "DISK IS SLOW: {latency_s:g} s per write",
-    "waits {latency_s:g} s for each write because the disk is slow. It remains the owner, because"
+    "DISK IS SLOW: {latency_s} s per write",
+    "waits {latency_s} s for each write because the disk is slow. It remains the owner, because"
     " a slow disk is not a node failure.",
 )
 DISK_FAST = Line(
@@ -81,13 +86,13 @@ DISK_FAST = Line(
 MISSES = Line(
     "wait",
     "misses {count} heartbeats from {other}",
-    "has received no heartbeat from node {other} for {silence_s:g} s.",
+    "has received no heartbeat from node {other} for {silence_s} s.",
 )
 CHALLENGES = Line(
     "wait",
-    "challenges, waits {challenge_s:g} s",
+    "challenges, waits {challenge_s} s",
     "cannot tell whether node {other} or the network has failed. It challenges the owner through"
-    " the disk and waits {challenge_s:g} s.",
+    " the disk and waits {challenge_s} s.",
 )
 NO_DEFENCE = Line(
     "step", "challenge is not contested", "gets no response, which means that node {other} is down."

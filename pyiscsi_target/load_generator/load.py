@@ -29,6 +29,7 @@ from ..client.lun import encode_lun
 from ..client.session import ATTENTIONS_MAXIMUM
 from ..iscsi.initiator import events
 from ..iscsi.initiator.connection import FastPath, InitiatorConnection
+from ..util.sizes import format_number
 from ..validate.requests import is_illegal_request
 from .stream import CommandStream
 from .workloads import DiskInfo, Load, Measured
@@ -176,7 +177,7 @@ class _Connection:
             length = self._socket.recv_into(self._engine.writable())
         except (TimeoutError, BlockingIOError):  # Python's timeout, or the kernel's
             raise ConnectionLost(
-                self._disk.portal, f"no response within {self._timeout_s:g} s"
+                self._disk.portal, f"no response within {format_number(self._timeout_s)} s"
             ) from None
         except OSError as error:
             raise self._lost(error) from error

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
+from ..util.sizes import format_number
 from .base import BackingStore, Buffer, Provisioning, StorageError, StorageFault, end_of
 from .blocks.buffers import all_zero, fill_zeroes
 from .dirty_bitmap import (
@@ -136,8 +137,8 @@ class CopyBeforeWrite:
         await asyncio.wait(ends, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         if not saving.done():
             self.end(
-                f"a host's command waited {timeout_s:g} s for the old content to be saved; try"
-                " again when the disk and the state directory are less busy"
+                f"a host's command waited {format_number(timeout_s)} s for the old content"
+                " to be saved; try again when the disk and the state directory are less busy"
             )
 
     def _needed(self, block: int, mask: int = ALL_CHUNKS) -> int:

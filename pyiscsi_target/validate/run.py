@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from ..client import ClientError, ConnectionLost, Portal
 from ..client.answers import inquiry_length
 from ..client.connection import reason_of
+from ..util.sizes import format_number
 from . import requests
 from .check import Check, Importance
 from .checks import CHECKS
@@ -98,7 +99,9 @@ async def _reach(portal: Portal, timeout_s: float) -> None:
         async with asyncio.timeout(timeout_s):
             _, writer = await asyncio.open_connection(portal.host, portal.port)
     except TimeoutError:
-        raise ConnectionLost(portal, f"connection timed out after {timeout_s:g} s") from None
+        raise ConnectionLost(
+            portal, f"connection timed out after {format_number(timeout_s)} s"
+        ) from None
     except OSError as error:
         raise ConnectionLost(portal, reason_of(error)) from None
     writer.close()
@@ -147,7 +150,7 @@ async def _result_of(check: Check, cluster: Cluster) -> CheckResult:
         return _failed(check, failure, fix)
     except (ClientError, TimeoutError) as error:
         cluster.drop_all()
-        seen = str(error) or f"timed out after {cluster.options.check_timeout_s:g} s"
+        seen = str(error) or f"timed out after {format_number(cluster.options.check_timeout_s)} s"
         return _failed(check, Failed(seen, "a response to every command"), fix)
     except Exception as error:
         _log.exception("check %s crashed", check.id)

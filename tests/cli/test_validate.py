@@ -120,7 +120,7 @@ def test_number_of_initiator_names_sets_the_number_of_nodes(validator):
         ),
         ((URL, *(["--initiator-name", "iqn.a:x"] * 9)), "9 nodes are too many"),
         ((URL, "--chap-file", "/nowhere"), "/nowhere: No such file or directory"),
-        ((URL, "--timeout", "0"), "0 is not in the range"),
+        ((URL, "--timeout", "0.00001"), "0.00001 is not in the range"),
     ],
 )
 def test_invalid_options_are_a_usage_error(validator, arguments, message):
@@ -166,6 +166,14 @@ def test_target_that_denies_every_node_is_a_one_line_error(validator, tmp_path):
     assert result.exit_code == 2
     assert json.loads(result.stdout)["refused"] == why
     assert why in page.read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("is_verbose", [True, False])
+def test_verbose_lists_every_check_on_a_terminal(validator, monkeypatch, is_verbose):
+    monkeypatch.setenv("FORCE_COLOR", "1")  # makes rich assume a terminal
+    monkeypatch.setenv("COLUMNS", "120")
+    arguments = ["--verbose"] if is_verbose else []
+    assert (RESULTS[0].check.title in run(URL, *arguments).stdout) is is_verbose
 
 
 def test_json_is_the_only_output_on_stdout(validator):

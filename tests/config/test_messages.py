@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pyiscsi_target.config.messages import KeyLines, KeyPath, spell
+from pyiscsi_target.config.messages import KeyLines, KeyPath, spell, spell_value
 
 DOCUMENT = """\
 # a comment
@@ -171,3 +171,7 @@ def _value(document, path):
 def test_key_path_is_formatted_as_toml():
     path = ("targets", "iqn.2026-11.lab.example:x", "initiators", 0, 'a "b"')
     assert spell(path) == 'targets."iqn.2026-11.lab.example:x".initiators[0]."a \\"b\\""'
+
+
+def test_value_is_shown_without_an_exponent():
+    assert [spell_value(value) for value in (0.00001, 2.0)] == ["0.00001", "2.0"]

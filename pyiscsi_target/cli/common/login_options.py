@@ -24,12 +24,17 @@ chap_file_option = click.option(
 
 
 class Seconds(click.FloatRange):
-    """A duration within a range. click's own range accepts "nan"."""
+    """A duration within a range. click's own range accepts "nan", and prints exponents."""
+
+    min: float
+    max: float
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        seconds = super().convert(value, param, ctx)
+        seconds = click.FLOAT.convert(value, param, ctx)
         if math.isnan(seconds):
             self.fail(f"{value!r} is not a number.", param, ctx)
+        if not self.min <= seconds <= self.max:
+            self.fail(f"{value} is not in the range {self.min}<=x<={self.max}.", param, ctx)
         return seconds
 
 

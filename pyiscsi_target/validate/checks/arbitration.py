@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from ...client import CommandFailed, Status
+from ...util.sizes import format_number
 from .. import pr
 from ..check import Area, Importance, WindowsTest
 from ..cluster import Cluster
@@ -86,7 +87,7 @@ async def dead_defender(cluster: Cluster) -> Passed:
     await pr.register(owner)
     await expect_writable(cluster, owner)
     await pr.expect_holder(owner, challenger.key)
-    seen = f"failover took {gap_s:.2f} s, including a {wait_s:g} s challenge wait"
+    seen = f"failover took {gap_s:.2f} s, including a {format_number(wait_s)} s challenge wait"
     return Passed(seen, {"failover_s": gap_s, "challenge_wait_s": wait_s})
 
 

@@ -11,6 +11,7 @@ from functools import partial
 
 from ...client import CommandFailed
 from ...scsi.sense import Asc
+from ...util.sizes import format_number
 from .. import pr, requests
 from ..access import is_conflict
 from ..check import Area, Importance, WindowsTest
@@ -51,7 +52,7 @@ async def _measure(what: str, count: int, operation: Callable[[], Awaitable[obje
 
 
 def _ms(duration_s: float) -> str:
-    return f"{duration_s * 1000:.3g} ms"
+    return f"{format_number(duration_s * 1000, 3)} ms"
 
 
 @area.check("", importance=Importance.RECOMMENDED, windows=WindowsTest.LATENCY)

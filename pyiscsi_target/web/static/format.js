@@ -10,7 +10,7 @@ function withUnit(value, unit) {
 // Two significant digits, or all digits of a larger number: 0.42, 4.2, 42, 4,200
 export function number(value) {
   if (value >= 10) return Math.round(value).toLocaleString("en");
-  return String(Number(value.toPrecision(value < 1 ? 1 : 2)));
+  return value.toLocaleString("en", { maximumSignificantDigits: value < 1 ? 1 : 2 });
 }
 
 export function bytes(value) {
