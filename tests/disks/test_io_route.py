@@ -1,5 +1,6 @@
 """The `io_route` setting, and the route that the status reports."""
 
+import asyncio
 import json
 import os
 import threading
@@ -51,7 +52,7 @@ async def test_threads_makes_no_call_on_the_event_loop_and_uses_no_aio(tmp_path,
             await peer.command(write_16(0, 8, fua=fua), data=BLOCKS)
             assert (await peer.command(read_16(0, 8), read_bytes=4096)).data == BLOCKS
         name, why = route_in(live.app.status.report())
-        assert not AioContext._by_loop
+        assert asyncio.get_running_loop() not in AioContext._by_loop
 
     assert callers
     assert threading.current_thread() not in callers

@@ -286,3 +286,20 @@ async def test_a_bug_in_the_fast_path_is_logged_once_and_the_commands_succeed(tm
         assert store.read_now.call_count == 6  # once on each path
         assert live.events("internal_error") == [{"disk": "disk", "command": "88h"}]
         live.allowed_error = "internal_error"
+
+
+async def test_read_that_misses_the_cache_keeps_no_send_buffer_while_it_waits(tmp_path):
+    """Otherwise it would count twice against the connection's memory, and delay other commands."""
+
+    def record_and_decline(*_):
+        unsent_lengths.append(connection._memory.unsent_length)
+        return False
+
+    unsent_lengths: list[int] = []
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        peer = await live.log_in()
+        (connection,) = live.app.connections.open
+        store = live.hold(held_from=MIB)
+        store.read_now, store.submit_read = Mock(return_value=False), record_and_decline
+        assert (await peer.command(read_16(0, 1), read_bytes=BLOCK)).data == bytes(BLOCK)
+    assert unsent_lengths == [0]

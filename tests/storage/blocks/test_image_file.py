@@ -11,7 +11,7 @@ from tests.support.storage.recording_file import RecordingFile
 
 
 @pytest.fixture(params=["file", "recorded"])
-def file(request, tmp_path):
+async def file(request, tmp_path):
     """Eight KiB of `a`."""
     made: ImageFile
     if request.param == "recorded":
@@ -21,7 +21,7 @@ def file(request, tmp_path):
         path.write_bytes(b"a" * 8192)
         made = FileIo(os.open(path, os.O_RDWR), str(path))
     yield made
-    made.close_blocking()
+    await made.close()
 
 
 async def test_resizing_truncates_and_extends_with_zeroes(file):

@@ -192,6 +192,21 @@ async def test_write_beyond_the_former_end_of_a_childs_last_block_is_kept():
     assert await read_all(found, BLOCK, 1024) == b"a" * 512 + b"b" * 512
 
 
+async def test_expanded_child_masks_its_parent_in_a_last_block_that_needed_no_bitmap():
+    size, parent = BLOCK + 512, await filled(small_dynamic(SIZE, BLOCK))
+    child = small_child(size, BLOCK, parse_footer(parent[-512:]))
+    disk = open_vhd(RecordingFile(child), find_parent=open_parent(parent))
+    assert isinstance(disk, VhdDisk)
+    await write_bytes(disk, BLOCK, b"a" * 512)
+    file = RecordingFile(file_of(disk).killed())
+    bitmap = disk.tables.data_offset(1) - 512
+    file.content[bitmap : bitmap + 2] = b"\x80\0"  # only the sector before the end is present
+    disk = open_vhd(file, find_parent=open_parent(parent))
+    assert await read_all(disk, BLOCK, 512) == b"a" * 512
+    await disk.resize(2 * BLOCK)
+    assert await read_all(disk, BLOCK, BLOCK) == (b"a" * 512).ljust(BLOCK, b"\0")
+
+
 async def test_blocks_beyond_the_end_read_as_zeroes_after_expanding():
     """Another tool may have shrunk the disk without freeing its blocks."""
     raw = bytearray(await filled(small_dynamic(SIZE, BLOCK)))
