@@ -20,11 +20,12 @@ def json_in(output):
 
 
 @contextmanager
-def serving(windows, config, program=("-m", "pyiscsi_target")):
+def serving(windows, config, program=("-m", "pyiscsi_target"), *, allowed_error=None):
     """Yield the process and its portal. Like a user's server, it is not in Python's UTF-8 mode."""
     command = [*windows.command, *program, "serve", config]
     with child(command, env={**windows.environment, "PYTHONUTF8": "0"}, merge=True) as process:
         process.wait_for_line(r"event=ready\b", timeout_s=START_S)
         host, _, port = portals_of(process)[0].rpartition(":")
         yield process, Portal(host, int(port))
-        assert not process.matches("level=error|Traceback"), process.output
+        error = rf"level=error(?!.* event={allowed_error}\b)" if allowed_error else "level=error"
+        assert not process.matches(f"{error}|Traceback"), process.output
