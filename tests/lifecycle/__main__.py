@@ -133,7 +133,7 @@ class Runner:
 
     def report_successes(self) -> list[str]:
         """Print how often each action has succeeded. Returns those that never did, but should."""
-        for action in sorted(self.launcher.actions):
+        for action in sorted({*self.launcher.actions, *self.successes}):
             excuse = f"  ({NEVER_SUCCEED[action]})" if action in NEVER_SUCCEED else ""
             print(f"{self.successes[action]:6} {action}{excuse}")
         return sorted(self.launcher.actions.keys() - self.successes.keys() - NEVER_SUCCEED.keys())

@@ -28,6 +28,8 @@ DESTINATIONS = ("vault/backups", "data/backups")
 
 _TEMPORARY = re.compile(r"/\.(unfinished|removed)/|\.tmp(\.\w+)?$|\.toml\.old$|/verified\.json\.")
 _BUG = re.compile(r"Traceback|internal error|event=(internal_error|control_failed)")
+_LOST_FILE = re.compile(r'event=disk_file_lost .*?path="?([^\s"]+)')
+_NO_FALSE_ALERT = "only a lost file is reported as lost"
 
 
 @dataclass(frozen=True)
@@ -163,6 +165,8 @@ class Lab:
         self.state_dir = self.config.with_name("state")
         self.server: Process | None = None
         self.portal = Portal("127.0.0.1")
+        self.lost_files: set[Path] = set()
+        """The files that the running server may report as lost."""
         self._lister: Process | None = None
         self._gauge = root / "output/gauge"
 
@@ -232,15 +236,23 @@ class Lab:
         if server is not None:
             server.send(number)
             status = await server.wait()
-            require(not _BUG.search(server.stderr), "the server has no bugs", server.stderr)
+            self._check_log(server.stderr)
             require(number == signal.SIGKILL or not status, "the server stops", server.stderr)
 
     def status(self) -> Json | None:
         if self.server is None:
             return None
         require(self.server.status is None, "the server keeps running", self.server.stderr)
-        require(not _BUG.search(self.server.stderr), "the server has no bugs", self.server.stderr)
-        return ask(self.state_dir, "status")
+        status = ask(self.state_dir, "status")
+        self._check_log(self.server.stderr)
+        for alert in status.get("alerts", ()):
+            require(self.lost_files or alert["kind"] != "disk_file_lost", _NO_FALSE_ALERT, alert)
+        return status
+
+    def _check_log(self, log: str) -> None:
+        require(not _BUG.search(log), "the server has no bugs", log)
+        for path in _LOST_FILE.findall(log):
+            require(Path(path) in self.lost_files, _NO_FALSE_ALERT, path)
 
     async def view(self) -> View:
         """Wait until no job is running, and return the state."""

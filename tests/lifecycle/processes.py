@@ -130,10 +130,10 @@ class Process:
 class Launcher:
     """Runs the commands of one checkout."""
 
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
+    def __init__(self, process: asyncio.subprocess.Process, environment: dict[str, str]) -> None:
         self.actions: dict[str, dict[str, Json]] = {}
         """The fields of each action."""
-        self._process = process
+        self._process, self._environment = process, environment
         self._responses: asyncio.Queue[Any] = asyncio.Queue()
         self._requesting = asyncio.Lock()
         self._children: dict[int, Process] = {}
@@ -202,6 +202,18 @@ class Launcher:
         self._deliver(child.pid)
         return child
 
+    async def paste(self, line: str) -> tuple[int, str]:
+        """Run a command line in root's shell. Returns its status and its output."""
+        shell = await asyncio.create_subprocess_shell(
+            line,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+            env=self._environment,
+        )
+        output, _ = await in_time(shell.communicate(), line)
+        return await shell.wait(), output.decode(errors="replace")
+
     async def kill_all(self) -> None:
         for child in [*self._children.values()]:
             await child.kill()
@@ -211,15 +223,19 @@ class Launcher:
 async def launching(checkout: Path) -> AsyncIterator[Launcher]:
     """Start a launcher for a checkout, on the Python of its `.venv` if it has one."""
     python = checkout / ".venv/bin/python"
+    if not python.exists():
+        python = Path(sys.executable)
+    environment = {**os.environ, "PYTHONPATH": str(checkout), "GLIBC_TUNABLES": ""}
+    environment["PATH"] = os.pathsep.join([str(python.parent), os.environ["PATH"]])
     process = await asyncio.create_subprocess_exec(
-        python if python.exists() else sys.executable,
+        python,
         *("-P", Path(__file__).with_name("launcher.py")),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": str(checkout), "GLIBC_TUNABLES": ""},
+        env=environment,
         limit=1 << 20,
     )
-    launcher = Launcher(process)
+    launcher = Launcher(process, environment)
     reader = asyncio.create_task(launcher._read())
     try:
         launcher.actions = await launcher._response()

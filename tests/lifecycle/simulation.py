@@ -19,13 +19,15 @@ from tests.lifecycle.lab import Lab, View, is_temporary
 from tests.lifecycle.maintenance import BULK, RESTORES, disks_in_use, watched
 from tests.lifecycle.model import Model
 from tests.lifecycle.previews import check_preview
-from tests.lifecycle.processes import require
+from tests.lifecycle.processes import in_time, require
 from tests.lifecycle.remedies import check_remedy
-from tests.lifecycle.workload import Workload
+from tests.lifecycle.workload import Disk, Workload
 
 _SUGGESTION = re.compile(r"run:? `?pyiscsi-target ([^`;\n]+)")
 # Without --force, these must not take a disk or its data from a host that is logged in.
 _NEED_FORCE = {"detach", "unmap", "restore", "restore-disk", "remove-target", "disable-target"}
+_RENAME_FILES = {"snapshot", "restore", "delete-snapshot"}
+_STATUS_INTERVAL_S = 0.03
 
 
 class Simulation:
@@ -183,9 +185,12 @@ class Simulation:
         require(kind != "permission_denied", "no file is inaccessible", run.process.stderr)
         return run
 
+    async def disks_in_use(self, commands: Sequence[Command]) -> list[Disk]:
+        return await disks_in_use(self.workload, self.view, commands)
+
     @asynccontextmanager
     async def watched(self, *commands: Command) -> AsyncIterator[None]:
-        disks = await disks_in_use(self.workload, self.view, commands)
+        disks = await self.disks_in_use(commands)
         async with watched(self.lab, self.workload, self.view, commands, disks):
             yield
 
@@ -202,13 +207,16 @@ class Simulation:
         """Run one command, with `previews` after its dry run."""
         # No plan covers the few blocks of a config, a directory or an empty image.
         needed_bytes = 2 * MIB if command.action in BULK else 80 * MIB
-        disks = await disks_in_use(self.workload, self.view, [command])
+        disks = await self.disks_in_use([command])
         is_full = any(one.free_bytes < needed_bytes for one in self.lab.drives.values())
         before, sessions = self.view, self.hosts.targets
         connected = self.hosts.connected
         preview = await self._preview(command) if previews else None
         async with watched(self.lab, self.workload, before, [command], disks):
-            run = await self.finish(await self.start(command))
+            run = await self.start(command)
+            if command.action in _RENAME_FILES:
+                await in_time(self._poll_status(run), command.action)
+            await self.finish(run)
         after = await self.lab.view()
         if not run.may_have_acted:
             require_unchanged(before, after, "a failure changes nothing")
@@ -224,6 +232,12 @@ class Simulation:
         elif before.config_text != after.config_text and not run.result.get("warnings"):
             await self.hosts.log_in_again(connected, before)
         return run
+
+    async def _poll_status(self, run: Run) -> None:
+        """Make the server look for lost files while a command renames them."""
+        while run.process.status is None:
+            await asyncio.to_thread(self.lab.status)
+            await asyncio.sleep(_STATUS_INTERVAL_S)
 
     async def succeed(self, action: str, **fields: object) -> Run:
         """Run a command that nothing prevents."""
