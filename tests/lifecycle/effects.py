@@ -103,6 +103,9 @@ def _took_snapshot(case: Case) -> bool:
 
 
 def _dismissed_crash(case: Case) -> bool:
+    servers = {view.status["server"]["pid"] for view in (case.before, case.after) if view.status}
+    if len(servers) > 1:  # the step has killed the server again
+        return True
     alerts = (case.after.status or {}).get("alerts", ())
     return all(alert["kind"] != "unclean_stop" for alert in alerts)
 

@@ -250,7 +250,7 @@ async def _restart(
 async def _tidy_up(life: Simulation, originals: Mapping[Path, int]) -> None:
     """Remove the litter, and return the files that were given up, because the model has them."""
     for file in originals:
-        for litter in (_renamed(file), *file.parent.glob(f"{file.name}.~*~")):
+        for litter in (_renamed(file), *file.parent.glob(f"{file.name}.replacement*")):
             litter.unlink(missing_ok=True)
         with suppress(FileNotFoundError):
             shutil.rmtree(_trash_for(life, file))
