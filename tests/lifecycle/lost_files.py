@@ -14,6 +14,7 @@ from pathlib import Path
 import tomlkit
 
 from pyiscsi_target.storage.images.orphans import parents_of
+from pyiscsi_target.storage.images.snapshot_marks import label_file
 from tests.lifecycle import events
 from tests.lifecycle.commands import Command, Run
 from tests.lifecycle.content import block_count, require_among, trimmed
@@ -188,7 +189,9 @@ async def lose_files(
     lost = {name: files & {*its} for name, its in chains.items() if files & {*its}}
     endangered = Endangered(life, lost)
     with ExitStack() as stack:
-        originals = {file: stack.enter_context(file.open("rb")).fileno() for file in files}
+        # Once a snapshot has been given up, the next command may remove its label.
+        kept = [*files, *filter(Path.exists, map(label_file, files))]
+        originals = {file: stack.enter_context(file.open("rb")).fileno() for file in kept}
         life.lab.lost_files = files
         for file, fate in fate_of.items():
             _lose(life, file, fate)
