@@ -137,6 +137,17 @@ async def reuse_flat_disk(life: Simulation, image_format: str) -> None:
     await life.succeed("attach", disk=path, target=TARGET)
 
 
+async def validate_new_disk(life: Simulation) -> None:
+    """Validate a disk without data or registrations, because only such a disk is reserved."""
+    life.make_room()
+    await start(life)
+    await log_out(life)
+    fields = {"name": "validated", "size": "4MiB", "target": TARGET}
+    created = await life.run(Command("create-disk", fields))
+    if created.succeeded:
+        await life.run(Command("validate", {"target": TARGET, "lun": created.result["lun"]}))
+
+
 async def swap_vault(life: Simulation) -> None:
     """Exchange the backup drive for a second one, and back up to that."""
     life.log("# the drive at vault/ is swapped")

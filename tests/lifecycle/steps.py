@@ -149,6 +149,7 @@ _STORIES = {
     "restore-server": Step(losses.lose_server, True),
     "restore-identity": Step(losses.lose_state),
     "clear-lost-reservations": Step(losses.lose_reservations),
+    "validate": Step(events.validate_new_disk),
     "cancel-backup-job": Step(disturbances.cancel_job, "nightly"),
 }
 
