@@ -333,16 +333,18 @@ async def test_probe_that_overlaps_a_snapshot_is_discarded(tmp_path, monkeypatch
         disk = chain.live.app._disks.by_name["data"]
         loop, probe = asyncio.get_running_loop(), disk.backend.probe
 
-        def probe_after_a_merge(store):
+        def probe_during_a_merge(store):
             monkeypatch.undo()
+            moved = chain.one.rename(tmp_path / "moved")  # a merge also renames files
+            found = probe(store)
+            moved.rename(chain.one)
             merge = chain.succeeds("disk delete-snapshot one data")
             asyncio.run_coroutine_threadsafe(merge, loop).result()
-            found = probe(store)
             assert found.lost_files
             return found
 
         await chain.live.until(lambda: disk.available_bytes is not None)
-        monkeypatch.setattr(disk.backend, "probe", probe_after_a_merge)
+        monkeypatch.setattr(disk.backend, "probe", probe_during_a_merge)
         await asyncio.to_thread(disk.check_file)
         assert not chain.live.events("disk_file_lost")
 

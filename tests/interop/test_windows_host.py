@@ -229,8 +229,8 @@ def test_commands_and_alerts_work_in_a_profile(tmp_path):
         assert server.process.wait_for_line("disk_file_lost")
 
 
-def unix_sockets(pid):
-    inodes = {line.split()[6] for line in Path("/proc/net/unix").read_text().splitlines()}
+def tcp_sockets(pid):
+    inodes = {line.split()[9] for line in Path("/proc/net/tcp").read_text().splitlines()}
     found = set()
     for link in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):
@@ -246,9 +246,9 @@ def test_server_and_web_process_replace_their_wake_up_connections_after_sleep(se
     urllib.request.urlopen(url, timeout=60).close()
     web_pid = int(run_tool(["pgrep", "-P", str(server.process.pid)]).stdout)
     for pid in (server.process.pid, web_pid):
-        before = unix_sockets(pid)
+        before = tcp_sockets(pid)
         os.kill(pid, SLEEP)
-        while unix_sockets(pid) <= before:
+        while tcp_sockets(pid) <= before:
             time.sleep(0.05)
     with urllib.request.urlopen(url, timeout=30) as response:
         assert json.load(response)["disks"][0]["ready"]

@@ -25,20 +25,29 @@ NOT_SHOWN = {"cli", "description", "log_event", "FromStdin", "Flags"}
 
 # The files whose messages may mention a command, and why the web UI need not offer it there.
 PERMITTED = {
+    "admin/actions/backups/backup_removal.py": {
+        "backups restore-identity"
+    },  # a button is in the alert
     # The web UI may not adopt a device or a Ceph image.
     "admin/actions/backups/recovery_messages.py": {"backups restore-server"},
     "admin/actions/backups/restore_server.py": {"notification add"},  # only for the CLI
     "admin/actions/disks/reservations.py": {"reservations"},  # only for the CLI
     "admin/actions/disks/snapshots.py": {"disk delete-snapshot"},  # for whoever tidies up files
+    "admin/jobs/backup_report.py": {"status"},  # the Overview shows the same alert
     "admin/monitoring/delivery.py": {"status"},  # only in notifications
     "admin/monitoring/alerts/lost_files.py": {"reload"},  # it must follow a `cp` in the shell
     "admin/monitoring/notifier.py": {"notify", "notification add"},  # for the on_problem program
     "backup/restore/server.py": {"backups restore-server"},  # an error of `restore`
+    "backup/verification.py": {"backup"},  # no form has --full
+    "backup/writing.py": {"backup"},  # no form has --format
     "config/edit.py": {"reload"},  # the web UI cannot use a config that is a mount point
+    "disks/disk.py": {"reload"},  # for the log
     "disks/file_checks.py": {"disk attach", "disk resize"},  # they would destroy or shrink images
     "server/access/denied_logins.py": {"allow"},  # for the log; the alert has a button
     "server/connections.py": {"portal enable"},  # for the log
+    "server/reload/failed_disks.py": {"reload"},  # the disk's alert has a button
     "server/reload/plan.py": {"disk resize"},  # the web UI may not shrink disks
+    "server/stale_registrations.py": {"reservations"},  # for the log
     "server/unfencing.py": {"reservations"},  # a button would unfence a host
     "state/store.py": {"reload"},  # the server cannot start
     "web/static/views/backups.js": {"settings change"},  # the web UI may not set backup_folder

@@ -1,6 +1,7 @@
 """Rules that apply to every action, through the web UI and through the CLI."""
 
 import asyncio
+import re
 import shlex
 from collections.abc import Mapping
 from typing import Any
@@ -55,6 +56,7 @@ def state_of(page):
 
 SNAPSHOT = {"action": "snapshot", "disk": "data", "snapshot": "a"}
 PASSWORD = {"action": "password"}
+SNAPSHOT_ADVICE = re.compile(r"\n.* now needs .*")  # a command prints it only on a terminal
 DIFFERENT_OUTPUT = {"validate", "reload", "run-backup-job"}  # the commands print a full report
 DIFFERENT_OUTPUT |= {"remove-backup-job", "password"}  # a hint names either a command or a control
 
@@ -101,7 +103,8 @@ async def test_web_ui_and_cli_have_the_same_effect(tmp_path, monkeypatch, scenar
             assert result.exit_code == bool(done["errors"]), result.output
             assert not done["errors"] or done["result"]["conclusion"] == "unproven"  # disk in use
             if request["action"] not in DIFFERENT_OUTPUT:
-                assert twin.portable(result.stdout).endswith(lab.portable(f"{done['text']}\n"))
+                text = SNAPSHOT_ADVICE.sub("", done["text"])
+                assert twin.portable(result.stdout).endswith(lab.portable(f"{text}\n"))
             after = await lab.settled_state()
             assert after == await twin.state(), request
             assert after != before or effect is not Effect.VISIBLE, request
