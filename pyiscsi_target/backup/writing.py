@@ -134,12 +134,12 @@ class Job:
         for disk in served.disks:
             size = format_size(disk.size_bytes)
             if self.format == "vhdx" and disk.size_bytes > DISK_BYTES_MAX:
-                too_large[disk.name] = f"a VHDX image cannot hold {size}; use `backup --format raw`"
+                too_large[disk.name] = f'a VHDX image cannot hold {size}; choose the format "raw"'
             elif self.format == "raw" and not self.file_system.fits_raw(
                 disk.size_bytes, reserve_bytes
             ):
                 too_large[disk.name] = (
-                    f"a raw image of {size} does not fit there; use `backup --format vhdx`"
+                    f'a raw image of {size} does not fit there; choose the format "vhdx"'
                 )
         return too_large
 

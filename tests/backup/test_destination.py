@@ -160,9 +160,7 @@ def test_disk_too_large_for_a_raw_image_is_skipped_with_an_error(tmp_path):
     lab = Lab(tmp_path, {"huge": {"path": "huge.vhdx", "size": 20 * 1024 * GIB}, "small": small})
     with lab.serving(), small_file_system(tmp_path) as lab.destination:
         for options in BOTH_RUNS:
-            assert "does not fit there; use `backup --format vhdx`" in lab.back_up(
-                *options, status=1
-            )
+            assert 'does not fit there; choose the format "vhdx"' in lab.back_up(*options, status=1)
         assert [disk["name"] for disk in lab.listed()[0]["disks"]] == ["small"]
 
 

@@ -39,7 +39,6 @@ PERMITTED = {
     "admin/monitoring/notifier.py": {"notify", "notification add"},  # for the on_problem program
     "backup/restore/server.py": {"backups restore-server"},  # an error of `restore`
     "backup/verification.py": {"backup"},  # no form has --full
-    "backup/writing.py": {"backup"},  # no form has --format
     "config/edit.py": {"reload"},  # the web UI cannot use a config that is a mount point
     "disks/disk.py": {"reload"},  # for the log
     "disks/file_checks.py": {"disk attach", "disk resize"},  # they would destroy or shrink images
