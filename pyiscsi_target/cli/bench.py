@@ -22,7 +22,6 @@ from ..iscsi.constants import LoginStatus
 from ..load_generator.load import fill, run
 from ..load_generator.probe import NotMeasured, ProbeResult, explaining_failures, probe
 from ..load_generator.workloads import LOADS, DiskInfo, Load, Measured
-from ..storage.file_names import is_text
 from ..util.sizes import format_number
 from .common.config_file import config_option
 from .common.login_options import (
@@ -31,6 +30,7 @@ from .common.login_options import (
     chap_file_option,
     credentials_of,
     lun_option,
+    require_text,
     target_option,
     target_url,
     timeout_option,
@@ -138,9 +138,7 @@ def bench(
     elif target is not None:
         raise click.UsageError(TARGET_NEEDS_CONFIG)
     urls = [with_lun(url, lun) for url in urls]
-    for text in (login_name, *map(str, urls)):
-        if not is_text(text):
-            raise click.UsageError(f"{text!r} is not UTF-8 text; type the name again")
+    require_text(login_name, *urls)
     # The name may be a node's. The ISID is random, so that its sessions are not replaced.
     initiator = Initiator(login_name, credentials=credentials)
     with _client_errors(), announced_connections(state_dir, urls[0].target):

@@ -15,7 +15,6 @@ from ..admin.actions.targets.own_target import find_access
 from ..admin.actions.targets.validation_events import announced
 from ..client import ConnectionLost, TargetUrl
 from ..config.load import load_config
-from ..storage.file_names import is_text
 from ..validate import (
     CHECKS,
     NODES_DEFAULT,
@@ -40,6 +39,7 @@ from .common.login_options import (
     chap_file_option,
     credentials_of,
     lun_option,
+    require_text,
     target_option,
     timeout_option,
     url_or_config,
@@ -145,9 +145,7 @@ def validate(
             echo(f"Validating {url} as {', '.join(dict.fromkeys(initiators))}", err=True)
     elif target is not None:
         raise click.UsageError(TARGET_NEEDS_CONFIG)
-    for text in (*initiators, str(url)):
-        if not is_text(text):
-            raise click.UsageError(f"{text!r} is not UTF-8 text; type the name again")
+    require_text(*initiators, url)
     options = Options(
         url=with_lun(url, lun),
         initiator_names=initiators,

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from ...client import Credentials, TargetUrl, parse_url, read_chap_file
+from ...storage.file_names import is_text
 from . import completion
 from .config_file import ConfigPath, default_config, given_config, names_config
 
@@ -88,6 +89,13 @@ def with_lun(url: TargetUrl, lun: int | None) -> TargetUrl:
     if url.lun not in (None, lun):
         raise click.UsageError(f"the URL has LUN {url.lun}, but --lun is {lun}")
     return TargetUrl(url.portal, url.target, lun)
+
+
+def require_text(*names: str | TargetUrl) -> None:
+    """Raise UsageError if a name cannot be sent in a login."""
+    for text in map(str, names):
+        if not is_text(text):
+            raise click.UsageError(f"{text!r} is not UTF-8 text; type the name again")
 
 
 def credentials_of(chap_file: Path | None) -> Credentials | None:
