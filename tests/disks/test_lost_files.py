@@ -1,6 +1,7 @@
 """A served disk is its image and its parents. Nothing closes it while one of them is lost."""
 
 import asyncio
+import errno
 import shlex
 import shutil
 import subprocess
@@ -9,11 +10,15 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from pyiscsi_target.admin.actions.backups import standalone_image
 from pyiscsi_target.admin.control import ask
+from pyiscsi_target.admin.handlers import restore
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.disks.reserves import measure_reserves
 from pyiscsi_target.disks.served import ServedDisks
+from pyiscsi_target.state.store import StateReader
 from pyiscsi_target.storage.images.merge import Merge
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.support.frontends.commands import fails, succeeds
@@ -22,7 +27,8 @@ from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 from tests.support.storage.backups import read_image
-from tests.support.system.small_file_system import small_file_system
+from tests.support.system.power_cut import cut_power
+from tests.support.system.small_file_system import remount, small_file_system
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the rescue needs /proc")
 
@@ -93,6 +99,7 @@ class Chain:
     async def rescue(self):
         (alert,) = await self.alerts()
         assert alert["kind"] == "disk_file_lost"
+        assert alert["command"].count("cp -p ") == alert["command"].count("sync -f ")
         await self.paste(alert["command"])
         assert await self.alerts() == []
 
@@ -289,10 +296,26 @@ async def test_space_stays_reserved_for_a_disk_whose_image_is_lost(tmp_path):
             assert drive.stat().st_dev in reserves
 
 
+@pytest.mark.slow
+async def test_rescued_parent_survives_a_power_failure(tmp_path):
+    chain = Chain(tmp_path)
+    with small_file_system(tmp_path, size_bytes=1 << 30) as drive:
+        chain.image.parent.symlink_to(drive)
+        async with chain.served() as live:
+            await chain.fill()
+            chain.one.unlink()
+            subprocess.run(["sync", "-f", drive], check=True)
+            await chain.rescue()
+            live.allowed_error += ("disk_",)
+            cut_power(drive)
+        remount(drive)
+        assert await chain.stored() == DATA
+
+
 # False alerts
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["vhdx", "vhd"])
 async def test_copy_of_a_parent_raises_no_alert_and_receives_the_merge(tmp_path, suffix):
     async with filled(tmp_path, suffix) as chain:
@@ -499,7 +522,11 @@ async def test_backup_and_clone_save_the_data_and_detach_warns_of_its_loss(tmp_p
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("suffix", "lose"), [("vhdx", delete), ("vhd", replace)])
-async def test_restore_of_a_backup_writes_a_standalone_image(tmp_path, suffix, lose):
+async def test_restore_of_a_backup_writes_a_standalone_image(tmp_path, monkeypatch, suffix, lose):
+    synced = {}
+    monkeypatch.setattr(
+        restore, "sync_directory", lambda path: synced.update({path: chain.image.stat().st_ino})
+    )
     async with filled(tmp_path, suffix) as chain:
         await chain.succeeds(f"backup {tmp_path}/backups")
         peer = await chain.live.log_in()
@@ -507,12 +534,64 @@ async def test_restore_of_a_backup_writes_a_standalone_image(tmp_path, suffix, l
         lose(chain.two)
         await chain.fails(f"backups restore {tmp_path}/backups data")
         await chain.succeeds(f"backups restore {tmp_path}/backups data --connected")
+        assert synced == {chain.image.parent: chain.image.stat().st_ino}
         assert (await peer.command(read_16(0, 1), read_bytes=512)).status  # a unit attention
         assert await chain.alerts() == []
         assert await chain.read() == DATA
     chain.one.unlink()
     assert await chain.stored() == DATA
     assert not [*chain.image.parent.glob(".pyiscsi-target-*")]
+
+
+@pytest.mark.slow
+async def test_login_while_the_new_image_is_written_leaves_the_config(tmp_path, monkeypatch):
+    lab, loop = Chain(tmp_path), asyncio.get_running_loop()
+    golden_lab(tmp_path)
+    before = lab.config.read_text()
+
+    def log_in(*_):
+        asyncio.run_coroutine_threadsafe(lab.live.log_in(), loop).result()
+
+    monkeypatch.setattr(standalone_image, "require_unchanged", log_in)
+    async with lab.served():
+        await lab.succeeds(f"backup {tmp_path}/backups")
+        (tmp_path / "golden.vhdx").unlink()
+        assert "is in use by" in await lab.fails(f"backups restore {tmp_path}/backups a")
+    assert lab.config.read_text() == before
+    assert not [*tmp_path.glob(".pyiscsi-target-*")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loses_images", [False, True])
+async def test_wwn_comes_back_only_with_the_data(tmp_path, monkeypatch, loses_images):
+    """The state is lost. The disk is never served again, or is created empty and then damaged."""
+
+    def fail(*_):
+        raise OSError(errno.EIO, "I/O error")
+
+    def seed():
+        return seeds_of(StateReader(tmp_path / "state"))["data"]
+
+    async with filled(tmp_path) as chain:
+        await chain.succeeds(f"backup {tmp_path}/backups")
+    original = seed()
+    (backup,) = tmp_path.glob("backups/2*")
+    shutil.rmtree(tmp_path / "state")
+    if loses_images:
+        shutil.rmtree(chain.image.parent)
+    else:
+        chain.one.unlink()
+    async with chain.served() as live:
+        live.allowed_error += ("identity_lost",)
+        if loses_images:
+            await chain.succeeds("disk snapshot one data")
+            chain.one.unlink()
+            with monkeypatch.context() as patch:
+                patch.setattr(restore, "replace_file", fail)
+                await chain.fails(f"backups restore {backup} data")
+            assert seed() != original
+        await chain.succeeds(f"backups restore {backup} data")
+        assert (await chain.read(), seed()) == (DATA, original)
 
 
 @pytest.mark.slow
@@ -526,7 +605,7 @@ async def test_backup_is_not_restored_into_an_image_that_was_replaced(tmp_path):
 # While the disk is not served
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("way_out", ["alert", "offline", "trash"])
 async def test_alert_for_a_missing_parent_has_steps_that_work(tmp_path, way_out):
     async with filled(tmp_path) as chain:

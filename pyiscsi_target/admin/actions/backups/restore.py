@@ -241,9 +241,12 @@ class RestoreDisk(Action):
         disk = config.disks[self.disk]
         if disk.image_format is ImageFormat.RAW or disk.read_only or disk.is_volatile:
             return False
-        request = {**self._request(image), "dry_run": True, "file_is_missing": True}
-        response = context.ask(config, "restore_disk", opens=[self.disk], **request)
+        response = self._ask_about_replacing(context, config, image)
         return bool(response.get("has_lost_parent"))  # older servers do not report it
+
+    def _ask_about_replacing(self, context: ActionContext, config: Config, image: Image) -> Json:
+        request = {**self._request(image), "dry_run": True, "file_is_missing": True}
+        return context.ask(config, "restore_disk", opens=[self.disk], **request)
 
     def _is_served_from_elsewhere(self, context: ActionContext, config: Config) -> bool:
         """Return whether the disk's path has been edited since the server last read the config."""
@@ -571,15 +574,21 @@ class RestoreDisk(Action):
     ) -> None:
         """Have the server, which holds the lock, replace an image that has lost a parent."""
         new_file = file.resolve().with_name(f"{TEMPORARY_PREFIX}{token_hex(4)}.tmp")
-        request = {**self._request(chosen.image), "new_image": new_file.name}
+        image = chosen.image
+        request = {**self._request(image), "new_image": new_file.name}
         try:
             with standalone_image(context, config, self.disk, chosen, new_file, size_bytes):
-                self._restore_identity(context, config, chosen.image, file)
-                remove_parent(context, config, self.disk, chosen.image)
+                if harmful := self._ask_about_replacing(context, config, image)["harmful"]:
+                    raise ControlError(harmful)  # an initiator has connected meanwhile
+                if IdentityMatch(config, self.disk, image).yields_if_recreated:
+                    self._restore_identity(context, config, image, file)  # before it is served
+                remove_parent(context, config, self.disk, image)
             with sizes_in_config(context.file, config, {self.disk: size_bytes}):
                 context.ask(config, "restore_disk", opens=[self.disk], **request)
         finally:
             discard(new_file)
+        # An empty disk gets the old WWN only now that it has the data.
+        self._restore_identity(context, config, image, None)
         warn_of_space_limits(context, config, [self.disk])
         if config.disks[self.disk].differencing_of is not None:
             self._reopen(context, config, file, force=False)
