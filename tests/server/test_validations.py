@@ -103,6 +103,7 @@ async def test_restore_is_blocked_by_the_session_without_blaming_the_absent_node
         validator.drop()
 
 
+@pytest.mark.slow
 async def test_lists_and_refusals_name_the_session_instead_of_the_absent_node(tmp_path):
     file, targets = tmp_path / "config.toml", {TARGET: {"initiators": [INITIATOR]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:

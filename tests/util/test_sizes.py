@@ -33,6 +33,7 @@ def test_number_is_rounded_without_an_exponent(value, digits, text):
     assert format_number(value, digits) == text
 
 
+@pytest.mark.slow
 def test_package_uses_no_format_that_can_produce_an_exponent():
     package = ROOT / "pyiscsi_target"
     found = [

@@ -162,6 +162,7 @@ def slow_link(monkeypatch):
     return Link(bytes_per_s=5e6)
 
 
+@pytest.mark.slow
 async def test_slow_link_gets_fewer_reads_and_a_warning_with_the_rate(live, slow_link):
     results = await validate_over(slow_link, live, "large-reads", "abort-amid-reads", rounds=1)
     assert results["large-reads"].verdict is Verdict.WARN

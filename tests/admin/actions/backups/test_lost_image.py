@@ -163,6 +163,7 @@ async def test_restore_warns_while_the_server_has_the_deleted_image_open(tmp_pat
     assert "still has the missing image" not in await restore(lab, "--dry-run")
 
 
+@pytest.mark.slow
 async def test_backup_with_a_lost_identity_is_not_offered_for_release(tmp_path):
     lab = Lab(tmp_path, {"a": {"path": "a.img"}})
     (lab.directory / "a.img").write_bytes(bytes(4096))

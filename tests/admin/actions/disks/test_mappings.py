@@ -98,6 +98,7 @@ async def test_lun_that_a_session_has_used_is_not_given_to_another_disk(tmp_path
         assert (await change(file, "disk", "map", "a"))["lun"] == 0
 
 
+@pytest.mark.slow
 async def test_refusal_to_reuse_a_lun_suggests_force_only_to_a_command_that_has_it(tmp_path):
     file = tmp_path / "config.toml"
     add = ("disk", "add", file, "new", "1MiB", "--lun", 0)
