@@ -371,8 +371,8 @@ async def test_suggested_command_recovers_a_deleted_image(live, tmp_path):
     (tmp_path / "disk.img").unlink()
     await asyncio.to_thread(disk.check_file)
     (alert,) = await alerts(live)
-    copy, reload = alert["command"].split(" && ")
-    await asyncio.to_thread(subprocess.run, shlex.split(copy), check=True)
+    copy, _, reload = alert["command"].rpartition(" && ")
+    await asyncio.to_thread(subprocess.run, copy, shell=True, check=True)
     await run({"command": reload})
     assert await alerts(live) == []
     assert (await (await live.log_in()).command(read_16(7, 1), read_bytes=512)).data == b"z" * 512
