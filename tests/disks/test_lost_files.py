@@ -304,7 +304,7 @@ async def test_rescued_parent_survives_a_power_failure(tmp_path):
         async with chain.served() as live:
             await chain.fill()
             chain.one.unlink()
-            subprocess.run(["sync", "-f", drive], check=True)
+            await asyncio.to_thread(subprocess.run, ["sync", "-f", drive], check=True)
             await chain.rescue()
             live.allowed_error += ("disk_",)
             cut_power(drive)
