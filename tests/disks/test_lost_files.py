@@ -544,7 +544,7 @@ async def test_restore_of_a_backup_writes_a_standalone_image(tmp_path, monkeypat
 
 
 @pytest.mark.slow
-async def test_login_while_the_new_image_is_written_leaves_the_config(tmp_path, monkeypatch):
+async def test_restore_rejected_by_a_late_login_does_not_edit_the_config(tmp_path, monkeypatch):
     lab, loop = Chain(tmp_path), asyncio.get_running_loop()
     golden_lab(tmp_path)
     before = lab.config.read_text()
@@ -563,8 +563,8 @@ async def test_login_while_the_new_image_is_written_leaves_the_config(tmp_path, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loses_images", [False, True])
-async def test_wwn_comes_back_only_with_the_data(tmp_path, monkeypatch, loses_images):
-    """The state is lost. The disk is never served again, or is created empty and then damaged."""
+async def test_wwn_is_restored_only_with_the_data(tmp_path, monkeypatch, loses_images):
+    """The state directory is lost, and either the original disk or a new one loses a parent."""
 
     def fail(*_):
         raise OSError(errno.EIO, "I/O error")

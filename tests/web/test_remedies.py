@@ -25,9 +25,8 @@ NOT_SHOWN = {"cli", "description", "log_event", "FromStdin", "Flags"}
 
 # The files whose messages may mention a command, and why the web UI need not offer it there.
 PERMITTED = {
-    "admin/actions/backups/backup_removal.py": {
-        "backups restore-identity"
-    },  # a button is in the alert
+    # The alert has a button.
+    "admin/actions/backups/backup_removal.py": {"backups restore-identity"},
     # The web UI may not adopt a device or a Ceph image.
     "admin/actions/backups/recovery_messages.py": {"backups restore-server"},
     "admin/actions/backups/restore_server.py": {"notification add"},  # only for the CLI

@@ -245,6 +245,7 @@ class RestoreDisk(Action):
         return bool(response.get("has_lost_parent"))  # older servers do not report it
 
     def _ask_about_replacing(self, context: ActionContext, config: Config, image: Image) -> Json:
+        """Return the server's dry run. Unlike `_check`, this does not require free space."""
         request = {**self._request(image), "dry_run": True, "file_is_missing": True}
         return context.ask(config, "restore_disk", opens=[self.disk], **request)
 

@@ -112,6 +112,6 @@ def _commands_for(file: LostFile) -> Iterator[str]:
         yield shell.join(["mv", "-n", str(file.path), str(file.spare_path)])
     if file.moved_to is None:
         yield shell.join(["cp", "-p", "-n", source, str(file.path)])
-        yield shell.join(["sync", "-f", str(file.path)])  # a host's flush does not cover a parent
+        yield shell.join(["sync", "-f", str(file.path)])  # the server does not flush parents
     else:
         yield shell.join(["mv", "-n", str(file.moved_to), str(file.path)])
