@@ -15,7 +15,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "e453a927"
+PREVIOUS = "8172b354"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -90,7 +90,8 @@ COMMANDS = {
         "disk restore four vhdx raw --with-reservations --force --config config.toml",
     ],
     "9e989069": ["disk restore four vhdx raw --config config.toml"],
-    PREVIOUS: ["disk snapshots --config config.toml"],
+    "e453a927": ["disk snapshots --config config.toml"],
+    PREVIOUS: ["reservations config.toml --json"],
 }
 NEWEST_FIRST = [*reversed(COMMANDS)]  # CI runs only the previous release
 # One process runs them all, because starting each release's program takes seconds.
