@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from ..admin.hosting.certificate_check import inspect_certificate
+from ..admin.hosting.container_files import stale_files
 from ..admin.hosting.file_advice import host_warnings
 from ..admin.hosting.grants.plan import services_of
 from ..admin.hosting.preflight import host_problems
@@ -58,6 +59,8 @@ def check(config: Path, config_only: bool) -> None:
     loaded = load_config(config, requires_secrets=True)
     for warning in warnings_of(loaded, config):
         echo(f"{warning.describe(config)} [warning]", err=True)
+    for clause in stale_files(loaded, config):
+        echo(f"{clause} [warning]", err=True)
     if config_only:
         echo(f"{config}: OK: {_summary(loaded)}")
         return

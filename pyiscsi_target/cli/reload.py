@@ -88,7 +88,8 @@ def _print(answer: Json, config: Path, *, dry_run: bool) -> None:
     for line in (*answer.get("warnings", ()), *answer["errors"]):
         echo(line, err=True)
     if not answer["changes"] and not answer["problems"]:
-        echo("nothing has changed")
+        if not answer["errors"]:  # or a file may have a change that the server could not read
+            echo("nothing has changed")
     elif answer["applied"]:
         echo("applied")
     elif not dry_run:

@@ -31,6 +31,7 @@ from ...storage.base import StorageError
 from ...util.threads import run_in_thread
 from ..control import OR_FORCE, ControlError, Json
 from ..control.requests import ReloadRequest
+from ..hosting.container_files import stale_files
 from ..hosting.next_start import next_start_findings
 from ..hosting.web_process import web_listeners
 
@@ -69,11 +70,11 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
     blocking = [one for one in findings if one.needs_force and request.offers_force and not force]
     if blocking and revokes_access(reloader.running.config, config):  # that must never wait
         blocking = []
-    secret_warnings, secret_errors = reload_findings(reloader.running.config, config)
+    file_warnings, file_errors = await _unread_files(request, file, reloader.running.config, config)
     applied = not (dry_run or plan.impossible or blocking or (plan.harmful and not force))
     if applied:
         try:
-            errors += await reloader.apply(config, force=force) + secret_errors
+            errors += await reloader.apply(config, force=force) + file_errors
         except HarmfulReload as error:
             plan, applied = error.plan, False
         except (PortalError, StateError, StorageError) as error:
@@ -83,7 +84,7 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
     harmful = [] if force else [(key, text + override) for key, text in plan.harmful]
     reasons = [*map(_reason, harmful), *map(why_force, blocking)]
     harmful += [(one.key, why_force(one)) for one in blocking]
-    clauses = secret_warnings if applied else secret_warnings + secret_errors
+    clauses = file_warnings if applied else file_warnings + file_errors
     warnings = [f"{clause[0].upper()}{clause[1:]}." for clause in clauses]
     warnings += failure_warnings(disk_changes, applied=applied)
     for finding in findings:
@@ -107,6 +108,17 @@ def _failed(file: Path, reason: object) -> ControlError:
     """Log that a reload has failed, and return its error."""
     log_event(_log, logging.ERROR, "reload_failed", file=file, reason=reason)
     return ControlError(f"nothing has changed: {reason}")
+
+
+async def _unread_files(
+    request: ReloadRequest, file: Path, before: Config, after: Config
+) -> tuple[list[str], list[str]]:
+    """Return the warnings and the errors about files whose current content could not be read."""
+    warnings, errors = reload_findings(before, after)
+    stale = await run_in_thread(partial(stale_files, after, file))
+    if request.reopen is None:  # the operator's own reload, and not a step of another action
+        return warnings, errors + stale
+    return warnings + stale, errors
 
 
 async def _next_start(reloader: Reloader, config: Config, file: Path) -> list[Finding]:

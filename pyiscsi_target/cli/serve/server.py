@@ -14,6 +14,7 @@ from typing import NoReturn
 
 from ... import log
 from ...admin.handlers.connect_commands import connect_lines
+from ...admin.hosting.container_files import remember_mounts
 from ...admin.hosting.systemd import notify_ready
 from ...admin.hosting.web_process import WebProcess
 from ...admin.monitoring.overview import Overview
@@ -75,6 +76,7 @@ class Supervisor:
 
 def run_server(file: Path, options: ServerOptions, supervisor: Supervisor) -> int:
     """Serve the config until the server is stopped. Return the exit status. Raises ConfigError."""
+    remember_mounts()
     config = load_config(file)
     for warning in warnings_of(config, file):
         log.log_event(_log, logging.WARNING, "config_warning", file=file, **asdict(warning))
