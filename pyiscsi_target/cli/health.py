@@ -30,5 +30,8 @@ def health(config: Path | None) -> None:
         state_dir = state_dir or load_config(config or default_config()).server.state_dir
     except (ConfigError, click.UsageError) as error:  # Docker reserves their exit status, 2
         raise ExpectedError("; ".join(str(error).splitlines())) from error
-    ask(state_dir, "status")
+    report = ask(state_dir, "status")
     echo("The server is healthy.")
+    for alert in report.get("alerts", ()):
+        if alert["kind"] == "disk_hangs":
+            echo(alert["text"])

@@ -25,7 +25,7 @@ from ..util.spare_space import using_spare_space
 from ..util.user_text import decode_text
 from .edit_jobs import rename_target_in_jobs, replace_disk_in_jobs
 from .iscsi_names import copied_names, normalise
-from .load import ConfigError, Problem, config_error, load_config
+from .load import ConfigError, Problem, config_error, load_config, require_distinct_files
 from .model import Config, InitiatorRule
 from .toml_layout import dump_toml, parse_toml, remove_table, rename_table
 from .values import decimal_size_note, disk_size_warning, parse_disk_size
@@ -53,7 +53,7 @@ class ConfigEdit:
         text = dump_toml(self.document).replace("\n", line_end)
         new = self._files.enter_context(_sibling(self.path, ".tmp", text.encode()))
         _reject_bind_mount(self.path.resolve())
-        config = _load_draft(new, self.path)
+        config = _load_draft(new, self.path, self.config)
         for name in config.disks.keys() - self.config.disks.keys():
             if (why := why_unfit_for_backups(name, config.disks)) is not None:
                 message = f"{why}, so the disk could not be backed up; choose another name"
@@ -121,10 +121,12 @@ def _mount_id(path: Path) -> list[str]:
         os.close(descriptor)
 
 
-def _load_draft(new: Path, path: Path) -> Config:
+def _load_draft(new: Path, path: Path, before: Config) -> Config:
     """Load a draft. Its errors omit line numbers, because the user never sees the file."""
     try:
-        return load_config(new)
+        config = load_config(new)
+        require_distinct_files(config, new, before)
+        return config
     except ConfigError as error:
         problems = [Problem(None, problem.key, problem.message) for problem in error.problems]
         raise ConfigError(path, problems) from error

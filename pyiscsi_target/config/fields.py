@@ -86,13 +86,17 @@ def _read_path(value: object, info: ValidationInfo) -> Path:
     text = _as_path(value)
     with _known_home():
         path = context_of(info).base_dir / Path(text).expanduser()
-    if not os.path.lexists(path):
-        reject_foreign_path(text)
-    _reject_invalid_name(path)
+    _reject_invalid_name(text, path)
     return path
 
 
-def _reject_invalid_name(path: Path) -> None:
+def _reject_invalid_name(text: str, path: Path) -> None:
+    """Accept any path that exists, but access only a suspicious one, because its share may hang."""
+    try:
+        reject_foreign_path(text)
+    except ValueError:
+        if not os.path.lexists(path):
+            raise
     if (
         (why := why_invalid(path)) is not None
         and not os.path.isfile(path)
@@ -134,10 +138,8 @@ def _read_disk_path(value: object, info: ValidationInfo) -> str:
         raise ValueError(f"is not a valid path: {str(error).removeprefix(f'{path}: ')}") from None
     with _known_home():
         image = schemes.image_path(path, base_dir)
-        if image is not None and not os.path.lexists(image):
-            reject_foreign_path(schemes.without_filters(path))
         if image is not None:
-            _reject_invalid_name(image)
+            _reject_invalid_name(schemes.without_filters(path), image)
         return schemes.resolve_path(path, base_dir)
 
 

@@ -1,6 +1,6 @@
 """Loads and validates a config file, reporting every error with its line, key, value and a hint.
 
-Loading has no side effects.
+Loading has no side effects. It does not wait for the images, because their storage may hang.
 """
 
 import os
@@ -8,8 +8,10 @@ import re
 import sys
 import tomllib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from threading import Event, Thread
 from typing import Any
 
 from pydantic import ValidationError
@@ -33,6 +35,7 @@ from .values import format_size
 
 MAX_CONFIG_BYTES = MAX_TEXT_BYTES
 MAX_MESSAGE_LENGTH = 1000  # a message may list the names of many disks
+_RESOLVING_THREADS, _RESOLVING_S = 10, 0.3  # the next thread starts when one takes this long
 
 # The keys that must be unique among disks: their name in messages, and their canonical form.
 _IDENTIFIERS: Mapping[str, tuple[str, Callable[[str], str]]] = {
@@ -87,7 +90,8 @@ def load_config(
 
     A secret whose file cannot be used is unavailable, which is an error only with
     `requires_secrets`. A reload passes the `running` config, whose secret for the same user and
-    file is kept instead. It also rejects a new file that exists but cannot be used.
+    file is kept instead. It also rejects a new file that exists but cannot be used. Either
+    argument implies `require_distinct_files`.
     """
     text = read_text(path)
     context = LoadContext(base_dir_of(path), requires_secrets=requires_secrets)
@@ -95,11 +99,49 @@ def load_config(
         uses = secret_uses(running)
         context.running_secrets = {(use.user, use.secret.path): use.secret for use in uses}
     try:
-        return _load(path, text, context)
+        config = _load(path, text, context)
     except RecursionError:
         raise config_error(
             path, (), "contains tables or lists that are nested too deeply"
         ) from None
+    if requires_secrets or running is not None:
+        require_distinct_files(config, path, running)
+    return config
+
+
+def require_distinct_files(config: Config, path: Path, before: Config | None = None) -> None:
+    """Raise ConfigError if links lead two disks to one file, unless no path is new since `before`.
+
+    Paths that do not respond are skipped. Their locks still keep two disks from sharing an image.
+    """
+    files = _exclusive_files(config)
+    if before is not None and files.items() <= _exclusive_files(before).items():
+        return
+    remaining = iter(files)
+    resolved: dict[str, str] = {}
+    finished = Event()
+
+    def resolve() -> None:
+        for name in remaining:
+            with suppress(OSError):
+                resolved[name] = os.path.realpath(files[name])
+        if len(resolved) == len(files):
+            finished.set()
+
+    for _ in range(_RESOLVING_THREADS):
+        Thread(target=resolve, daemon=True).start()
+        if finished.wait(_RESOLVING_S):
+            break
+    if messages := [*_check_shared_files((name, resolved.get(name)) for name in files)]:
+        raise ConfigError(path, _locate(config.source.text, messages))
+
+
+def _exclusive_files(config: Config) -> dict[str, str]:
+    return {
+        name: disk.path
+        for name, disk in config.disks.items()
+        if not (disk.discard_on_exit or disk.cdrom or schemes.is_volatile(disk.path))
+    }
 
 
 def check_restart(path: Path, running: Config) -> None:
@@ -150,7 +192,7 @@ def disk_files(path: Path) -> set[str]:
     """Return the disk files of a config, even if it has invalid keys. Raises ConfigError."""
     disks = _tables(_parse(path, read_text(path)).get("disks"))
     files = (_file_of(disk.get("path"), base_dir_of(path)) for _, disk in disks)
-    return {file for file in files if file is not None}
+    return {os.path.realpath(file) for file in files if file is not None}
 
 
 def warnings_of(
@@ -249,11 +291,7 @@ def _check_duplicates(data: dict[str, Any], base_dir: Path) -> Iterator[Message]
         for name, disk in disks
         if True not in (disk.get("discard_on_exit"), disk.get("cdrom"))  # those may share a file
     ]
-    for name, first in _repeated((name, file and os.path.normcase(file)) for name, file in files):
-        yield (
-            ("disks", name, "path"),
-            f'is also the file of disk "{first}"; give each disk its own file',
-        )
+    yield from _check_shared_files(files)
     for key, (noun, parse) in _IDENTIFIERS.items():
         for name, first in _repeated((name, _parsed(parse, disk.get(key))) for name, disk in disks):
             yield (
@@ -265,11 +303,19 @@ def _check_duplicates(data: dict[str, Any], base_dir: Path) -> Iterator[Message]
         yield ("targets", name), f'is the same name as "{first}"; rename one of them'
 
 
+def _check_shared_files(files: Iterable[tuple[str, str | None]]) -> Iterator[Message]:
+    for name, first in _repeated((name, file and os.path.normcase(file)) for name, file in files):
+        yield (
+            ("disks", name, "path"),
+            f'is also the file of disk "{first}"; give each disk its own file',
+        )
+
+
 def _file_of(path: object, base_dir: Path) -> str | None:
-    if not isinstance(path, str) or not path or schemes.is_volatile(path):
+    if not isinstance(path, str) or not path or "\0" in path or schemes.is_volatile(path):
         return None
     try:
-        return os.path.realpath(schemes.resolve_path(path, base_dir))
+        return schemes.resolve_path(path, base_dir)
     except (OSError, ValueError, RuntimeError):  # not a valid path: DiskConfig reports that
         return None
 

@@ -5,6 +5,7 @@ A probe may hang along with its disk. Later rounds skip that disk and continue w
 
 import asyncio
 import logging
+from math import inf
 from time import monotonic
 
 from ..log import log_event
@@ -18,6 +19,7 @@ WATCH_INTERVAL_S = 10.0  # between rounds
 SOON_S = 1.0  # between rounds while a disk is filling up
 ANSWERS_INTERVAL_S = 2.0  # between checks for hung disks
 HANGS_S = 5.0  # age of the oldest command; initiators give up after 30 s (Linux) or 60 s (Windows)
+PROBE_HANGS_S = 5.0  # age of a probe, which shows that an idle disk hangs
 
 _log = logging.getLogger(__name__)
 
@@ -27,7 +29,7 @@ class DiskWatch:
 
     def __init__(self, disks: ServedDisks) -> None:
         self._disks = disks
-        self._in_check: set[ServedDisk] = set()  # being probed by a thread
+        self._in_check: dict[ServedDisk, float] = {}  # since when a thread is probing each
         self._tasks = BackgroundTasks()
 
     async def run(self) -> None:
@@ -68,6 +70,9 @@ class DiskWatch:
         for disk in self._disks.by_name.values():
             began_s = disk.unit.tasks.oldest_s()
             waited_s = monotonic() - began_s if began_s is not None else 0.0
+            probed_s = monotonic() - self._in_check.get(disk, inf)
+            if probed_s > PROBE_HANGS_S and disk.path is not None:
+                waited_s = max(waited_s, probed_s)
             if waited_s > HANGS_S and not disk.hangs:
                 disk.hangs = True
                 log_event(
@@ -87,8 +92,8 @@ class DiskWatch:
         """Probe all disks, except those whose previous probe is still running. Blocking."""
         for disk in list(self._disks.by_name.values()):
             if disk not in self._in_check:
-                self._in_check.add(disk)
+                self._in_check[disk] = monotonic()
                 try:
                     disk.check_file()
                 finally:
-                    self._in_check.discard(disk)
+                    self._in_check.pop(disk, None)

@@ -277,12 +277,6 @@ def test_one_secret_cannot_be_used_in_both_directions(tmp_path):
     ] == [True]
 
 
-def test_two_disks_that_link_to_one_file_are_rejected(tmp_path):
-    (tmp_path / "link.img").symlink_to("a.img")
-    text = '[disks.a]\npath = "a.img"\n[disks.b]\npath = "link.img"\n'
-    assert ['is also the file of disk "a"' in line for line in errors_of(tmp_path, text)] == [True]
-
-
 def test_several_ram_disks_are_not_duplicates(tmp_path):
     text = '[disks.a]\npath = "ram:"\nsize = 512\n[disks.b]\npath = "ram:"\nsize = 512\n'
     assert len(load(tmp_path, text).disks) == 2

@@ -14,11 +14,13 @@ def if_stopped(
     hosts: Iterable[str],
     disks: Sequence[DiskReport],
     gateways: Sequence[GatewayReport],
-    alerts: Iterable[Alert],
+    alerts: Sequence[Alert],
 ) -> RestartReport:
     """Return the effects of a stop, given the connected initiators and all current alerts."""
+    lines = [*_hosts(sorted(hosts), disks, gateways), *_reservations(disks), *_memory(disks)]
+    lines += [f"{one.text} A stop will wait for it." for one in alerts if one.kind == "disk_hangs"]
     return {
-        "lines": [*_hosts(sorted(hosts), disks, gateways), *_reservations(disks), *_memory(disks)],
+        "lines": lines,
         "harmful": [_with_rescue(one) for one in alerts if one.kind in _LOST_BY_STOP],
     }
 

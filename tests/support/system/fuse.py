@@ -6,6 +6,7 @@ It behaves like libfuse's `passthrough_ll`, and records which thread made each r
 import ctypes
 import errno
 import os
+import signal
 import struct
 import subprocess
 import sys
@@ -134,11 +135,24 @@ def fuse_mount(source, *, writeback, fsync_delay_s=0, write_delay_s=0):
         assert daemon.stdout is not None
         if not daemon.stdout.readline():
             pytest.skip("needs root and FUSE")
+        mounted.with_suffix(".pid").write_text(str(daemon.pid))
         try:
             yield mounted, requests
         finally:
             subprocess.run(["umount", "--lazy", mounted], check=True)
             daemon.kill()
+
+
+@contextmanager
+def hanging(mounted):
+    """Make every call on a `fuse_mount` wait until the end of the block."""
+    daemon = int(mounted.with_suffix(".pid").read_text())
+    os.kill(daemon, signal.SIGSTOP)
+    try:
+        os.waitpid(daemon, os.WUNTRACED)
+        yield
+    finally:
+        os.kill(daemon, signal.SIGCONT)
 
 
 if __name__ == "__main__":
