@@ -57,7 +57,9 @@ def storage_error(
     """Return the `StorageError` for a failed `action`, such as "read", on the open image `name`."""
     fault = FAULTS.get(error.errno or 0, StorageFault.MEDIUM)
     where = "" if offset_bytes is None else f" at byte {offset_bytes}"
-    return StorageError(fault, f"{name}: {action}{where}: {reason(error)}", offset_bytes)
+    failure = StorageError(fault, f"{name}: {action}{where}: {reason(error)}", offset_bytes)
+    failure.is_permanent = error.errno in (errno.ESTALE, errno.EBADF)  # a share has lost the handle
+    return failure
 
 
 def open_error(error: OSError, name: str) -> StorageError:

@@ -16,7 +16,10 @@ _log = logging.getLogger(__name__)
 def _length(fd: int) -> int:
     # On Linux, `fstat` also queries the modification time. The next write then gets a fine-grained
     # timestamp, and its sync takes a third longer. Without `pread`, the file position is in use.
-    return os.lseek(fd, 0, os.SEEK_END) if hasattr(os, "pread") else os.fstat(fd).st_size
+    try:
+        return os.lseek(fd, 0, os.SEEK_END) if hasattr(os, "pread") else os.fstat(fd).st_size
+    except OSError:  # after an SMB reconnect, `lseek` fails until a read or write reopens the file
+        return os.fstat(fd).st_size
 
 
 class FileLength:
