@@ -14,13 +14,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ..storage.base import ImageKind, StorageError, StorageFault
+from ..storage.base import ImageKind
 from ..storage.blocks.chain import ParentPaths, paths_between
 from ..storage.copy_before_write import Piece
 from ..storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap, chunks, runs
 from ..storage.file.allocation import PUNCH, allocate_mode, make_sparse
 from ..storage.file.engine import FileIo
-from ..storage.file.new_file import share_blocks
 from ..storage.formats import ImageFormat, format_of
 from ..storage.space import SpacePlan
 from ..storage.vhdx.create import NewDisk, ParentLink, create_vhdx
@@ -180,10 +179,7 @@ class _RawWriter:
             file.extend(disk.size_bytes)
             return
         _limit_copy_on_write(file.fd)
-        with open(base.path, "rb") as source:
-            if not share_blocks(source.fileno(), file.fd):
-                message = f"{base.path}: cannot be reflinked; run the backup with --full"
-                raise StorageError(StorageFault.INVALID, message)
+        file.clone(base.path)
 
     def update(self, update: _Update) -> None:
         offset = update.block * BLOCK_BYTES

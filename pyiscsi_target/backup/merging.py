@@ -15,11 +15,9 @@ from pathlib import Path
 from crc32c import crc32c
 
 from ..storage.base import StorageError, StorageFault
-from ..storage.blocks.buffers import all_zero
 from ..storage.blocks.layout import Piece, Source
 from ..storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap
-from ..storage.file.allocation import data_runs, space_used
-from ..storage.file.new_file import share_blocks
+from ..storage.file.allocation import space_used
 from ..storage.file.ntfs import fill_ntfs_holes
 from ..storage.images.merge import merge_into_parent
 from ..storage.open import open_image
@@ -151,17 +149,8 @@ def unshare(image: Path, space: SpacePlan) -> None:
     temporary = image.with_suffix(".copy")
     remove(temporary, missing_ok=True)
     try:
-        with open(image, "rb", buffering=0) as source, OutputFile(temporary, space) as copy:
-            if not share_blocks(source.fileno(), copy.fd):
-                for start, end in data_runs(source.fileno(), 0, status.st_size):
-                    for offset in range(start, end, BLOCK_BYTES):
-                        source.seek(offset)
-                        data = source.read(length := min(BLOCK_BYTES, end - offset))
-                        if len(data) != length:
-                            raise unreliable(image)
-                        if not all_zero((data,)):
-                            copy.write(offset, data)
-                copy.extend(status.st_size)
+        with OutputFile(temporary, space) as copy:
+            copy.clone(image)
             copy.finish()
         hand_over(temporary, image.parent)
         os.utime(temporary, ns=(status.st_atime_ns, status.st_mtime_ns))

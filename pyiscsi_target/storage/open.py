@@ -38,6 +38,7 @@ from .file.errors import open_error
 from .file.file_system import is_copy_on_write
 from .file.locks import Locks, open_locked, require_no_writer
 from .file.new_file import TEMPORARY_PREFIX
+from .file.temporary import TemporaryFileIo, temporary_file
 from .filters import filtered
 from .formats import ImageFormat, format_of
 from .kept_layers import KeptLayers
@@ -137,8 +138,8 @@ def _memory_file() -> int | None:
         return None
 
 
-def _unlinked_file(directory: Path | None = None) -> int:
-    with tempfile.TemporaryFile(prefix=TEMPORARY_PREFIX, dir=directory) as file:
+def _unlinked_file() -> int:
+    with tempfile.TemporaryFile(prefix=TEMPORARY_PREFIX) as file:
         make_sparse(file.fileno())
         return os.dup(file.fileno())
 
@@ -162,15 +163,16 @@ def _open_image(image: Path, request: DiskRequest) -> BackingStore:
 
 
 def _with_overlay(image: Path, store: BackingStore, io_route: IoRoute | None) -> BackingStore:
-    """Wrap the store so that its changes go to an unnamed file in the image's directory."""
+    """Wrap the store so that its changes go to a temporary file in the image's directory."""
     try:
-        fd = _unlinked_file(image.parent)
+        changes = TemporaryFileIo(image.parent, f"changes to {image}", io_route)
     except OSError as error:
         raise open_error(error, f"changes to {image.name} in {image.parent}") from error
-    with _closed_on_error(fd):
-        anchors = can_anchor(fd, image.parent)
-        changes = FileIo(fd, f"changes to {image}", anchors=anchors, io_route=io_route)
+    try:
         return OverlayStore(store, changes)
+    except BaseException:
+        changes.close_blocking()
+        raise
 
 
 def _open_existing(
@@ -365,7 +367,8 @@ def require_creatable(image: Path, base: Path) -> None:
 
 def _require_length(image: Path, size_bytes: int) -> None:
     """Raise StorageError if the file system cannot hold a file this large (ext4: 16 TiB)."""
-    with _closed_on_error(_unlinked_file(nearest_existing(image.parent))) as fd:
+    with temporary_file(nearest_existing(image.parent)) as fd:
+        make_sparse(fd)
         try:
             set_length(fd, size_bytes)
         except OSError as error:
@@ -376,7 +379,6 @@ def _require_length(image: Path, size_bytes: int) -> None:
                 " .vhdx image, which grows as it is written"
             )
             raise StorageError(StorageFault.INVALID, message) from error
-    os.close(fd)
 
 
 def _require_whole_blocks(name: str, size_bytes: int, request: DiskRequest) -> None:

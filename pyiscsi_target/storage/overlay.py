@@ -1,6 +1,6 @@
 """A disk whose changes are discarded on exit (`discard_on_exit`).
 
-Changes go to an unnamed temporary file. The underlying image can have any format, and is opened
+Changes go to a temporary file. The underlying image can have any format, and is opened
 read-only so that several overlays can share it. Nothing is ever flushed, because nothing has to
 outlive the process.
 """

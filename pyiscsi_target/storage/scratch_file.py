@@ -5,8 +5,6 @@ backup has not read yet, in slots that are reused, so it needs no holes and stay
 """
 
 import asyncio
-import os
-import tempfile
 from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -16,6 +14,7 @@ from .base import Buffer, StorageError, StorageFault
 from .dirty_bitmap import CHUNK_BYTES
 from .file.engine import FileIo
 from .file.errors import open_error
+from .file.temporary import TemporaryFileIo
 from .space import SpacePlan
 
 STEP_SLOTS = 1024  # the file grows by this much between two checks of the free space
@@ -79,9 +78,8 @@ class ScratchFile:
     def _grow(self) -> None:
         try:
             if self._file is None:
-                with tempfile.TemporaryFile(prefix="backup-scratch-", dir=self._directory) as file:
-                    name = f"the backup's scratch file in {self._directory}"
-                    self._file = FileIo(os.dup(file.fileno()), name)
+                name = f"the backup's scratch file in {self._directory}"
+                self._file = TemporaryFileIo(self._directory, name)
         except OSError as error:
             raise open_error(error, str(self._directory)) from error
         self.require_space(STEP_SLOTS * CHUNK_BYTES)

@@ -152,7 +152,28 @@ def kept_writable(path: Path) -> Iterator[None]:
 def replace(source: Path, target: Path, timeout_s: float = RETRY_S) -> None:
     """Rename a file atomically, replacing the file at `target` even if it is read-only."""
     attempt = partial(_despite_read_only, partial(source.replace, target), [target])
-    _change(attempt, source, target, timeout_s)
+    links = _link_count(target)
+    try:
+        _change(attempt, source, target, timeout_s)
+    except (PermissionError, FileNotFoundError):
+        if _link_count(target) >= links or not os.path.lexists(source):
+            raise
+        # Linux's SMB client has deleted the target, whose name is blocked until a reader closes it.
+        retry(partial(_rename_or_in_use, source, target), LONG_RETRY_S)
+
+
+def _link_count(path: Path) -> int:
+    try:
+        return os.lstat(path).st_nlink
+    except OSError:
+        return 0
+
+
+def _rename_or_in_use(source: Path, target: Path) -> None:
+    try:
+        source.replace(target)
+    except (PermissionError, FileNotFoundError) as error:
+        raise FileInUse(target) from error
 
 
 def rename(source: Path, target: Path, timeout_s: float = RETRY_S) -> None:
