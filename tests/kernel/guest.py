@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.kernel.cards import card_options, connect, disconnect
-from tests.kernel.image import image
+from tests.kernel.image import INITIATOR, image
 from tests.support.system.process import child, tool
 
 QEMU = "qemu-system-x86_64"
@@ -146,13 +146,13 @@ class Guest:
 
 
 @contextlib.contextmanager
-def booted(folder, initiator):
-    """Run a guest during the block, and power it off at the end."""
-    system = image()
+def booted(folder, initiator, variant=INITIATOR, options=()):
+    """Run a guest during the block, and power it off at the end. `options` are for QEMU."""
+    system = image(variant)
     folder.mkdir(exist_ok=True)
     initial = folder / "initrd"
     initial.write_bytes(_initial_files(system))
-    machine = [*_machine(folder), *_boot(system, initial, initiator)]
+    machine = [*_machine(folder, system), *_boot(system, initial, initiator), *options]
     with socket.socket(socket.AF_UNIX) as commands, commands.makefile(encoding="ascii") as answers:
         with child(machine, merge=True) as console:
             console.wait_for_line("Run /init", timeout_s=BOOT_TIMEOUT_S)
@@ -170,7 +170,8 @@ def booted(folder, initiator):
 @contextlib.contextmanager
 def resumed(folder, initiator):
     """Like `booted`, but continue from the state that a guest in this folder has saved."""
-    machine = [*_machine(folder), *_boot(image(), folder / "initrd", initiator)]
+    system = image()
+    machine = [*_machine(folder, system), *_boot(system, folder / "initrd", initiator)]
     with socket.socket(socket.AF_UNIX) as commands, commands.makefile(encoding="ascii") as answers:
         with child([*machine, "-incoming", "defer"], merge=True) as console:
             # Connect first, because the guest would exit if it found this channel closed.
@@ -192,9 +193,9 @@ def _is_listening(path):
         return probe.connect_ex(str(path)) == 0
 
 
-def _machine(folder):
+def _machine(folder, system):
     return [
-        *(tool(QEMU), "-accel", accelerator(image().kernel), "-cpu", "max", "-m", MEMORY),
+        *(tool(QEMU), "-accel", accelerator(system.kernel), "-cpu", "max", "-m", MEMORY),
         *("-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"),
         *("-serial", "stdio", "-qmp", f"unix:{folder / 'qmp'},server=on,wait=off"),
         *("-chardev", f"socket,id=commands,path={folder / 'commands'},server=on,wait=off"),

@@ -27,8 +27,29 @@ _UNUSED = re.compile(
     r"python|sysvinit|usrmerge"
 )
 _UNREAD = ("doc", "i18n", "info", "locale", "man")
-_MODULES_FOR_ROOT = ("virtio_pci", "virtio_blk", "overlay")  # the initial file system loads them
+_UNUSED_MODULES = ("sound", "drivers/gpu", "drivers/media", "drivers/net/*/*")
+# The initial file system loads those that are not built into the kernel.
+_MODULES_FOR_ROOT = ("virtio_pci", "virtio_blk", "crc32c_generic", "ext4", "overlay")
 _SPARE_BYTES = 32 << 20
+
+
+@dataclass(frozen=True)
+class Variant:
+    """What a guest has installed."""
+
+    name: str
+    packages: tuple[str, ...]
+
+
+INITIATOR = Variant("guest", PACKAGES)
+FILE_SERVER = Variant(
+    "file-server",
+    (
+        "linux-image-amd64",  # the cloud kernel has no 9p
+        *("busybox-static", "coreutils", "dash", "e2fsprogs", "iproute2", "mount", "netbase"),
+        *("nfs-kernel-server", "open-iscsi", "samba", "udev", "util-linux"),
+    ),
+)
 
 
 @dataclass(frozen=True)
@@ -56,36 +77,36 @@ class Image:
         return sorted((self.folder / "modules").iterdir())
 
 
-def image():
+def image(variant=INITIATOR):
     """Return the newest image, and build it first if necessary."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pyiscsi-target"
-    folder = cache / f"guest-{_version()}"
+    folder = cache / f"{variant.name}-{_version(variant.packages)}"
     cache.mkdir(parents=True, exist_ok=True)
     with (cache / "guest.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():
-            for old in cache.glob("guest-*"):
+            for old in cache.glob(f"{variant.name}-*"):
                 delete_tree(old)
             with temporary_directory(dir=cache, prefix="building-") as building:
-                _build(Path(building))
+                _build(Path(building), variant.packages)
                 (Path(building) / "image").rename(folder)
     return Image(folder)
 
 
-def _version():
+def _version(packages):
     """Name the packages' versions, and how this file builds them."""
-    known = run_tool(["apt-cache", "policy", *PACKAGES]).stdout
+    known = run_tool(["apt-cache", "policy", *packages]).stdout
     versions = re.findall(r"^\S+:$|Candidate: .*", known, re.MULTILINE)
-    if len(versions) != 2 * len(PACKAGES) or "Candidate: (none)" in versions:
+    if len(versions) != 2 * len(packages) or "Candidate: (none)" in versions:
         raise FileNotFoundError(f"apt-cache does not know all packages; apt-get update:\n{known}")
     text = "\n".join(versions) + Path(__file__).read_text(encoding="utf-8")
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def _build(folder):
+def _build(folder, packages):
     root, result = folder / "root", folder / "image"
     result.mkdir()
-    _unpack(_download(folder / "packages"), root)
+    _unpack(_download(folder / "packages", packages), root)
 
     (kernel,) = (root / "boot").glob("vmlinuz-*")
     kernel.rename(result / "kernel")
@@ -97,13 +118,13 @@ def _build(folder):
     run_tool(["mke2fs", *options, result / "root.ext4", f"{size // 1024}k"])
 
 
-def _download(folder):
+def _download(folder, requested):
     """Download the packages with all that they depend on, as if nothing were installed."""
     folder.mkdir()
     wanted = run_tool(
         [
             *("apt-get", "--simulate", "--no-install-recommends"),
-            *("-o", "Dir::State::status=/dev/null", "install", *PACKAGES),
+            *("-o", "Dir::State::status=/dev/null", "install", *requested),
         ]
     ).stdout
     packages = re.findall(r"^Inst (\S+) \((\S+) ", wanted, re.MULTILINE)
@@ -118,6 +139,7 @@ def _unpack(packages, root):
         (root / "usr" / name).mkdir(parents=True)
         (root / name).symlink_to(f"usr/{name}")
     unread = [f"--exclude=./usr/share/{name}" for name in _UNREAD]
+    unread += [f"--exclude=*/kernel/{name}" for name in _UNUSED_MODULES]
     for package in packages:
         with subprocess.Popen(
             ["dpkg-deb", "--fsys-tarfile", package], stdout=subprocess.PIPE
@@ -139,6 +161,6 @@ def _copy_modules(root, version, result):
         path, _, others = line.partition(":")
         needs[Path(path).stem] = [*reversed(others.split()), path]
     (result / "modules").mkdir()
-    in_order = dict.fromkeys(path for name in _MODULES_FOR_ROOT for path in needs[name])
+    in_order = dict.fromkeys(path for name in _MODULES_FOR_ROOT for path in needs.get(name, ()))
     for number, path in enumerate(in_order):
         shutil.copy(modules / path, result / "modules" / f"{number:02}-{Path(path).name}")

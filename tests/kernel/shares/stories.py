@@ -1,0 +1,170 @@
+"""What happens to a server whose files are on a share. This runs inside the guest.
+
+Imports are slow under emulation, so commands run in this process, and the server is a fork of it.
+"""
+
+import asyncio
+import gc
+import json
+import multiprocessing
+import os
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from pyiscsi_target.cli import main
+from pyiscsi_target.client import ClientError, Session, parse_url
+from pyiscsi_target.util import files
+
+SHARE, LOCAL = "/run/share", "/run/local"
+LBAS = (0, 4096, 12288)  # with holes between them
+TIMEOUT_S = 300
+CONFIG = """
+[server]
+portals = ["127.0.0.1:0"]
+web = false
+[disks.data]
+path = "{image}"
+size = "8 MiB"
+{settings}
+[targets."iqn.2026-11.example.test:disks"]
+luns = {{ 0 = "data" }}
+initiators = ["*"]
+"""
+
+
+def new_directory(parent):
+    return Path(tempfile.mkdtemp(dir=parent))
+
+
+class Lab:
+    """A server with the disk "data". Its config and its state are next to the image."""
+
+    def __init__(self, parent, image="data.vhdx", settings=""):
+        self.directory = new_directory(parent)
+        self.config = self.directory / "config.toml"
+        self.config.write_text(CONFIG.format(image=image, settings=settings))
+
+    def run(self, *words, status=0):
+        arguments = [*map(str, words), "--config", str(self.config)]
+        result = CliRunner().invoke(main, arguments, catch_exceptions=False)
+        assert result.exit_code == status, result.output
+        return result.output
+
+    @contextmanager
+    def serving(self):
+        """Run the server during the block, and then kill it."""
+        for command in ("serve", "backup"):  # import them only once
+            self.run(command, "--help")
+        ready = new_directory(LOCAL) / "ready.json"
+        words = ["serve", str(self.config), "--ready-file", str(ready)]
+        server = multiprocessing.get_context("fork").Process(target=main, args=[words])
+        server.start()
+        try:
+            while not ready.exists():
+                assert server.is_alive()
+                time.sleep(0.2)
+            self._url = parse_url(json.loads(ready.read_text())["urls"][0])
+            while not json.loads(self.run("status", "--json"))["disks"][0]["ready"]:
+                time.sleep(1)
+            yield
+        finally:
+            server.kill()
+            server.join()
+
+    async def _transfer(self, block=None):
+        url = self._url
+        async with Session.connect(url.portal, url.target, timeout_s=TIMEOUT_S) as session:
+            await session.ready(0)
+            if block is not None:
+                for lba in LBAS:
+                    await session.write(0, lba, block, fua=True)
+            return {bytes(await session.read(0, lba, 1)) for lba in LBAS}
+
+    def write(self):
+        """Write new content, and return it."""
+        block = os.urandom(512)
+        assert asyncio.run(self._transfer(block)) == {block}
+        return block
+
+    def read(self):
+        [block] = asyncio.run(self._transfer())
+        return block
+
+
+def back_up_twice_and_restore(lab, *options):
+    destination = new_directory(SHARE)
+    for _ in range(2):
+        saved = lab.write()
+        lab.run("backup", destination, *options)
+    lab.write()
+    lab.run("backups", "restore", destination, "data")
+    assert lab.read() == saved
+
+
+def backups():
+    lab = Lab(LOCAL)
+    with lab.serving():
+        back_up_twice_and_restore(lab)
+
+
+def life():
+    for image in ("data.vhdx", "data.img"):
+        lab = Lab(SHARE, image)
+        with lab.serving():
+            first = lab.write()
+            lab.run("disk", "snapshot", "one", "data")
+            back_up_twice_and_restore(lab, "--format", "automatic", "--keep", 1)
+            lab.run("disk", "restore", "one", "data")
+            assert lab.read() == first
+            last = lab.write()
+            lab.run("disk", "delete-snapshot", "one", "data")
+        with lab.serving():
+            assert lab.read() == last
+    lab = Lab(SHARE, lab.directory / "data.img", "discard_on_exit = true")
+    for _ in range(2):
+        with lab.serving():
+            assert lab.read() == last
+            lab.write()
+
+
+def leased_snapshot():
+    lab = Lab(SHARE)
+    with lab.serving():
+        written = lab.write()
+        assert "nolease" in lab.run("disk", "snapshot", "one", "data", status=1)
+        assert lab.read() == written
+
+
+def replacement():
+    directory = new_directory(SHARE)
+    for name in ("old", "new"):
+        (directory / name).write_text(name)
+    reader = os.open(directory / "old", os.O_RDONLY)
+    threading.Timer(5, os.close, [reader]).start()
+    files.replace(directory / "new", directory / "old")
+    assert (directory / "old").read_text() == "new"
+
+
+def restart():
+    lab = Lab(LOCAL, new_directory(SHARE) / "data.vhdx")
+    with lab.serving():
+        lab.write()
+        subprocess.run(["chroot", "/proc/1/root", "/nas", "restart_smb"], check=True)
+        with suppress(ClientError):  # the share is still reconnecting
+            lab.write()
+        lab.run("reload", "--force")
+        written = lab.write()
+    with lab.serving():
+        assert lab.read() == written
+
+
+if __name__ == "__main__":
+    gc.disable()  # this saves time
+    globals()[sys.argv[1]]()

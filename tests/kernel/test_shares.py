@@ -1,0 +1,77 @@
+"""The server runs inside a guest, with its files on Linux's SMB, NFS and 9p clients."""
+
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.kernel.guest import LINUX, QEMU, TEST_TIMEOUT_S, booted
+from tests.kernel.image import FILE_SERVER
+from tests.support.system.process import tool
+
+pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
+
+SCRIPTS = Path(__file__).resolve().with_name("shares")
+SMB = "/nas start_smb && mount -t cifs //127.0.0.1/nas -o username=lab,password=lab"
+MOUNTS = {
+    "smb": SMB,
+    "smb-nolease": f"{SMB},nolease",
+    "nfs": "/nas start_nfs && mount -t nfs4 127.0.0.1:/",
+    "9p": "mount -t 9p share -o trans=virtio,msize=65536,cache=mmap",  # the options of WSL2
+}
+
+
+@pytest.fixture(scope="module")
+def guest(tmp_path_factory):
+    """A guest that has this machine's files at /host, read-only."""
+    tool(QEMU)  # before the image is built
+    export = "local,security_model=none,multidevs=remap"
+    options = [
+        *("-m", "1024", "-device", "virtio-rng-pci"),
+        *("-cpu", "Westmere"),  # emulated AVX is slow
+        *("-virtfs", f"{export},mount_tag=host,path=/,readonly=on"),
+        *("-virtfs", f"{export},mount_tag=share,path={tmp_path_factory.mktemp('share')}"),
+    ]
+    with booted(tmp_path_factory.mktemp("nas"), LINUX, FILE_SERVER, options) as running:
+        running.run("busybox modprobe -a 9pnet_virtio 9p && mkdir /host")
+        running.run("mount -t 9p -o ro,trans=virtio,cache=loose,msize=512000 host /host")
+        running.run(f"cp {shlex.quote(f'/host{SCRIPTS}/nas')} /nas && /nas prepare")
+        yield running
+
+
+def run_story(guest, mount, story):
+    """Run a function of shares/stories.py, and raise its failed assertion."""
+    guest.run(f"{MOUNTS[mount]} /host/run/share")
+    command = shlex.join([sys.executable, str(SCRIPTS / "stories.py"), story])
+    try:
+        guest.run(f"HOME=/run/local TMPDIR=/run/local chroot /host {command}")
+    finally:
+        guest.run("umount --lazy /host/run/share")
+
+
+def test_second_backup_on_smb_can_be_restored(guest):
+    run_story(guest, "smb", "backups")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.parametrize("mount", ["smb-nolease", "nfs", "9p"])
+def test_data_survives_snapshots_backups_and_kills(guest, mount):
+    run_story(guest, mount, "life")
+
+
+@pytest.mark.exhaustive
+def test_vhdx_snapshot_on_smb_asks_for_nolease(guest):
+    run_story(guest, "smb", "leased_snapshot")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("mount", ["smb", "smb-nolease"])
+def test_replacement_waits_for_a_reader(guest, mount):
+    run_story(guest, mount, "replacement")
+
+
+@pytest.mark.exhaustive
+def test_disk_is_writable_after_samba_restarts(guest):
+    run_story(guest, "smb", "restart")
