@@ -2,7 +2,6 @@
 
 import gc
 import math
-import os
 import signal
 from collections import Counter
 from types import SimpleNamespace
@@ -26,6 +25,7 @@ from pyiscsi_target.util.event_loop import PollingEventLoop
 from scripts.deletion import delete_tree
 from tests.support.ceph.cluster import running_ceph
 from tests.support.frontends.advice import checking_advice
+from tests.support.surroundings.fixed_machine import fix_machine
 from tests.support.system.io_engines import ENGINES
 from tests.support.system.process import NO_HISTORY, NOT_INSTALLED
 from tests.support.system.temporary_space import allocated_bytes, unmount_all
@@ -62,7 +62,6 @@ def pytest_configure(config):
         config.option.markexpr = QUICK_TIER
         config.stash[_IS_DEFAULT_TIER] = True
     tune_process()
-    os.environ.pop("PYISCSI_TARGET_CONFIG", None)  # it may name a real server
     # A shell's background job ignores Ctrl-C, and so would the commands that the tests interrupt.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -96,6 +95,11 @@ def pytest_collection():
 def pytest_asyncio_loop_factories():
     """Run async tests on the server's own event loop."""
     return {"server": PollingEventLoop}
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _fixed_machine(tmp_path_factory):
+    fix_machine(home=tmp_path_factory.mktemp("home"))
 
 
 @pytest.fixture(autouse=True, scope="module")

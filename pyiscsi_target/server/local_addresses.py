@@ -17,6 +17,7 @@ _REMOTE_ADDRESSES = {  # for each wildcard, a destination that only the default 
 _LOOPBACK = ("127.0.0.0/8", "::1/128")
 _PRIVATE = tuple(map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
 NETWORK_INTERFACES = Path("/sys/class/net")
+CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")  # of Docker and of Podman
 
 
 def private_networks() -> list[str]:
@@ -31,13 +32,8 @@ def private_networks() -> list[str]:
 
 def address(wildcard: str) -> str:
     """Return the address that clients should use for a listener on `0.0.0.0` or `::`."""
-    family, remote = _REMOTE_ADDRESSES[wildcard]
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect((remote, 9))  # sends nothing: the kernel only chooses a route
-            return str(probe.getsockname()[0])
-        except OSError:  # no default route
-            pass
+    if routed := _default_route_address(wildcard):
+        return routed
     version = ip_address(wildcard).version
     usable = (
         str(interface.ip)
@@ -45,6 +41,16 @@ def address(wildcard: str) -> str:
         if interface.version == version and not (interface.is_loopback or interface.is_link_local)
     )
     return next(usable, "localhost")
+
+
+def _default_route_address(wildcard: str) -> str | None:
+    family, remote = _REMOTE_ADDRESSES[wildcard]
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((remote, 9))  # sends nothing: the kernel only chooses a route
+            return str(probe.getsockname()[0])
+    except OSError:  # no default route, or no IPv6
+        return None
 
 
 def is_wildcard(portal: Endpoint) -> bool:
@@ -95,8 +101,7 @@ def _interfaces() -> Iterator[IPv4Interface | IPv6Interface]:
 
 def in_container() -> bool:
     """Return whether this process runs in a container."""
-    marks = (Path("/.dockerenv"), Path("/run/.containerenv"))  # of Docker and of Podman
-    return "KUBERNETES_SERVICE_HOST" in os.environ or any(mark.exists() for mark in marks)
+    return "KUBERNETES_SERVICE_HOST" in os.environ or any(map(os.path.exists, CONTAINER_MARKERS))
 
 
 def on_container_network() -> bool:

@@ -14,7 +14,8 @@ def read(name):
 def test_the_build_context_lists_the_packaged_files_without_wildcards():
     lines = read(".dockerignore").splitlines()
     exceptions = [line.removeprefix("!") for line in lines if line.startswith("!")]
-    assert [name for name in exceptions if not (ROOT / name).exists()] == []
+    missing = {name for name in exceptions if not (ROOT / name).exists()}
+    assert missing <= {".git"}  # a downloaded archive has none
     wheel = tomllib.loads(read("pyproject.toml"))["tool"]["hatch"]["build"]["targets"]["wheel"]
     assert wheel["shared-data"].keys() <= set(exceptions)
 

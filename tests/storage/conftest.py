@@ -49,7 +49,7 @@ VARIANTS = (
 def hide(monkeypatch, variant):
     """Remove the calls that the variant's platform lacks."""
     for name in variant.hidden:
-        monkeypatch.delattr(os, name)
+        monkeypatch.delattr(os, name, raising=False)
     if not variant.fallocate:
         monkeypatch.setattr(holes, "fallocate", None)
 

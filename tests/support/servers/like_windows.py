@@ -60,6 +60,7 @@ _SPARSE = "user.sparse"  # the extended attribute that stands for FILE_ATTRIBUTE
 _LIBRARIES = (
     "click", "construct", "crc32c", "ifaddr", "multiprocessing", "prometheus_client", "pydantic",
     "rich.console", "rich.progress", "rich.table", "tempfile", "tomlkit", "wsgiref.simple_server",
+    "zoneinfo",
 )  # fmt: skip
 _NOT_IN_OS = re.compile(
     r"p(read|write)v?|RWF_.*|SEEK_(DATA|HOLE)|O_(?!RDONLY|WRONLY|RDWR|CREAT|EXCL|TRUNC|APPEND).*"

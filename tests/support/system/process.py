@@ -20,6 +20,7 @@ import pytest
 
 from tests.support.frontends.advice import assert_advice_works
 from tests.support.servers.forked import Forked
+from tests.support.surroundings.fixed_machine import child_environment
 
 NOT_INSTALLED = "is not installed"
 NO_HISTORY = "needs git and a complete clone, whose history has the earlier releases"
@@ -64,7 +65,7 @@ def run_tool(
         text=True,
         errors="replace",
         timeout=timeout_s,
-        env={**os.environ, **(env or {})},
+        env=child_environment(env or {}),
         check=False,
     )
     if check and done.returncode != 0:
@@ -96,7 +97,7 @@ class Child:
         self.lines: list[str] = []
         self._changed = threading.Condition()
         self._ended = False
-        env = {**os.environ, **(env or {})}
+        env = child_environment(env or {})
         self._process: Any = (
             Forked(self.command, cwd or Path.cwd(), env)
             if is_forked

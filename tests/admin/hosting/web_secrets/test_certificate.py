@@ -23,7 +23,8 @@ def generated(directory):
     return certificate
 
 
-def test_a_self_signed_certificate_is_kept_when_the_address_changes(tmp_path):
+def test_a_container_keeps_its_certificate_when_the_address_changes(tmp_path, monkeypatch):
+    monkeypatch.setattr(f"{Certificate.__module__}.in_container", lambda: True)
     certificate = Certificate.choose(tmp_path, None, None)
     assert certificate.load("192.0.2.1").fingerprint == certificate.load("fe80::1%1").fingerprint
     assert certificate.key_file.stat().st_mode & 0o077 == 0
