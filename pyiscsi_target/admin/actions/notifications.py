@@ -1,6 +1,7 @@
 """The actions that add, change, test and remove the recipients of notifications."""
 
 import logging
+import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -346,7 +347,10 @@ def _test_notification(config: Config, name: str) -> str | None:
 def _test_program(config: Config) -> Outcome:
     program = [*config.server.on_problem]
     answer = ask(config.server.state_dir, "test_message", program=program)
-    name, output = program[0].partition(" ")[0], f": {answer['output']}" if answer["output"] else ""
+    name = program[0]
+    if not os.path.isfile(name):  # it may be a whole command line, with a secret URL
+        name = name.partition(" ")[0]
+    output = f": {answer['output']}" if answer["output"] else ""
     if answer["status"]:
         outcome = Outcome(errors=(f"{name} failed with exit status {answer['status']}{output}",))
     else:

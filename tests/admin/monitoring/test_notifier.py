@@ -81,6 +81,22 @@ async def test_notify_sends_a_test_notification(tmp_path):
     assert str(tmp_path) not in str(Cleaner(tmp_path / "config.toml").config())
 
 
+@pytest.mark.parametrize(
+    ("program", "name"), [("my tools/alert", "my tools/alert"), ("curl https://secret", "curl")]
+)
+async def test_notify_names_the_whole_program_but_no_argument(tmp_path, program, name):
+    script = tmp_path / "my tools/alert"
+    script.parent.mkdir()
+    script.write_text("#!/bin/sh\nexit 1\n")
+    script.chmod(0o755)
+    config = config_of(tmp_path, server={"on_problem": [f"{tmp_path}/{program}"]})
+    async with serving(config, tmp_path):
+        words = ["notify", str(tmp_path / "config.toml")]
+        done = await asyncio.to_thread(CliRunner().invoke, main, words)
+    assert f"{tmp_path}/{name} failed" in done.output
+    assert "//secret" not in done.output
+
+
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("host", ["bücher", "存储.example", "a\udcff", "(none)", "a b..c", ""])
 async def test_the_program_runs_whatever_the_host_name_is(tmp_path, monkeypatch, host):
