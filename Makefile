@@ -45,7 +45,7 @@ bench: .venv/test
 	@scripts/install-test-tools --bench
 	$(BIN)/python -m bench $(ARGS)
 
-tools: .venv/bin/python
+tools: .venv/bin/pip
 	@scripts/install-test-tools --all
 
 docs: .venv/docs
@@ -62,26 +62,27 @@ windows-zip: .venv/test
 
 dev: .venv/dev
 
-.venv/bin/python:
+# Without Debian's python3-venv, `python3 -m venv` fails after it has created .venv/bin/python.
+.venv/bin/pip:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 		|| { echo "Python 3.11 or newer is needed: make PYTHON=/path/to/python3.11" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip' 2>/dev/null \
 		|| { echo "Python's venv module is missing: apt-get install python3-venv" >&2; exit 1; }
 	$(PYTHON) -m venv .venv
 
-.venv/runtime: .venv/bin/python pyproject.toml
+.venv/runtime: .venv/bin/pip pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
 	@touch $@
 
-.venv/test: .venv/bin/python pyproject.toml
+.venv/test: .venv/bin/pip pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test]'
 	@touch $@ .venv/runtime
 
-.venv/dev: .venv/bin/python pyproject.toml
+.venv/dev: .venv/bin/pip pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test,check,docs]'
 	@touch $@ .venv/runtime .venv/test .venv/docs
 
-.venv/docs: .venv/bin/python pyproject.toml
+.venv/docs: .venv/bin/pip pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
 	@touch $@ .venv/runtime
 

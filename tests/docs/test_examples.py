@@ -9,6 +9,7 @@ A block that cannot run here says where to run it in its first line: `# On the E
 
 import os
 import re
+import shlex
 import shutil
 import socket
 import sys
@@ -85,10 +86,12 @@ class Reader:
         if serve:
             self.stop_server()
         before = commands[: serve.start()] if serve else commands
-        script = f"cd {self._folder}\n{before}"
-        run_tool(["bash", "-euxc", script], env=self._env, timeout_s=TIMEOUT_S)
+        script = f"cd {shlex.quote(str(self._folder))}\n{before}\necho; pwd"
+        done = run_tool(["bash", "-euxc", script], env=self._env, timeout_s=TIMEOUT_S)
+        self._folder = Path(done.stdout.splitlines()[-1])
         if serve:
-            command = serve[0].partition("#")[0].strip().replace("make", f"make --directory={ROOT}")
+            make = shlex.join(["make", f"--directory={ROOT}"])
+            command = serve[0].partition("#")[0].strip().replace("make", make)
             if "pyiscsi-target serve" in command and ".toml" not in command:
                 allow = "" if command.endswith("serve") else "--allow 127.0.0.1"  # needs images
                 command += f" {allow} {portal} --web 127.0.0.1:0"
@@ -127,6 +130,12 @@ def test_commands_of_each_page_succeed(reader, page):
             reader.write(name[1], text)
         if language == "sh" and not ELSEWHERE.match(text):
             reader.run(text)
+
+
+def test_the_quick_start_leaves_the_clone_before_it_creates_disks():
+    """There, `git clean` would delete them."""
+    (block,) = (text for _, text in PAGES["README.md"] if "disk create" in text)
+    assert "cd ~/" in block.partition("pyiscsi-target")[0]
 
 
 def test_every_block_has_a_language():

@@ -1,0 +1,60 @@
+"""Installing in a clone as the README says, and upgrading it as the manual says."""
+
+import re
+import shutil
+import sys
+
+import pytest
+
+from tests.support.servers.server import ROOT
+from tests.support.system.process import NO_HISTORY, run_tool
+
+TIMEOUT_S = 600
+
+
+def installation_commands():
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    return re.findall(r"^(?:python3 -m venv|pip install) .*", readme, re.MULTILINE)
+
+
+def upgrade_commands():
+    page = (ROOT / "docs/upgrading.md").read_text(encoding="utf-8")
+    (row,) = re.findall(r"^\| A clone \|.*", page, re.MULTILINE)
+    return re.findall("`(.*?)`", row)
+
+
+def test_the_upgrade_repeats_the_installation():
+    assert upgrade_commands() == ["git pull", f".venv/bin/{installation_commands()[-1]}"]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(TIMEOUT_S)
+@pytest.mark.parametrize("is_from_older_readme", [False, True])
+def test_an_upgraded_clone_runs_the_new_version(tmp_path, monkeypatch, is_from_older_readme):
+    if not (ROOT / ".git").exists():
+        pytest.skip(NO_HISTORY)
+
+    def shell(*commands):
+        return run_tool(["bash", "-ec", "\n".join(commands)], timeout_s=TIMEOUT_S).stdout.strip()
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", f"{sys.prefix}/bin", prepend=":")
+    run_tool(["git", "clone", "--shared", ROOT, "origin"])
+    shell("git -C origin switch --create published", "git clone origin clone")
+    create, install = installation_commands()
+    if is_from_older_readme:
+        install = "pip install ."
+    shell("cd clone", "git reset --hard HEAD~", create, install)
+    new_commit = shell("git -C origin rev-parse HEAD")[:7]
+    assert new_commit not in shell("clone/.venv/bin/pyiscsi-target --version")
+    shell("cd clone", *upgrade_commands())
+    assert new_commit in shell("clone/.venv/bin/pyiscsi-target --version")
+
+
+def test_make_completes_a_virtual_environment_without_pip(tmp_path):
+    """The README's first command leaves one if Debian's python3-venv is missing."""
+    for name in ("Makefile", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path)
+    run_tool([sys.executable, "-m", "venv", "--without-pip", tmp_path / ".venv"])
+    planned = run_tool(["make", "--dry-run", "--directory", tmp_path, "serve"]).stdout
+    assert "-m venv .venv" in planned
