@@ -11,6 +11,7 @@ from pyiscsi_target.cli import init as module
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identity.identities import identities_of
+from pyiscsi_target.server.portal import Portals
 from pyiscsi_target.state.store import StateStore
 from tests.support.frontends.commands import succeeds
 from tests.support.protocol.peer import INITIATOR
@@ -27,7 +28,8 @@ def folder(tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_default_config_has_two_disks_and_two_nodes():
+def test_default_config_has_two_disks_and_two_nodes(monkeypatch):
+    monkeypatch.setattr(Portals, "prepare", lambda self, endpoints: {})  # port 3260 may be in use
     assert init().exit_code == 0
     result = CliRunner().invoke(main, ["check", "config.toml"])
     *new, last = result.output.splitlines()

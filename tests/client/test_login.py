@@ -20,6 +20,7 @@ from tests.support.protocol.fake_target import fake_target
 from tests.support.protocol.pdus import frame
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.network import needs_ipv6
 
 OURS, THEIRS, WRONG = b"a secret of ours", b"a secret of theirs", b"the wrong secret"
 ONE_WAY = Credentials("host", OURS)
@@ -95,6 +96,7 @@ async def test_a_required_digest_is_not_dropped():
             await logged_in(fake, Initiator(data_digest=True))
 
 
+@needs_ipv6
 async def test_login_works_over_ipv6():
     async with fake_target(host="::1") as fake:
         await logged_in(fake)

@@ -17,6 +17,7 @@ import signal
 import stat
 import subprocess
 import sys
+import tempfile
 import time
 import traceback
 from contextlib import contextmanager
@@ -242,7 +243,8 @@ class Sandbox:
 
     @contextmanager
     def _running(self, function, stdin, directory):
-        with open(os.memfd_create("in"), "w+") as source, open(os.memfd_create("out")) as sink:
+        in_memory = functools.partial(tempfile.TemporaryFile, "w+", dir="/dev/shm")
+        with in_memory() as source, in_memory() as sink:
             source.write(stdin)
             source.seek(0)
             streams = (source.fileno(), sink.fileno(), sink.fileno())

@@ -36,6 +36,13 @@ def test_actionlint_and_shellcheck_accept_the_workflows():
     assert done.stdout == ""
     assert done.returncode == 0
     run_tool(["shellcheck", ROOT / ".github/in-debian", ROOT / "scripts/windows/two-nodes/run"])
+    run_tool(["shellcheck", ROOT / "scripts/test-other-machine"])
+
+
+def test_the_other_machine_has_the_newest_python_of_the_matrix():
+    newest = load("tests.yml")["jobs"]["linux"]["strategy"]["matrix"]["python"][-1]
+    script = (ROOT / "scripts/test-other-machine").read_text(encoding="utf-8")
+    assert f"python_version={newest} " in script
 
 
 def test_release_publishes_after_the_tests_and_to_pypi_last():

@@ -44,3 +44,15 @@ def test_a_container_on_the_hosts_network_is_not_behind_nat(
     monkeypatch.setattr(local_addresses, "in_container", lambda: is_container)
     monkeypatch.setattr(socket, "gethostname", lambda: host_name)
     assert local_addresses.on_container_network() is expected
+
+
+@pytest.mark.parametrize("sign", ["marker", "variable"])
+def test_a_container_is_detected(tmp_path, monkeypatch, sign):
+    marker = tmp_path / ".containerenv"
+    monkeypatch.setattr(local_addresses, "CONTAINER_MARKERS", (tmp_path / ".dockerenv", marker))
+    assert not local_addresses.in_container()
+    if sign == "marker":
+        marker.touch()
+    else:
+        monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "192.0.2.1")
+    assert local_addresses.in_container()

@@ -14,6 +14,7 @@ from pyiscsi_target.server.running_config import RunningConfig
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.network import needs_ipv6
 
 SECOND = "iqn.2026-11.example.test:second"
 OTHER = "iqn.2026-11.example.test:other"
@@ -244,6 +245,7 @@ async def test_two_portals_are_two_portal_groups(tmp_path):
         assert live.app.connections.sessions.count_by_target() == {TARGET: 2}
 
 
+@needs_ipv6
 async def test_discovery_and_login_work_over_ipv6(tmp_path):
     async with serving(config_of(tmp_path, server={"portals": ["[::]:0"]}), tmp_path) as live:
         _, port = live.address()

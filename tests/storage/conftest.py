@@ -1,6 +1,5 @@
 """Stores on platforms that lack various system calls."""
 
-import os
 from dataclasses import dataclass
 
 import pytest
@@ -8,6 +7,7 @@ import pytest
 from pyiscsi_target.storage.file import allocation as holes
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest
+from tests.support.system.os_calls import hide_calls
 
 NOWAIT = ("RWF_NOWAIT", "RWF_DSYNC")
 VECTORED = (*NOWAIT, "preadv", "pwritev")
@@ -48,8 +48,7 @@ VARIANTS = (
 
 def hide(monkeypatch, variant):
     """Remove the calls that the variant's platform lacks."""
-    for name in variant.hidden:
-        monkeypatch.delattr(os, name, raising=False)
+    hide_calls(monkeypatch, variant.hidden)
     if not variant.fallocate:
         monkeypatch.setattr(holes, "fallocate", None)
 

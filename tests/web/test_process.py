@@ -251,7 +251,7 @@ def test_windows_venv_starts_the_base_interpreter(monkeypatch):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.skipif(sys.platform != "linux", reason="needs pidfd_open")
+@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="this Python has no pidfd_open")
 def test_a_stop_does_not_wait_for_clients(tmp_path):
     with serving(WITH_PAGE, tmp_path) as server:
         page = Page(server, tmp_path)

@@ -1,6 +1,7 @@
 """What is assumed about a file system, by its type."""
 
 import os
+import tempfile
 from functools import cache
 from types import SimpleNamespace
 
@@ -14,9 +15,8 @@ from tests.support.system.loop_device import loop_device
 @pytest.fixture
 def fd():
     """A file on tmpfs, which has no block device."""
-    opened = os.memfd_create("image")
-    yield opened
-    os.close(opened)
+    with tempfile.TemporaryFile(dir="/dev/shm") as file:
+        yield file.fileno()
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,7 @@ def _search_path(first):
 
 
 def _bypass_proxies():
-    hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")  # noqa: SIM112
+    hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
     if hosts != "*":
         hosts = f"{_NEVER_PROXIED},{hosts}".rstrip(",")
     os.environ.update(no_proxy=hosts, NO_PROXY=hosts)

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from pyiscsi_target.config.own_addresses import is_usable
 from tests.support.system.process import run_tool
 
 _CLONE_NEWNET = 0x40000000
@@ -15,6 +16,7 @@ _CLONE_NEWNET = 0x40000000
 needs_root = pytest.mark.skipif(
     not hasattr(os, "geteuid") or os.geteuid() != 0, reason="needs root"
 )
+needs_ipv6 = pytest.mark.skipif(not is_usable("::1"), reason="this machine has no IPv6")
 
 
 @contextlib.contextmanager

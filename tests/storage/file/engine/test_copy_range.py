@@ -7,6 +7,7 @@ from threading import Event
 from pyiscsi_target.storage.base import Capabilities
 from pyiscsi_target.storage.file.engine import FileIo, blocking, copy_range
 from pyiscsi_target.storage.raw import RawStore
+from tests.support.system.os_calls import replace_call
 from tests.support.system.small_file_system import small_file_system
 
 LENGTH = 1 << 16
@@ -49,7 +50,7 @@ async def test_copy_is_declined_without_copy_file_range(tmp_path, monkeypatch):
 
 async def test_copy_across_file_systems_is_declined(tmp_path, monkeypatch):
     """The other one may hang, and must not block this disk. Linux 5.3 to 5.18 would copy it."""
-    monkeypatch.setattr(os, "copy_file_range", lambda source, target, length, *places: length)
+    replace_call(monkeypatch, "copy_file_range", lambda source, target, length, *places: length)
     with small_file_system(tmp_path) as mounted:
         async with new_disk(mounted / "one") as one, new_disk(tmp_path / "two") as two:
             assert await one.copy_to(0, LENGTH, two, 0, thin=True) == 0

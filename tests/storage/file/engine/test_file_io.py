@@ -16,8 +16,10 @@ from pyiscsi_target.storage.file.engine.blocking import remaining
 from pyiscsi_target.storage.file.engine.blocking_budget import BlockingBudget
 from pyiscsi_target.storage.file.engine.file_io import FileIo
 from pyiscsi_target.storage.file.engine.flushes import LITTLE_BYTES
+from pyiscsi_target.storage.file.engine.libc import flagged_io
 from tests.storage.conftest import NOWAIT, POSITIONED
 from tests.support.system.io_engines import without_aio
+from tests.support.system.os_calls import hide_calls, replace_call
 
 LENGTH_BYTES = 64 * 1024
 real_preadv: Callable[..., int] = getattr(os, "preadv", len)
@@ -71,11 +73,6 @@ async def make(tmp_path, clock):
             assert "flushes fail until" in str(error)  # noqa: PT017
 
 
-def hide(monkeypatch, names):
-    for name in names:
-        monkeypatch.delattr(os, name)
-
-
 def buffer(length_bytes=512):
     return memoryview(bytearray(length_bytes))
 
@@ -109,7 +106,7 @@ async def test_uncached_data_is_read_in_a_thread(make, monkeypatch):
             raise BlockingIOError(errno.EAGAIN, "not cached")
         return real_preadv(fd, buffers, offset)
 
-    monkeypatch.setattr(os, "preadv", preadv)
+    replace_call(monkeypatch, "preadv", preadv)
     into = buffer()
     assert not io.read_now(0, into)
     await io.read(0, into)
@@ -120,7 +117,7 @@ async def test_uncached_data_is_read_in_a_thread(make, monkeypatch):
 @pytest.mark.usefixtures("with_nowait")
 async def test_partly_cached_read_is_not_done_inline(make, monkeypatch):
     io = make()
-    monkeypatch.setattr(os, "preadv", lambda *_: 100)
+    replace_call(monkeypatch, "preadv", lambda *_: 100)
     assert not io.read_now(0, buffer())
 
 
@@ -133,9 +130,9 @@ async def test_inline_read_uses_rwf_nowait(make, monkeypatch):
         seen.append(flags)
         return len(buffers[0])
 
-    monkeypatch.setattr(os, "preadv", preadv)
+    replace_call(monkeypatch, "preadv", preadv)
     assert io.read_now(0, buffer())
-    assert seen == [os.RWF_NOWAIT]
+    assert seen == [flagged_io.RWF_NOWAIT]
 
 
 async def test_short_reads_are_resumed(make, monkeypatch):
@@ -144,7 +141,7 @@ async def test_short_reads_are_resumed(make, monkeypatch):
     def preadv(fd, buffers, offset, flags=0):
         return real_preadv(fd, [buffers[0][:100]], offset)
 
-    monkeypatch.setattr(os, "preadv", preadv)
+    replace_call(monkeypatch, "preadv", preadv)
     into = buffer(4096)
     await io.read(512, into)
     assert into == b"a" * 4096
@@ -160,7 +157,7 @@ async def test_medium_error_reports_its_offset(make, monkeypatch):
             return real_preadv(fd, [buffers[0][: 1024 - offset]], offset)
         raise OSError(errno.EIO, "bad sector")
 
-    monkeypatch.setattr(os, "preadv", preadv)
+    replace_call(monkeypatch, "preadv", preadv)
     assert not io.read_now(0, buffer(4096))
     with pytest.raises(StorageError, match="/a/disk: read at byte 1024") as caught:
         await io.read(0, buffer(4096))
@@ -170,7 +167,7 @@ async def test_medium_error_reports_its_offset(make, monkeypatch):
 
 
 async def test_without_nowait_a_slow_file_reads_in_threads(make, clock, monkeypatch):
-    hide(monkeypatch, NOWAIT)
+    hide_calls(monkeypatch, NOWAIT)
     io = make()
     assert io.read_now(0, buffer())
     for _ in range(2):  # the first only makes it wary
@@ -182,14 +179,14 @@ async def test_without_nowait_a_slow_file_reads_in_threads(make, clock, monkeypa
 
 
 async def test_without_pread_nothing_runs_on_the_event_loop(make, monkeypatch):
-    hide(monkeypatch, POSITIONED)
+    hide_calls(monkeypatch, POSITIONED)
     io = make()
     assert not io.read_now(0, buffer())
     assert not io.write_now(0, [b"x" * 512])
 
 
 async def test_without_pread_concurrent_io_does_not_mix(make, monkeypatch):
-    hide(monkeypatch, POSITIONED)
+    hide_calls(monkeypatch, POSITIONED)
     io = make()
     blocks = [bytes([number]) * 512 for number in range(64)]
     await asyncio.gather(*(io.write(512 * at, [block]) for at, block in enumerate(blocks)))
@@ -237,7 +234,7 @@ async def test_slow_failures_move_writes_to_threads(make, clock, monkeypatch):
         clock.now_s += 30.0
         raise OSError(errno.EIO, "timed out")
 
-    monkeypatch.setattr(os, "pwritev", pwritev)
+    replace_call(monkeypatch, "pwritev", pwritev)
     for _ in range(2):
         with pytest.raises(StorageError):
             io.write_now(0, [bytes(512)])
@@ -250,7 +247,7 @@ async def test_short_writes_are_resumed(make, monkeypatch):
     def pwritev(fd, data, offset, flags=0):
         return real_pwritev(fd, [memoryview(data[0])[:100]], offset)
 
-    monkeypatch.setattr(os, "pwritev", pwritev)
+    replace_call(monkeypatch, "pwritev", pwritev)
     assert io.write_now(512, [b"b" * 512, b"c" * 512])
     await io.write(2048, [b"d" * 512, b"e" * 512])
     await io.write(4096, [b"f" * 512, b"g" * 512], durable=True)
@@ -261,7 +258,7 @@ async def test_short_writes_are_resumed(make, monkeypatch):
 
 async def test_a_write_that_writes_nothing_is_an_error(make, monkeypatch):
     io = make()
-    monkeypatch.setattr(os, "pwritev", lambda *_: 0)
+    replace_call(monkeypatch, "pwritev", lambda *_: 0)
     with pytest.raises(StorageError) as caught:
         io.write_now(0, [bytes(512)])
     assert caught.value.fault is StorageFault.MEDIUM
@@ -277,7 +274,7 @@ async def test_failed_write_reports_its_fault_and_offset(make, monkeypatch, code
     def pwritev(fd, data, offset, flags=0):
         raise OSError(code, "x")
 
-    monkeypatch.setattr(os, "pwritev", pwritev)
+    replace_call(monkeypatch, "pwritev", pwritev)
     with pytest.raises(StorageError, match="/a/disk: write at byte 512") as caught:
         io.write_now(512, [bytes(512)])
     assert (caught.value.fault, caught.value.offset_bytes) == (fault, 512)
@@ -357,7 +354,7 @@ class Calls:
         self.fails: Callable[[object], bool] = lambda call: False
         self.may_sync = threading.Event()
         self.may_sync.set()
-        monkeypatch.setattr(os, "pwritev", self._write)
+        replace_call(monkeypatch, "pwritev", self._write)
         monkeypatch.setattr(os, "fdatasync", self._sync)
 
     def _note(self, call):
@@ -448,14 +445,14 @@ async def test_a_failed_range_sync_is_repeated_and_only_an_io_error_is_permanent
 
     io = make()
     await io.write(0, [bytes(2 * LITTLE_BYTES)])
-    monkeypatch.setattr(os, "pwritev", pwritev)
+    replace_call(monkeypatch, "pwritev", pwritev)
     await io.write(0, [b"b" * 512], durable=True)
     assert io.read_blocking(0, 512) == b"b" * 512
     assert (io.durability.failure is not None) == is_permanent
 
 
 async def test_without_dsync_a_durable_write_syncs_the_whole_file(make, calls, monkeypatch):
-    hide(monkeypatch, NOWAIT)
+    hide_calls(monkeypatch, NOWAIT)
     io = make()
     assert io.write_now(0, [bytes(2 * LITTLE_BYTES)])
     await io.write(0, [bytes(512)], durable=True)

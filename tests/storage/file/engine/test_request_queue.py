@@ -23,6 +23,7 @@ from pyiscsi_target.storage.file.engine import (
     request_queue,
 )
 from pyiscsi_target.storage.file.engine.buffered_reads import BufferedReads
+from pyiscsi_target.storage.file.engine.libc import flagged_io
 from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
@@ -31,6 +32,7 @@ from tests.support.storage.cold_file import PAGE, SIZE, cold_file, evict
 from tests.support.storage.images import MIB
 from tests.support.storage.submitted import submit_read, submit_write, submitted
 from tests.support.system.loop_device import loop_device
+from tests.support.system.os_calls import replace_call
 from tests.support.system.small_file_system import fill_up, frozen, small_file_system
 
 
@@ -191,18 +193,18 @@ async def test_waiting_writes_share_a_thread_and_then_return_to_the_event_loop(
 async def test_late_completions_move_durable_writes_to_threads_for_a_while(
     direct_file, monkeypatch
 ):
-    flags, pwritev, now_s = [], os.pwritev, 1.0
+    flags, pwritev, now_s = [], flagged_io.pwritev, 1.0
 
     def recording(fd, data, offset, flag=0):
         flags.append((fd, flag))
         return pwritev(fd, data, offset, flag)
 
-    monkeypatch.setattr(os, "pwritev", recording)
+    replace_call(monkeypatch, "pwritev", recording)
     monkeypatch.setattr(late_completions, "LATE_S", 0.0)
     monkeypatch.setattr(late_completions, "monotonic", lambda: now_s)
     for _ in range(late_completions.SAMPLES):
         await submit_write(direct_file, 0, b"b" * PAGE, durable=True)
-    assert set(flags) == {(direct_file.direct_fd, os.RWF_DSYNC)}
+    assert set(flags) == {(direct_file.direct_fd, flagged_io.RWF_DSYNC)}
     flags.clear()
     now_s += 2 * late_completions.RETRY_S
     await submit_write(direct_file, 0, b"c" * PAGE, durable=True)
