@@ -12,6 +12,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any, TypeVar
 
+from tests.support.surroundings.fixed_machine import child_environment
+
 TIMEOUT_S = 180  # only a hang takes this long, even on a busy machine
 
 Json = dict[str, Any]
@@ -225,7 +227,7 @@ async def launching(checkout: Path) -> AsyncIterator[Launcher]:
     python = checkout / ".venv/bin/python"
     if not python.exists():
         python = Path(sys.executable)
-    environment = {**os.environ, "PYTHONPATH": str(checkout), "GLIBC_TUNABLES": ""}
+    environment = child_environment({"PYTHONPATH": str(checkout), "GLIBC_TUNABLES": ""})
     environment["PATH"] = os.pathsep.join([str(python.parent), os.environ["PATH"]])
     process = await asyncio.create_subprocess_exec(
         python,
