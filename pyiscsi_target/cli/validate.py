@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 from rich.console import Console
 
-from ..admin.actions.targets.own_target import find_access
+from ..admin.actions.targets.own_target import find_access, validator_access
 from ..admin.actions.targets.validation_events import announced
 from ..client import ConnectionLost, TargetUrl
 from ..config.load import load_config
@@ -48,6 +48,11 @@ from .common.login_options import (
 from .common.output import echo
 
 EXIT_READY, EXIT_NOT_READY, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
+
+_TEMPORARY_ACCESS = (
+    "The access rules and CHAP secrets of the real nodes were not tested: the target allows only"
+    " other addresses, so the simulated nodes used a one-time secret."
+)
 
 
 @click.command()
@@ -134,10 +139,22 @@ def validate(
     initiators, credentials = _names(nodes, names), credentials_of(chap_file)
     console = Console()
     state_dir = None
+    has_temporary_access = False
     if isinstance(url, Path):
         state_dir = load_config(url).server.state_dir
-        access = find_access(url, target, initiators, may_rename=not names)
+        access = find_access(
+            url,
+            target,
+            initiators,
+            may_rename=not names,
+            may_add_rule=not names and chap_file is None,  # the user wants those to be tested
+            risks_data=allow_writes or idle,
+        )
         url, credentials = access.url, credentials or access.credentials
+        has_temporary_access = access.needs_rule
+        if has_temporary_access:
+            context = click.get_current_context()
+            credentials = context.with_resource(validator_access(access, state_dir))
         if not names:
             initiators = access.names_for(len(initiators))
         is_summary = console.is_terminal and not verbose and not json_output
@@ -168,6 +185,8 @@ def validate(
         click.echo(as_json(report), nl=False)  # noqa: TID251
     elif not report.refused:  # otherwise the error message is enough
         print_report(report, console, verbose=verbose)
+    if has_temporary_access:
+        echo(_TEMPORARY_ACCESS, err=True)
     if html_file is not None:
         _write(html_file, as_html(report))
     sys.exit(_status(report))

@@ -1,9 +1,15 @@
 """`validate CONFIG` finds the URL, the initiator names and the CHAP secrets."""
 
 import json
+from functools import partial
+from ipaddress import ip_interface
 
 import pytest
 
+from pyiscsi_target.admin.actions.targets import own_target
+from pyiscsi_target.backup.offline_lock import holding
+from pyiscsi_target.server import local_addresses
+from pyiscsi_target.validate import CHECKS, node_names, validate
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
@@ -46,5 +52,43 @@ async def test_error_explains_why_validation_cannot_run(tmp_path):
     command = ("validate", file, "--target", "disks")
     assert "is not running" in await fails(*command, status=2)
     async with serving(config, tmp_path):
-        assert f"allow {file} 127.0.0.1" in await fails(*command, status=2)
+        chap = tmp_path / "chap"
+        chap.write_text('name = "nodes"\nsecret = "0123456789abcdef"\n')
+        chap.chmod(0o600)
+        assert f"allow {file} 127.0.0.1" in await fails(*command, "--chap-file", chap, status=2)
         assert "does not allow" in await fails(*command, "--initiator-name", NODES[0], status=2)
+
+
+async def test_a_target_for_other_addresses_gets_temporary_access(tmp_path, monkeypatch):
+    first_checks = partial(validate, checks=CHECKS[:3])  # which include the logins
+    monkeypatch.setattr("pyiscsi_target.cli.validate.run_checks", first_checks)
+    config = config_of(tmp_path, targets={TARGET: {"initiators": ["192.0.2.0/24"]}})
+    command = ("validate", tmp_path / "config.toml", "--allow-writes")
+    async with serving(config, tmp_path) as live:
+        with holding(config.server.state_dir / "validate.lock"):
+            assert "another validation" in await fails(*command, status=1)
+        assert "were not tested" in (await succeeds(*command)).stderr
+        assert live.events("login")
+        assert live.app.running.luns_for(TARGET, node_names(3)[0], "127.0.0.1") is None
+
+
+@pytest.mark.parametrize("option", ["--allow-writes", "--idle"])
+async def test_temporary_access_never_risks_a_disk_if_the_lun_maps_differ(tmp_path, option):
+    disks = {name: {"path": "ram:", "size": "1MiB"} for name in ("shared", "boot")}
+    rules = [{"address": "192.0.2.1", "luns": {0: "boot"}}, "192.0.2.2"]
+    config = config_of(tmp_path, disks=disks, targets={TARGET: {"initiators": rules}})
+    async with serving(config, tmp_path):
+        assert "LUN maps" in await fails("validate", tmp_path / "config.toml", option, status=2)
+
+
+def test_every_local_address_is_tried(tmp_path, monkeypatch):
+    interfaces = [ip_interface("192.0.2.1/24"), ip_interface("198.51.100.1/24")]
+    status = {"server": {"portals": ["0.0.0.0:3260"]}}
+    monkeypatch.setattr(local_addresses, "_interfaces", lambda: interfaces)
+    monkeypatch.setattr(own_target, "address", lambda wildcard: "192.0.2.1")
+    monkeypatch.setattr(own_target, "is_usable", lambda host: True)
+    monkeypatch.setattr(own_target, "_source_address", lambda portal: portal.host)
+    monkeypatch.setattr(own_target, "current_status", lambda config: status)
+    config_of(tmp_path, targets={TARGET: {"initiators": ["198.51.100.0/24"]}})
+    access = own_target.find_access(tmp_path / "config.toml", None, NODES, may_rename=True)
+    assert access.url.portal.host == "198.51.100.1"

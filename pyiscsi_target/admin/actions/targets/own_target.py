@@ -2,27 +2,33 @@
 
 import itertools
 import re
+import socket
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
+from ....backup.offline_lock import holding, is_locked
 from ....client import Credentials, Portal, TargetUrl
 from ....config.iscsi_names import check_name
 from ....config.load import load_config
 from ....config.model import TargetConfig, is_pattern
+from ....config.own_addresses import is_usable, resolve
 from ....config.values import Endpoint, parse_endpoint
 from ....linux import debian_service
 from ....server.access.acl import ConfiguredTargets, credentials
-from ....server.local_addresses import address, enabled_portals
+from ....server.local_addresses import address, enabled_portals, specific_endpoints
 from ....util.errors import UsageError
 from ....util.remedy import Remedy
+from ...control import ControlError, ask
 from ...control.command_line import command_line
 from ..configs import require_target
 from ..inventory import current_status
 
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+_LOCK = "validate.lock"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,12 +53,15 @@ def find_access(
     *,
     may_rename: bool,
     may_add_rule: bool = False,
+    risks_data: bool = False,
 ) -> TargetAccess:
     """Find a portal of the running server at which the `wanted` target allows `names`.
 
     With `may_rename`, fall back to names that the target allows. The result can then have fewer
     names than were asked for. `may_add_rule` accepts a target that allows only the addresses of
-    other machines. Raises ExpectedError.
+    other machines, unless the client `risks_data` and a LUN could mean several disks.
+
+    Raises ExpectedError.
     """
     config = load_config(file)
     target = require_target(config, file, wanted)
@@ -72,30 +81,69 @@ def find_access(
     choices = [names, *(_allowed_names(config.targets[target], len(names)) if may_rename else ())]
     for choice in choices:
         for portal in portals:
-            # A local connection comes from the address that it connects to.
-            group = _largest_group(targets, target, choice, portal.host)
+            source = _source_address(portal)
+            group = _largest_group(targets, target, choice, source)
             if group and (may_rename or len(group) == len(set(names))):
-                required = targets.authentication(target, group[0], portal.host)
+                required = targets.authentication(target, group[0], source)
                 assert required is not None
                 newest = next(reversed(credentials(required)), None)
                 return TargetAccess(TargetUrl(portal, target), group, newest)
-    if not may_rename and len(names) == 1:
+    if not may_rename and len(set(names)) == 1:
         raise UsageError(f"target {target} does not allow {names[0]} to log in from the server")
     if not may_rename:
         raise UsageError(
             f"target {target} does not allow all of {', '.join(names)} with the same CHAP secret"
             " and LUNs"
         )
-    if may_add_rule and any(rule.address for rule in config.targets[target].initiators):
+    why = f"target {target} does not allow logins from the server itself"
+    if may_add_rule and risks_data and _has_several_lun_maps(config.targets[target]):
+        why += ", and its LUN maps differ, so temporary access could affect the wrong disk"
+    elif may_add_rule and any(rule.address for rule in config.targets[target].initiators):
         return TargetAccess(TargetUrl(portals[0], target), tuple(names), None, needs_rule=True)
     if may_add_rule and not config.targets[target].initiators:
         raise UsageError(f"target {target} allows no initiators yet; add the nodes first")
-    arguments = {"initiators": portals[0].host, "target": target}
+    arguments = {"initiators": _source_address(portals[0]), "target": target}
     allow = Remedy("Allow the server", "allow", arguments, str(file))
     raise UsageError(
-        f"target {target} does not allow logins from the server itself; run this command on an"
-        f" initiator with the target's URL, or to allow the server, run: {allow}"
+        f"{why}; run this command on an initiator with the target's URL, or to allow the server,"
+        f" run: {allow}"
     ).with_remedy(allow)
+
+
+@contextmanager
+def validator_access(access: TargetAccess, state_dir: Path) -> Iterator[Credentials | None]:
+    """Yield the credentials to log in with, and add a temporary rule if that is necessary.
+
+    Raises ControlError during another such block, because two runs would use the same initiator
+    ports, and remove each other's rules.
+    """
+    if is_locked(state_dir / _LOCK):
+        raise ControlError("another validation is running; wait until it has finished")
+    with holding(state_dir / _LOCK):
+        if not access.needs_rule:
+            yield access.credentials
+            return
+        request = partial(ask, state_dir, "allow_validator", target=access.url.target)
+        chap = request(host=_source_address(access.url.portal), names=[*access.names])
+        try:
+            yield Credentials(chap["user"], chap["secret"].encode())
+        finally:
+            with suppress(ControlError):  # the rule is useless without its secret
+                request()
+
+
+def _has_several_lun_maps(target: TargetConfig) -> bool:
+    return any(rule.luns not in (None, target.luns) for rule in target.initiators)
+
+
+def _source_address(portal: Portal) -> str:
+    """Return where a local connection comes from: for a secondary address, the primary one."""
+    with suppress(OSError):
+        family, destination = resolve(portal.host, portal.port)
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(destination)  # sends nothing: the kernel only chooses a route
+            return str(probe.getsockname()[0])
+    return portal.host
 
 
 def _local_portals(endpoints: Sequence[Endpoint]) -> Iterator[Portal]:
@@ -103,6 +151,10 @@ def _local_portals(endpoints: Sequence[Endpoint]) -> Iterator[Portal]:
         if endpoint.host in _LOOPBACK:
             yield Portal(_LOOPBACK[endpoint.host], endpoint.port)
             yield Portal(address(endpoint.host), endpoint.port)
+            for local in specific_endpoints([endpoint]):
+                needs_zone = local.host.startswith("fe80:")
+                if not needs_zone and is_usable(local.host):
+                    yield Portal(local.host, local.port)
         else:
             yield Portal(endpoint.host, endpoint.port)
 

@@ -2,17 +2,12 @@
 
 import asyncio
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import partial
-from pathlib import Path
 from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ....backup.offline_lock import holding, is_locked
-from ....client import ConnectionLost, Credentials
+from ....client import ConnectionLost
 from ....config.fields import MAX_LUN
 from ....server.reload.change import Subject
 from ....util.errors import ExpectedError
@@ -20,13 +15,11 @@ from ....validate import NODES_DEFAULT, Check, CheckResult, Conclusion, Options,
 from ....validate import validate as run_checks
 from ....validate.report import Verdict
 from ....validate.reports.json import as_json
-from ...control import ControlError, ask
+from ...control import ControlError
 from ..action import Action, Button, FormField, Target
 from ..context import ActionContext, Outcome, change
-from .own_target import TargetAccess, find_access
+from .own_target import find_access, validator_access
 from .validation_events import announced
-
-_LOCK = "validate.lock"
 
 
 class Validate(Action):
@@ -65,12 +58,9 @@ class Validate(Action):
                     " or the CHAP secret of the real nodes."
                 )
             return Outcome(changes=(change("validated", Subject("target", url.target)),))
-        # Two runs would use the same initiator ports, and close each other's sessions.
         state_dir = context.load().server.state_dir
-        if is_locked(state_dir / _LOCK):
-            raise ControlError("another validation is running; wait until it has finished")
         try:
-            with holding(state_dir / _LOCK), _allowed(access, state_dir) as credentials:
+            with validator_access(access, state_dir) as credentials:
                 options = Options(url, access.names_for(NODES_DEFAULT), credentials)
                 with announced(state_dir, url.target) as finish:
                     report = asyncio.run(_validate(options, context))
@@ -78,21 +68,6 @@ class Validate(Action):
         except ConnectionLost as error:
             raise ControlError(f"cannot reach the target: {error}") from error
         return _outcome(report)
-
-
-@contextmanager
-def _allowed(access: TargetAccess, state_dir: Path) -> Iterator[Credentials | None]:
-    """Yield the credentials to log in with, and add a temporary rule if that is necessary."""
-    if not access.needs_rule:
-        yield access.credentials
-        return
-    request = partial(ask, state_dir, "allow_validator", target=access.url.target)
-    chap = request(host=access.url.portal.host, names=[*access.names])
-    try:
-        yield Credentials(chap["user"], chap["secret"].encode())
-    finally:
-        with suppress(ControlError):  # the rule is useless without its secret
-            request()
 
 
 async def _validate(options: Options, context: ActionContext) -> Report:
