@@ -8,6 +8,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import urlsplit
 
 import click
 from rich.console import Console
@@ -117,6 +118,9 @@ async def _run_in_web_ui(seed: int, timing: Timing) -> None:
             web.start()
             try:
                 echo(f"Open {url_with_token(f'{web.url}?seed={seed}', server.state_dir)}")
+                port = urlsplit(web.url).port
+                tunnel = f"ssh -L {port}:127.0.0.1:{port} SERVER"
+                echo(f"If your browser is on another computer, first run this there: {tunnel}")
                 echo("The demo starts when you open the page. Press Ctrl-C to stop.")
                 with suppress(Interrupted):
                     await _unless_stopped(server, web_demo.run())

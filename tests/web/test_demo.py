@@ -21,6 +21,7 @@ async def test_demo_plays_the_seed_in_the_url_and_cleans_up(tmp_path, browser):
     with child(command, env={"TMPDIR": str(tmp_path)}, merge=True) as process:
         address = process.wait_for_line("http://.*")[0]
         url = address.partition("?")[0]
+        assert process.wait_for_line(r"ssh -L (\d+):(127.0.0.1:\1) ")[2] in url
         async with open_page(browser, url, viewport={"width": 1280, "height": 800}) as page:
             await page.goto(address)
             await expect(page.locator(".story")).to_contain_text("reserves the disk")
