@@ -247,3 +247,19 @@ async def test_page_recovers_after_the_server_restarts(tmp_path, browser):
             await expect(page.get_by_role("region", name="Disks")).to_contain_text("data")
             with served(tmp_path, web):
                 await expect(title).to_have_text("1 warning")  # about the crash
+
+
+async def test_neither_a_script_error_nor_an_old_browser_passes_for_an_outage(tmp_path, browser):
+    with served(tmp_path) as (_, url):
+        async with open_page(browser, url) as page:
+            await expect(page.locator(".state")).to_have_text("No node is connected")
+            await expect(page.locator("#old-browser")).to_be_hidden()
+            await page.evaluate("""() => {
+                addEventListener("error", (event) => event.preventDefault());
+                delete String.prototype.matchAll;  // which the stream's parser uses
+            }""")
+            await expect(page.locator("#messages")).to_contain_text("script error")
+            await expect(page.locator(".state")).to_have_text("No node is connected")
+            await page.add_init_script("delete Map.groupBy")
+            await page.reload()
+            await expect(page.locator("#old-browser")).to_be_visible()

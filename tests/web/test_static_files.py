@@ -53,3 +53,13 @@ def test_modules_import_existing_files_without_cycles():
 
 def test_every_file_has_a_media_type():
     assert {file.suffix for file in STATIC.rglob("*.*")} == MEDIA_TYPES.keys()
+
+
+def test_no_color_needs_a_newer_browser_than_the_scripts():
+    for file in STATIC.rglob("*.css"):
+        assert "light-dark(" not in file.read_text(encoding="utf-8"), file
+
+
+def test_no_script_takes_a_type_error_for_a_lost_connection():
+    for file in STATIC.rglob("*.js"):
+        assert "instanceof TypeError" not in file.read_text(encoding="utf-8"), file

@@ -6,6 +6,12 @@ const TOKEN = "pyiscsi-target token"; // in sessionStorage, because it never exp
 const SIGN_IN = "pyiscsi-target sign-in"; // in localStorage, which unlike a cookie is private to this port
 
 export class Unauthorized extends Error {} // the credentials are missing or invalid
+export class Unreachable extends Error {} // the connection failed or was closed
+
+// Browsers report a network failure as a TypeError, like most script errors, so convert it at its source.
+function unreachable(cause) {
+  throw new Unreachable("the server is not responding", { cause });
+}
 
 // Dispatches "change" when the credentials change, even in another tab.
 export const credentials = new EventTarget();
@@ -56,12 +62,12 @@ async function fetchAuthorized(path, options) {
   let response;
   do {
     const authorization = tokens.length ? { Authorization: `Bearer ${tokens.shift()}` } : {};
-    response = await fetch(path, { ...options, headers: { ...options.headers, ...authorization } });
+    response = await fetch(path, { ...options, headers: { ...options.headers, ...authorization } }).catch(unreachable);
   } while (response.status === 401 && tokens.length);
   return response;
 }
 
-// Send a request and return its JSON response. Throws Unauthorized, or an Error with the server's message,
+// Send a request and return its JSON response. Throws Unauthorized, Unreachable, or an Error with the server's message,
 // the `actions` or the `command` that it suggests, and the `fields` that it concerns.
 export async function send(method, path, body) {
   const json = body === undefined ? {} : { "Content-Type": "application/json" };
@@ -75,11 +81,11 @@ export async function send(method, path, body) {
     const { actions, command, fields } = await response.clone().json().catch(() => ({}));
     throw Object.assign(new Error(await reason(response)), { actions, command, fields });
   }
-  return response.json();
+  return JSON.parse(await response.text().catch(unreachable));
 }
 
 async function reason(response) {
-  const text = await response.text();
+  const text = await response.text().catch(unreachable);
   try {
     const { form_detail: forForm, detail } = JSON.parse(text);
     if (forForm) return forForm;
@@ -97,6 +103,7 @@ export async function follow(onEvent) {
   for (;;) {
     if (document.hidden) await new Promise((resolve) => onNextChange(resolve));
     let why = null;
+    let isLost = true;
     const abort = new AbortController();
     onNextChange(() => abort.abort(), abort.signal);
     let isReplaced = false;
@@ -111,13 +118,14 @@ export async function follow(onEvent) {
         silence = setTimeout(() => abort.abort(), SILENCE_MS);
         onEvent(event, value);
       }
-    } catch {
-      // the connection failed or was closed
+    } catch (error) {
+      isLost = error instanceof Unreachable;
+      if (!isLost) reportError(error);
     }
     clearTimeout(silence);
     abort.abort();
     if (document.hidden || isReplaced) continue;
-    onEvent("lost", why);
+    if (isLost) onEvent("lost", why);
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 }
@@ -132,7 +140,7 @@ async function* eventsOf(body) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (;;) {
-    const { done, value } = await reader.read();
+    const { done, value } = await reader.read().catch(unreachable);
     if (done) return;
     const blocks = (rest + value.replaceAll("\r", "")).split("\n\n");
     rest = blocks.pop();

@@ -48,7 +48,7 @@ let clockAhead = 0; // how far the browser's clock is ahead of the server's, in 
 let samples = []; // one per second, for the last five minutes
 let isDenied = false; // the stream requires a sign-in or a token
 let deniedRequest = null; // what to retry once the user has signed in
-let failure = null; // why the last request failed
+let failure = null; // why the last request or a script failed
 let tick = 0; // the timer that animates a failover in progress
 let hasNavigated = false;
 
@@ -66,9 +66,7 @@ function render() {
   draw(header, drawHeader(tone, state));
   draw(nav, h("ul", [...VIEWS].map(([id, [text]]) =>
     h("li", h("a", { href: href(id), "aria-current": id === view && "page" }, icon(id), text)))));
-  draw(messages, deniedRequest && !isGated && signInPrompt(), failure && h("div.card", { role: "alert" },
-    h("p.complaint", failure),
-    h("button", { onclick: () => { failure = null; redraw(); } }, "Close")));
+  drawMessages();
   if (isGated) return drawGate();
   if (!status) return draw(main, h("h1", state), outage && outageBanner());
   loadForms(status.server.config, model);
@@ -86,6 +84,19 @@ function render() {
   }
   clearTimeout(tick);
   if (!outage && view === "overview" && anyInProgress(status, now)) tick = setTimeout(redraw, TICK_MS);
+}
+
+function drawMessages() {
+  draw(messages, deniedRequest && !isDenied && !hasSetupLink() && signInPrompt(), failure && h("div.card", { role: "alert" },
+    h("p.complaint", failure),
+    h("button", { onclick: () => { failure = null; redraw(); } }, "Close")));
+}
+
+// This does not redraw the page, because that may be what fails.
+function showScriptError({ error }) {
+  if (!error) return; // only a notice, such as a ResizeObserver's
+  failure = `The web UI has a script error, so this page may be out of date: ${error.message}`;
+  drawMessages();
 }
 
 // Show the form that the user must complete before anything else.
@@ -180,16 +191,23 @@ function signInPrompt() {
   }));
 }
 
-takeToken();
-takeSetupLink();
-addEventListener("hashchange", ({ oldURL }) => {
-  if (!takeToken(new URL(oldURL).hash) && !takeSetupLink()) hasNavigated = true;
+function start() {
+  addEventListener("error", showScriptError);
+  takeToken();
+  takeSetupLink();
+  addEventListener("hashchange", ({ oldURL }) => {
+    if (!takeToken(new URL(oldURL).hash) && !takeSetupLink()) hasNavigated = true;
+    redraw();
+  });
+  credentials.addEventListener("change", () => {
+    if (isDenied) connect();
+    loadAccount();
+  });
+  onRedraw(render);
   redraw();
-});
-credentials.addEventListener("change", () => {
-  if (isDenied) connect();
-  loadAccount();
-});
-onRedraw(render);
-redraw();
-loadAccount().then(connect);
+  loadAccount().then(connect);
+}
+
+// These are the newest features that the web UI uses. index.html names the versions that have them.
+if (Map.groupBy && HTMLElement.prototype.showPopover) start();
+else document.querySelector("#old-browser").style.display = "block";

@@ -9,7 +9,7 @@
 
 import { lines } from "../copy.js";
 import { draw, h } from "../dom.js";
-import { Unauthorized, send } from "../feed.js";
+import { Unauthorized, Unreachable, send } from "../feed.js";
 import { count, sentence } from "../format.js";
 import { nameOf, shorten } from "../names.js";
 import { connectCommands, rescanCommands } from "../parts/connect.js";
@@ -178,7 +178,7 @@ async function call(method, path, body, onResponse, onError) {
       if (error instanceof Unauthorized) {
         current.retry = retry;
         show("token");
-      } else if (error instanceof TypeError) { // a network error
+      } else if (error instanceof Unreachable) {
         current.retry = retry;
         current.error = "The server is not responding. It is safe to try again: the change is never applied twice.";
         show("wait");

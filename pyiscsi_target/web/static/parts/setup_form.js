@@ -8,7 +8,7 @@ import { drawField } from "../actions/controls.js";
 import { fieldsOf } from "../actions/fields.js";
 import { valuesOf, withErrors } from "../actions/values.js";
 import { h, redraw } from "../dom.js";
-import { Unauthorized, send } from "../feed.js";
+import { Unauthorized, Unreachable, send } from "../feed.js";
 import { sentence } from "../format.js";
 import { shorten } from "../names.js";
 import { invalidate } from "../resources.js";
@@ -80,7 +80,7 @@ async function run(form, values, onDone) {
     }
   } catch (error) {
     if (error instanceof Unauthorized) continueInDialog(form, values);
-    else result = { error: error instanceof TypeError ? "The server is not responding." : error.message, fieldErrors: error.fields };
+    else result = { error: error instanceof Unreachable ? "The server is not responding." : error.message, fieldErrors: error.fields };
   }
   runs.set(action, result);
   invalidate();

@@ -66,8 +66,7 @@ export function passwordForm(key, submit, content, verb, ...buttons) {
       form.reset();
       attempt = {};
     } catch (failure) {
-      const why = failure instanceof TypeError ? "the server is not responding" : failure.message;
-      attempt = { form: key, error: why || "your sign-in has ended" };
+      attempt = { form: key, error: failure.message || "your sign-in has ended" };
       form.querySelector("[type=password]")?.select();
       loadAccount();
     }
