@@ -168,7 +168,7 @@ def _with_value(message: str, path: KeyPath, data: Any, *, is_key: bool) -> str:
 
 def _unknown_key(path: KeyPath) -> str:
     known = list(_keys_at(path[:-1]))
-    near = get_close_matches(str(path[-1]), known, n=1, cutoff=0.5)
+    near = get_close_matches(str(path[-1]), known, n=1)
     if near:
         return f"is not a known key; did you mean {near[0]!r}?"
     return f"is not a known key; valid keys here: {', '.join(known)}"

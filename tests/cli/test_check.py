@@ -340,3 +340,10 @@ def test_web_ui_on_the_port_of_a_portal_is_reported(tmp_path):
 def test_init_is_not_suggested_after_a_single_error(tmp_path):
     result = CliRunner().invoke(main, ["check", write(tmp_path, VALID + "port = 1\n")])
     assert (result.exit_code, len(result.stderr.splitlines())) == (2, 1)
+
+
+@pytest.mark.parametrize("text", ['[disks.a]\nfile = "a.img"', "[targets.a]\nacl = []"])
+def test_an_unknown_key_without_a_close_match_lists_the_valid_keys(tmp_path, text):
+    file = tmp_path / "config.toml"
+    file.write_text(text)
+    assert "valid keys here" in CliRunner().invoke(main, ["check", str(file)]).stderr
