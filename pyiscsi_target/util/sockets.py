@@ -18,6 +18,8 @@ _PING_OPTIONS = {  # by system and whether it is IPv6, if they differ from those
     ("darwin", True): "ping6 -D -s",
 }
 
+PLAIN_PING_FIRST = "first get a plain ping to work, which Windows Firewall blocks by default"
+
 
 def reset_on_close(connection: socket.socket) -> None:
     """Make closing a TCP connection send RST and discard the data that has not been sent."""

@@ -13,7 +13,7 @@ from ..client import ClientError, ConnectionLost, Result, Session, TimedOut
 from ..client.connection import Connection
 from ..iscsi.initiator.connection import InitiatorConnection
 from ..server.transport.tcp_info import HEADERS_LENGTH, tcp_state
-from ..util.sockets import ping_command
+from ..util.sockets import PLAIN_PING_FIRST, ping_command
 from . import requests
 from .requests import Request
 
@@ -29,7 +29,10 @@ class LargePacketsLost(ClientError):
 
     def __init__(self, session: Session, ping: str) -> None:
         self.symptom = f"{session.connected_to}: small reads work, but large ones get no response"
-        self.remedy = f"check the MTU of every interface and switch until this succeeds: {ping}"
+        self.remedy = (
+            f"{PLAIN_PING_FIRST}; then check the MTU of every interface and switch until this"
+            f" succeeds: {ping}"
+        )
         super().__init__(f"{self.symptom}; {self.remedy}")
 
 

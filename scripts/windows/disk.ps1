@@ -109,7 +109,9 @@ $diskSteps = @(
             param($lab)
             Open-Volume $lab
             $program, $file = (Get-DiskSpd $lab), (Join-Path $lab.Drive 'load.dat')
-            $options = '-c1G', '-b4K', '-t2', '-o32', '-r', '-w50', '-d30', '-Sh', '-L', $file
+            # In an elevated shell, -c does not write the file, so the benchmark would measure allocation too.
+            $null = Invoke-Program $lab $program @('-c1G', '-b1M', '-w100', '-d30', '-Sh', $file)
+            $options = '-b4K', '-t2', '-o32', '-r', '-w50', '-d30', '-Sh', '-L', $file
             Invoke-Program $lab $program $options | Set-Content (Join-Path $lab.Folder 'diskspd.txt') -Encoding UTF8
             Remove-Item $file
         }

@@ -16,6 +16,7 @@ from ....server.connections import Connections
 from ....server.running_config import RunningConfig
 from ....server.sessions import Session
 from ....util.remedy import Remedy
+from ....util.sockets import PLAIN_PING_FIRST
 from .alert import Alert
 from .duplicate_names import DuplicateNames
 from .flapping import FlappingPaths
@@ -120,12 +121,15 @@ class HostAlerts:
                     f"Packets of {host.packet_length} bytes do not reach {who}, so large reads"
                     " hang and it reconnects repeatedly."
                 )
-                remedy = "Correct the MTU of every interface and switch until this ping succeeds:"
+                remedy = (
+                    f"To test the path, {PLAIN_PING_FIRST}. Then correct the MTU of every interface"
+                    " and switch until this ping succeeds:"
+                )
             elif host.initiator not in shared:
                 text = f"{who} lost its connection {len(host.lost_at_s)} times in 10 minutes."
                 remedy = "Check the cables, switches and MTU along the path."
                 if host.ping is not None:
-                    remedy += " Test with full-size packets:"
+                    remedy += f" To test it, {PLAIN_PING_FIRST}. Then send full-size packets:"
             else:
                 continue
             name = f"host_unsteady:{host.initiator}"
