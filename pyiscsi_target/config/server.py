@@ -1,6 +1,7 @@
 """The keys of the [server] table. See `model` for the conventions."""
 
 import ipaddress
+import os
 from pathlib import Path
 from typing import Annotated
 
@@ -12,6 +13,7 @@ from pydantic import (
 )
 
 from ..iscsi.constants import ISCSI_PORT
+from ..util.os_errors import VOLUME
 from .authentication import Authentication
 from .display import Display, Group, Unit
 from .fields import (
@@ -33,6 +35,8 @@ from .section import Section
 from .values import Endpoint, format_size, parse_host
 
 MIN_MEMORY_LIMIT_BYTES = 64 << 20
+# By default, Docker kills a container 10 s after it has asked it to stop. The flush needs time too.
+_DRAIN_TIMEOUT_S = 5.0 if VOLUME in os.environ else 10.0
 
 
 class ServerConfig(Section):
@@ -280,10 +284,11 @@ class ServerConfig(Section):
             "Shutdown timeout", Group.TIMEOUTS, "Time for initiators to log out.", Unit.SECONDS
         ),
     ] = Field(
-        default=10.0,
+        default=_DRAIN_TIMEOUT_S,
         ge=0,
         le=600,
-        description="Seconds that initiators have to finish and log out when the server stops.",
+        description="Seconds that initiators have to finish and log out when the server stops. In"
+        " the container image, the default is 5.",
     )
 
     def is_disabled(self, host: str) -> bool:

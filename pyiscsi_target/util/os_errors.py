@@ -2,6 +2,7 @@
 
 import errno
 import os
+import stat
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -28,10 +29,9 @@ def reason(error: OSError) -> str:
     text = error.strerror or (os.strerror(error.errno) if error.errno else str(error))
     if error.errno not in (errno.ENOENT, errno.EACCES, errno.EROFS) or not error.filename:
         return text
-    volume = os.environ.get(VOLUME)
-    if volume and not os.path.ismount(volume):
-        return f"{text}; no volume is mounted: use `docker run --volume DIRECTORY:{volume}`"
     file = Path(os.fsdecode(error.filename))
+    if volume := _missing_volume(file):
+        return f"{text}; no volume is mounted there: use `docker run --volume DIRECTORY:{volume}`"
     if error.errno == errno.ENOENT:
         similar = next(SimilarNames().of(file), None)
         return text if similar is None else f"{text}, but there is {str(similar)!r}"
@@ -46,6 +46,30 @@ def reason(error: OSError) -> str:
     return text + (_other_owner(error.filename) if is_denied else "")
 
 
+def _missing_volume(file: Path) -> Path | None:
+    """Return the container image's volume if the file belongs there, but no mount covers it."""
+    if VOLUME not in os.environ:
+        return None
+    path = Path(os.path.realpath(file))
+    volume = Path(os.environ[VOLUME])
+    if path.is_relative_to(volume) and _mount_point(path) in volume.parents:
+        return volume
+    return None
+
+
+def _mount_point(path: Path) -> Path:
+    return next(one for one in (path, *path.parents) if os.path.ismount(one))
+
+
+def _device_remedy(device: os.stat_result) -> str:
+    """Docker gives a container a copy of a device node, and udev resets the original's owner."""
+    group = device.st_gid
+    remedy = f'use `docker run --group-add {group}` (in Compose, `group_add: ["{group}"]`)'
+    if device.st_mode & stat.S_IWGRP:
+        return remedy
+    return f"on the Docker host, let the device's group read and write it, and {remedy}"
+
+
 def _other_owner(filename: str | bytes) -> str:
     if sys.platform == "win32":
         return access_advice(Path(os.fsdecode(filename)))
@@ -58,7 +82,11 @@ def _other_owner(filename: str | bytes) -> str:
     text = f"; {nearest} belongs to user {owner}, but this program runs as user {own}:"
     if VOLUME not in os.environ:
         return f"{text} run it as user {owner}, or change the owner"
-    mount = next(one for one in (nearest, *nearest.parents) if os.path.ismount(one))
+    if nearest.is_block_device():
+        return f"{text} {_device_remedy(nearest.stat())}"
+    mount = _mount_point(nearest)
+    if not mount.name:
+        return f"{text} it is part of the container image, so use a path on a volume"
     chown = f"sudo chown {own}:{os.getgid()} {quote(str('DIRECTORY' / nearest.relative_to(mount)))}"
     remedy = f"on the Docker host, run `{chown}`, where DIRECTORY is what you mounted at {mount}"
     if owner == 0:  # as when Docker has created the directory; the server must not run as root

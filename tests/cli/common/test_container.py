@@ -3,6 +3,9 @@
 import errno
 import os
 import stat
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -105,3 +108,37 @@ async def test_the_health_check_finds_the_served_config_even_after_a_bad_edit(vo
             patch.undo()
             (elsewhere / "config.toml").write_text("[server")
             await succeeds("health")
+
+
+@pytest.mark.parametrize("name", ["../data", "disks"])
+def test_the_remedy_for_another_volume_is_not_to_mount_the_first(unmounted, monkeypatch, name):
+    other = (unmounted / name).resolve()
+    other.mkdir()
+    monkeypatch.setattr(os.path, "ismount", lambda path: str(path) in ("/", str(other)))
+    monkeypatch.setattr(os, "getuid", lambda: other.stat().st_uid + 1)
+    assert f"mounted at {other}" in reason(OSError(errno.EACCES, "", str(other / "state")))
+    assert "chown" not in reason(OSError(errno.EACCES, "", str(unmounted.parent / "state")))
+
+
+@pytest.mark.parametrize("mode", [0o660, 0o600])
+def test_the_remedy_for_a_drive_is_to_join_its_group(volume, tmp_path, monkeypatch, mode):
+    drive = tmp_path / "sdb"
+    drive.touch()
+    drive.chmod(mode)
+    monkeypatch.setattr(Path, "is_block_device", lambda path: path == drive)
+    monkeypatch.setattr(os, "getuid", lambda: drive.stat().st_uid + 1)
+    text = reason(OSError(errno.EACCES, "", str(drive)))
+    assert f"--group-add {drive.stat().st_gid}`" in text
+    assert ("on the Docker host" in text) == (mode == 0o600)
+
+
+def test_the_images_default_drain_ends_before_docker_kills_the_server(unmounted):
+    (unmounted / "default.toml").write_text("[server]\n")
+    (unmounted / "explicit.toml").write_text("[server]\ndrain_timeout_s = 10\n")
+    script = """
+from pathlib import Path
+from pyiscsi_target.config.load import load_config
+for name in ("default.toml", "explicit.toml"):
+    print(int(load_config(Path(name)).server.drain_timeout_s))
+"""
+    assert subprocess.check_output([sys.executable, "-c", script]).split() == [b"5", b"10"]
