@@ -39,6 +39,7 @@ from ..admin.monitoring.alerts.hosts import HostAlerts
 from ..admin.monitoring.alerts.last_backups import LastBackups
 from ..admin.monitoring.alerts.lost_writes import LostWrites
 from ..admin.monitoring.alerts.redundancy import Redundancy
+from ..admin.monitoring.alerts.volumes import VolumeAlert
 from ..admin.monitoring.metrics import Sources, answer_metrics, sample_loop_lag
 from ..admin.monitoring.overview import Overview, overview_of
 from ..admin.monitoring.recent_events import RecentEvents
@@ -134,6 +135,7 @@ class Application:
         self._schedule = Scheduler(lambda: self.running.config, file, self._ownership.is_active)
         self._operations = LongOperations(file, config.server.state_dir) if file else None
         self._destinations = DestinationWatch(lambda: self.running.config, self.alerts.lost_disks)
+        self._volume_alert = VolumeAlert(lambda: self.running.config, base_dir)
         self.handlers = self._handlers()
         dispatcher = Dispatcher(self.handlers, self._disks.locks, self._ownership.require_active)
         self._control = ControlServer(config.server.state_dir, dispatcher)
@@ -259,6 +261,7 @@ class Application:
         self._background.start(certificate.run())
         self._background.start(self.alerts.secrets.run())
         self._background.start(self.alerts.lost_disks.run())
+        self._background.start(self._volume_alert.check())
         self.alerts.add(
             lambda _: certificate.find(),
             lambda _: server_alerts.of_ceph(self._ownership.why_waiting()),
@@ -271,6 +274,7 @@ class Application:
             self._history.alerts,
             self._schedule.alerts,
             self._destinations.alerts,
+            self._volume_alert.find,
         )
         self.status = ServerStatus(
             self.running,
@@ -367,6 +371,9 @@ class Application:
         if request.recreated_disk is not None:
             await self.alerts.lost_disks.dismiss(request.recreated_disk)
             self.alerts.notifier.dismissed.add(("disk_recreated", request.recreated_disk))
+        elif request.no_volume:
+            self._volume_alert.dismiss()
+            self.alerts.notifier.dismissed.add(("no_volume", None))
         elif request.disk is not None:
             if request.disk in self._units:
                 self._units[request.disk].monitor.writing_hosts.dismiss()
@@ -415,6 +422,7 @@ class Application:
             return await self._reload_standby(file, dry_run=request.dry_run)
         answer = await answer_reload(request, file, self._ownership.reloader())
         self._schedule.update()
+        self._background.start(self._volume_alert.check())
         await self._ownership.config_changed()
         return answer
 

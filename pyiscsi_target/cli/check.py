@@ -16,6 +16,7 @@ from ..admin.hosting.grants.plan import services_of
 from ..admin.hosting.preflight import host_problems
 from ..admin.hosting.state_advice import changed_identities, lost_registrations, unknown_images
 from ..admin.monitoring.alerts.microsoft_target import port_conflicts
+from ..admin.monitoring.alerts.volumes import volume_warning
 from ..config.load import ConfigError, Problem, load_config, warnings_of
 from ..config.messages import Message
 from ..config.model import Config
@@ -79,6 +80,8 @@ def check(config: Path, config_only: bool) -> None:
     for find in (*of_servable, partial(_windows, file=config), boot_order):
         for one in warnings_of(loaded, config, find):
             echo(f"{one.describe(config)} [warning]", err=True)
+    if unsaved := volume_warning(loaded, base_dir):
+        echo(f"[warning] {unsaved}", err=True)  # it ends with a command
     wrong = {problem.key for problem in problems}
     for new in warnings_of(loaded, config, partial(_new_images, base_dir=base_dir)):
         if new.key not in wrong:

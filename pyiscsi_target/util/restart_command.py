@@ -4,6 +4,7 @@ import os
 import re
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 from .shell import advice, join
 
@@ -16,6 +17,20 @@ _CONTAINER_MOUNTS = {
     "docker": r"/containers/([0-9a-f]{12})[0-9a-f]{52}/hostname /etc/hostname ",
     "podman": r"-containers/([0-9a-f]{12})[0-9a-f]{52}/userdata/hostname /etc/hostname ",
 }
+
+
+class Container(NamedTuple):
+    engine: str
+    id: str
+
+
+def this_container() -> Container | None:
+    """Return the container of this process, if it can be identified."""
+    mounts = _read("mountinfo")
+    for engine, pattern in _CONTAINER_MOUNTS.items():
+        if match := re.search(pattern, mounts):
+            return Container(engine, match[1])
+    return None
 
 
 @cache
@@ -45,10 +60,8 @@ def _with_container_engine() -> str | None:
     is_official_image = "PYISCSI_TARGET_VOLUME" in os.environ
     if not is_official_image and os.getpid() != 1:  # a restart may not start the server again
         return None
-    mounts = _read("mountinfo")
-    for engine, pattern in _CONTAINER_MOUNTS.items():
-        if container := re.search(pattern, mounts):
-            return f"{engine} restart {container[1]}"
+    if container := this_container():
+        return f"{container.engine} restart {container.id}"
     return "docker restart CONTAINER"
 
 

@@ -18,7 +18,7 @@ class _Dismissal(NamedTuple):
     """How the alerts of one kind are dismissed."""
 
     request: str
-    argument: str | None  # of the request, for the alert's subject
+    argument: str | None  # of the request: the alert's subject, or true if it has none
     what: str  # for messages
     preview: str = "It will be raised again if the failure recurs."
 
@@ -55,6 +55,12 @@ _DISMISSALS = {
         'the warning that disk "{}" was created empty',
         "The backups of the earlier disk will be kept, but restores will no longer mention them.",
     ),
+    "no_volume": _Dismissal(
+        "dismiss_alert",
+        "no_volume",
+        "the warning about data that is on no volume",
+        "That data will still be deleted with the container.",
+    ),
 }
 _DISMISSING_ACTIONS = {"dismiss-alert", "dismiss", "clear-lost-writes"}
 
@@ -67,6 +73,8 @@ class _Alert(NamedTuple):
         """Return the shortest name that selects the alert."""
         if self.kind in ("unclean_stop", "redundancy_lost"):
             return self.subject
+        if not self.subject:
+            return self.kind
         return f"{self.kind}:{self.subject}"
 
 
@@ -100,7 +108,7 @@ class DismissAlert(Action):
         for alert in alerts:
             arguments: Json = {}
             if dismissal.argument is not None:
-                arguments[dismissal.argument] = alert.subject
+                arguments[dismissal.argument] = alert.subject or True
             ask(config.server.state_dir, dismissal.request, **arguments)
         return Outcome(tuple(f"Dismissed {name}." for name in names), result=facts)
 
@@ -142,7 +150,9 @@ def _dismissible(status: Json) -> list[_Alert]:
     for report in (*status.get("alerts", ()), *status.get("problems", ())):
         actions = {remedy["action"] for remedy in report.get("actions", ())}
         if report["kind"] in _DISMISSALS and actions & _DISMISSING_ACTIONS:
-            subject = report["initiator"] or report["disk"] or report["address"] or CRASH
+            subject = report["initiator"] or report["disk"] or report["address"] or ""
+            if report["kind"] == "unclean_stop":
+                subject = CRASH
             found[_Alert(report["kind"], subject)] = None
     order = list(_DISMISSALS)
     return sorted(found, key=lambda alert: order.index(alert.kind))

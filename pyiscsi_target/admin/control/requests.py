@@ -139,6 +139,7 @@ class DismissAlertRequest(Request):
     initiator: str | None = None  # that has lost redundancy
     disk: str | None = None  # that has two writers
     unsteady_initiator: str | None = None  # whose connections keep failing
+    no_volume: bool = False
     recreated_disk: str | None = None  # without any argument, the crash is dismissed
 
 

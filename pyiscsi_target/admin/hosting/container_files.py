@@ -9,9 +9,14 @@
 import os
 from pathlib import Path
 
+from ...config.messages import KeyPath
 from ...config.model import Config
 from ...config.secret_uses import secret_uses
 from ...linux.mount_table import MountEntry, mount_table
+from ...storage.schemes import image_path
+from ...util.os_errors import VOLUME
+
+STATE_DIR = ("server", "state_dir")
 
 _roots_at_start: dict[str, str] = {}  # by mount point
 
@@ -32,7 +37,8 @@ def stale_files(config: Config, file: Path) -> list[str]:
             clauses.append(
                 f"{mount.point} was replaced on the host, but the container still sees the old"
                 " content, because it is mounted as a single file; restart the container to apply"
-                " the change, and mount its directory instead"
+                " the change, and mount its directory instead, after saving any data that the"
+                " `check` command finds on no volume"
             )
     return clauses
 
@@ -41,3 +47,24 @@ def _is_replaced(mount: MountEntry) -> bool:
     """Return whether the old file was deleted, or renamed to a backup as by `sed -i.bak`."""
     first_root = _roots_at_start.get(mount.point, mount.root)
     return mount.root.endswith("//deleted") or Path(mount.root).name != Path(first_root).name
+
+
+def data_without_volume(config: Config, base_dir: Path) -> dict[KeyPath, Path]:
+    """Return the state directory and the images that would be deleted with the container. Blocking.
+
+    Disks that keep no writes are omitted, because a derived image can contain them.
+    """
+    if VOLUME not in os.environ:
+        return {}
+    paths: dict[KeyPath, Path] = {STATE_DIR: config.server.state_dir}
+    for name, disk in config.disks.items():
+        image = image_path(disk.path, base_dir)
+        if image is not None and not (disk.read_only or disk.discard_on_exit):
+            paths["disks", name] = image
+    volumes = {Path(mount.point) for mount in mount_table() if mount.point != "/"}
+    found = {}
+    for key, path in paths.items():
+        real = Path(os.path.realpath(path))
+        if volumes.isdisjoint((real, *real.parents)):
+            found[key] = real
+    return found

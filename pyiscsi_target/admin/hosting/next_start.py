@@ -20,6 +20,7 @@ from ...config.values import Endpoint
 from ...server.reload.plan import Finding, new_findings
 from ...storage.formats import ImageFormat
 from .certificate_check import inspect_certificate
+from .container_files import data_without_volume
 from .file_advice import Folder, folder_warnings, server_folders, space_limit_warnings
 from .preflight import try_portals, web_problems, why_disk_unusable
 from .state_advice import changed_identities, lost_registrations
@@ -52,7 +53,7 @@ def next_start_findings(
     if own is None and (before.server, before.targets) != (after.server, after.targets):
         checks["targets",] = lost_registrations
     if moved := {name for name, _ in _paths(after) - _paths(before)}:
-        checks["disks",] = partial(_identities, disks=moved)
+        checks["disks",] = partial(_new_paths, disks=moved, base_dir=base_dir)
     for name in _affected_disks(before, after):
         checks["disks", name] = partial(_disk, name=name, base_dir=base_dir)
 
@@ -139,8 +140,14 @@ def _advice(config: Config) -> Iterator[Finding]:
     return _warnings((key, why) for key, why in messages if not isinstance(why, Unfinished))
 
 
-def _identities(config: Config, disks: Collection[str]) -> Iterator[Finding]:
-    return _warnings(changed_identities(config, disks))
+def _new_paths(config: Config, disks: Collection[str], base_dir: Path) -> Iterator[Finding]:
+    yield from _warnings(changed_identities(config, disks))
+    for key, path in data_without_volume(config, base_dir).items():
+        yield Finding(
+            key,
+            f"{path} is on no volume, so it will be deleted with the container. The `check` command"
+            " shows how to keep it.",
+        )
 
 
 def _disk(config: Config, name: str, base_dir: Path) -> Iterator[Finding]:

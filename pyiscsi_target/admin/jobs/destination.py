@@ -56,13 +56,8 @@ def check_destination(config: Config, file: str, destination: Path) -> Json:
     """
     if is_backup(destination):
         return _unusable(f"{destination} is a backup itself; specify the directory above it")
-    if why := why_unmounted(destination):
+    if why := why_unmounted(destination) or why_outside_volumes(destination):
         return _unusable(why)
-    if _is_outside_volumes(destination):
-        return _unusable(
-            f"{destination} is not on a volume, so its backups would be deleted with the container;"
-            f" mount one: `docker run --volume DIRECTORY:{destination}`"
-        )
     probed = missing_backup_folder(config, destination) or destination
     try:
         return {
@@ -81,8 +76,14 @@ def _unusable(problem: str) -> Json:
     return {"problem": problem, "format": None, "backups": 0, "warning": None}
 
 
-def _is_outside_volumes(destination: Path) -> bool:
-    return VOLUME in os.environ and mount_point(destination) == "/"
+def why_outside_volumes(destination: Path) -> str | None:
+    """Describe a destination in the container image's writable layer. Blocking."""
+    if VOLUME not in os.environ or mount_point(destination) != "/":
+        return None
+    return (
+        f"{destination} is not on a volume, so its backups would be deleted with the container;"
+        f" mount one: `docker run --volume DIRECTORY:{destination}`"
+    )
 
 
 def _remedy(file: str, destination: Path, *, has_job: bool) -> str:

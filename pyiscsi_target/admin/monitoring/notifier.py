@@ -116,7 +116,7 @@ class Notifier:
         self.last_run: LastRun | None = None
         self.short_names: Callable[[set[str]], Mapping[str, str]] = lambda names: {}
         """Returns the short names of these initiators, and of all that the web UI shows."""
-        self.dismissed: set[tuple[str, str]] = set()
+        self.dismissed: set[tuple[str, str | None]] = set()
         """The kinds and subjects of alerts that were just dismissed, and so are not resolved."""
         self._queue = _Queue()
         self._pending = asyncio.Event()

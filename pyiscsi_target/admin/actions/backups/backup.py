@@ -61,7 +61,7 @@ from ...control.requests import describe_disks
 from ...hosting.grants.plan import show_backups
 from ...jobs.backup_client import ServerStarting, create_state_dir, point_in_time_of
 from ...jobs.backup_report import describe_new_backup, kept_backups, known_destinations
-from ...jobs.destination import default_format
+from ...jobs.destination import default_format, why_outside_volumes
 from ...monitoring.alerts.last_backups import running_backup, try_report
 from ..action import Action, Button, FormField, Text
 from ..context import ActionContext, Outcome, change
@@ -229,6 +229,8 @@ class BackUp(Action):
         file_system = FileSystem.probe(folder)
         if warning := file_system.secrets_warning:
             context.inform(logging.WARNING, warning)
+        if why := why_outside_volumes(folder):
+            context.inform(logging.WARNING, f"{why}.")
         return file_system
 
     def _plan(

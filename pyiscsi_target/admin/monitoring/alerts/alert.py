@@ -64,6 +64,7 @@ KINDS: dict[str, Kind] = {
     "disk_nearly_full":  Kind(WARNING, settles_s=TRANSIENT_S, spreads=True, worsens_to="disk_full"),
     "state_not_saved":   Kind(CRITICAL, begins=True),  # see `logged`
     "control_unavailable": Kind(WARNING, begins=True),  # no_control_socket
+    "no_volume":         Kind(WARNING, is_advisory=True),
     "disk_recreated":    Kind(WARNING, is_advisory=True),
     "redundancy_lost":   Kind(WARNING, is_advisory=True),
     "unclean_stop":      Kind(WARNING, begins=True, ends=True, is_advisory=True),  # request_done
