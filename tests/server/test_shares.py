@@ -15,11 +15,14 @@ from pyiscsi_target.client import ClientError, Portal, Session
 from pyiscsi_target.disks import watch
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.file import file_system, new_file
+from pyiscsi_target.storage.file.os_lock import DOES_NOT_SHARE_WRITING
 from pyiscsi_target.storage.file.temporary import TemporaryFileIo, has_reflinks
 from pyiscsi_target.storage.scratch_file import ScratchFile
 from pyiscsi_target.storage.space import SpacePlan
+from pyiscsi_target.storage.vhd.layout import read_origin
 from pyiscsi_target.util import files
 from tests.support.frontends.commands import change, fails, result_of, succeeds
+from tests.support.frontends.disk_commands import done
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
 from tests.support.storage.backups import Lab, content
@@ -192,6 +195,17 @@ async def test_snapshot_names_the_mount_option_that_hard_links_need(smb, tmp_pat
         words = ("disk", "snapshot", "one", "data", "--config", tmp_path / "config.toml")
         assert "nolease" in await fails(*words, status=1)
         assert await session.read(0, 0, 1) == OLD
+
+
+def test_origin_of_a_vhd_is_read_without_the_bytes_that_smb_locks(tmp_path):
+    done("create", tmp_path / "data.vhd", "--size", "1MiB")
+    data = (tmp_path / "data.vhd").read_bytes()
+
+    def read(offset, length):
+        assert offset > DOES_NOT_SHARE_WRITING
+        return data[offset : offset + length]
+
+    assert read_origin(read, len(data), "data.vhd").footer.current_size == MIB
 
 
 def test_replacement_waits_for_the_reader_of_a_target_that_smb_has_deleted(tmp_path, monkeypatch):

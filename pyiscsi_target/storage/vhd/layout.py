@@ -160,6 +160,7 @@ class _Reader:
         if layout.footer.disk_type == DiskType.FIXED:
             self._check_fixed(layout)
             return layout
+        layout.copy_intact = self._has_copy(layout.footer)
         layout.header = header = self._header(layout.footer)
         layout.table = self._table(layout.footer, header)
         extents = self._metadata(layout)
@@ -183,13 +184,14 @@ class _Reader:
         except DamagedError as damage:
             is_missing = damage.field_offset == 0  # even the cookie is missing
             return Layout(self._footer_copy(damage), None, footer_missing=is_missing)
-        if footer.disk_type == DiskType.FIXED:
-            return Layout(footer, offset)
+        return Layout(footer, offset)
+
+    def _has_copy(self, footer: Footer) -> bool:
+        """`origin` must not call this, because on SMB, a served image's lock covers the copy."""
         try:
-            copy_intact = parse_footer(self._read(0, FOOTER_BYTES)) == footer
+            return parse_footer(self._read(0, FOOTER_BYTES)) == footer
         except FormatError:
-            copy_intact = False
-        return Layout(footer, offset, copy_intact)
+            return False
 
     def _footer_at_end(self) -> tuple[int, Footer]:
         damage: DamagedError | None = None

@@ -115,7 +115,7 @@ def backups():
 
 
 def life():
-    for image in ("data.vhdx", "data.img"):
+    for image in ("data.vhdx", "data.vhd", "data.img"):
         lab = Lab(SHARE, image)
         with lab.serving():
             first = lab.write()
@@ -124,8 +124,8 @@ def life():
             lab.run("disk", "restore", "one", "data")
             assert lab.read() == first
             last = lab.write()
-            lab.run("disk", "delete-snapshot", "one", "data")
         with lab.serving():
+            lab.run("disk", "delete-snapshot", "one", "data")
             assert lab.read() == last
     lab = Lab(SHARE, lab.directory / "data.img", "discard_on_exit = true")
     for _ in range(2):
