@@ -46,8 +46,8 @@ FILE_SERVER = Variant(
     "file-server",
     (
         "linux-image-amd64",  # the cloud kernel has no 9p
-        *("busybox-static", "coreutils", "dash", "e2fsprogs", "iproute2", "mount", "netbase"),
-        *("nfs-kernel-server", "open-iscsi", "samba", "udev", "util-linux"),
+        *("base-files", "busybox-static", "coreutils", "dash", "e2fsprogs", "iproute2", "mount"),
+        *("netbase", "nfs-kernel-server", "samba", "util-linux"),
     ),
 )
 

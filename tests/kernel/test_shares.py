@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kernel.guest import LINUX, QEMU, TEST_TIMEOUT_S, booted
+from tests.kernel.guest import QEMU, TEST_TIMEOUT_S, booted
 from tests.kernel.image import FILE_SERVER
 from tests.support.system.process import tool
 
@@ -33,7 +33,7 @@ def guest(tmp_path_factory):
         *("-virtfs", f"{export},mount_tag=host,path=/,readonly=on"),
         *("-virtfs", f"{export},mount_tag=share,path={tmp_path_factory.mktemp('share')}"),
     ]
-    with booted(tmp_path_factory.mktemp("nas"), LINUX, FILE_SERVER, options) as running:
+    with booted(tmp_path_factory.mktemp("nas"), "", FILE_SERVER, options) as running:
         running.run("busybox modprobe -a 9pnet_virtio 9p && mkdir /host")
         running.run("mount -t 9p -o ro,trans=virtio,cache=loose,msize=512000 host /host")
         running.run(f"cp {shlex.quote(f'/host{SCRIPTS}/nas')} /nas && /nas prepare")
