@@ -26,6 +26,7 @@ from ..admin.handlers.connect_commands import answer_connect
 from ..admin.handlers.disks import operator_requests, report_of
 from ..admin.handlers.faults import ActiveFaults
 from ..admin.handlers.reload import answer_reload
+from ..admin.handlers.rescue import RescueRequests
 from ..admin.handlers.validator_access import allow_validator, announce_validation
 from ..admin.hosting.web_process import web_listeners
 from ..admin.jobs.operations import LongOperations
@@ -136,6 +137,7 @@ class Application:
         self._operations = LongOperations(file, config.server.state_dir) if file else None
         self._destinations = DestinationWatch(lambda: self.running.config, self.alerts.lost_disks)
         self._volume_alert = VolumeAlert(lambda: self.running.config, base_dir)
+        self._rescues = RescueRequests(self._disks, self._stop.requested.is_set)
         self.handlers = self._handlers()
         dispatcher = Dispatcher(self.handlers, self._disks.locks, self._ownership.require_active)
         self._control = ControlServer(config.server.state_dir, dispatcher)
@@ -163,6 +165,7 @@ class Application:
             "dismiss_denied_login": self._dismiss_denied_login,
             "drop": self._drop,
             "move": self._ownership.answer_move,
+            "rescue": self._rescues.answer,
             "stop": self._answer_stop,
             "events": self._events.answer,
             "record_event": self._events.answer_record,
@@ -477,6 +480,7 @@ class Application:
             timeout_s=timeout_s,
             hint="send the signal again to stop without waiting for initiators",
         )
+        await self._rescues.finished()
         self._portals.close()
         await self._schedule.stop()
         if self._operations is not None:

@@ -19,7 +19,7 @@ from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers
 from ..storage.schemes import DRIVE, FILE, KINDS, Kind, kind_of
 from .identity.records import DiskRecords
-from .lost_files import LostFile
+from .lost_files import LostFile, OpenFiles
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +75,7 @@ class Backend(ABC):
         self.records = records
         self.base_dir = base_dir
         self.changed = changed
+        self.files = OpenFiles()  # none, unless the backend records them
 
     def configure(self, config: DiskConfig, full_config: Config) -> None:
         """Use new settings for this disk, and the server-wide settings in `full_config`."""
@@ -129,6 +130,9 @@ class Backend(ABC):
     def lost_files(self, store: BackingStore) -> tuple[LostFile, ...]:
         """Return the files behind `store` that could not be opened again now. Blocking."""
         return ()
+
+    def require_parents(self, store: BackingStore) -> None:  # noqa: B027
+        """Raise StorageError if the parents behind `store` would not be opened again. Blocking."""
 
     def image(self) -> Path | None:
         """Return the file to take snapshots of, if any. Blocking. Raises StorageError."""

@@ -27,6 +27,7 @@ from ..util.threads import run_in_thread, shielded
 from .disk import ServedDisk
 from .failed_files import reopen_failed
 from .in_parallel import for_each
+from .lost_files import Fate
 from .offline_disks import is_released, release
 from .served import ServedDisks
 
@@ -50,6 +51,7 @@ class DiskChanges:
         """
         self._disks = disks
         self._config = config
+        self._accepts_loss = force and reopen is None  # another command's --force means less
         self._removed = [one for name, one in disks.by_name.items() if name not in config.disks]
         self.abandoned = [one for one in self._removed if one.is_file_lost]
         """The removed disks that have lost a file."""
@@ -109,7 +111,11 @@ class DiskChanges:
             except StorageError as error:
                 reasons[disk.name] = str(error)
 
-        suspects = [disk for disk in self._reopened if disk.is_file_lost or disk.is_replaced]
+        suspects = [
+            disk
+            for disk in self._reopened
+            if disk.is_file_lost or disk.is_replaced or disk.has_unknown_files
+        ]
         await for_each(suspects, check)
         return reasons
 
@@ -121,7 +127,7 @@ class DiskChanges:
         except StorageError as error:
             keys = reopening_keys(disk.config, config)
             lost = await run_in_thread(disk.find_lost_files)
-            if not (keys and lost):
+            if not (keys and lost) or lost[0].fate is Fate.UNKNOWN:
                 raise StorageError(error.fault, f'disk "{disk.name}": {error}') from error
             message = (
                 f'disk "{disk.name}" stays open, because {lost[0]}; undo the change of'
@@ -130,6 +136,14 @@ class DiskChanges:
             if "path" in keys:
                 message += f". Its new path cannot be opened: {error}"
             raise StorageError(error.fault, message) from error
+        if not self._accepts_loss and await run_in_thread(partial(disk.would_lose_writes, config)):
+            undo = "undo the change of path, and " if config.path != disk.config.path else ""
+            message = (
+                f'disk "{disk.name}" stays open, because its deleted image has newer writes than'
+                f" {config.path}. To keep them, {undo}run `disk rescue {disk.name}`. To discard"
+                " them, use `reload --force`"
+            )
+            raise StorageError(StorageFault.GONE, message)
 
     @asynccontextmanager
     async def prepared(self) -> AsyncIterator[None]:

@@ -9,7 +9,13 @@ failure. When it succeeds, a unit attention (28h/00h) reports that the medium ma
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
 from functools import partial
 from itertools import islice
 from math import inf
@@ -25,6 +31,7 @@ from ..storage.file.drives import set_drive
 from ..storage.file.errors import open_error
 from ..storage.file.locks import IgnoredLock, Locks
 from ..storage.kept_layers import KeptLayers, image_chain, unchanging_layers
+from ..storage.schemes import image_path
 from ..storage.unavailable import AbsentStore
 from ..util.errors import remedies_of
 from ..util.remedy import Remedy
@@ -33,7 +40,7 @@ from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult, backend_of
 from .change_tracker import ChangeTracker
 from .free_space import FreeSpace, warning_bytes
-from .lost_files import LostFile
+from .lost_files import Fate, LostFile
 
 RETRY_INTERVAL_S = 2.0  # between attempts to open a disk
 START_TIMEOUT_S = 15.0  # per disk; slower disks start as not ready
@@ -67,6 +74,7 @@ class ServedDisk:
         self.missing_parent: Path | None = None  # if that is why it is not ready
         self.remedies: Sequence[Remedy] = ()  # for `why_not_ready`
         self.configure(config, full_config)
+        self.lost_files: tuple[LostFile, ...] = ()
         self._record_probe(ProbeResult(0))
         self.hangs = False  # a command has been outstanding for too long
         self.free_space = FreeSpace(unit)
@@ -238,6 +246,8 @@ class ServedDisk:
         if image is None:
             return None
         for lost in self.find_lost_files():
+            if lost.fate is Fate.UNKNOWN:
+                raise StorageError(StorageFault.GONE, f"{lost}. {lost.other_remedy}")
             if not lost.is_parent:
                 message = (
                     f"{self.path}: is not the file that is served: it was replaced or deleted; see"
@@ -247,7 +257,13 @@ class ServedDisk:
             if keeps_content:
                 message = f"{lost}, and the disk needs it; `status` shows how to put it back"
                 raise StorageError(StorageFault.GONE, message)
+        if keeps_content:
+            self._require_parents()
         return image
+
+    def _require_parents(self) -> None:
+        if self.store is not None and self.why_not_ready is None:
+            self.backend.require_parents(self.store)
 
     def is_endangered(self) -> bool:
         """Return whether closing the disk now could not be undone. Blocking.
@@ -255,7 +271,12 @@ class ServedDisk:
         Closing a file on a disconnected drive loses nothing more, and may be the only way back.
         """
         if lost := self.find_lost_files():
-            return not all(file.is_disconnected for file in lost)
+            harmless = {Fate.DISCONNECTED, Fate.UNKNOWN} if self.has_failed else {Fate.DISCONNECTED}
+            return any(file.fate not in harmless for file in lost)
+        try:
+            self._require_parents()
+        except StorageError:
+            return not self.has_failed
         return self.is_replaced  # the disc of a DVD drive
 
     def require_reopenable(self, config: DiskConfig, full_config: Config) -> None:
@@ -264,6 +285,8 @@ class ServedDisk:
         if store is None or not self.is_endangered():
             return
         for lost in self.find_lost_files():
+            if lost.fate is Fate.UNKNOWN:
+                raise StorageError(StorageFault.GONE, f"{lost}. {lost.other_remedy}")
             keeps_image = config.path == self.config.path and not self.is_replaced
             if lost.is_parent and lost.is_replaced and keeps_image:  # even a partial copy may open
                 raise StorageError(StorageFault.GONE, str(lost))
@@ -273,6 +296,15 @@ class ServedDisk:
             backend.require_usable(IgnoredLock(store.locked_fd))
         except OSError as error:
             raise open_error(error, str(error.filename or config.path)) from error
+
+    def would_lose_writes(self, config: DiskConfig) -> bool:
+        """Return whether `config` leads to an older copy of the deleted, open image. Blocking."""
+        path = image_path(config.path, self.backend.base_dir)
+        if path is None or config.image_format is not self.config.image_format:
+            return False
+        with suppress(OSError):  # opening the file reports that
+            return bool(self.find_lost_files()) and self.backend.files.has_older_copy_at(path)
+        return False
 
     async def check_resize(self, size_bytes: int) -> None:
         """Raise StorageError if `resize` would be rejected. Changes nothing."""
@@ -418,10 +450,32 @@ class ServedDisk:
             await self.tracker.suspend(keeps_content=keeps_content)
             async with self._closing(self.unit.store):
                 await self.unit.store.close()
+            await self._unlock_copies()
             await run_in_thread(partial(change, locks))
         finally:
             await self.open_or_retry(locks, self._layers)
             self._note_size()
+
+    async def switch_to_copy(self, afterwards: AsyncExitStack) -> None:
+        """Serve the copy of the image that is now at the disk's path. Raises StorageError.
+
+        The caller must have quiesced the disk. Unlike `exchange`, this keeps the old files until
+        the new ones are open, and serves them after an error. Otherwise, `afterwards` closes them.
+        """
+        old = self.store
+        assert old is not None
+        self._is_exchanging = True
+        try:
+            await self.tracker.suspend(keeps_content=True)
+            await self.open()
+        except BaseException:
+            self.unit.take_store(self.tracker.attach(old), self.unit.settings)
+            raise
+        finally:
+            self._is_exchanging = False
+        afterwards.enter_context(suppress(StorageError, OSError))  # nothing depends on them now
+        afterwards.push_async_callback(old.close)
+        afterwards.push_async_callback(self._unlock_copies)
 
     # Watch
 
@@ -432,7 +486,12 @@ class ServedDisk:
         self.allocated_bytes = None if own is None else own + found.parent_bytes  # the whole chain
         self.available_bytes = found.available_bytes
         self.device = found.device
-        self.lost_files, self.is_replaced = found.lost_files, found.is_replaced
+        unknown = {lost.file for lost in found.lost_files if lost.fate is Fate.UNKNOWN}
+        still_lost = [lost for lost in self.lost_files if lost.file in unknown]
+        now_lost = [lost for lost in found.lost_files if lost.file not in unknown]
+        self.lost_files = (*now_lost, *still_lost)
+        self.has_unknown_files = bool(unknown)
+        self.is_replaced = found.is_replaced
         self.local_writer = found.local_writer
 
     def check_file(self) -> None:
@@ -471,6 +530,10 @@ class ServedDisk:
     def _closing(self, store: BackingStore) -> AbstractAsyncContextManager[None]:
         return nullcontext() if self._layers is None else self._layers.closing(store)
 
+    async def _unlock_copies(self) -> None:
+        if self.backend.files.has_copies:
+            await run_in_thread(self.backend.files.unlock_copies)
+
     async def stop_opening(self) -> None:
         if self._opening is not None:
             self._opening.cancel()
@@ -493,6 +556,7 @@ class ServedDisk:
                     await self.tracker.close(self.backend, store)
             except (StorageError, OSError) as error:
                 log_event(_log, logging.ERROR, "disk_close_failed", disk=self.name, reason=error)
+            await self._unlock_copies()
 
 
 def settings_of(config: DiskConfig, store: BackingStore) -> DiskSettings:

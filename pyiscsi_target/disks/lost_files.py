@@ -6,20 +6,28 @@ deleted, or if its drive was disconnected. The open file may then be the only co
 A parent does not change, so a copy of it, such as a sync tool makes, is as good as the open file.
 It must have the same length, and pass the child's linkage check.
 
+If a path cannot be examined, as while a share reconnects, its file is *unknown*. That raises no
+alert, but the disk must not be closed either.
+
 All functions block.
 """
 
+import errno
 import os
 import stat
-from collections.abc import Iterator, Mapping
+import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import count, pairwise
+from enum import Enum
+from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
-from ..storage.base import BackingStore, StorageError
+from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.chain import Chain
 from ..storage.file.engine import FileIo
+from ..storage.file.locks import open_locked
 from ..storage.filters import FilterStore
 from ..storage.images.orphans import unlocked
 from ..storage.kept_layers import Layer, image_chain
@@ -34,66 +42,232 @@ from ..storage.vhdx.replay import OverlaidFile
 
 FileId = tuple[int, int]
 
+_ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
+_TIME_RESOLUTIONS_NS = (2 * 10**9, 10**9, 10**7, 1000, 100, 1)  # FAT, SFTP, exFAT, UDF, NTFS
+
+
+class Fate(Enum):
+    """What has become of an open file. The value follows its path in messages."""
+
+    MISSING = "was moved, replaced or deleted"
+    DIRECTORY_RENAMED = "was in a directory that has been renamed"
+    RELINKED = "no longer leads to the file or device that is served"
+    OVERWRITTEN = "was overwritten, so initiators may be reading wrong data"
+    DISCONNECTED = "is on a drive that was disconnected or unmounted"
+    UNKNOWN = "cannot be examined at the moment"
+
 
 @dataclass(frozen=True, slots=True)
 class LostFile:
-    """An open file of a disk that is no longer at its path."""
+    """An open file of a disk that is not known to be at its path."""
 
     path: Path  # where the disk needs it, with links resolved
-    descriptor: int
-    inode: int
+    file: FileIo
+    id: FileId
     is_parent: bool
-    moved_to: Path | None  # its current name, which only Linux reveals; `path` if overwritten
-    spare_path: Path | None  # if another file is at its path, an unused name for that one
-    is_disconnected: bool  # its file system or device has gone
-    has_directory: bool
+    fate: Fate
+    moved_to: Path | None = None  # its current name, which only Linux reveals
+    is_replaced: bool = False  # a file is at its path
 
     @property
-    def is_replaced(self) -> bool:
-        return self.spare_path is not None
+    def is_disconnected(self) -> bool:
+        return self.fate is Fate.DISCONNECTED
+
+    @property
+    def other_remedy(self) -> str | None:
+        """What to do instead of a rescue, or None if a rescue can put the file back."""
+        correct = "or correct `path` and reload the config."
+        match self.fate:
+            case Fate.MISSING:
+                return None
+            case Fate.DIRECTORY_RENAMED:
+                return f"It is now {self.moved_to}. Rename the directory back, {correct}"
+            case Fate.RELINKED:
+                return f"Restore the link to {self.moved_to or 'the device'}, {correct}"
+            case Fate.OVERWRITTEN:
+                return "Shut down the initiators. Copy the original file back, or restore a backup."
+            case Fate.DISCONNECTED:
+                return "Mount it again, and reopen the disk with `reload --force`."
+            case Fate.UNKNOWN:
+                return "Check its drive or share and its permissions, and try again."
 
     def __str__(self) -> str:
-        return f"{self.path} was moved, replaced or deleted"
+        return f"{self.path} {self.fate.value}"
 
 
-def lost_image(store: BackingStore, path: Path, opened: FileId | None) -> LostFile:
-    """Describe the image behind a store, which was `opened` at a path that no longer has it."""
+class _Known(NamedTuple):
+    """A file as it was when it was opened, or the copy that a rescue has made of it."""
+
+    real_path: Path
+    status: os.stat_result
+
+
+class OpenFiles:
+    """Knows which files a disk has opened, and compares them with those at their paths."""
+
+    def __init__(self) -> None:
+        self._known: dict[FileIo, _Known] = {}  # the image, and then its parents
+        self._copy_locks: dict[Path, int] = {}
+
+    @property
+    def ids(self) -> set[FileId]:
+        """The device and inode numbers of the files. This does not block."""
+        return {_id_of(known.status) for known in self._known.values()}
+
+    @property
+    def has_copies(self) -> bool:
+        """Whether `unlock_copies` has anything to do. This does not block."""
+        return bool(self._copy_locks)
+
+    def record(self, store: BackingStore) -> None:
+        """Remember the files of a store that has just been opened. Raises OSError."""
+        self._known = {
+            file: _Known(Path(os.path.realpath(file.name)), os.fstat(file.fd))
+            for file in _files_of(store)
+        }
+
+    def accept_copy(self, lost: LostFile) -> None:
+        """Lock the copy of an unchanging file, and expect it at its path from now on.
+
+        Does nothing if this disk does not use that file. Raises OSError and StorageError.
+        """
+        for file, known in self._known.items():
+            if _id_of(known.status) == lost.id and Path(os.path.realpath(file.name)) == lost.path:
+                fd = open_locked(lost.path, os.O_RDONLY, shared=True)
+                if lost.path in self._copy_locks:  # an earlier copy was lost too
+                    os.close(self._copy_locks[lost.path])
+                self._copy_locks[lost.path] = fd
+                self._known[file] = _Known(lost.path, os.fstat(fd))
+
+    def unlock_copies(self) -> None:
+        """Release the locks of `accept_copy`, when the disk is closed."""
+        while self._copy_locks:
+            with suppress(OSError):
+                os.close(self._copy_locks.popitem()[1])
+
+    def lost(self, store: BackingStore, configured: Path | None) -> Iterator[LostFile]:
+        """Yield the lost and the unknown files, from the image to the oldest parent.
+
+        If a parent is `configured` with `differencing_of`, the disk opens only while that exists.
+        """
+        known = self._known
+        if [*known] != _files_of(store):  # the disk has just been reopened with other files
+            return
+        children = {_file_of(parent): child for child, parent in pairwise(image_chain(store))}
+        for file in known:
+            if (lost := _examine(file, known[file], children.get(file), configured)) is not None:
+                yield lost
+
+    def has_older_copy_at(self, path: Path) -> bool:
+        """Return whether the image was deleted, and may have been written since it was copied.
+
+        A file at the image's own path is taken as a deliberate replacement. Raises OSError.
+        """
+        image, known = next(iter(self._known.items()))
+        is_own_path = Path(os.path.realpath(path)) == known.real_path
+        if image.read_only or not image.length.is_file or is_own_path:
+            return False
+        original, copy = os.fstat(image.fd), path.stat()
+        if original.st_nlink:
+            return False
+        resolution_ns = next(one for one in _TIME_RESOLUTIONS_NS if copy.st_mtime_ns % one == 0)
+        return original.st_mtime_ns >= copy.st_mtime_ns + resolution_ns
+
+
+def _examine(
+    file: FileIo, known: _Known, child: Layer | None, configured: Path | None
+) -> LostFile | None:
+    """Describe a file, unless it or an equivalent one would be opened again."""
+    is_parent = child is not None
+    try:
+        now = _status(Path(file.name))
+        if now is not None and os.path.samestat(now, known.status):
+            may_change = not (is_parent and file.read_only)
+            if may_change or now.st_mtime_ns == known.status.st_mtime_ns:
+                return None
+        path = Path(os.path.realpath(file.name))
+        moved_to = _current_name(file, known)
+        if now is None and moved_to == path:  # it has just returned
+            return None
+        fate = _fate(file, known, path, moved_to)
+        if child is not None and fate is not Fate.DISCONNECTED:
+            may_move = configured is None or os.path.exists(configured)
+            if _finds_parent(child, file, may_move=may_move):
+                return None
+    except (OSError, StorageError):
+        fate = _fate_without_path(file)
+        return LostFile(known.real_path, file, _id_of(known.status), is_parent, fate)
+    return LostFile(path, file, _id_of(known.status), is_parent, fate, moved_to, now is not None)
+
+
+def _current_name(file: FileIo, known: _Known) -> Path | None:
+    names = [known.real_path]
+    with suppress(OSError):
+        names.append(Path(os.readlink(f"/proc/self/fd/{file.fd}")))
+    return next((name for name in names if file_id(name) == _id_of(known.status)), None)
+
+
+def _fate(file: FileIo, known: _Known, path: Path, moved_to: Path | None) -> Fate:
+    """Return the fate of a file that has changed, or is no longer at `path`. Raises OSError."""
+    if moved_to is None and _is_disconnected(file, known, path):
+        return Fate.DISCONNECTED
+    if moved_to == path:  # if only a rescue's copy was overwritten, the open file is intact
+        is_open = os.path.samestat(os.fstat(file.fd), known.status)
+        return Fate.OVERWRITTEN if is_open else Fate.MISSING
+    if moved_to == known.real_path or stat.S_ISBLK(known.status.st_mode):
+        return Fate.RELINKED
+    if moved_to is not None and moved_to.name == path.name and not path.parent.is_dir():
+        return Fate.DIRECTORY_RENAMED
+    return Fate.MISSING
+
+
+def _fate_without_path(file: FileIo) -> Fate:
+    """Return what the open file alone reveals."""
+    try:
+        status = os.fstat(file.fd)
+    except (BlockingIOError, TimeoutError):  # a share is reconnecting
+        return Fate.UNKNOWN
+    except OSError:
+        return Fate.DISCONNECTED
+    is_deleted = status.st_nlink == 0 and sys.platform == "win32"  # which denies access to it
+    return Fate.MISSING if is_deleted else Fate.UNKNOWN
+
+
+def _is_disconnected(file: FileIo, known: _Known, path: Path) -> bool:
+    """Return whether the open file has left its path along with its device or file system."""
+    try:
+        status = os.fstat(file.fd)
+    except (BlockingIOError, TimeoutError):
+        raise
+    except OSError:
+        return True
+    if stat.S_ISBLK(status.st_mode):
+        return status.st_nlink == 0  # the kernel has removed the device's node
+    if status.st_nlink == 0:
+        return False
+    nearest = next(filter(None, map(_status, (path, *path.parents))), None)
+    return nearest is None or nearest.st_dev != known.status.st_dev
+
+
+def _status(path: Path) -> os.stat_result | None:
+    """Return None if there is no such file. Raises OSError if that is unknown."""
+    try:
+        return path.stat()
+    except OSError as error:
+        if error.errno not in _ABSENT:
+            raise
+        return None
+
+
+def _files_of(store: BackingStore) -> list[FileIo]:
     while isinstance(store, FilterStore):
         store = store.inner
     if isinstance(store, OverlayStore):  # its own file only has the changes that are discarded
         assert store.parent is not None
         store = store.parent
-    assert isinstance(store, RawStore | Layer)
-    return _describe(path, _file_of(store).fd, opened, is_parent=False)
-
-
-def parent_statuses(store: BackingStore) -> dict[str, os.stat_result]:
-    """Return the status of each parent, by its name. Raises OSError."""
-    files = (_file_of(parent) for _, parent in pairwise(image_chain(store)))
-    return {file.name: os.fstat(file.fd) for file in files}
-
-
-def lost_parents(
-    store: BackingStore, statuses: Mapping[str, os.stat_result], configured: Path | None
-) -> Iterator[LostFile]:
-    """Yield the lost parents, nearest first, given their `statuses` when the store was opened.
-
-    If a parent is `configured` with `differencing_of`, the disk opens only while that path exists.
-    """
-    for child, parent in pairwise(image_chain(store)):
-        file = _file_of(parent)
-        path, opened = Path(file.name), statuses.get(file.name)
-        if opened is None:  # the disk has just been reopened with other files
-            return
-        with suppress(OSError):
-            now = path.stat()
-            is_untouched = now.st_mtime_ns == opened.st_mtime_ns or not file.read_only
-            if is_untouched and os.path.samestat(now, opened):
-                continue
-        lost = _describe(path, file.fd, _id_of(opened), is_parent=True)
-        may_move = configured is None or os.path.exists(configured)
-        if lost.is_disconnected or not _finds_parent(child, file, may_move=may_move):
-            yield lost
+    if isinstance(store, RawStore):
+        return [_file_of(store)]
+    return [*map(_file_of, image_chain(store))]
 
 
 def _finds_parent(child: Layer, parent: FileIo, *, may_move: bool) -> bool:
@@ -102,8 +276,7 @@ def _finds_parent(child: Layer, parent: FileIo, *, may_move: bool) -> bool:
     path = Path(parent.name)
     try:
         if may_move and not path.exists():  # for example, it may be next to the child now
-            origin = child.metadata if isinstance(child, VhdxDisk) else child.tables.layout
-            path = Chain(Path(child.file.name)).to_parent(origin.parent_paths).path
+            path = Chain(Path(child.file.name)).to_parent(child.parent_paths).path
         if not path.is_file():
             return False
         with unlocked(path) as found:
@@ -114,7 +287,11 @@ def _finds_parent(child: Layer, parent: FileIo, *, may_move: bool) -> bool:
                 return guid in (*child.metadata.parent_linkages, child.data_write_guid)
             footer = read_origin(found.read_blocking, found.size_bytes, found.name).footer
             return fits_parent(child.tables.layout, footer, found.name)
-    except (OSError, StorageError):
+    except PermissionError:
+        return False
+    except StorageError as error:
+        if error.fault in (StorageFault.MEDIUM, StorageFault.GONE):
+            raise
         return False
 
 
@@ -124,44 +301,6 @@ def _file_of(image: RawStore | Layer) -> FileIo:
         file = file.inner
     assert isinstance(file, FileIo)
     return file
-
-
-def _describe(path: Path, descriptor: int, opened: FileId | None, *, is_parent: bool) -> LostFile:
-    path = Path(os.path.realpath(path))
-    moved_to = None
-    with suppress(OSError):
-        name = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
-        if opened is not None and file_id(name) == opened:
-            moved_to = name
-    return LostFile(
-        path,
-        descriptor,
-        opened[1] if opened else 0,
-        is_parent,
-        moved_to,
-        spare_path=_spare_path(path) if os.path.exists(path) else None,
-        is_disconnected=moved_to is None and _is_disconnected(path, descriptor, opened),
-        has_directory=os.path.isdir(path.parent),
-    )
-
-
-def _spare_path(path: Path) -> Path:
-    names = (Path(f"{path}.replacement{number}") for number in count(1))
-    return next(name for name in names if not os.path.lexists(name))
-
-
-def _is_disconnected(path: Path, descriptor: int, opened: FileId | None) -> bool:
-    """Return whether the open file has left its path along with its device or file system."""
-    try:
-        status = os.fstat(descriptor)
-    except OSError:
-        return True
-    if stat.S_ISBLK(status.st_mode):
-        return status.st_nlink == 0  # the kernel has removed the device's node
-    if status.st_nlink == 0:
-        return False
-    nearest = next(filter(None, map(file_id, (path, *path.parents))), None)
-    return nearest is None or opened is None or nearest[0] != opened[0]
 
 
 def file_id(path: Path) -> FileId | None:

@@ -85,6 +85,7 @@ class OfflineDisks:
             and disk.path is not None  # only files and block devices
             and not disk.config.is_volatile
             and not disk.is_file_lost  # the open file may be the only copy of its data
+            and not disk.has_unknown_files
             and disk.store is not None
             and unit.store.is_ready
             and not (unit.attentions.nexuses or unit.tasks.unfinished)

@@ -311,6 +311,13 @@ class BackingStore(ABC):
         continue, and a durable write that succeeds is on the medium.
         """
 
+    async def settle(self) -> None:
+        """Flush a quiesced disk so that its file alone has all data, and stops changing.
+
+        The file can then be copied or renamed, until the next write. Raises StorageError.
+        """
+        await self.flush()
+
     @abstractmethod
     async def deallocate(self, offset_bytes: int, length_bytes: int) -> None:
         """Make the range read as zeroes, and free its space if the store can."""

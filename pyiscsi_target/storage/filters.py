@@ -50,6 +50,9 @@ class FilterStore(BackingStore):
     async def flush(self) -> None:
         await self.inner.flush()
 
+    async def settle(self) -> None:
+        await self.inner.settle()
+
     async def deallocate(self, offset_bytes: int, length_bytes: int) -> None:
         await self.inner.deallocate(offset_bytes, length_bytes)
 

@@ -18,6 +18,7 @@ from typing import Any
 
 from ..log import log_event
 from ..util import shell
+from ..util.files import open_file
 from ..util.permissions import make_directories_for
 from .base import BackingStore, Capabilities, ImageKind, IoRoute, StorageError, StorageFault
 from .blocks.chain import Chain, ParentFolders, ParentPaths
@@ -41,7 +42,7 @@ from .file.new_file import TEMPORARY_PREFIX
 from .file.temporary import TemporaryFileIo, temporary_file
 from .filters import filtered
 from .formats import ImageFormat, format_of
-from .kept_layers import KeptLayers
+from .kept_layers import KeptLayers, image_chain
 from .overlay import OverlayStore
 from .raw import RawStore
 from .request import DiskRequest
@@ -108,6 +109,21 @@ def open_image(
         return _kept_layer(chain, request) or _open_existing(chain, request, parent)
     except OSError as error:
         raise open_error(error, str(error.filename or path)) from error
+
+
+def require_parents(store: BackingStore, image: Path, parent_folders: ParentFolders) -> None:
+    """Raise StorageError unless the parents of an open image can still be found and opened.
+
+    Unlike a dry run, this reads no tables, so it is fast, and works while hosts write. Blocking.
+    """
+    try:
+        chain = Chain(image, parent_folders)
+        for layer in image_chain(store):
+            if isinstance(layer, VhdDisk | VhdxDisk) and layer.parent is not None:
+                chain = chain.to_parent(layer.parent_paths)
+                os.close(open_file(chain.path, os.O_RDONLY))
+    except OSError as error:
+        raise open_error(error, str(error.filename or image)) from error
 
 
 def _open(path: str, request: DiskRequest) -> BackingStore:

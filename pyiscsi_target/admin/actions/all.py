@@ -22,6 +22,7 @@ from .disks.discs import ChangeDisc
 from .disks.disks import AcceptDevice, CreateDisk, DescribeDisk, Detach
 from .disks.mappings import MapDisk, UnmapDisk
 from .disks.rename import Rename
+from .disks.rescue import RescueDisks
 from .disks.reservations import ClearLostReservations, ClearLostWrites, PurgeRegistrations
 from .disks.resize import Resize
 from .disks.snapshots import ChangeSnapshot, DeleteSnapshot, RevertToSnapshot, TakeSnapshot
@@ -59,6 +60,7 @@ AnyAction = Annotated[
     | Detach
     | DeleteImage
     | AcceptDevice
+    | RescueDisks
     | Allow
     | AllowExactName
     | Deny

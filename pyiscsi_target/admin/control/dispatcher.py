@@ -131,7 +131,7 @@ class Dispatcher:
         """Call the handler under its locks. Those that outlast the call are added to `held`."""
         row, scope = REQUESTS[name], request.scope()
         handler = self._hello if name == "hello" else self._handlers[name]
-        if scope == NOTHING:
+        if scope == NOTHING and not row.activity:
             self._check_start(row, client)
             return await handler(request)
         if client is not None and self.locking >= LOCKING_MAXIMUM:

@@ -216,6 +216,15 @@ class ChangeSnapshotRequest(Request):
         return Scope.of(self.disks)  # so that the job is not about to delete it
 
 
+class RescueRequest(Request):
+    disks: list[str] = Field(default_factory=list)
+    """Empty for all that have lost a file, except where another file has taken its path."""
+    dry_run: bool = False
+
+    def scope(self) -> Scope:
+        return Scope.of(self.disks)  # the handler locks the others that it needs
+
+
 class PingSessionsRequest(Request):
     disks: list[str]
 
@@ -374,7 +383,7 @@ class RequestRow:
     model: type[Request] = Request
     flags: Flags = Flags.NONE
     activity: str = ""
-    """What a client is told while it waits for this request's locks."""
+    """What a client is told while it waits for this request's locks. Empty if it takes none."""
 
     def describe(self, scope: Scope) -> str:
         disks = "all disks" if scope.all_disks else describe_disks(sorted(scope.disks))
@@ -422,6 +431,7 @@ REQUESTS: Mapping[str, RequestRow] = {
         RestoreIdentityRequest, _CHANGES_DISKS, "restoring the identity of {disks}"
     ),
     "adopt_identity": RequestRow(AdoptIdentityRequest, _CHANGES_DISKS, "restoring {disks}"),
+    "rescue": RequestRow(RescueRequest, _CHANGES_DISKS, "rescuing {disks}"),
     "release_name": RequestRow(DiskRequest, _CHANGES_DISKS, "reusing the name of {disks}"),
     "enable_write_cache": RequestRow(DiskRequest, _CHANGES_DISKS, "changing the cache of {disks}"),
     "snapshot": RequestRow(SnapshotRequest, _CHANGES_DISKS, "creating a snapshot of {disks}"),

@@ -9,7 +9,6 @@ from ...server.running_config import RunningConfig
 from .alerts.alert import KINDS, Alert
 from .alerts.disks import DiskAlerts
 from .alerts.lost_disks import LostDisks
-from .alerts.lost_files import with_joint_rescue
 from .alerts.reservations import with_safe_purges
 from .alerts.secrets import SecretAlerts
 from .notifier import Notifier
@@ -46,7 +45,6 @@ class ActiveAlerts:
         """Return the current alerts, in the order of `KINDS`."""
         found = [one for disk in self._disks.by_name.values() for one in self._of_disks.of(disk)]
         found = self.lost_disks.with_backups(found, self.config_file)
-        found = [*with_joint_rescue(found, self._disks.by_name, self.config_file)]
         found = [*with_safe_purges(found, self._disks.units.values())]
         found += [one for source in self._sources for one in source(self.config_file)]
         return sorted(found, key=lambda alert: _ORDER[alert.kind])

@@ -26,6 +26,7 @@ _SECTIONS = {
         "change": "admin.actions.settings:ChangeDisk",
         "detach": "admin.actions.disks.disks:Detach",
         "delete-image": "admin.actions.disks.delete_image:DeleteImage",
+        "rescue": "admin.actions.disks.rescue:RescueDisks",
         "accept-device": "admin.actions.disks.disks:AcceptDevice",
         "new-identity": "cli.disk.identity:new_identity",
     },

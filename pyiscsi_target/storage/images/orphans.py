@@ -179,7 +179,7 @@ _ORIGINS: Mapping[ImageFormat, Callable[[ImageFile], _Origin | None]] = {
 
 
 @contextmanager
-def unlocked(path: Path) -> Iterator[ImageFile]:
+def unlocked(path: Path) -> Iterator[FileIo]:
     """Open a file read-only without locking it."""
     fd = open_file(path, os.O_RDONLY)
     # Setting up the faster routes would take longer than reading a header.

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from weakref import proxy
 
 from ..base import BackingStore, Capabilities, Finding
+from ..blocks.chain import ParentPaths
 from ..blocks.image import BlockImage
 from ..blocks.layout import Piece
 from .allocation import Allocator
@@ -34,6 +35,11 @@ class VhdDisk(BlockImage):
     @property
     def footer(self) -> Footer:
         return self.tables.footer
+
+    @property
+    def parent_paths(self) -> ParentPaths:
+        """The paths that a child records for its parent."""
+        return self.tables.layout.parent_paths
 
     @property
     def may_be_incomplete(self) -> bool:
@@ -70,6 +76,11 @@ class VhdDisk(BlockImage):
 
     async def flush(self) -> None:
         await self.tables.flush()
+
+    async def settle(self) -> None:
+        await self._allocator.wait()
+        await self.tables.space.wait()
+        await self.flush()
 
     async def _finish(self) -> None:
         await self._allocator.wait()

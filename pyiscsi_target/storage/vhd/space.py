@@ -113,10 +113,14 @@ class Space:
             await self._replace(footer)
             self._missing = missing
 
-    async def close(self, used_end_bytes: int) -> None:
-        """Truncate unused space at the end of the file. Raises StorageError."""
+    async def wait(self) -> None:
+        """Wait until no slots are being prepared."""
         if self._refilling is not None:
             await asyncio.wait((self._refilling,))
+
+    async def close(self, used_end_bytes: int) -> None:
+        """Truncate unused space at the end of the file. Raises StorageError."""
+        await self.wait()
         async with self._lock:
             end = min(used_end_bytes, self._end_bytes)
             if end + FOOTER_BYTES == self._file.size_bytes:

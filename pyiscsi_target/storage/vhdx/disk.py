@@ -74,6 +74,11 @@ class VhdxDisk(BlockImage):
         return self.tables.metadata
 
     @property
+    def parent_paths(self) -> ParentPaths:
+        """The paths that a child records for its parent."""
+        return self.metadata.parent_paths
+
+    @property
     def data_write_guid(self) -> UUID:
         """The identifier of the content, which children record (section 2.2.2)."""
         return self.tables.headers.current.data_write_guid
@@ -219,6 +224,12 @@ class VhdxDisk(BlockImage):
             await self._journaled.before_flush()
         if not self.capabilities.read_only:
             await self.tables.flush()
+
+    async def settle(self) -> None:
+        was_enabled = await self._disable_journal()
+        await self.flush()
+        if was_enabled:
+            self._enable_journal()
 
     @property
     def expands_in_use(self) -> bool:

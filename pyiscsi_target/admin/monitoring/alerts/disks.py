@@ -9,15 +9,17 @@ from ....config.values import format_size
 from ....disks.disk import ServedDisk
 from ....server.running_config import RunningConfig
 from ....storage.schemes import is_in_ceph
+from ....util import shell
 from ....util.remedy import Remedy
 from ....util.restart_command import restart_command
 from .alert import Alert
-from .lost_files import TRASH, lost_file_alert
+from .lost_files import lost_file_alert
 from .reservations import ReservationAlerts
 
 FULL_BYTES = 1 << 20  # with less free space than this, writes fail
 LOW_SPACE = 0.05  # as a fraction of the disk size; configs/alerts.yml uses the same value
 ERRORS_S = 600.0  # the alert for I/O errors clears this long after the last one
+_TRASH = shell.advice(posix="the trash", windows="the Recycle Bin")
 _REOPEN = "Reopen the disk, then check its file systems on the initiators:"
 
 
@@ -61,8 +63,8 @@ class DiskAlerts:
                 action = self._remedy("Change disc", "change-disc", disk=name, image=None)
             elif disk.missing_parent is not None:
                 remedy = (
-                    f"The disk cannot be read without that file. Look for it in {TRASH}, and put it"
-                    f" back as {disk.missing_parent}, or connect its drive."
+                    f"The disk cannot be read without that file. Look for it in {_TRASH}, and put"
+                    f" it back as {disk.missing_parent}, or connect its drive."
                 )
                 action = None
             yield Alert(

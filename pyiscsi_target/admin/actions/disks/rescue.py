@@ -1,0 +1,101 @@
+"""The action that puts the lost files of served disks back."""
+
+import logging
+from typing import Literal, cast
+
+from ....config.model import Config
+from ....server.reload.change import Subject
+from ...control import ControlError, NotRunning, OutdatedServer, ask_for_change
+from ...control.messages import on_progress
+from ...control.responses import RescuedFile, RescueResponse
+from ...handlers.offline import MAX_WAIT_S
+from ..action import Action, Button
+from ..configs import find_disk
+from ..context import ActionContext, Outcome, change
+from .snapshots import OptionalDisks
+
+_CLOSED = "Look for a missing file in the trash, or restore a backup"
+
+
+class RescueDisks(Action):
+    """Put back the moved, replaced or deleted files that the server still has open.
+
+    Without DISK, it rescues every disk that needs it, unless another file has taken the path.
+    """
+
+    command = "disk rescue"
+    summary = "Put back a served disk's lost files."
+    button = Button("remedy", "Rescue the disk", 'Rescue disk "{disk}"', "Rescue")
+    cancellable = True
+
+    action: Literal["rescue"] = "rescue"
+    disks: OptionalDisks = ()
+
+    def run(self, context: ActionContext) -> Outcome:
+        response = self._ask(context, context.load())
+        files, reasons = response["files"], response["errors"]
+        for disk in response["not_ready"]:
+            if self.disks:
+                reasons[disk] = f"it is not open; see `status`. {_CLOSED}"
+            else:
+                text = f'Disk "{disk}" is not open, so it cannot be rescued; see `status`.'
+                context.inform(logging.WARNING, text)
+        verb = "cannot be" if context.dry_run else "was not"
+        errors = tuple(f'disk "{disk}" {verb} rescued: {why}' for disk, why in reasons.items())
+        if errors and not files:
+            raise ControlError("; ".join(errors))
+        facts = {"files": files}
+        if not files:
+            return Outcome(("No open file is lost, so there is nothing to rescue.",), result=facts)
+        if context.dry_run:
+            changes = tuple(
+                change("changed", Subject("disk", file["disk"]), _describe(file, "will be"))
+                for file in files
+            )
+            return Outcome(errors=errors, changes=changes, result=facts)
+        lines = [f"{sentence}." for file in files for sentence in _describe(file, "was")]
+        for disk in dict.fromkeys(file["disk"] for file in files):
+            if disk not in reasons:
+                lines.append(f'Rescued disk "{disk}".')
+        return Outcome(tuple(lines), errors, result=facts)
+
+    def _ask(self, context: ActionContext, config: Config) -> RescueResponse:
+        disks = [find_disk(config, disk) or disk for disk in self.disks]  # the server may have more
+        options = {"max_wait_s": MAX_WAIT_S} if context.from_web_ui else {}
+        with context.progress("copying") as progress:
+            token = on_progress.set(None if context.dry_run else progress)
+            try:
+                response = ask_for_change(
+                    config.server.state_dir,
+                    "rescue",
+                    disks=disks,
+                    dry_run=context.dry_run,
+                    **options,
+                )
+            except NotRunning as error:
+                message = f"no server is running, so no lost file is open any more. {_CLOSED}"
+                raise NotRunning(message) from error
+            except OutdatedServer as error:  # its advice to restart would lose the files
+                raise OutdatedServer(
+                    "the running server is an older version that cannot rescue files. Do not"
+                    " restart it, but follow its alert in `status`"
+                ) from error
+            finally:
+                on_progress.reset(token)
+        return cast(RescueResponse, response)
+
+
+def _describe(file: RescuedFile, tense: str) -> list[str]:
+    """Return what happens to a file, as sentences without a period."""
+    path, moved_to = file["path"], file["moved_to"]
+    sentences = []
+    if file["set_aside"]:
+        sentences.append(f"The other file at {path} {tense} renamed to {file['set_aside']}")
+    if not file["copied"]:
+        return [*sentences, f"{moved_to} {tense} renamed back to {path}"]
+    sentences.append(f"The open file {tense} copied to {path}")
+    if moved_to:
+        sentences.append(f"The disk then no longer needs {moved_to}")
+    if file["still_open"]:
+        sentences.append("The space of a deleted original returns when the server restarts")
+    return sentences

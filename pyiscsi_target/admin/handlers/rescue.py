@@ -1,0 +1,200 @@
+"""The `rescue` request: decides which disks get their lost files back. See `disks.rescue`."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+from ...disks.disk import ServedDisk
+from ...disks.in_parallel import for_each
+from ...disks.lost_files import LostFile
+from ...disks.operation_locks import Scope
+from ...disks.rescue import Rescue, Step, plan_steps
+from ...disks.reserves import measure_reserves
+from ...disks.served import ServedDisks
+from ...log import log_event
+from ...storage.base import StorageError
+from ...storage.space import Reserves
+from ...util.threads import run_in_thread
+from ..control import ControlError, Json
+from ..control.dispatcher import PROGRESS_INTERVAL_S
+from ..control.messages import on_progress
+from ..control.requests import RescueRequest, describe_disks
+from ..control.responses import RescuedFile, RescueResponse
+from .snapshots import initiators_of, unknown_disk
+
+EXAMINE_TIMEOUT_S = 5.0  # for a disk whose file system may hang
+
+_ELSEWHERE = (
+    "Do not stop the server. To save the data to another drive instead, use `backup`, or"
+    " `disk clone` with --directory"
+)
+
+_log = logging.getLogger(__name__)
+
+
+class RescueRequests:
+    """Runs rescues. A stop waits for them, because it would close the only copy of the data."""
+
+    def __init__(self, disks: ServedDisks, is_stopping: Callable[[], bool]) -> None:
+        self._disks = disks
+        self._is_stopping = is_stopping
+        self._running: set[asyncio.Task[RescueResponse]] = set()
+
+    async def answer(self, request: RescueRequest) -> Json:
+        """Put back the lost files of the `disks`, or of all. One that fails affects no other."""
+        if self._is_stopping():
+            raise ControlError("the server is stopping; nothing was changed")
+        task = asyncio.create_task(_Request(self._disks, request, self._is_stopping).run())
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+        return dict(await asyncio.shield(task))
+
+    async def finished(self) -> None:
+        """Wait until no rescue is running."""
+        while self._running:
+            hint = "the server will stop when it has rescued the lost files"
+            log_event(_log, logging.WARNING, "waiting_for_control_request", hint=hint)
+            await asyncio.wait(self._running)
+
+
+class _Request:
+    """One request, from the search for lost files to the response."""
+
+    def __init__(
+        self, disks: ServedDisks, request: RescueRequest, is_stopping: Callable[[], bool]
+    ) -> None:
+        self._disks = disks
+        self._request = request
+        self._is_stopping = is_stopping
+        self._response = RescueResponse(files=[], errors={}, not_ready=[])
+        self._previewed_bytes: dict[int, int] = {}  # see `Rescue.check`
+        self._loop = asyncio.get_running_loop()
+        self._report_at_s = 0.0
+
+    async def run(self) -> RescueResponse:
+        lost = await self._search(self._selected())
+        lost_ids = {file.id for files in lost.values() for file in files}
+        locked = [
+            disk for disk in self._disks.by_name.values() if disk.backend.files.ids & lost_ids
+        ]
+        # One disk's replacement may be the moved file of another, which therefore comes first.
+        disks = [disk for disk in locked if disk in lost]
+        disks.sort(key=lambda disk: any(file.is_replaced for file in lost[disk]))
+        others = {disk.name for disk in locked}.difference(self._request.disks)
+        activity = f"rescuing {describe_disks([disk.name for disk in disks])}"
+        with self._disks.locks.hold_now(Scope.of(others), activity):
+            reserves, _ = await measure_reserves(self._disks)
+            for disk in disks:
+                with self._recording_errors(disk):
+                    await self._rescue(disk, locked, reserves)
+            await self._disks.probe(first={disk.name for disk in locked})
+        return self._response
+
+    def _selected(self) -> list[ServedDisk]:
+        served = self._disks.by_name
+        for name in self._request.disks:
+            if name not in served:
+                raise unknown_disk(name, served)
+        return [served[name] for name in dict.fromkeys(self._request.disks or served)]
+
+    async def _search(self, disks: Collection[ServedDisk]) -> dict[ServedDisk, Sequence[LostFile]]:
+        lost: dict[ServedDisk, Sequence[LostFile]] = {}
+
+        async def examine(disk: ServedDisk) -> None:
+            if disk.why_not_ready is not None:
+                self._response["not_ready"].append(disk.name)
+            with self._recording_errors(disk):
+                if files := await _lost_files(disk):
+                    lost[disk] = files
+
+        await for_each(disks, examine)
+        return lost
+
+    @contextmanager
+    def _recording_errors(self, disk: ServedDisk) -> Iterator[None]:
+        errors = self._response["errors"]
+        try:
+            yield
+        except TimeoutError:
+            errors[disk.name] = "its storage is not responding; try again when it recovers"
+        except StorageError as error:
+            errors[disk.name] = f"{error}. {_ELSEWHERE}"
+        except ControlError as error:
+            errors[disk.name] = str(error)
+
+    async def _rescue(
+        self, disk: ServedDisk, locked: Sequence[ServedDisk], reserves: Reserves
+    ) -> None:
+        await self._report(0, 1)  # raises if the command has been cancelled
+        lost = await _lost_files(disk)  # again, now that the disk is locked
+        done = self._response["files"]
+        if self._request.dry_run:  # an earlier disk would have put these back
+            previewed = {file["path"] for file in done}
+            lost = [file for file in lost if str(file.path) not in previewed]
+        for file in lost:
+            self._require_rescuable(disk, file)
+        steps = await run_in_thread(partial(plan_steps, lost))
+        needed_bytes = self._previewed_bytes if self._request.dry_run else {}
+        rescue = Rescue(disk, locked, reserves, self._progress, partial(_require_no_hosts, disk))
+        await run_in_thread(partial(rescue.check, steps, needed_bytes))
+        if any(step.is_copied and not step.lost.file.read_only for step in steps):
+            _require_no_hosts(disk)
+        for step in steps:
+            if not self._request.dry_run:
+                await rescue.run(step)
+                log_event(_log, logging.INFO, "file_rescued", disk=disk.name, path=step.lost.path)
+            done.append(_describe(disk, step))
+        if not self._request.dry_run and (left := await _lost_files(disk)):
+            raise ControlError(f"{left[0]}; see `status`")
+
+    def _require_rescuable(self, disk: ServedDisk, file: LostFile) -> None:
+        if file.other_remedy is not None:
+            raise ControlError(f"{file}. {file.other_remedy.removesuffix('.')}")
+        if file.is_replaced and not self._request.disks:
+            raise ControlError(
+                f"another file is at {file.path}, which may be deliberate. To rename that one and"
+                f" put the served one back, name the disk: `disk rescue {disk.name}`"
+            )
+
+    def _progress(self, done_bytes: int, total_bytes: int) -> None:
+        """Call `_report` from a thread."""
+        if done_bytes == total_bytes or self._loop.time() >= self._report_at_s:
+            self._report_at_s = self._loop.time() + PROGRESS_INTERVAL_S
+            report = self._report(done_bytes, total_bytes)
+            asyncio.run_coroutine_threadsafe(report, self._loop).result()
+
+    async def _report(self, done_bytes: int, total_bytes: int) -> None:
+        """Report the progress. Raises ControlError if the command has been cancelled."""
+        try:
+            if (report := on_progress.get()) is not None:
+                report(done_bytes, total_bytes)
+        except ControlError:
+            if not self._is_stopping():  # whatever stops the server may end the command too
+                raise
+
+
+async def _lost_files(disk: ServedDisk) -> Sequence[LostFile]:
+    async with asyncio.timeout(EXAMINE_TIMEOUT_S):
+        return await run_in_thread(disk.find_lost_files)
+
+
+def _require_no_hosts(disk: ServedDisk) -> None:
+    if hosts := initiators_of(disk.unit):
+        raise ControlError(
+            f"its image must be copied, but it is in use by {' and '.join(hosts)}. Shut down or"
+            " disconnect the initiators, but not the server, and then try again"
+        )
+
+
+def _describe(disk: ServedDisk, step: Step) -> RescuedFile:
+    lost = step.lost
+    return RescuedFile(
+        disk=disk.name,
+        path=str(lost.path),
+        copied=step.is_copied,
+        still_open=step.is_copied and lost.file.read_only,
+        moved_to=str(lost.moved_to) if lost.moved_to else None,
+        set_aside=str(step.set_aside) if step.set_aside else None,
+    )

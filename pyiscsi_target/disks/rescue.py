@@ -1,0 +1,209 @@
+"""Puts the lost files of a served disk back at their paths, from the server's open files.
+
+A moved file is renamed back if possible. Any other is copied under a temporary name, and gets its
+own only when it is durable. A *replacement*, another file at that path, is set aside only then.
+
+- A file that does not change stays open, because reopening its disk could discard an overlay.
+  Every disk that has it open accepts the copy instead.
+- A writable image is copied while its disk is quiesced, and the disk then switches to the copy.
+  If that fails, the copy is removed before writes resume, because it would become stale.
+"""
+
+import errno
+import os
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from pathlib import Path
+from secrets import token_hex
+
+from ..storage.base import StorageError, StorageFault
+from ..storage.directories import nearest_existing, require_writable
+from ..storage.file.file_system import renames_open_files
+from ..storage.file.new_file import TEMPORARY_PREFIX, give_name
+from ..storage.file.open_copy import copy_open_file, space_for_copy
+from ..storage.file.os_lock import probe_image
+from ..storage.images.orphans import unlocked
+from ..storage.images.snapshots import mapped_errors
+from ..storage.space import Reserves, SpacePlan
+from ..storage.vhdx.journal.file import journal_path
+from ..util import files
+from ..util.durability import sync_directory
+from ..util.permissions import make_directories_for
+from ..util.threads import run_in_thread
+from .disk import ServedDisk
+from .lost_files import LostFile, file_id
+
+
+@dataclass(slots=True)
+class Step:
+    """How one file is put back."""
+
+    lost: LostFile
+    is_copied: bool  # otherwise it is renamed
+    set_aside: Path | None  # the new name of its replacement
+
+
+def plan_steps(lost: Sequence[LostFile]) -> list[Step]:
+    """Return the steps for a disk, with its image last, which needs the parents. Blocking."""
+    steps = []
+    for file in reversed(lost):
+        set_aside = _spare_path(file.path) if file.is_replaced else None
+        steps.append(Step(file, not _may_rename(file), set_aside))
+    return steps
+
+
+def _may_rename(lost: LostFile) -> bool:
+    if lost.moved_to is None or not renames_open_files(lost.file.fd):
+        return False
+    return os.access(lost.moved_to.parent, os.W_OK)
+
+
+def _spare_path(path: Path) -> Path:
+    names = (Path(f"{path}.replacement{number}") for number in count(1))
+    unused = (name for name in names if not os.path.lexists(name))
+    return next(name for name in unused if not os.path.lexists(journal_path(name)))
+
+
+@dataclass(frozen=True, slots=True)
+class Rescue:
+    """The rescue of one disk. Methods block unless they are async, and raise StorageError."""
+
+    disk: ServedDisk
+    locked: Sequence[ServedDisk]  # the disk, and all that have one of its lost files open
+    reserves: Reserves
+    progress: Callable[[int, int], None]  # is called in a thread, and raises to cancel
+    require_no_hosts: Callable[[], None]
+
+    def check(self, steps: Sequence[Step], needed_bytes: dict[int, int]) -> None:
+        """Check the permissions and the space. `needed_bytes` sums up the copies, by device."""
+        for step in steps:
+            path = step.lost.path
+            with mapped_errors(path):
+                require_writable(path.parent)
+                if step.set_aside is not None:
+                    _require_unused(path)
+                if step.is_copied:
+                    device = nearest_existing(path.parent).stat().st_dev
+                    total_bytes = needed_bytes.get(device, 0) + space_for_copy(step.lost.file)
+                    self._space(path).require(total_bytes)
+                    needed_bytes[device] = total_bytes
+
+    def _space(self, path: Path) -> SpacePlan:
+        return SpacePlan(path, "the copy", self.reserves)
+
+    async def run(self, step: Step) -> None:
+        """Put one file back. Raises TimeoutError if the disk's commands hang."""
+        if step.lost.file.read_only:
+            await run_in_thread(partial(self._return_unchanging, step))
+        else:
+            await self._return_writable(step)
+
+    def _return_unchanging(self, step: Step) -> None:
+        if self._rename_back(step):
+            return
+        self._copy_back(step, ExitStack())  # this copy never becomes stale, so it may stay
+        with mapped_errors(step.lost.path):
+            for disk in self.locked:
+                disk.backend.files.accept_copy(step.lost)
+
+    async def _return_writable(self, step: Step) -> None:
+        unit = self.disk.unit
+        with suppress(StorageError):
+            # No test can notice this flush, which only shortens the pause.
+            await unit.store.flush()
+        async with AsyncExitStack() as afterwards, unit.tasks.quiesce():
+            await unit.store.settle()
+            if await run_in_thread(partial(self._rename_back, step)):
+                return
+            self.require_no_hosts()
+            undo = ExitStack()
+            try:
+                await run_in_thread(partial(self._copy_back, step, undo))
+                await self.disk.switch_to_copy(afterwards)
+            except BaseException:
+                await run_in_thread(undo.close)
+                raise
+
+    def _rename_back(self, step: Step) -> bool:
+        """Rename a moved file back. Returns False if it has to be copied."""
+        path, source = step.lost.path, step.lost.moved_to
+        if step.is_copied or source is None or file_id(source) != step.lost.id:
+            step.is_copied = True  # the trash may have been emptied meanwhile
+            return False
+        try:
+            with ExitStack() as undo:
+                self._make_directory(path)
+                _set_aside(step, undo)
+                _rename(source, path)
+                undo.pop_all()
+        except OSError:  # for example, a sandbox has mounted the two directories separately
+            step.is_copied = True
+            self.check([step], {})
+            return False
+        with mapped_errors(path):
+            for directory in {path.parent, source.parent}:
+                sync_directory(directory)
+        return True
+
+    def _copy_back(self, step: Step, undo: ExitStack) -> None:
+        """Copy a file to its path. Closing `undo` reverts that, even after an error."""
+        path = step.lost.path
+        temporary = path.with_name(f"{TEMPORARY_PREFIX}{token_hex(4)}.tmp")
+        with mapped_errors(path):
+            try:
+                self._make_directory(path)
+                copy_open_file(step.lost.file, temporary, self._space(path), self.progress)
+                undo.enter_context(_synced_afterwards(path))
+                _set_aside(step, undo)
+                if sys.platform == "win32":  # deleting one of two links would make it writable
+                    _rename(temporary, path)
+                else:
+                    give_name(temporary, path)
+                undo.callback(files.remove, path, missing_ok=True)
+            finally:
+                files.discard(temporary)
+            sync_directory(path.parent)
+
+    def _make_directory(self, path: Path) -> None:
+        make_directories_for(path.parent, self.disk.full_config.server.state_dir)
+
+
+@contextmanager
+def _synced_afterwards(path: Path) -> Iterator[None]:
+    with mapped_errors(path):
+        yield
+        sync_directory(path.parent)
+
+
+def _require_unused(replacement: Path) -> None:
+    """Raise StorageError (BUSY) if a replacement is in use, because its user would lose it."""
+    if replacement.is_file():
+        with suppress(PermissionError), unlocked(replacement) as file:
+            try:
+                probe_image(file.fd, file.name)
+            except StorageError:
+                message = f"{replacement}: the file that is there now is in use; move it away first"
+                raise StorageError(StorageFault.BUSY, message) from None
+
+
+def _set_aside(step: Step, undo: ExitStack) -> None:
+    """Rename the replacement and its journal, if there are any. Raises OSError."""
+    if step.set_aside is None:
+        return
+    path = step.lost.path
+    new_names = {path: step.set_aside, journal_path(path): journal_path(step.set_aside)}
+    for old, new in new_names.items():
+        if os.path.lexists(old):
+            _rename(old, new)
+            undo.callback(_rename, new, old)
+
+
+def _rename(source: Path, target: Path) -> None:
+    """Unlike `give_name`, this lets Linux keep track of an open file's name. Raises OSError."""
+    if os.path.lexists(target):
+        raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target))
+    files.rename(source, target)
