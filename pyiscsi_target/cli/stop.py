@@ -12,7 +12,7 @@ from ..config.load import load_config
 from ..state.store import is_in_use
 from .common.config_file import config_argument
 from .common.output import echo, on_terminal
-from .common.results import add_result, json_result
+from .common.results import add_result, json_result, wants_json
 
 INTERVAL_S = 0.1
 EXIT_HARMFUL = 1
@@ -40,12 +40,17 @@ def stop(config: Path, dry_run: bool) -> None:
     if dry_run:
         _explain(ask(state_dir, "status"))
         return
-    if on_terminal():
+    if on_terminal() and _is_output_visible() and not wants_json():
         _confirm_losses(state_dir)
     ask(state_dir, "stop")
     while is_in_use(state_dir):  # until all disks are closed
         time.sleep(INTERVAL_S)
     echo("The server has stopped.")
+
+
+def _is_output_visible() -> bool:
+    """A script that captures the output may still have inherited a terminal as its input."""
+    return sys.stdout.isatty() and sys.stderr.isatty()
 
 
 def _confirm_losses(state_dir: Path) -> None:

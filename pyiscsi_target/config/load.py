@@ -84,16 +84,20 @@ def config_error(
 
 
 def load_config(
-    path: Path, *, requires_secrets: bool = False, running: Config | None = None
+    path: Path,
+    *,
+    requires_secrets: bool = False,
+    running: Config | None = None,
+    text: str | None = None,
 ) -> Config:
-    """Load a config file. Raises ConfigError with all of its errors.
+    """Load a config file, or `text` in its place. Raises ConfigError with all of its errors.
 
     A secret whose file cannot be used is unavailable, which is an error only with
     `requires_secrets`. A reload passes the `running` config, whose secret for the same user and
     file is kept instead. It also rejects a new file that exists but cannot be used. Either
     argument implies `require_distinct_files`.
     """
-    text = read_text(path)
+    text = text or read_text(path)
     context = LoadContext(base_dir_of(path), requires_secrets=requires_secrets)
     if running is not None:
         uses = secret_uses(running)

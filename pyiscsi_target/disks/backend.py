@@ -5,13 +5,14 @@ rest: it retries opening the disk, presents it to initiators, and acts on the re
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 
 from ..config.model import Config, DiskConfig
 from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.blocks.chain import ParentPaths
 from ..storage.blocks.content import require_no_data
 from ..storage.devices.uses import Use
 from ..storage.file.drives import Drive
@@ -131,8 +132,8 @@ class Backend(ABC):
         """Return the files behind `store` that could not be opened again now. Blocking."""
         return ()
 
-    def require_parents(self, store: BackingStore) -> None:  # noqa: B027
-        """Raise StorageError if the parents behind `store` would not be opened again. Blocking."""
+    def require_parents(self, locators: Sequence[ParentPaths]) -> None:  # noqa: B027
+        """Raise StorageError if the disk would not open with this chain of parents. Blocking."""
 
     def image(self) -> Path | None:
         """Return the file to take snapshots of, if any. Blocking. Raises StorageError."""

@@ -30,7 +30,7 @@ from ..storage.blocks.chain import MissingParent
 from ..storage.file.drives import set_drive
 from ..storage.file.errors import open_error
 from ..storage.file.locks import IgnoredLock, Locks
-from ..storage.kept_layers import KeptLayers, image_chain, unchanging_layers
+from ..storage.kept_layers import KeptLayers, image_chain, parent_locators, unchanging_layers
 from ..storage.schemes import image_path
 from ..storage.unavailable import AbsentStore
 from ..util.errors import remedies_of
@@ -262,8 +262,8 @@ class ServedDisk:
         return image
 
     def _require_parents(self) -> None:
-        if self.store is not None and self.why_not_ready is None:
-            self.backend.require_parents(self.store)
+        if locators := parent_locators(self.unit.store):
+            self.backend.require_parents(locators)
 
     def is_endangered(self) -> bool:
         """Return whether closing the disk now could not be undone. Blocking.

@@ -122,7 +122,7 @@ class OpenFiles:
     def record(self, store: BackingStore) -> None:
         """Remember the files of a store that has just been opened. Raises OSError."""
         self._known = {
-            file: _Known(Path(os.path.realpath(file.name)), os.fstat(file.fd))
+            file: _Known(Path(os.path.realpath(file.name)), os.stat(file.name))
             for file in _files_of(store)
         }
 
@@ -137,7 +137,7 @@ class OpenFiles:
                 if lost.path in self._copy_locks:  # an earlier copy was lost too
                     os.close(self._copy_locks[lost.path])
                 self._copy_locks[lost.path] = fd
-                self._known[file] = _Known(lost.path, os.fstat(fd))
+                self._known[file] = _Known(lost.path, lost.path.stat())
 
     def unlock_copies(self) -> None:
         """Release the locks of `accept_copy`, when the disk is closed."""
@@ -287,7 +287,7 @@ def _finds_parent(child: Layer, parent: FileIo, *, may_move: bool) -> bool:
                 return guid in (*child.metadata.parent_linkages, child.data_write_guid)
             footer = read_origin(found.read_blocking, found.size_bytes, found.name).footer
             return fits_parent(child.tables.layout, footer, found.name)
-    except PermissionError:
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
         return False
     except StorageError as error:
         if error.fault in (StorageFault.MEDIUM, StorageFault.GONE):

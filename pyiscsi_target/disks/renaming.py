@@ -66,7 +66,7 @@ def release_name(router: StateRouter, name: str, taken: Collection[str]) -> None
                 save_records(state, {**entries, successor: moved})
         elif entry is not None:
             save_records(state, entries)
-        _clear_reservations(state.local, name)
+        clear_reservations(state.local, name)
         delete_marker(state.directory, name)
 
 
@@ -77,14 +77,15 @@ def _moved(
     """Move the reservations and the restore marker around a block that commits the new name."""
     with marker_renamed(state.directory, old, new, entry) as moved:
         if (reservations := state.load(document_name(old))) is None:
-            _clear_reservations(state, new)
+            clear_reservations(state, new)
         else:
             state.save(document_name(new), {**reservations, "disk": new})
         yield moved
-    _clear_reservations(state, old)
+    clear_reservations(state, old)
 
 
-def _clear_reservations(state: StateStore, disk: str) -> None:
+def clear_reservations(state: StateStore, disk: str) -> None:
+    """Remove the stored registrations of a disk that is not being served."""
     if (reservations := state.load(document_name(disk))) and reservations["registrations"]:
         state.save(document_name(disk), {**reservations, "type": None, "registrations": []})
 

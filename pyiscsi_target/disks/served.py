@@ -34,7 +34,7 @@ from .identity.records import DiskRecords, warn_of_unsaved_record
 from .in_parallel import for_each
 from .offline_disks import OfflineDisks
 from .operation_locks import EVERYTHING, OperationLocks, Scope
-from .renaming import release_name
+from .renaming import clear_reservations, release_name
 from .reservations import StoredReservations, read_boot_id
 from .state_router import StateRouter
 
@@ -188,9 +188,13 @@ class ServedDisks:
                 wwn = unit.identity.logical_unit_name
                 log_event(_log, logging.WARNING, "identity_restored", disk=name, wwn=wwn)
 
-    async def release_name(self, name: str) -> None:
+    async def release_name(self, name: str, *, keeps_identity: bool = False) -> None:
         """Free the name of a former disk for a new one. Raises ExpectedError."""
-        await run_in_thread(partial(release_name, self._state, name, self._names_other_than(name)))
+        taken = self._names_other_than(name)
+        if keeps_identity:
+            await run_in_thread(partial(clear_reservations, self._state.local, name))
+        else:
+            await run_in_thread(partial(release_name, self._state, name, taken))
 
     async def adopt_identity(
         self, name: str, identity: Mapping[str, str], documents: Mapping[str, Document]

@@ -10,7 +10,7 @@ import os
 import stat
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -42,7 +42,7 @@ from .file.new_file import TEMPORARY_PREFIX
 from .file.temporary import TemporaryFileIo, temporary_file
 from .filters import filtered
 from .formats import ImageFormat, format_of
-from .kept_layers import KeptLayers, image_chain
+from .kept_layers import KeptLayers
 from .overlay import OverlayStore
 from .raw import RawStore
 from .request import DiskRequest
@@ -111,17 +111,16 @@ def open_image(
         raise open_error(error, str(error.filename or path)) from error
 
 
-def require_parents(store: BackingStore, image: Path, parent_folders: ParentFolders) -> None:
-    """Raise StorageError unless the parents of an open image can still be found and opened.
+def require_parents(image: Path, locators: Iterable[ParentPaths], folders: ParentFolders) -> None:
+    """Raise StorageError unless a chain of parents would be found, allowed and readable.
 
     Unlike a dry run, this reads no tables, so it is fast, and works while hosts write. Blocking.
     """
     try:
-        chain = Chain(image, parent_folders)
-        for layer in image_chain(store):
-            if isinstance(layer, VhdDisk | VhdxDisk) and layer.parent is not None:
-                chain = chain.to_parent(layer.parent_paths)
-                os.close(open_file(chain.path, os.O_RDONLY))
+        chain = Chain(image, folders)
+        for paths in locators:
+            chain = chain.to_parent(paths)
+            os.close(open_file(chain.path, os.O_RDONLY))
     except OSError as error:
         raise open_error(error, str(error.filename or image)) from error
 

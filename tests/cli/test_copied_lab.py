@@ -127,7 +127,7 @@ UNRELATED = (
     *("bench", "completion", "connect", "demo", "fault", "help", "import", "init", "initiator"),
     *("install", "move", "notify", "portal", "service", "systemd", "trace", "uninstall"),
     *("powershell", "validate", "web", "disk accept-device", "schedule cancel", "backups accept"),
-    *("backups restore-identity", "backups restore-server"),
+    *("backups restore-identity", "backups restore-server", "disk rescue"),
 )
 
 

@@ -2,11 +2,10 @@
 
 import asyncio
 import errno
-import shlex
+import os
 import shutil
 import subprocess
 import sys
-from contextlib import asynccontextmanager
 
 import pytest
 
@@ -14,142 +13,36 @@ from pyiscsi_target.admin.actions.backups import standalone_image
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.handlers import restore
 from pyiscsi_target.client.cdbs import read_16, write_16
-from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks import lost_files
 from pyiscsi_target.disks.identity.document import seeds_of
 from pyiscsi_target.disks.reserves import measure_reserves
 from pyiscsi_target.disks.served import ServedDisks
 from pyiscsi_target.state.store import StateReader
 from pyiscsi_target.storage.images.merge import Merge
 from pyiscsi_target.storage.images.snapshots import list_snapshots
+from tests.disks.served_chain import (
+    DATA,
+    Chain,
+    data_in,
+    delete,
+    filled,
+    golden_lab,
+    lengthen,
+    other_image,
+    replace,
+    sync,
+    trash,
+    trash_and_replace,
+)
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.frontends.disk_commands import done
 from tests.support.protocol.peer import INITIATOR
-from tests.support.servers.live import config_of, serving
+from tests.support.servers.live import config_of
 from tests.support.servers.server import TARGET
-from tests.support.storage.backups import read_image
 from tests.support.system.power_cut import cut_power
 from tests.support.system.small_file_system import remount, small_file_system
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the rescue needs /proc")
-
-DATA = b"".join(bytes([value]) * 512 for value in (1, 2, 3))
-
-
-async def data_in(image):
-    return (await asyncio.to_thread(read_image, image))[: len(DATA)]
-
-
-class Chain:
-    """Disk "data" with one block in each of the snapshots "one" and "two", and in its image."""
-
-    def __init__(self, directory, suffix="vhdx"):
-        self.directory = directory
-        self.config = directory / "config.toml"
-        self.disk = {"path": f"disks/data.{suffix}", "size": "4 MiB"}
-        self.image = directory / self.disk["path"]
-        self.one, self.two = (self.image.with_stem(f"data@{name}") for name in ("one", "two"))
-        self.edit()
-
-    def edit(self, initiators=("*",), **changes):
-        disks, targets = {"data": self.disk | changes}, {TARGET: {"initiators": [*initiators]}}
-        config_of(self.directory, disks=disks, targets=targets)
-
-    @asynccontextmanager
-    async def served(self):
-        async with serving(load_config(self.config), self.directory) as self.live:
-            self.live.allowed_error = ("disk_file_lost", "disk_not_ready", "reload_")
-            yield self.live
-
-    async def fill(self):
-        for lba, snapshot in enumerate(("one", "two", None)):
-            peer = await self.live.log_in()
-            data = DATA[512 * lba :][:512]
-            assert not (await peer.command(write_16(lba, 1, fua=True), data=data)).status
-            await peer.log_out()
-            if snapshot:
-                await self.succeeds(f"disk snapshot {snapshot} data")
-
-    async def read(self):
-        peer = await self.live.log_in()
-        data = (await peer.command(read_16(0, 3), read_bytes=len(DATA))).data
-        await peer.log_out()
-        return data
-
-    async def stored(self):
-        """Return what the disk would hold after a restart."""
-        return await data_in(self.image)
-
-    async def succeeds(self, command):
-        return await succeeds(*shlex.split(command), "--config", self.config)
-
-    async def fails(self, command):
-        return await fails(*shlex.split(command), "--config", self.config, status=1)
-
-    async def alerts(self):
-        status = await asyncio.to_thread(ask, self.directory / "state", "status")
-        return [alert for alert in status["alerts"] if alert["disk"]]
-
-    async def paste(self, command):
-        for part in command.split(" && "):
-            if part.startswith("pyiscsi-target "):
-                await succeeds(*shlex.split(part)[1:])
-            else:
-                await asyncio.to_thread(subprocess.run, part, shell=True, check=True)
-
-    async def rescue(self):
-        (alert,) = await self.alerts()
-        assert alert["kind"] == "disk_file_lost"
-        assert alert["command"].count("cp -p ") == alert["command"].count("sync -f ")
-        await self.paste(alert["command"])
-        assert await self.alerts() == []
-
-
-@asynccontextmanager
-async def filled(directory, suffix="vhdx"):
-    chain = Chain(directory, suffix)
-    async with chain.served():
-        await chain.fill()
-        yield chain
-
-
-def delete(file):
-    file.unlink()
-
-
-def trash(file):
-    file.rename(file.parent.parent / f"{file.name} (deleted)")
-
-
-def other_image(file):
-    """Create an unrelated image that has the length of `file`."""
-    other = file.with_stem("other")
-    done("create", other, "--size", "4MiB")
-    content = other.read_bytes()
-    footer = content[-512:] if file.suffix == ".vhd" else b""
-    other.write_bytes(content.ljust(file.stat().st_size - len(footer), b"\0") + footer)
-    return other
-
-
-def replace(file):
-    other_image(file).replace(file)
-
-
-def trash_and_replace(file):
-    other = other_image(file)
-    trash(file)
-    other.replace(file)
-
-
-def sync(file, extra=b""):
-    """Replace a file with a copy that has another time, as a sync tool does."""
-    copy = file.with_name("copy")
-    copy.write_bytes(file.read_bytes() + extra)
-    copy.chmod(file.stat().st_mode)
-    copy.replace(file)
-
-
-def lengthen(file):
-    sync(file, bytes(1 << 20))
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reveals a moved file")
 
 
 @pytest.mark.slow(after=1)
@@ -216,8 +109,7 @@ async def test_rescue_recreates_the_directory_and_is_harmless_a_second_time(tmp_
         shutil.rmtree(chain.image.parent)
         (alert,) = await chain.alerts()
         await chain.paste(alert["command"])
-        copies = alert["command"].rpartition(" && ")[0].replace("&&", ";")
-        await asyncio.to_thread(subprocess.run, copies, shell=True, capture_output=True)
+        assert "nothing to rescue" in (await chain.paste(alert["command"])).stdout
         assert await chain.alerts() == []
     assert await chain.stored() == DATA
 
@@ -265,23 +157,33 @@ async def test_rescue_of_one_disk_does_not_give_up_another_that_was_replaced(tmp
             for _ in range(2):  # the first may get a unit attention
                 await peer.command(write_16(0, 1), data=bytes([lun + 1]) * 512, lun=lun)
         await peer.log_out()
-        (command,) = filter(None, [alert["command"] for alert in await chain.alerts()])
-        await chain.paste(command)
-        assert await chain.alerts() == []
-        for spare in tmp_path.glob("*.replacement1"):
-            spare.unlink()
-        with pytest.raises(subprocess.CalledProcessError):
+        commands = [alert["command"] for alert in await chain.alerts()]
+        for command in 2 * commands:
             await chain.paste(command)
+        assert await chain.alerts() == []
     assert [image.read_bytes()[0] for image in images] == [1, 2]
 
 
 @pytest.mark.slow
 async def test_stop_asks_on_a_terminal_before_it_loses_a_disk(tmp_path, monkeypatch):
     monkeypatch.setattr("pyiscsi_target.cli.stop.on_terminal", lambda: True)
+    monkeypatch.setattr("pyiscsi_target.cli.stop._is_output_visible", lambda: True)
     async with filled(tmp_path) as chain:
         chain.one.unlink()
         assert chain.one.name in await fails("stop", chain.config, status=1, stdin="\n")
         assert await chain.read() == DATA
+
+
+@pytest.mark.parametrize(("is_visible", "options"), [(True, ["--json"]), (False, [])])
+async def test_stop_does_not_ask_a_script(tmp_path, monkeypatch, is_visible, options):
+    monkeypatch.setattr("pyiscsi_target.cli.stop.on_terminal", lambda: True)
+    monkeypatch.setattr("pyiscsi_target.cli.stop.is_in_use", lambda directory: False)
+    if is_visible:
+        monkeypatch.setattr("pyiscsi_target.cli.stop._is_output_visible", lambda: True)
+    chain = Chain(tmp_path, "img")
+    async with chain.served():
+        chain.image.unlink()
+        assert "anyway" not in (await succeeds("stop", chain.config, *options)).output
 
 
 @pytest.mark.slow
@@ -313,6 +215,56 @@ async def test_rescued_parent_survives_a_power_failure(tmp_path):
 
 
 # False alerts
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize(("name", "code"), [("image", errno.EAGAIN), ("one", errno.EIO)])
+async def test_file_that_cannot_be_examined_has_no_alert_and_stays_open(
+    tmp_path, monkeypatch, name, code
+):
+    status = lost_files._status
+
+    def failing_status(path):
+        return status(FailingPath(code) if path == getattr(chain, name) else path)
+
+    async with filled(tmp_path) as chain:
+        store = chain.live.app._disks.by_name["data"].store
+        monkeypatch.setattr(lost_files, "_status", failing_status)
+        assert await chain.alerts() == []
+        for command in ("snapshot new", "restore one", "change --set read_only=true", "rescue"):
+            assert "cannot be examined" in await chain.fails(f"disk {command} data")
+        await chain.succeeds(f"target disable {TARGET}")
+        assert chain.live.app._disks.by_name["data"].store is store
+        assert not chain.live.events("disk_file_lost")
+        await chain.succeeds("disk detach data")
+
+
+class FailingPath:
+    def __init__(self, code):
+        self._code = code
+
+    def stat(self):
+        raise OSError(self._code, os.strerror(self._code))
+
+
+async def test_alert_stays_while_a_lost_file_cannot_be_examined(tmp_path, monkeypatch):
+    chain = Chain(tmp_path, "img")
+    async with chain.served():
+        chain.image.unlink()
+        (alert,) = await chain.alerts()
+        monkeypatch.setattr(lost_files, "_status", lambda path: FailingPath(errno.EIO).stat())
+        assert await chain.alerts() == [alert]
+
+
+async def test_failed_disk_is_reopened_although_it_cannot_be_examined(tmp_path, monkeypatch):
+    chain = Chain(tmp_path, "img")
+    async with chain.served() as live:
+        disk = live.app._disks.by_name["data"]
+        store = disk.store
+        monkeypatch.setattr(lost_files, "_status", lambda path: FailingPath(errno.EIO).stat())
+        disk.unit.monitor.last_failure = ("flush failed", True, 0.0)
+        await chain.succeeds("reload --force")
+        assert disk.store not in (None, store)
 
 
 @pytest.mark.slow
@@ -372,13 +324,6 @@ async def test_probe_that_overlaps_a_snapshot_is_discarded(tmp_path, monkeypatch
         assert not chain.live.events("disk_file_lost")
 
 
-def golden_lab(directory):
-    """Configure the disks "a" and "b" as children of the read-only disk "golden"."""
-    done("create", directory / "golden.vhdx", "--size", "4MiB")
-    disks = {name: {"path": f"{name}.vhdx", "differencing_of": "golden.vhdx"} for name in "ab"}
-    config_of(directory, disks=disks | {"golden": {"path": "golden.vhdx", "read_only": True}})
-
-
 @pytest.mark.slow
 async def test_own_operations_raise_no_alert_for_disks_that_share_a_parent(tmp_path):
     lab = Chain(tmp_path)
@@ -395,7 +340,7 @@ async def test_own_operations_raise_no_alert_for_disks_that_share_a_parent(tmp_p
         alerts = await lab.alerts()
         assert [alert["disk"] for alert in alerts] == ["a", "b", "golden"]
         await lab.paste(alerts[0]["command"])
-        assert [alert["disk"] for alert in await lab.alerts()] == ["golden"]
+        assert await lab.alerts() == []
 
 
 @pytest.mark.slow

@@ -46,6 +46,10 @@ class Lab:
         await self.start()
         self.live.allowed_error = "reservations_lost"
 
+    async def start_to_lose_files(self):
+        await self.start()
+        self.live.allowed_error = "disk_file_lost"
+
     async def stop(self):
         await self._running.aclose()
 
@@ -92,6 +96,14 @@ STORIES = {
     "first backup": [ONLY_RAW, "backup disks/backups", "restore disks/backups copy --yes"],
     "retention": [ONLY_RAW, "backup backups", "backup backups --keep 1"],
     "new image": [ONLY_RAW, Lab.start, "disk attach disks/more/new.img --size 1MiB --create"],
+    "rescue": [
+        ONLY_RAW,
+        Lab.start_to_lose_files,
+        Given("mv disks/raw.img moved.img"),
+        "disk rescue",
+        Given("rm -r disks"),
+        "disk rescue",
+    ],
     "child": [
         "disk create base.vhd --size 2MiB",
         "disk create child.vhd --parent base.vhd",
@@ -223,7 +235,7 @@ def test_every_command_is_checked():
         assert any(f"{line} ".startswith(f"{name} ") for line in lines), name
 
 
-@pytest.mark.slow(after=4)
+@pytest.mark.slow(after=5)
 @pytest.mark.parametrize("story", STORIES)
 async def test_commands_sync_their_changes(tmp_path, monkeypatch, story):
     monkeypatch.chdir(tmp_path)

@@ -3,7 +3,7 @@
 import asyncio
 import signal
 
-from tests.lifecycle.commands import Command
+from tests.lifecycle.commands import Command, Run
 from tests.lifecycle.processes import Process, require, until
 from tests.lifecycle.simulation import Simulation
 
@@ -102,25 +102,32 @@ async def kill_server_during(life: Simulation, command: Command, point: int) -> 
 
 async def cancel_deletion(life: Simulation, command: Command, point: int) -> None:
     """Press Ctrl-C while the server deletes a snapshot, before the server's nth effect."""
-    if (server := life.lab.server) is None:
+    if life.lab.server is None:
         return
     async with life.watched(command):
-        server.pause_after(point)
-        run = await life.start(command)
-        waits = [asyncio.create_task(one.paused_or_ended()) for one in (server, run.process)]
-        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-        if not server.pause_after(0):  # it has counted down, so it is paused or about to be
-            await server.paused_or_ended()
-            life.log(f"  # SIGINT before the server's effect {point}")
-            run.process.is_disturbed = True
-            run.process.send(signal.SIGINT)
-            await _ended_or_blocked(life, run.process)
-        server.resume()
-        for task in waits:
-            task.cancel()
-        await life.finish(run)
-        await life.finish(await life.start(command, "--dry-run"))  # waits for the server
+        run = await cancel(life, command, point)
     await life.check([run])
+
+
+async def cancel(life: Simulation, command: Command, point: int) -> Run:
+    """Press Ctrl-C before the nth effect of the running server."""
+    server = life.lab.server
+    server.pause_after(point)
+    run = await life.start(command)
+    waits = [asyncio.create_task(one.paused_or_ended()) for one in (server, run.process)]
+    await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+    if not server.pause_after(0):  # it has counted down, so it is paused or about to be
+        await server.paused_or_ended()
+        life.log(f"  # SIGINT before the server's effect {point}")
+        run.process.is_disturbed = True
+        run.process.send(signal.SIGINT)
+        await _ended_or_blocked(life, run.process)
+    server.resume()
+    for task in waits:
+        task.cancel()
+    await life.finish(run)
+    await life.finish(await life.start(command, "--dry-run"))  # waits for the server
+    return run
 
 
 async def cancel_job(life: Simulation, name: str) -> None:

@@ -6,6 +6,7 @@ checks all commands of that period together.
 """
 
 import os
+import shlex
 import shutil
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -15,7 +16,7 @@ import tomlkit
 
 from pyiscsi_target.storage.images.orphans import parents_of
 from pyiscsi_target.storage.images.snapshot_marks import label_file
-from tests.lifecycle import events
+from tests.lifecycle import disturbances, events
 from tests.lifecycle.commands import Command, Run
 from tests.lifecycle.content import block_count, require_among, trimmed
 from tests.lifecycle.drives import run
@@ -92,25 +93,37 @@ class Endangered(Simulation):
             if any(map(_may_have_given_up_data, self.runs)):
                 return
 
-    async def rescue(self) -> None:
-        """Paste the command of each alert. On a full drive, it may fail once."""
+    async def rescue(self, disk: str, interrupt_at: int) -> None:
+        """Interrupt a rescue, write, paste the command of each alert, and then repeat it."""
+        if interrupt_at and not any(map(_may_have_given_up_data, self.runs)):
+            await events.log_out(self)
+            self.lost = {name: set() for name in self.lost}  # some files may return
+            if not (await disturbances.cancel(self, Command("rescue", {}), interrupt_at)).succeeded:
+                self.successes["(a rescue is interrupted)"] += 1
+            await self.check()
+            await self.perform([lambda it: events.write(it, disk, 0.6, 8)])
         self.view = await self.lab.view()
         while alerts := self._alerts():
             alert = alerts[0]
             require(alert["command"], _RESCUED, alert)
             if "Shut down the initiators" in alert["remedy"]:
                 await events.log_out(self)
-            self.log(f"sudo sh -c {alert['command']!r}")
-            status, output = await self.lab.launcher.paste(alert["command"])
+            self.log(f"sudo {alert['command']}")
+            process = await self.lab.start(shlex.split(alert["command"])[1:], user=0)
+            await self.lab.finish(process)
             self.view = await self.lab.view()
-            if status and any(drive.is_filled for drive in self.lab.drives.values()):
-                self.log(f"  # exits {status}: {output.strip()}")
+            if process.status and any(drive.is_filled for drive in self.lab.drives.values()):
+                self.log(f"  # exits {process.status}: {process.stderr.strip()}")
+                self.successes["(a rescue is refused on a full drive)"] += 1
+                require(self._alerts(), "a failed rescue keeps its alert", process.stderr)
                 self.make_room()
                 self.view = await self.lab.view()
                 continue
-            require(not status, _RESCUED, output)
+            require(not process.status, _RESCUED, process.stderr)
             left = [one["text"] for one in self._alerts() if one["disk"] == alert["disk"]]
             require(not left, _RESCUED, left)
+        again = await self.finish(await self.start(Command("rescue", {})))
+        require(again.succeeded and not again.result["files"], _RESCUED, again.process.stdout)
 
 
 def _may_have_given_up_data(one: Run) -> bool:
@@ -168,11 +181,17 @@ async def reload_wrong_path(life: Endangered, disk: str) -> None:
 
 
 async def lose_files(
-    life: Simulation, disk: str, fates: Mapping[int, str], meanwhile: Meanwhile, signal: str
+    life: Simulation,
+    disk: str,
+    fates: Mapping[int, str],
+    meanwhile: Meanwhile,
+    signal: str,
+    interrupt_at: int = 0,
 ) -> None:
     """Lose files of a disk, perform some steps, follow the alerts, and restart with `signal`.
 
     `fates` is indexed by the position in the chain, which starts with the image and wraps around.
+    A first rescue gets Ctrl-C before the server's effect number `interrupt_at`, unless that is 0.
     """
     life.make_room()
     await events.start(life)
@@ -197,7 +216,7 @@ async def lose_files(
             _lose(life, file, fate)
         await endangered.check()
         await endangered.perform(meanwhile)
-        await endangered.rescue()
+        await endangered.rescue(disk, interrupt_at)
         life.make_room()
         if not any(map(_may_have_given_up_data, endangered.runs)):
             await endangered.perform([lambda it: events.write(it, disk, 0.3, 8)])

@@ -204,18 +204,6 @@ class Launcher:
         self._deliver(child.pid)
         return child
 
-    async def paste(self, line: str) -> tuple[int, str]:
-        """Run a command line in root's shell. Returns its status and its output."""
-        shell = await asyncio.create_subprocess_shell(
-            line,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.STDOUT,
-            env=self._environment,
-        )
-        output, _ = await in_time(shell.communicate(), line)
-        return await shell.wait(), output.decode(errors="replace")
-
     async def kill_all(self) -> None:
         for child in [*self._children.values()]:
             await child.kill()

@@ -205,7 +205,7 @@ class Chooser:
         ]
         steps = [Step(Simulation.run, command).perform for command in commands]
         fates = {0: lost_files.DELETED, 1: lost_files.TRASHED, 2: lost_files.DELETED}
-        yield Step(lost_files.lose_files, disk, fates, steps, "SIGTERM")
+        yield Step(lost_files.lose_files, disk, fates, steps, "SIGTERM", 2)
         if is_quick:
             return
         commands = [
@@ -316,10 +316,12 @@ class Chooser:
         if random.random() < 0.2:
             fates = {random.randrange(12): lost_files.COPIED} | fates
         steps = [self._step_while_lost(disk).perform for _ in range(random.randint(0, 7))]
-        if random.random() < 0.15:  # for the rescue
+        if random.random() < 0.3:  # for the rescue
             steps.append(Step(events.fill, "data", random.choice((0, 1, 3))).perform)
         signal = random.choice(("SIGTERM", "SIGKILL"))
-        yield Step(lost_files.lose_files, disk, fates, steps, signal)
+        yield Step(
+            lost_files.lose_files, disk, fates, steps, signal, random.choice((0, 0, 1, 2, 4, 8))
+        )
 
     def _step_while_lost(self, disk: str) -> Step:
         random = self._random

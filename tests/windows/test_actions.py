@@ -37,7 +37,8 @@ class WindowsLab(Lab):
     def __init__(self, windows, run, directory, stack):
         self.directory, self._windows, self._run, self._stack = directory, windows, run, stack
         self.config = self.path("config.toml")
-        self.server, self.portal = stack.enter_context(serving(windows, self.config))
+        server = serving(windows, self.config, allowed_error="disk_file_lost")
+        self.server, self.portal = stack.enter_context(server)
         url, _, token = run("web", self.config, "--admin").strip().partition("#token=")
         self.web = WebClient(url, token=token)
 

@@ -1,4 +1,4 @@
-"""A served disk loses its snapshot's file on Windows' Python, which has no /proc to copy from."""
+"""A served disk loses its files on Windows' Python, which cannot tell where they were moved."""
 
 import asyncio
 import stat
@@ -7,7 +7,6 @@ import pytest
 
 from pyiscsi_target.client import Session
 from tests.support.servers.server import TARGET
-from tests.support.storage.images import content_of
 from tests.windows.server import DIRECTORY, json_in, serving
 from tests.windows.test_actions import arguments_of
 from tests.windows.test_snapshots import write_config
@@ -30,9 +29,7 @@ async def read(portal):
         return await session.read(0, 0, 2)
 
 
-def test_disk_without_its_snapshots_file_is_saved_by_a_clone_and_by_a_backup(
-    windows, run, tmp_path
-):
+def test_disk_that_has_lost_files_is_rescued_or_restored(windows, run, tmp_path):
     def alerts():
         status = json_in(run("status", config, "--json"))
         return [alert for alert in status["alerts"] if alert["disk"]]
@@ -50,23 +47,28 @@ def test_disk_without_its_snapshots_file_is_saved_by_a_clone_and_by_a_backup(
         (alert,) = alerts()
         assert alert["kind"] == "disk_file_lost"
         assert windows.path(snapshot) in alert["text"]
-        assert "Recycle Bin" in alert["remedy"]
         assert snapshot.name in run("disk", "snapshot", "two", "data", "--config", config, status=1)
         recycled.rename(snapshot)
         assert alerts() == []
 
-        snapshot.chmod(stat.S_IWRITE | stat.S_IREAD)
-        snapshot.unlink()
+        before = snapshot.rename(recycled).stat()
+        (directory / "data.vhdx").unlink()
+        (directory / "data.vhdx").write_text("replacement")
         (alert,) = alerts()
-        assert alert["command"].startswith("pyiscsi-target disk clone ")
-        run(*arguments_of(alert["command"]))
+        for _ in range(2):
+            run(*arguments_of(alert["command"]))
+            assert alerts() == []
+        assert not snapshot.stat().st_mode & stat.S_IWRITE
+        assert int(snapshot.stat().st_mtime) == int(before.st_mtime)
+        assert (directory / "data.vhdx.replacement1").read_text() == "replacement"
+        assert asyncio.run(read(portal)) == DATA
+
+        snapshot.unlink()
         run("backup", config, backups)
         run("backups", "restore", config, backups, "data")
         assert alerts() == []
         run("stop", config)
     assert not snapshot.exists()
-    (clone,) = directory.rglob("data-rescued.vhdx")
-    assert content_of(clone).rstrip(b"\0") == DATA
     with serving(windows, config) as (_, portal):
         assert asyncio.run(read(portal)) == DATA
         run("stop", config)

@@ -3,11 +3,12 @@
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
+from ...config.access_edits import changes_only_access
 from ...config.edit import ConfigEdit, edit_config
 from ...config.load import load_config
 from ...config.model import Config
@@ -192,7 +193,7 @@ class ActionContext:
         config = edit.write()
         grants = self.grants_for(edit.config, config, named)
         with granted(grants):
-            errors = self.reload(config, force=force)
+            errors = self.reload(config, force=force, before=edit.config)
             if errors is None and (harmful := self._check_next_start(edit.config, config, force)):
                 message = f"{self.file}: not changed: {'; '.join(harmful)}"
                 raise ControlError(message).of_kind(ErrorKind.IN_USE)
@@ -216,13 +217,16 @@ class ActionContext:
         grants = quiet.grants_for(saved, new, named)
         return any(resolved(path) in (one.path, one.path.parent) for one in grants)
 
-    def reload(self, config: Config, *, force: bool | None = None) -> list[str] | None:
+    def reload(
+        self, config: Config, *, force: bool | None = None, before: Config | None = None
+    ) -> list[str] | None:
         """Reload the running server and return its errors, or None if no server is running.
 
-        A dry run only checks that the server would accept the config.
+        A dry run only checks that the server would accept the config. `before` is the file as it
+        was before the action edited it.
         """
         try:
-            response = self._request_reload(config, force, dry_run=self.dry_run)
+            response = self._request_edit(before or config, config, force, dry_run=self.dry_run)
         except NotRunning:
             return None
         except ControlError as error:
@@ -256,8 +260,8 @@ class ActionContext:
         draft, config = edit.draft()
         grants, response = self.grants_for(edit.config, config, named), None
         try:
-            response = self._request_reload(
-                edit.config, force, dry_run=True, candidate=str(draft.absolute())
+            response = self._request_edit(
+                edit.config, config, force, dry_run=True, candidate=str(draft.absolute())
             )
         except NotRunning:
             if self.needs_server:
@@ -278,6 +282,22 @@ class ActionContext:
         harmful = tuple(response.get("reasons") or map(_describe, response["harmful"]))
         outcome = Outcome(config=config, changes=tuple(response["changes"]), harmful=harmful)
         return outcome.with_grants(grants, planned=True)
+
+    def _request_edit(
+        self, before: Config, after: Config, force: bool | None, **options: object
+    ) -> Json:
+        """Request a reload. If earlier edits of the file prevent a revocation, leave them out."""
+        request = partial(self._request_reload, before, force, **options)
+        texts = before.source.text, after.source.text
+        if not (revokes_access(before, after) and changes_only_access(*texts)):
+            return request()
+        with suppress(ControlError):  # unless those edits are its cause, it is raised again
+            response = request()
+            if not (response["problems"] or response["harmful"]):
+                return response
+        response = request(only_access=True)
+        warning = f"Other edits of {self.file} are still pending; `reload --dry-run` shows them."
+        return response | {"warnings": [*response.get("warnings", ()), warning]}
 
     def _request_reload(self, config: Config, force: bool | None, **options: object) -> Json:
         file = str(self.file.absolute())

@@ -30,6 +30,8 @@ FEATURES = (
     "reopen",
     "snapshot job targets",
     "--with-reservations",
+    "keeps_identity",
+    "only_access",
     *keys_with(Trait.ANNOUNCED, DiskConfig),
 )
 """What `hello` reports besides the requests."""
@@ -165,6 +167,11 @@ class DiskRequest(Request):
 
 class ResizeRequest(DiskRequest):
     size_bytes: int
+
+
+class ReleaseNameRequest(DiskRequest):
+    keeps_identity: bool = False
+    """Only remove the reservations, because a RAM disk returns under its name."""
 
 
 class AcceptDeviceRequest(DiskRequest):
@@ -342,6 +349,8 @@ class ReloadRequest(Request):
     """Keys in [server] that may change although they take effect only after a restart."""
     reopen: list[str] | None = None
     """The disks to reopen if their file was replaced or, with `force`, has failed. Default: all."""
+    only_access: bool = False
+    """Apply only the rules and secrets for logins, and leave all other edits pending."""
     offers_force: bool = False
     """Whether the user could pass `force`. If so, losing a registration or the ability to start
     requires it, and is otherwise a warning."""
@@ -432,7 +441,7 @@ REQUESTS: Mapping[str, RequestRow] = {
     ),
     "adopt_identity": RequestRow(AdoptIdentityRequest, _CHANGES_DISKS, "restoring {disks}"),
     "rescue": RequestRow(RescueRequest, _CHANGES_DISKS, "rescuing {disks}"),
-    "release_name": RequestRow(DiskRequest, _CHANGES_DISKS, "reusing the name of {disks}"),
+    "release_name": RequestRow(ReleaseNameRequest, _CHANGES_DISKS, "reusing the name of {disks}"),
     "enable_write_cache": RequestRow(DiskRequest, _CHANGES_DISKS, "changing the cache of {disks}"),
     "snapshot": RequestRow(SnapshotRequest, _CHANGES_DISKS, "creating a snapshot of {disks}"),
     "restore": RequestRow(SnapshotRequest, _CHANGES_DISKS, "reverting {disks} to a snapshot"),

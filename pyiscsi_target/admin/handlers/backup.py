@@ -20,9 +20,10 @@ from ...backup.point_in_time import PointInTimeDisk
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
 from ...disks.identity.document import DOCUMENT
+from ...disks.lost_files import Fate
 from ...disks.reservations import document_name, is_per_disk
 from ...disks.reserves import measure_reserves
-from ...disks.served import ServedDisks
+from ...disks.served import PROBE_TIMEOUT_S, ServedDisks
 from ...state.store import DamagedState, Document, StateError, StateStore
 from ...storage.base import Buffer
 from ...storage.copy_before_write import CopyBeforeWrite, Piece
@@ -133,8 +134,7 @@ class BackupRequests:
                 if disk.unit.store.is_ready
             }
             answer = response({disk: one.only_changes for disk, one in copies.items()}, documents)
-        named = {disk.name: copy for disk, copy in copies.items()}
-        self._running = transfer = _Transfer(answer, named, request.bitmaps)
+        self._running = transfer = _Transfer(answer, copies, request.bitmaps)
         yields_in = state.directory if request.yields else None
         self._disks.run_in_background(transfer.supervise(scratch, yields_in))
         return transfer
@@ -288,12 +288,16 @@ class _Transfer(StreamingResponse):
     number of bitmap pages that precede the pieces of each disk whose changes are known.
     """
 
-    def __init__(self, answer: Json, copies: Mapping[str, _Copy], sends_bitmaps: bool) -> None:
+    def __init__(
+        self, answer: Json, copies: Mapping[ServedDisk, _Copy], sends_bitmaps: bool
+    ) -> None:
         super().__init__(answer, self._content(), self._end)
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._copies = {name: copy.content for name, copy in copies.items()}
+        self._copies = {disk: copy.content for disk, copy in copies.items()}
         self._bitmaps = {
-            name: copy.changes for name, copy in copies.items() if copy.changes and sends_bitmaps
+            disk.name: copy.changes
+            for disk, copy in copies.items()
+            if copy.changes and sends_bitmaps
         }
         self._writer: asyncio.StreamWriter | None = None
         if sends_bitmaps:
@@ -323,15 +327,18 @@ class _Transfer(StreamingResponse):
         await scratch.close()
 
     async def _content(self) -> AsyncGenerator[Buffer, None]:
-        for number, (name, copy) in enumerate(self._copies.items(), start=1):
-            for page in self._bitmaps.pop(name, DirtyBitmap()).packed():
+        for number, (disk, copy) in enumerate(self._copies.items(), start=1):
+            for page in self._bitmaps.pop(disk.name, DirtyBitmap()).packed():
                 yield page
+            if why_wrong := await _why_wrong(disk):
+                copy.end(why_wrong)
             batches = copy.pieces()
             while batch := await _next_batch(copy, batches):
                 yield b"".join(part for piece in batch for part in _packed(piece))
+            lost = await _why_wrong(disk) if copy.is_complete else copy.ended.result()
             status = {
-                "complete": copy.is_complete,
-                "lost": not copy.is_complete and copy.ended.result(),
+                "complete": copy.is_complete and not lost,
+                "lost": lost or False,
                 "ended": self.ended.done() and self.ended.result(),
             }
             if number == len(self._copies):  # the next backup may begin once the client has this
@@ -339,6 +346,17 @@ class _Transfer(StreamingResponse):
             yield PIECE.pack(0, 0, 0, 0, 0) + json.dumps(status).encode() + b"\n"
             if status["ended"]:
                 return
+
+
+async def _why_wrong(disk: ServedDisk) -> str | None:
+    """Describe an overwritten parent. A copy of its wrong data would displace the good ones."""
+    if len(disk.backend.files.ids) < 2:
+        return None
+    lost = disk.lost_files
+    with suppress(TimeoutError):
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
+            lost = await run_in_thread(disk.find_lost_files)
+    return next((str(file) for file in lost if file.fate is Fate.OVERWRITTEN), None)
 
 
 async def _next_batch(copy: CopyBeforeWrite, batches: AsyncIterator[list[Piece]]) -> list[Piece]:

@@ -29,6 +29,7 @@ from ..control.requests import (
     ClearLostRequest,
     DiskRequest,
     InitiatorChangeRequest,
+    ReleaseNameRequest,
     Request,
     ResizeRequest,
     RestoreIdentityRequest,
@@ -132,10 +133,10 @@ class DiskRequests:
                 raise ControlError(f'disk "{unit.name}": {error}') from error
         return {}
 
-    async def _release_name(self, request: DiskRequest) -> Json:
+    async def _release_name(self, request: ReleaseNameRequest) -> Json:
         """Move the state of the former disk with this name aside, for a new disk."""
         if not request.dry_run:
-            await self._disks.release_name(request.disk)
+            await self._disks.release_name(request.disk, keeps_identity=request.keeps_identity)
         return {}
 
     async def _reservations(self, request: Request) -> Json:

@@ -15,6 +15,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
+from ...config.access_edits import with_access_of
 from ...config.load import ConfigError, Problem, load_config, warnings_of
 from ...config.messages import Message
 from ...config.model import Config
@@ -45,13 +46,15 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
     if dry_run and request.candidate:
         file = await run_in_thread(partial(_as_sibling, Path(request.candidate), file))
     try:
-        config = await run_in_thread(partial(load_config, file, running=reloader.running.config))
+        config = await run_in_thread(partial(_load, request, file, reloader.running.config))
     except ConfigError as error:
         return _response(file, problems=error.problems, logs=not dry_run)
     restarted, config = config, defer_restart(reloader.running.config, config, request.defer)
     reloader = replace(
         reloader, ignored_reservations=request.ignore_reservations, reopen=request.reopen
     )
+    if request.only_access:  # the running text lacks the sizes that `disk resize` has changed
+        reloader, config = reloader.leaving_alone(reloader.disks.by_name, config)
     plan = await reloader.plan(config)
     obstacles = await DiskChanges(reloader.disks, config, request.reopen, force=force).obstacles()
     errors = [*obstacles.values()]
@@ -102,6 +105,15 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
         applied=applied,
         logs=not dry_run,
     )
+
+
+def _load(request: ReloadRequest, file: Path, running: Config) -> Config:
+    """Return the config that is requested. Blocking. Raises ConfigError."""
+    config = load_config(file, running=running)
+    if request.only_access:
+        text = with_access_of(running.source.text, config.source.text)
+        return load_config(file, running=running, text=text)
+    return config
 
 
 def _failed(file: Path, reason: object) -> ControlError:

@@ -27,8 +27,8 @@ from .snapshots import initiators_of, unknown_disk
 EXAMINE_TIMEOUT_S = 5.0  # for a disk whose file system may hang
 
 _ELSEWHERE = (
-    "Do not stop the server. To save the data to another drive instead, use `backup`, or"
-    " `disk clone` with --directory"
+    "Do not stop the server. You can also save the data to another drive, with `backup` or, if"
+    " new disks are created there, with `disk clone`"
 )
 
 _log = logging.getLogger(__name__)
@@ -76,9 +76,8 @@ class _Request:
     async def run(self) -> RescueResponse:
         lost = await self._search(self._selected())
         lost_ids = {file.id for files in lost.values() for file in files}
-        locked = [
-            disk for disk in self._disks.by_name.values() if disk.backend.files.ids & lost_ids
-        ]
+        opened = [disk for disk in self._disks.by_name.values() if disk.store is not None]
+        locked = [disk for disk in opened if disk.backend.files.ids & lost_ids]
         # One disk's replacement may be the moved file of another, which therefore comes first.
         disks = [disk for disk in locked if disk in lost]
         disks.sort(key=lambda disk: any(file.is_replaced for file in lost[disk]))

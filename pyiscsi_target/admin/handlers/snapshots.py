@@ -28,6 +28,7 @@ from ...server.identity.port_numbers import number_ports, portal_tags
 from ...server.validations import VALIDATOR, reported_name
 from ...state.store import DryRunStore
 from ...storage.base import BackingStore, StorageError, StorageFault
+from ...storage.blocks.chain import ParentPaths
 from ...storage.file.locks import Locks
 from ...storage.images.merge import Progress
 from ...storage.images.orphans import Images, parents_of
@@ -323,13 +324,16 @@ class _ServedImages:
 
 
 def _require_intact(disk: ServedDisk, snapshot: Path) -> None:
-    """Raise StorageError if a snapshot needs a file that the disk has lost. Blocking.
+    """Raise StorageError if a snapshot needs a file that is lost or not allowed. Blocking.
 
     A partial copy in its place may open, so `prepare` does not notice every such file.
     """
+    needed = [snapshot, *parents_of(snapshot)]
     for lost in disk.find_lost_files():
-        if lost.path in map(Path.resolve, (snapshot, *parents_of(snapshot))):
+        if lost.path in map(Path.resolve, needed):
             raise StorageError(StorageFault.GONE, f"{lost}, and the snapshot needs it")
+    if disk.unit.store.is_ready and supports_differencing(snapshot):
+        disk.backend.require_parents([ParentPaths(absolute=(str(path),)) for path in needed])
 
 
 def _ports_at_next_start(config: Config, disk: str) -> list[int]:

@@ -35,6 +35,7 @@ from ...storage.images.in_ceph import describe_in_ceph, name_in_ceph, new_in_cep
 from ...storage.images.inspect import ImageDescription, describe_chain, mapped_shares
 from ...storage.images.merge import merge_image
 from ...storage.images.orphans import require_no_orphans
+from ...storage.images.snapshot_marks import require_no_snapshot
 from ...storage.images.snapshots import mapped_errors
 from ...storage.images.truncated import accept_truncation, find_truncation
 from ...storage.raw import RawStore
@@ -121,6 +122,7 @@ def create(
     image_format = FORMATS[format_name] if format_name else format_of(path)
     require_mounted(path)
     if force:
+        require_no_snapshot(path)
         require_no_orphans(path)
     if kind is ImageKind.DIFFERENCING:
         if parent is None:
@@ -242,6 +244,7 @@ def convert(
     image_format = FORMATS[format_name] if format_name else format_of(target)
     require_mounted(target)
     if force:
+        require_no_snapshot(target)
         require_no_orphans(target)
     reserves = server_reserves(load_config(image.config), target) if image.config else {}
     space = SpacePlan(target, "the copy", reserves)

@@ -19,8 +19,10 @@ from ...log import iso_time
 from ...storage.base import StorageError, StorageFault
 from ...storage.directories import may_create
 from ...storage.images.neighbors import Neighbors
+from ...storage.images.orphans import parents_of
 from ...storage.images.snapshot_tree import NOW, Parents, snapshot_parents
 from ...storage.images.snapshots import Snapshot, list_snapshots, mapped_errors, snapshot_sizes
+from ...storage.snapshot_names import parse_snapshot_path
 from ...util.errors import ExpectedError
 from ...util.printable import one_line
 from ..common import completion
@@ -64,8 +66,22 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
         echo("No disk supports snapshots.")
     else:
         _print(found)
+    for disk, described in found.items():
+        _warn_of_unlisted_parents(disk, images[disk], described)
     if errors:
         raise ExpectedError("; ".join(errors))
+
+
+def _warn_of_unlisted_parents(disk: str, image: Path, described: list[Json]) -> None:
+    """Name the snapshots that an image had before it was renamed, which look like leftovers."""
+    listed = {Path(snapshot["path"]).name for snapshot in described}
+    parents = filter(parse_snapshot_path, parents_of(image))
+    if needed := [str(parent) for parent in parents if parent.name not in listed]:
+        echo(
+            f'Disk "{disk}" still needs {", ".join(needed)}. Do not delete these files: they are'
+            " snapshots that were created under another image name.",
+            err=True,
+        )
 
 
 def _require_present(disk: str, image: Path, config: Config, base_dir: Path) -> None:

@@ -30,6 +30,7 @@ from ..vhd.fixed import FixedVhd
 from ..vhdx.disk import VhdxDisk
 from .children import ancestors
 from .orphans import ChildIndex, require_no_orphans
+from .snapshot_marks import require_no_snapshot
 
 Progress = Callable[[int, int], None]
 """Called with (bytes processed, total bytes)."""
@@ -55,6 +56,7 @@ async def merge_image(
     if not found:
         raise StorageError(StorageFault.INVALID, f"{path}: is not a differencing image")
     for changed in (found[0], path):
+        require_no_snapshot(changed)
         require_no_orphans(changed, but=[path], index=ChildIndex({path: format_of(path)}))
     async with open_pair(path, found[0], read_only=not os.access(path, os.W_OK)) as child:
         await merge_into_parent(child, progress, space=SpacePlan(found[0], "the merge"))

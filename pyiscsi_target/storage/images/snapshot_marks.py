@@ -27,10 +27,13 @@ from typing import NamedTuple
 from ...util.durability import replacing, synced_file
 from ...util.files import open_file, remove
 from ...util.permissions import give_to_owner
+from ...util.remedy import Remedy
+from ..base import StorageError, StorageFault
 from ..deletion_mark import deletion_mark
 from ..file.modes import WRITABLE, keeps_modes
 from ..file.new_file import replacement_for
 from ..formats import ImageFormat, format_of
+from ..snapshot_names import parse_snapshot_path
 from .orphans import parents_of
 
 _ATTRIBUTE = "user.pyiscsi-target.snapshot"
@@ -162,6 +165,21 @@ def snapshots_among(image: Path, candidates: Collection[Path]) -> list[Path]:
         return found or not keeps_modes(path.parent)
 
     return list(filter(is_snapshot, files))
+
+
+def require_no_snapshot(file: Path) -> None:
+    """Raise StorageError if a file is a snapshot, whose mode does not protect it from root."""
+    file = Path(os.path.realpath(file))
+    named = parse_snapshot_path(file)
+    with suppress(OSError):  # changing the file reports that
+        if named is not None and named.image.exists() and snapshots_among(named.image, [file]):
+            arguments = {"snapshot": named.name, "disk": str(named.image)}
+            remedy = Remedy("Delete the snapshot", "delete-snapshot", arguments)
+            message = (
+                f'{file}: is the snapshot "{named.name}" of {named.image.name}, and must not'
+                f" change; to remove it safely, run: {remedy}"
+            )
+            raise StorageError(StorageFault.INVALID, message)
 
 
 def _stamp(path: Path, status: os.stat_result) -> bytes:

@@ -117,6 +117,7 @@ class LocalLab(Lab):
 
     def __init__(self, live: Live, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.directory, self.portal = directory, Portal(*live.address())
+        live.allowed_error = live.allowed_error or "disk_file_lost"
         self._monkeypatch = monkeypatch
         self._devices: FakeDevices | None = None
 
@@ -174,6 +175,10 @@ async def move_backups_away(lab: Lab) -> None:
     (lab.directory / "backups").rename(lab.directory / "elsewhere")
 
 
+async def delete_image(lab: Lab) -> None:
+    (lab.directory / IMAGES["vhdx"]).unlink()
+
+
 async def write_discs(lab: Lab) -> None:
     for name, size_bytes in (("first", 2 * MIB), ("second", MIB)):
         (lab.directory / f"disks/{name}.iso").write_bytes(bytes(size_bytes))
@@ -221,6 +226,7 @@ SCENARIOS: dict[str, list[Step | Callable[[Lab], Awaitable[None]]]] = {
         *(do("detach", disk=disk, force=True) for disk in (*IMAGES, "new")),
         do("delete-image", name="new", confirm="new"),
     ],
+    "lost files": [delete_image, do("rescue", disk="vhdx")],
     "drives": [
         write_discs,
         do("attach", image=at("disks/first.iso"), cdrom=True),

@@ -16,7 +16,7 @@ from ....config.fields import Trait, keys_with
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
 from ....config.values import format_size, parse_disk_size, parse_size
-from ....disks.file_checks import require_right_file
+from ....disks.file_checks import require_right_file, was_served
 from ....disks.identity.detached import recorded_images
 from ....disks.identity.images import KnownDisks
 from ....disks.identity.records import DiskRecord
@@ -72,7 +72,7 @@ class Attach(Action):
 
     A running server starts serving the disk immediately. An image that was detached gets its
     previous serial number and WWN again. To keep those of a disk from another iSCSI target, use
-    --serial, --naa and the related options. A RAM disk is always new, and has no reservations.
+    --serial, --naa and the related options. A RAM disk loses its reservations.
     """
 
     command = "disk attach"
@@ -221,15 +221,17 @@ class Attach(Action):
                         web="; a name, size or format can be given only for a new disk",
                     )
                 raise config_error(context.file, ("disks", disk), message, ErrorKind.EXISTS)
+            is_returning = self._is_former_ram_disk(config, disk)
+            is_new = self._is_new and not is_returning
             lun = (
                 None
                 if target is None
-                else map_disk(context, edit, target, disk, self.lun, is_new=self._is_new)
+                else map_disk(context, edit, target, disk, self.lun, is_new=is_new)
             )
-            # A file that is attached with a name may be that disk, but a RAM disk never is.
+            # A file that is attached with a name may be that disk. A RAM disk has lost its data.
             is_successor = is_volatile(self.disk) or (self.create and not self.name)
             if self.cdrom or (is_successor and disk not in config.disks):
-                take_name(context, config, disk)
+                take_name(context, config, disk, keeps_identity=is_returning)
             noun = "DVD drive" if self.cdrom else "disk"
             result = f'Attached {noun} "{disk}" {describe_mapping(target, lun)}.'
             is_empty = self.size is not None and not (split(self.disk)[0] or image.exists())
@@ -345,6 +347,10 @@ class Attach(Action):
             login=Login(config.server.ceph_conf, config.server.ceph_user),
             ignore_children=self.ignore_children,
         )
+
+    def _is_former_ram_disk(self, config: Config, disk: str) -> bool:
+        """Only disks that store their data are recorded as served."""
+        return is_volatile(self.disk) and not was_served(disk, config)
 
     @property
     def _is_new(self) -> bool:

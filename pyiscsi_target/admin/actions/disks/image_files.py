@@ -16,6 +16,7 @@ from ....storage.images.merge import Progress
 from ....storage.images.orphans import NO_IMAGES, Images
 from ....storage.images.snapshot_changes import RESTORE, TAKE, SnapshotChange
 from ....storage.images.snapshot_deletion import Deletion
+from ....storage.images.snapshot_marks import require_no_snapshot
 from ....storage.images.snapshots import drop_unfinished, settle, supports_differencing
 from ....storage.open import open_image
 from ....storage.space import Reserves
@@ -48,6 +49,7 @@ class ImageFiles(ActionContext):
             if not Path(resize.disk).exists():
                 message = f"{resize.disk}: no such file; to resize a disk by name, add --config"
                 raise StorageError(StorageFault.MISSING, message)
+            require_no_snapshot(Path(resize.disk))
             return asyncio.run(self._resize(resize))
         model = SnapshotRequest if request in CHANGES else ChangeSnapshotRequest
         wanted = model.model_validate(arguments)

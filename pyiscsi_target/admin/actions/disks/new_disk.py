@@ -249,16 +249,25 @@ def new_image_path(
     return image
 
 
-def take_name(context: ActionContext, config: Config, name: str) -> None:
+def take_name(
+    context: ActionContext, config: Config, name: str, *, keeps_identity: bool = False
+) -> None:
     """Make sure that a new disk called `name` gets a new identity and no reservations.
 
     These are stored by name, so a former disk with that name is renamed. Call this with the config
-    locked, after every check and immediately before the edit is applied. Raises ExpectedError.
+    locked, after every check and immediately before the edit is applied. With `keeps_identity`,
+    only the reservations are removed. Raises ExpectedError.
     """
     state = StateReader(config.server.state_dir)
     if name in KnownDisks(state.directory) or state.load(document_name(name)) is not None:
         warn_of_former_disk(context, config, name)
-        context.ask(config, "release_name", disk=name, dry_run=context.dry_run)
+        context.ask(
+            config,
+            "release_name",
+            disk=name,
+            keeps_identity=keeps_identity,
+            dry_run=context.dry_run,
+        )
 
 
 @contextmanager

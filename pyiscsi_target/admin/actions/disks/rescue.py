@@ -54,9 +54,8 @@ class RescueDisks(Action):
             )
             return Outcome(errors=errors, changes=changes, result=facts)
         lines = [f"{sentence}." for file in files for sentence in _describe(file, "was")]
-        for disk in dict.fromkeys(file["disk"] for file in files):
-            if disk not in reasons:
-                lines.append(f'Rescued disk "{disk}".')
+        disks = dict.fromkeys(file["disk"] for file in files)
+        lines += [f'Rescued disk "{disk}".' for disk in disks if disk not in reasons]
         return Outcome(tuple(lines), errors, result=facts)
 
     def _ask(self, context: ActionContext, config: Config) -> RescueResponse:

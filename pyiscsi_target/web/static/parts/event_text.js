@@ -36,6 +36,7 @@ const SENTENCES = {
   disk_back: ({ disk }) => `Disk "${disk}" is available again`,
   disk_close_failed: ({ disk }) => `Disk "${disk}" could not be closed`,
   disk_error: ({ disk }) => `I/O error on disk "${disk}"`,
+  file_rescued: ({ disk, path }) => `The file ${path} of disk "${disk}" was rescued`,
   disk_file_back: ({ disk }) => `The image file of disk "${disk}" is available again`,
   disk_file_lost: ({ disk }) => `The image file of disk "${disk}" was moved, replaced or deleted, or its drive was disconnected`,
   disk_hangs: ({ disk, waited_s: waited }) => `Disk "${disk}" has not responded for ${wait(waited)}`,

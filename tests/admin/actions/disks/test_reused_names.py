@@ -107,7 +107,7 @@ async def test_disk_can_be_renamed_to_the_name_of_a_former_disk(tmp_path):
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("options", [["--name", "ram"], []])
-async def test_ram_disk_starts_without_the_reservations_of_its_namesake(tmp_path, options):
+async def test_ram_disk_keeps_its_wwn_and_lun_but_not_its_reservations(tmp_path, options):
     lab = Lab(tmp_path)
     disks = {"ram": {"path": "ram:", "size": MIB}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -118,7 +118,7 @@ async def test_ram_disk_starts_without_the_reservations_of_its_namesake(tmp_path
         await lab.disk("detach", "ram", "--force")
         assert "inherits" not in await lab.disk("attach", "ram:", "--size", "1MiB", *options)
         seed, keys = lab.stored("ram")
-        assert (seed != former_seed, keys, lab.luns()) == (True, [], {1: "ram"})
+        assert (seed, keys, lab.luns()) == (former_seed, [], {0: "ram"})
 
 
 @pytest.mark.slow
