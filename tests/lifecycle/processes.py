@@ -132,10 +132,10 @@ class Process:
 class Launcher:
     """Runs the commands of one checkout."""
 
-    def __init__(self, process: asyncio.subprocess.Process, environment: dict[str, str]) -> None:
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.actions: dict[str, dict[str, Json]] = {}
         """The fields of each action."""
-        self._process, self._environment = process, environment
+        self._process = process
         self._responses: asyncio.Queue[Any] = asyncio.Queue()
         self._requesting = asyncio.Lock()
         self._children: dict[int, Process] = {}
@@ -216,7 +216,6 @@ async def launching(checkout: Path) -> AsyncIterator[Launcher]:
     if not python.exists():
         python = Path(sys.executable)
     environment = child_environment({"PYTHONPATH": str(checkout), "GLIBC_TUNABLES": ""})
-    environment["PATH"] = os.pathsep.join([str(python.parent), os.environ["PATH"]])
     process = await asyncio.create_subprocess_exec(
         python,
         *("-P", Path(__file__).with_name("launcher.py")),
@@ -225,7 +224,7 @@ async def launching(checkout: Path) -> AsyncIterator[Launcher]:
         env=environment,
         limit=1 << 20,
     )
-    launcher = Launcher(process, environment)
+    launcher = Launcher(process)
     reader = asyncio.create_task(launcher._read())
     try:
         launcher.actions = await launcher._response()
