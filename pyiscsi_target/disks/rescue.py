@@ -24,8 +24,8 @@ from ..storage.base import StorageError, StorageFault
 from ..storage.directories import nearest_existing, require_writable
 from ..storage.file.file_system import renames_open_files
 from ..storage.file.new_file import TEMPORARY_PREFIX, give_name
-from ..storage.file.open_copy import copy_open_file, space_for_copy
 from ..storage.file.os_lock import probe_image
+from ..storage.images.open_copy import copy_open_file, space_for_copy
 from ..storage.images.orphans import unlocked
 from ..storage.images.snapshots import mapped_errors
 from ..storage.space import Reserves, SpacePlan

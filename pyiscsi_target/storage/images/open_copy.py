@@ -10,9 +10,7 @@ from pathlib import Path
 from ...linux.walk import hand_over
 from ...util import files
 from ...util.durability import sync_file
-from ..formats import ImageFormat, format_of
-from ..space import SpacePlan
-from .allocation import (
+from ..file.allocation import (
     RESERVE,
     allocate_mode,
     data_runs,
@@ -21,11 +19,13 @@ from .allocation import (
     overwrites_in_place,
     set_length,
 )
-from .engine import FileIo
-from .file_system import reports_holes_reliably
-from .new_file import COPY_BYTES, data_bytes
-from .ntfs import fill_ntfs_holes
-from .os_lock import lock_image
+from ..file.engine import FileIo
+from ..file.file_system import reports_holes_reliably
+from ..file.new_file import COPY_BYTES, data_bytes
+from ..file.ntfs import fill_ntfs_holes
+from ..file.os_lock import lock_image
+from ..formats import ImageFormat, format_of
+from ..space import SpacePlan
 
 _UNSYNCED_BYTES = 64 << 20  # more would delay the flushes of other disks on the drive
 
