@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.kernel.guest import QEMU, TEST_TIMEOUT_S, booted
-from tests.kernel.image import FILE_SERVER
+from tests.kernel.guest import QEMU, TEST_TIMEOUT_S, accelerator, booted
+from tests.kernel.image import FILE_SERVER, image
 from tests.support.system.process import tool
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
@@ -30,9 +30,12 @@ def guest(tmp_path_factory):
     options = [
         *("-m", "1024", "-device", "virtio-rng-pci"),
         *("-cpu", "Westmere"),  # emulated AVX is slow
+        *("-append", "console=ttyS0 panic=-1 mitigations=off norandmaps cryptomgr.notests"),
         *("-virtfs", f"{export},mount_tag=host,path=/,readonly=on"),
         *("-virtfs", f"{export},mount_tag=share,path={tmp_path_factory.mktemp('share')}"),
     ]
+    if accelerator(image(FILE_SERVER).kernel) == "tcg":
+        options += ["-icount", "shift=0"]  # so that a busy host causes no timeouts in the server
     with booted(tmp_path_factory.mktemp("nas"), "", FILE_SERVER, options) as running:
         running.run("busybox modprobe -a 9pnet_virtio 9p && mkdir /host")
         running.run("mount -t 9p -o ro,trans=virtio,cache=loose,msize=512000 host /host")

@@ -17,6 +17,7 @@ from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.file import file_system, new_file
 from pyiscsi_target.storage.file.os_lock import DOES_NOT_SHARE_WRITING
 from pyiscsi_target.storage.file.temporary import TemporaryFileIo, has_reflinks
+from pyiscsi_target.storage.images.snapshots import take_snapshot
 from pyiscsi_target.storage.scratch_file import ScratchFile
 from pyiscsi_target.storage.space import SpacePlan
 from pyiscsi_target.storage.vhd.layout import read_origin
@@ -178,6 +179,7 @@ async def test_snapshots_rename_no_open_file(smb, tmp_path, monkeypatch, image):
             await later.ready(0)
             assert await later.read(0, 0, 1) == OLD
     await take_restore_and_delete()
+    await asyncio.to_thread(take_snapshot, tmp_path / image, "three")  # which takes its own lock
 
 
 def test_raw_image_is_copied_without_a_search_for_holes(smb, tmp_path):

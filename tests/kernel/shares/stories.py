@@ -18,12 +18,13 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
+import pyiscsi_target.cli.serve.server  # noqa: F401 - or each fork would import it
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import ClientError, Session, parse_url
 from pyiscsi_target.util import files
 
 SHARE, LOCAL = "/run/share", "/run/local"
-LBAS = (0, 4096, 12288)  # with holes between them
+LBAS = (0, 1024, 3072)  # with holes between them
 TIMEOUT_S = 300
 CONFIG = """
 [server]
@@ -31,7 +32,7 @@ portals = ["127.0.0.1:0"]
 web = false
 [disks.data]
 path = "{image}"
-size = "8 MiB"
+size = "2 MiB"
 {settings}
 [targets."iqn.2026-11.example.test:disks"]
 luns = {{ 0 = "data" }}
@@ -60,8 +61,6 @@ class Lab:
     @contextmanager
     def serving(self):
         """Run the server during the block, and then kill it."""
-        for command in ("serve", "backup"):  # import them only once
-            self.run(command, "--help")
         ready = new_directory(LOCAL) / "ready.json"
         words = ["serve", str(self.config), "--ready-file", str(ready)]
         server = multiprocessing.get_context("fork").Process(target=main, args=[words])
@@ -120,13 +119,16 @@ def life():
         with lab.serving():
             first = lab.write()
             lab.run("disk", "snapshot", "one", "data")
-            back_up_twice_and_restore(lab, "--format", "automatic", "--keep", 1)
+            lab.write()
             lab.run("disk", "restore", "one", "data")
             assert lab.read() == first
             last = lab.write()
         with lab.serving():
             lab.run("disk", "delete-snapshot", "one", "data")
             assert lab.read() == last
+    with lab.serving():
+        back_up_twice_and_restore(lab, "--format", "automatic", "--keep", 1)
+        last = lab.read()
     lab = Lab(SHARE, lab.directory / "data.img", "discard_on_exit = true")
     for _ in range(2):
         with lab.serving():
