@@ -17,6 +17,7 @@ IMPORT = re.compile(
     r"^ *(?:from (\w+)[\w.]* import |import (\w+)[\w.]*(?: as \w+)?(?:  #|$))", re.M
 )
 NOT_ON_PYPI = {"_typeshed", "bench", "docs", "pyiscsi_target", "pyvhdi", "scripts", "tests"}
+NOT_ON_PYPI |= {"fixed_machine"}  # in tests/support/surroundings
 
 
 def third_party_imports(directory):

@@ -6,6 +6,7 @@ escape sequences from reaching the terminal.
 rich is imported on demand, because importing it takes longer than most commands take to run.
 """
 
+import atexit
 import codecs
 import errno
 import io
@@ -98,7 +99,14 @@ def _echo(text: str, *, err: bool = False) -> None:
     except BrokenPipeError:  # click exits silently, like other Unix tools
         raise
     except OSError as error:
+        atexit.register(_close_stdout)
         raise OutputError(f"cannot write the output: {error.strerror or error}") from error
+
+
+def _close_stdout() -> None:
+    """Discard what cannot be written. Python would print the error again, and exit with 120."""
+    with suppress(OSError):
+        sys.stdout.close()
 
 
 def echo(line: object, *, err: bool = False) -> None:
