@@ -8,7 +8,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 
 from ..scsi.logical_unit import LogicalUnit
-from ..scsi.reservations import Access, State
+from ..scsi.reservations import Access, State, purge
+from ..scsi.transport_ids import device_name
 
 
 def blocked_hosts(unit: LogicalUnit, state: State) -> set[str]:
@@ -21,6 +22,11 @@ def blocked_hosts(unit: LogicalUnit, state: State) -> set[str]:
     return unit.hosts - writers
 
 
+def purge_releases(state: State, initiator: str) -> bool:
+    """Return whether the purge of an initiator or an initiator port releases the reservation."""
+    return state.reservation is not None and purge(state, initiator).state.reservation is None
+
+
 def unfenced_by_purge(units: Iterable[LogicalUnit]) -> defaultdict[str, set[str]]:
     """Return, by initiator and by initiator port, the blocked hosts that its purge would let write.
 
@@ -29,10 +35,13 @@ def unfenced_by_purge(units: Iterable[LogicalUnit]) -> defaultdict[str, set[str]
     unfenced: defaultdict[str, set[str]] = defaultdict(set)
     for unit in units:
         state = unit.reservations
-        ports = {key[0] for key in state.registrations if state.is_holder(key)}
-        for holders in (ports, state.holders):
-            if len(holders) == 1:  # otherwise, another holder keeps the reservation
-                unfenced[holders.pop()] |= blocked_hosts(unit, state)
+        holder = next(filter(state.is_holder, state.registrations), None)
+        if holder is None:
+            continue
+        port, _ = holder  # any one will do, because a release removes every holder
+        for name in (port, device_name(port)):
+            if purge_releases(state, name):
+                unfenced[name] |= blocked_hosts(unit, state)
     return unfenced
 
 

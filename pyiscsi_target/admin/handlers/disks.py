@@ -16,7 +16,7 @@ from ...scsi.transport_ids import device_name
 from ...scsi.write_cache import change_cache_off_by
 from ...server.access.denied_logins import DeniedLogins
 from ...server.identity.port_numbers import PORTS
-from ...server.unfencing import blocked_hosts
+from ...server.unfencing import blocked_hosts, purge_releases
 from ...state.store import StateError
 from ...storage.base import StorageError
 from ...storage.images.orphans import Images
@@ -166,7 +166,7 @@ class DiskRequests:
             result = purge(before, request.initiator)
             if result.aborts:
                 purged[name] = len(result.aborts)
-            if before.reservation is not None and result.state.reservation is None:
+            if purge_releases(before, request.initiator):
                 unfenced[name] = sorted(blocked_hosts(unit, before))
         return {"purged": purged, "freed": [*unfenced], "unfenced": unfenced}
 
