@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import Sequence
-from dataclasses import asdict
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -20,6 +19,7 @@ from ..admin.control.requests import (
     Request,
     SnapshotRequest,
 )
+from ..admin.control.responses import ReloadResponse
 from ..admin.control.schema import ReservationReport
 from ..admin.control.server import ControlServer
 from ..admin.handlers.connect_commands import answer_connect
@@ -427,18 +427,20 @@ class Application:
         self._schedule.update()
         self._background.start(self._volume_alert.check())
         await self._ownership.config_changed()
-        return answer
+        return answer.report()
 
     async def _reload_standby(self, file: Path, *, dry_run: bool) -> Json:
         """Validate the config and restart, which interrupts nothing on a standby."""
-        answer: Json = {"applied": not dry_run, "changes": [], "harmful": [], "errors": []}
+        answer = ReloadResponse(applied=False, changes=[], problems=[], harmful=[], errors=[])
         try:
             await run_in_thread(partial(check_restart, file, self.running.config))
         except ConfigError as error:
-            return {**answer, "applied": False, "problems": [asdict(one) for one in error.problems]}
+            answer.problems = [*error.problems]
+            return answer.report()
         if not dry_run:
             asyncio.get_running_loop().call_later(ANSWER_S, self._stop.restart)
-        return {**answer, "problems": []}
+            answer.applied = True
+        return answer.report()
 
     # Run
 

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import click
 
-from ..admin.control import ControlError, Json, NotRunning, ask_for_change
+from ..admin.control import ControlError, NotRunning, ask_for_change
+from ..admin.control.responses import ReloadResponse
 from ..admin.hosting.grants.plan import awaits_grants, for_change, granted
-from ..config.load import ConfigError, Problem, load_config
+from ..config.load import ConfigError, load_config
 from .check import check_host
 from .common.actions import print_changes
 from .common.config_file import config_argument
@@ -49,52 +50,52 @@ def reload(config: Path, dry_run: bool, force: bool, as_json: bool) -> None:
         answer = _ask(
             loaded.server.state_dir, config, dry_run=dry_run, force=force, offers_force=True
         )
-        if not (answer["applied"] or dry_run):
+        if not (answer.applied or dry_run):
             undo.close()
             grants = []
     if dry_run and awaits_grants(answer, grants):
         inform(logging.WARNING, "The server cannot preview the changes before it has access.")
-        answer["problems"] = []
+        answer.problems = []
     if as_json:
-        echo_json({**answer, "grants": [grant.report() for grant in grants]} if grants else answer)
+        report = answer.report()
+        if grants:
+            report["grants"] = [grant.report() for grant in grants]
+        echo_json(report)
     else:
         for grant in grants:
             echo(grant.sentence(planned=dry_run))
-        if answer["changes"] or not (grants and dry_run):
+        if answer.changes or not (grants and dry_run):
             _print(answer, config, dry_run=dry_run)
-    if answer["problems"]:
-        raise ConfigError(config, _problems(answer["problems"]))
+    if answer.problems:
+        raise ConfigError(config, answer.problems)
     if dry_run:
         check_host(loaded, config)
-    if answer["errors"] or not (answer["applied"] or dry_run):
+    if answer.errors or not (answer.applied or dry_run):
         sys.exit(EXIT_REFUSED)
 
 
-def _ask(state_dir: Path, config: Path, **options: bool) -> Json:
+def _ask(state_dir: Path, config: Path, **options: bool) -> ReloadResponse:
     try:
-        return ask_for_change(state_dir, "reload", config=str(config.absolute()), **options)
+        response = ask_for_change(state_dir, "reload", config=str(config.absolute()), **options)
     except NotRunning as error:
         advice = (
             "if you have changed state_dir, stop the server and move its state there before you"
             " restart it, or the disks get new WWNs"
         )
         raise ControlError(f"{error}; {advice}") from error
+    return ReloadResponse.model_validate(response)
 
 
-def _print(answer: Json, config: Path, *, dry_run: bool) -> None:
-    print_changes(answer["changes"], planned=not answer["applied"])
-    for problem in _problems(answer["harmful"]):
+def _print(answer: ReloadResponse, config: Path, *, dry_run: bool) -> None:
+    print_changes(answer.changes, planned=not answer.applied)
+    for problem in answer.harmful:
         echo(problem.describe(config), err=True)
-    for line in (*answer.get("warnings", ()), *answer["errors"]):
+    for line in (*answer.warnings, *answer.errors):
         echo(line, err=True)
-    if not answer["changes"] and not answer["problems"]:
-        if not answer["errors"]:  # or a file may have a change that the server could not read
+    if not answer.changes and not answer.problems:
+        if not answer.errors:  # or a file may have a change that the server could not read
             echo("nothing has changed")
-    elif answer["applied"]:
+    elif answer.applied:
         echo("applied")
     elif not dry_run:
         echo("not applied: the server is still using the previous config", err=True)
-
-
-def _problems(plain: list[Json]) -> list[Problem]:
-    return [Problem(**problem) for problem in plain]

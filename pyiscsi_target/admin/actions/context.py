@@ -10,7 +10,7 @@ from pathlib import Path
 
 from ...config.access_edits import changes_only_access
 from ...config.edit import ConfigEdit, edit_config
-from ...config.load import load_config
+from ...config.load import Problem, load_config
 from ...config.model import Config
 from ...config.pipe import base_dir_of
 from ...server.reload.change import Change, Detail, Subject
@@ -19,6 +19,7 @@ from ...util.errors import ErrorKind
 from ..control import ControlError, Json, NotRunning, ask_for_change
 from ..control.dispatcher import NOTICE_DELAY_S
 from ..control.messages import without_override
+from ..control.responses import ReloadResponse
 from ..handlers.offline import MAX_WAIT_S, change_disks
 from ..handlers.reload import why_force
 from ..hosting.grants.grantable import resolved
@@ -232,13 +233,12 @@ class ActionContext:
         except ControlError as error:
             message = f"{self.file}: not changed, because the server could not apply it: {error}"
             raise ControlError(message) from error
-        problems = [*response["problems"], *response["harmful"]]
-        if not response["applied"] and (problems or not self.dry_run):
-            kind = ErrorKind.INVALID if response["problems"] else ErrorKind.IN_USE
+        problems = [*response.problems, *response.harmful]
+        if not response.applied and (problems or not self.dry_run):
+            kind = ErrorKind.INVALID if response.problems else ErrorKind.IN_USE
             raise self._rejected(problems).of_kind(kind)
-        self._warn(response.get("warnings", ()))
-        errors: list[str] = response["errors"]
-        return errors
+        self._warn(response.warnings)
+        return response.errors
 
     def _check_next_start(self, before: Config, after: Config, force: bool | None) -> list[str]:
         """Warn of what the next start would not serve, in place of a server that is not running.
@@ -274,18 +274,18 @@ class ActionContext:
                 reasons = self._check_next_start(edit.config, config, force)
                 outcome = replace(outcome, harmful=tuple(reasons))
             return outcome.with_grants(grants, planned=True)
-        if response["problems"]:
-            raise self._rejected(response["problems"])
-        for text in response.get("warnings", ()):
+        if response.problems:
+            raise self._rejected(response.problems)
+        for text in response.warnings:
             if not any(str(grant.path) in text for grant in grants):  # it has no access yet
                 self.inform(logging.WARNING, text)
-        harmful = tuple(response.get("reasons") or map(_describe, response["harmful"]))
-        outcome = Outcome(config=config, changes=tuple(response["changes"]), harmful=harmful)
+        harmful = tuple(response.reasons or map(_describe, response.harmful))
+        outcome = Outcome(config=config, changes=tuple(response.changes), harmful=harmful)
         return outcome.with_grants(grants, planned=True)
 
     def _request_edit(
         self, before: Config, after: Config, force: bool | None, **options: object
-    ) -> Json:
+    ) -> ReloadResponse:
         """Request a reload. If earlier edits of the file prevent a revocation, leave them out."""
         request = partial(self._request_reload, before, force, **options)
         texts = before.source.text, after.source.text
@@ -293,13 +293,16 @@ class ActionContext:
             return request()
         with suppress(ControlError):  # unless those edits are its cause, it is raised again
             response = request()
-            if not (response["problems"] or response["harmful"]):
+            if not (response.problems or response.harmful):
                 return response
         response = request(only_access=True)
         warning = f"Other edits of {self.file} are still pending; `reload --dry-run` shows them."
-        return response | {"warnings": [*response.get("warnings", ()), warning]}
+        response.warnings.append(warning)
+        return response
 
-    def _request_reload(self, config: Config, force: bool | None, **options: object) -> Json:
+    def _request_reload(
+        self, config: Config, force: bool | None, **options: object
+    ) -> ReloadResponse:
         file = str(self.file.absolute())
         options |= {"force": bool(force), "offers_force": force is not None}
         if self.reopened_disks is not None:
@@ -308,14 +311,15 @@ class ActionContext:
             options["ignore_reservations"] = [*self.ignored_reservations]
         if self.deferred_keys:
             options["defer"] = [*self.deferred_keys]
-        return ask_for_change(
+        response = ask_for_change(
             config.server.state_dir, "reload", config=file, max_wait_s=MAX_WAIT_S, **options
         )
+        return ReloadResponse.model_validate(response)
 
-    def _rejected(self, problems: Sequence[Json]) -> ControlError:
+    def _rejected(self, problems: Sequence[Problem]) -> ControlError:
         error = ControlError(f"{self.file}: not changed: {'; '.join(map(_describe, problems))}")
         for problem in problems:
-            error.about(problem["key"] or "", problem["message"])
+            error.about(problem.key, problem.message)
         return error
 
     def ask(
@@ -334,5 +338,5 @@ def effects_on_jobs(before: Config, after: Config) -> list[str]:
     return [f"{'. '.join(one.description('was'))}." for one in snapshot_job_changes(before, after)]
 
 
-def _describe(problem: Json) -> str:
-    return ": ".join(filter(None, (problem["key"], problem["message"])))
+def _describe(problem: Problem) -> str:
+    return ": ".join(filter(None, (problem.key, problem.message)))

@@ -5,10 +5,11 @@ from pathlib import Path
 
 from typing_extensions import TypedDict
 
-from ...config.load import ConfigError, Problem, config_from_text, load_config, read_text
+from ...config.load import ConfigError, config_from_text, load_config, read_text
 from ...config.model import Config
 from . import Json, NotRunning, ask
 from .messages import OutdatedServer
+from .responses import ReloadResponse
 
 
 class PendingEdits(TypedDict):
@@ -60,9 +61,10 @@ class PendingEditsCheck:
             return {"changes": [], "problems": []}
         if self._last is not None and self._last[0] == (running, text):
             return self._last[1]
-        response = ask(self._state_dir, "reload", config=str(self._file.absolute()), dry_run=True)
-        problems = [Problem(**one).describe(self._file) for one in response["problems"]]
-        edits: PendingEdits = {"changes": response["changes"], "problems": problems}
+        answer = ask(self._state_dir, "reload", config=str(self._file.absolute()), dry_run=True)
+        response = ReloadResponse.model_validate(answer)
+        problems = [problem.describe(self._file) for problem in response.problems]
+        edits: PendingEdits = {"changes": response.changes, "problems": problems}
         # A problem such as a missing secret file can be solved without an edit.
         self._last = None if problems else ((running, text), edits)
         return edits

@@ -1,9 +1,77 @@
-"""The responses of the requests that overwrite or close a disk, for both ends of the socket."""
+"""The responses of the requests that overwrite or close a disk, for both ends of the socket.
 
-from typing import TypedDict
+A field with a default may be missing, and its comment says when. These are models, because mypy
+accepts any key in `get` on a TypedDict, where a misspelling would look like an older server.
+"""
+
+from pydantic import BaseModel, ConfigDict
+
+from ...config.load import Problem
+from .messages import Json
 
 
-class RescuedFile(TypedDict):
+class Response(BaseModel):
+    """A client reads it with `model_validate`, which keeps the fields of a newer server."""
+
+    model_config = ConfigDict(extra="allow", defer_build=True)
+
+    def report(self) -> Json:
+        """Return the fields that have been set, as JSON."""
+        return self.model_dump(exclude_unset=True)
+
+
+class RestoreDiskResponse(Response):
+    """The state of a disk before a backup is restored into it."""
+
+    users: list[str]
+    harmful: str | None  # why the restore needs another option
+    size_bytes: int
+    is_open: bool
+    has_lost_parent: bool = False  # older servers omit it
+    spare_blocks: int | None = None  # only in a dry run on an open file; older servers omit it
+
+
+class SnapshotSizes(Response):
+    before_bytes: int  # 0 if it is unknown
+    size_bytes: int
+
+
+class SnapshotReservations(Response):
+    """How a disk's reservations compare with those of a snapshot."""
+
+    is_recorded: bool
+    differs: bool
+    holder: str | None
+    gains: list[str]  # the initiators that gain write access
+    loses: list[str]
+    missing_ports: list[int]
+    error: str | None  # why they could not be restored
+
+
+class SnapshotResponse(Response):
+    """The response to `snapshot`, `restore` and `delete-snapshot`. The mappings are by disk."""
+
+    snapshot: str
+    disks: list[str]
+    users: dict[str, list[str]] = {}  # only in a dry run
+    harmful: list[str] = []  # only in a dry run
+    sizes: dict[str, SnapshotSizes] = {}  # only in the dry run of a restore; older servers omit it
+    reservations: dict[str, SnapshotReservations] = {}  # only for a restore; older servers omit it
+
+
+class ReloadResponse(Response):
+    """The changes of a config, and what has become of them."""
+
+    applied: bool
+    changes: list[Json]
+    problems: list[Problem]  # errors in the file, and changes that need a restart
+    harmful: list[Problem]  # changes that need `force`
+    reasons: list[str] = []  # `harmful` without locations; older servers and standbys omit it
+    warnings: list[str] = []  # about the next login or start; older servers and standbys omit it
+    errors: list[str]  # what is not working yet, such as a hung disk
+
+
+class RescuedFile(Response):
     """A lost file that was put back, or in a dry run, will be."""
 
     disk: str
@@ -14,9 +82,7 @@ class RescuedFile(TypedDict):
     set_aside: str | None  # the new name of another file that was at its path
 
 
-class RescueResponse(TypedDict):
-    """The response to `rescue`."""
-
+class RescueResponse(Response):
     files: list[RescuedFile]
     errors: dict[str, str]  # by disk
     not_ready: list[str]  # these disks have no open files

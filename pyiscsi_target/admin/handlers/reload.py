@@ -1,17 +1,14 @@
 """The `reload` request: read the config file again and apply it.
 
-The response lists the `changes`, whether they were `applied`, and what prevented that: `problems`
-in the file, or `harmful` changes, which need `force` and which `reasons` repeats without their
-locations. `errors` lists what is not working yet, such as hung disks, and `warnings` what will not
-work at the next login or the next start. Everything is also logged, because a reload triggered by a
-signal has no client.
+A reload decides, applies and reports, in that order. Everything in its response is also logged,
+because a reload triggered by a signal has no client.
 """
 
 import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -24,14 +21,16 @@ from ...config.secret_uses import reload_findings
 from ...disks.changes import DiskChanges
 from ...log import log_event
 from ...server.portal import PortalError
+from ...server.reload.change import Change
 from ...server.reload.failed_disks import failure_warnings, reopenings
 from ...server.reload.plan import Finding, Plan, as_restarted, defer_restart, revokes_access
 from ...server.reload.reloader import HarmfulReload, Reloader
 from ...state.store import StateError
 from ...storage.base import StorageError
 from ...util.threads import run_in_thread
-from ..control import OR_FORCE, ControlError, Json
+from ..control import OR_FORCE, ControlError
 from ..control.requests import ReloadRequest
+from ..control.responses import ReloadResponse
 from ..hosting.container_files import stale_files
 from ..hosting.next_start import next_start_findings
 from ..hosting.web_process import web_listeners
@@ -39,71 +38,126 @@ from ..hosting.web_process import web_listeners
 _log = logging.getLogger(__name__)
 
 
-async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) -> Json:
+@dataclass(frozen=True, slots=True)
+class _Decision:
+    """What a reload will apply, and what speaks against that."""
+
+    reloader: Reloader
+    config: Config
+    plan: Plan
+    disk_changes: DiskChanges
+    obstacles: list[str]  # why disks that have lost a file cannot be reopened
+    blocking: list[Finding]  # these need `force`
+    advisory: list[Finding]
+    file_warnings: list[str]  # see `_unread_files`
+    file_errors: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class _Result:
+    applied: bool
+    plan: Plan
+    errors: list[str]
+
+
+async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) -> ReloadResponse:
     """Reload the config. Raises ControlError on failure, in which case nothing has changed."""
-    await run_in_thread(partial(_require_same_file, request.config, file))
-    dry_run, force = request.dry_run, request.force
-    if dry_run and request.candidate:
-        file = await run_in_thread(partial(_as_sibling, Path(request.candidate), file))
+    source = await run_in_thread(partial(_source, request, file))
     try:
-        config = await run_in_thread(partial(_load, request, file, reloader.running.config))
+        loaded = await run_in_thread(partial(_load, request, source, reloader.running.config))
     except ConfigError as error:
-        return _response(file, problems=error.problems, logs=not dry_run)
-    restarted, config = config, defer_restart(reloader.running.config, config, request.defer)
-    reloader = replace(
-        reloader, ignored_reservations=request.ignore_reservations, reopen=request.reopen
-    )
-    if request.only_access:  # the running text lacks the sizes that `disk resize` has changed
-        reloader, config = reloader.leaving_alone(reloader.disks.by_name, config)
-    plan = await reloader.plan(config)
-    obstacles = await DiskChanges(reloader.disks, config, request.reopen, force=force).obstacles()
-    errors = [*obstacles.values()]
-    if errors and revokes_access(reloader.running.config, config):  # that must never wait
-        reloader, config = reloader.leaving_alone(obstacles, config)
-        plan = await reloader.plan(config)
-    elif errors and request.candidate:
-        raise ControlError(errors[0])
-    elif errors and not dry_run:
-        raise _failed(file, errors[0])
-    disk_changes = DiskChanges(reloader.disks, config, reloader.reopen, force=force)
+        return _response(source, problems=error.problems, logs=not request.dry_run)
+    decision = await _decide(request, source, reloader, loaded)
+    result = await _apply(request, source, decision)
+    return await _report(request, source, decision, result)
+
+
+async def _decide(
+    request: ReloadRequest, file: Path, server: Reloader, loaded: Config
+) -> _Decision:
+    """Decide what to apply, and change nothing. Raises ControlError if a disk would be lost."""
+    running = server.running.config
+    requested, wanted = _as_requested(request, server, loaded)
+    await server.disks.probe(first=requested.reopen or ())
+    obstacles = await DiskChanges(
+        server.disks, wanted, requested.reopen, force=request.force
+    ).obstacles()
+    reasons = [*obstacles.values()]
+    if revokes_access(running, wanted):
+        # A revocation never waits: it leaves those disks alone, and findings are only warnings.
+        reloader, config = requested.leaving_alone(obstacles, wanted)
+        may_block = False
+    elif reasons and request.candidate:
+        raise ControlError(reasons[0])
+    elif reasons and not request.dry_run:
+        raise _failed(file, reasons[0])
+    else:
+        reloader, config = requested, wanted
+        may_block = request.offers_force and not request.force
+    plan = reloader.plan(config)
+    disk_changes = DiskChanges(server.disks, config, reloader.reopen, force=request.force)
     findings: list[Finding] = []
     if not plan.impossible:
         findings += await reloader.next_logins(config)
-        findings += await _next_start(reloader, restarted, file)
-    blocking = [one for one in findings if one.needs_force and request.offers_force and not force]
-    if blocking and revokes_access(reloader.running.config, config):  # that must never wait
-        blocking = []
-    file_warnings, file_errors = await _unread_files(request, file, reloader.running.config, config)
-    applied = not (dry_run or plan.impossible or blocking or (plan.harmful and not force))
-    if applied:
-        try:
-            errors += await reloader.apply(config, force=force) + file_errors
-        except HarmfulReload as error:
-            plan, applied = error.plan, False
-        except (PortalError, StateError, StorageError) as error:
-            raise _failed(file, error) from error
-    plan = replace(plan, changes=(*plan.changes, *reopenings(disk_changes, applied=applied)))
+        findings += await _next_start(reloader, loaded, file)
+    blocking = [finding for finding in findings if finding.needs_force and may_block]
+    advisory = [finding for finding in findings if finding not in blocking]
+    unread = await _unread_files(request, file, running, config)
+    return _Decision(reloader, config, plan, disk_changes, reasons, blocking, advisory, *unread)
+
+
+def _as_requested(
+    request: ReloadRequest, server: Reloader, loaded: Config
+) -> tuple[Reloader, Config]:
+    """Return the reloader and the config with the request's options applied."""
+    config = defer_restart(server.running.config, loaded, request.defer)
+    reloader = replace(
+        server, ignored_reservations=request.ignore_reservations, reopen=request.reopen
+    )
+    if request.only_access:  # the running text lacks the sizes that `disk resize` has changed
+        return reloader.leaving_alone(server.disks.by_name, config)
+    return reloader, config
+
+
+async def _apply(request: ReloadRequest, file: Path, decision: _Decision) -> _Result:
+    """Apply the config, unless something prevents that. Raises ControlError."""
+    plan = decision.plan
+    needs_force = decision.blocking or (plan.harmful and not request.force)
+    if request.dry_run or plan.impossible or needs_force:
+        return _Result(False, plan, decision.obstacles)
+    try:
+        unfinished = await decision.reloader.apply(decision.config, force=request.force)
+    except HarmfulReload as error:  # an initiator has logged in meanwhile
+        return _Result(False, error.plan, decision.obstacles)
+    except (PortalError, StateError, StorageError) as error:
+        raise _failed(file, error) from error
+    return _Result(True, plan, decision.obstacles + unfinished + decision.file_errors)
+
+
+async def _report(
+    request: ReloadRequest, file: Path, decision: _Decision, result: _Result
+) -> ReloadResponse:
+    plan, applied = result.plan, result.applied
     override = OR_FORCE if request.offers_force else ""
-    harmful = [] if force else [(key, text + override) for key, text in plan.harmful]
-    reasons = [*map(_reason, harmful), *map(why_force, blocking)]
-    harmful += [(one.key, why_force(one)) for one in blocking]
-    clauses = file_warnings if applied else file_warnings + file_errors
+    harmful = [] if request.force else [(key, text + override) for key, text in plan.harmful]
+    reasons = [*map(_reason, harmful), *map(why_force, decision.blocking)]
+    harmful += [(finding.key, why_force(finding)) for finding in decision.blocking]
+    clauses = decision.file_warnings if applied else decision.file_warnings + decision.file_errors
     warnings = [f"{clause[0].upper()}{clause[1:]}." for clause in clauses]
-    warnings += failure_warnings(disk_changes, applied=applied)
-    for finding in findings:
-        is_repeated = any(text in finding.text for text in (*errors, *clauses))
-        if not (is_repeated or finding in blocking):
+    warnings += failure_warnings(decision.disk_changes, applied=applied)
+    for finding in decision.advisory:
+        if not any(text in finding.text for text in (*result.errors, *clauses)):
             warnings.append(finding.text)
     return _response(
         file,
-        plan,
-        problems=await _locate(plan.impossible, config, file),
-        harmful=await _locate(harmful, config, file),
+        [*plan.changes, *reopenings(decision.disk_changes, applied=applied)],
+        problems=await _locate(plan.impossible, decision.config, file),
+        harmful=await _locate(harmful, decision.config, file),
         reasons=reasons,
         warnings=warnings,
-        errors=errors,
+        errors=result.errors,
         applied=applied,
-        logs=not dry_run,
+        logs=not request.dry_run,
     )
 
 
@@ -147,18 +201,18 @@ def why_force(finding: Finding) -> str:
     return finding.text.removesuffix(".") + OR_FORCE
 
 
-def _as_sibling(candidate: Path, file: Path) -> Path:
-    """Spell a draft's directory like that of the config, or all relative paths would differ."""
-    with suppress(OSError):
+def _source(request: ReloadRequest, file: Path) -> Path:
+    """Return the file to read: the server's config, or a draft. Blocking. Raises ControlError."""
+    with suppress(OSError):  # a missing file is reported when it is loaded
+        if request.config is not None and not os.path.samefile(request.config, file):
+            raise ControlError(f"the server was started with {file}, not with {request.config}")
+    if not (request.dry_run and request.candidate):
+        return file
+    candidate = Path(request.candidate)
+    with suppress(OSError):  # spell its directory like the config's, or relative paths would differ
         if os.path.samefile(candidate.parent, file.parent):
             return file.with_name(candidate.name)
     return candidate
-
-
-def _require_same_file(wanted: str | None, file: Path) -> None:
-    with suppress(OSError):  # a missing file is reported when it is loaded
-        if wanted is not None and not os.path.samefile(wanted, file):
-            raise ControlError(f"the server was started with {file}, not with {wanted}")
 
 
 def _reason(harmful: Message) -> str:
@@ -176,7 +230,7 @@ async def _locate(messages: Sequence[Message], config: Config, file: Path) -> li
 
 def _response(
     file: Path,
-    plan: Plan | None = None,
+    changes: Sequence[Change] = (),
     *,
     problems: Sequence[Problem] = (),
     harmful: Sequence[Problem] = (),
@@ -185,8 +239,7 @@ def _response(
     errors: Sequence[str] = (),
     applied: bool = False,
     logs: bool,
-) -> Json:
-    changes = plan.changes if plan is not None else ()
+) -> ReloadResponse:
     if logs:
         for problem in (*problems, *harmful):
             log_event(_log, logging.WARNING, "reload_refused", file=file, **asdict(problem))
@@ -206,12 +259,12 @@ def _response(
             )
         if applied:
             log_event(_log, logging.INFO, "reloaded", file=file)
-    return {
-        "applied": applied,
-        "changes": [change.report("was" if applied else "will be") for change in changes],
-        "problems": [asdict(problem) for problem in problems],
-        "harmful": [asdict(problem) for problem in harmful],
-        "reasons": list(reasons),
-        "warnings": list(warnings),
-        "errors": list(errors),
-    }
+    return ReloadResponse(
+        applied=applied,
+        changes=[change.report("was" if applied else "will be") for change in changes],
+        problems=list(problems),
+        harmful=list(harmful),
+        reasons=list(reasons),
+        warnings=list(warnings),
+        errors=list(errors),
+    )

@@ -49,7 +49,7 @@ class RescueRequests:
         task = asyncio.create_task(_Request(self._disks, request, self._is_stopping).run())
         self._running.add(task)
         task.add_done_callback(self._running.discard)
-        return dict(await asyncio.shield(task))
+        return (await asyncio.shield(task)).report()
 
     async def finished(self) -> None:
         """Wait until no rescue is running."""
@@ -103,7 +103,7 @@ class _Request:
 
         async def examine(disk: ServedDisk) -> None:
             if disk.why_not_ready is not None:
-                self._response["not_ready"].append(disk.name)
+                self._response.not_ready.append(disk.name)
             with self._recording_errors(disk):
                 if files := await _lost_files(disk):
                     lost[disk] = files
@@ -113,7 +113,7 @@ class _Request:
 
     @contextmanager
     def _recording_errors(self, disk: ServedDisk) -> Iterator[None]:
-        errors = self._response["errors"]
+        errors = self._response.errors
         try:
             yield
         except TimeoutError:
@@ -128,9 +128,9 @@ class _Request:
     ) -> None:
         await self._report(0, 1)  # raises if the command has been cancelled
         lost = await _lost_files(disk)  # again, now that the disk is locked
-        done = self._response["files"]
+        done = self._response.files
         if self._request.dry_run:  # an earlier disk would have put these back
-            previewed = {file["path"] for file in done}
+            previewed = {file.path for file in done}
             lost = [file for file in lost if str(file.path) not in previewed]
         for file in lost:
             self._require_rescuable(disk, file)

@@ -39,6 +39,7 @@ from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.messages import THEN_CONNECTED
 from ..control.requests import RestoreDiskRequest
+from ..control.responses import RestoreDiskResponse
 from ..control.streams import StreamingResponse
 from .snapshots import initiators_of, reserved_by, unknown_disk
 
@@ -92,18 +93,18 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | Non
         if lost:  # the restored data would not survive a restart
             raise ControlError(f'disk "{disk.name}" was not changed: {lost[0]}; see `status`')
     has_lost_parent = bool(lost) and all(file.is_parent for file in lost)
-    response: Json = {
-        "users": initiators_of(disk.unit),
-        "harmful": _why_not_restorable(disk, request),
-        "size_bytes": disk.unit.store.size_bytes,
-        "is_open": disk.unit.store.is_ready,
-        "has_lost_parent": has_lost_parent or disk.missing_parent is not None,
-    }
+    response = RestoreDiskResponse(
+        users=initiators_of(disk.unit),
+        harmful=_why_not_restorable(disk, request),
+        size_bytes=disk.unit.store.size_bytes,
+        is_open=disk.unit.store.is_ready,
+        has_lost_parent=has_lost_parent or disk.missing_parent is not None,
+    )
     if request.dry_run:
         if room is not None and disk.unit.store.is_ready:
             spare_bytes = max(0, await run_in_thread(room.plan.spare_bytes))
-            response["spare_blocks"] = spare_bytes // Estimate(disk.unit.store, room).unit_bytes
-        return response
+            response.spare_blocks = spare_bytes // Estimate(disk.unit.store, room).unit_bytes
+        return response.report()
     if request.estimate:
         return _Transfer(response, disk, disk.unit.store, request.size_bytes, room)
     try:
@@ -113,9 +114,8 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | Non
             store = await _take_offline(disk, request.size_bytes)
     except TimeoutError:
         raise ControlError(f'disk "{disk.name}" is not responding, and was not changed') from None
-    return _Restore(
-        {**response, "size_bytes": store.size_bytes}, disk, store, store.size_bytes, room
-    )
+    response.size_bytes = store.size_bytes
+    return _Restore(response, disk, store, store.size_bytes, room)
 
 
 async def _replace_image(disk: ServedDisk, request: RestoreDiskRequest, name: str) -> Json:
@@ -212,13 +212,13 @@ class _Transfer(StreamingResponse):
 
     def __init__(
         self,
-        response: Json,
+        response: RestoreDiskResponse,
         disk: ServedDisk,
         store: BackingStore,
         size_bytes: int,
         room: Room | None,
     ) -> None:
-        super().__init__(response, _nothing(), self._end)
+        super().__init__(response.report(), _nothing(), self._end)
         self._disk, self._store, self._size_bytes, self._room = disk, store, size_bytes, room
         self._stopped: str | None = None
 

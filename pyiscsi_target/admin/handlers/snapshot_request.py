@@ -43,6 +43,7 @@ from ...util.tasks import uninterrupted
 from ..control import OR_FORCE, ControlError, Json
 from ..control.messages import on_progress, without_override
 from ..control.requests import ChangeSnapshotRequest, SnapshotRequest, describe_disks
+from ..control.responses import SnapshotResponse, SnapshotSizes
 from .snapshot_reservations import ReservationRestore, recorded_reservations
 
 T = TypeVar("T")
@@ -120,11 +121,8 @@ class SnapshotDisks(Protocol):
 
 async def change_snapshots(
     disks: SnapshotDisks, change: SnapshotChange, request: SnapshotRequest
-) -> Json:
-    """Take, restore or delete a snapshot of several disks at one point in time.
-
-    With `dry_run`, only check the request and return the result of `_preview`.
-    """
+) -> SnapshotResponse:
+    """Take, restore or delete a snapshot of several disks at one point in time, or preview that."""
     name = request.snapshot
     index = ChildIndex(disks.configured_images())
     images = {disk: await disks.image(disk, change) for disk in request.disks}
@@ -146,16 +144,21 @@ async def change_snapshots(
         needs_force = change is RESTORE and not request.force
         return disks.why_in_use(images) if needs_force else []
 
-    def report() -> Json:
-        reports = {disk: restore.report() for disk, restore in reservations.items()}
-        return {"reservations": reports} if reports else {}
-
-    response: Json = {"snapshot": name, "disks": [*images]}
-    if request.dry_run:
-        response |= await _preview(disks, change, images, name)
-        return response | report() | {"harmful": [*unrecorded, *harmful()]}
-    if change is DELETE:
+    def report() -> SnapshotResponse:
+        response = SnapshotResponse(snapshot=name, disks=[*images])
+        if reservations:
+            response.reservations = {disk: one.report() for disk, one in reservations.items()}
         return response
+
+    if request.dry_run:
+        response = report()
+        response.users = {disk: disks.users(disk) for disk in images}
+        if change is RESTORE:
+            response.sizes = await _sizes(disks, images, name)
+        response.harmful = [*unrecorded, *harmful()]
+        return response
+    if change is DELETE:
+        return report()
     if unrecorded:  # one option overrides both reasons, so neither may hide the other
         reasons = [*map(without_override, harmful()[:1]), *unrecorded]
         raise ControlError("; also, ".join(reasons)).of_kind(ErrorKind.INVALID)
@@ -165,7 +168,7 @@ async def change_snapshots(
         if reasons := harmful():  # an initiator has logged in meanwhile
             raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
         await _apply(disks, change, images, children, reservations, request)
-    response |= report()
+    response = report()
     for disk, image in images.items() if change is RESTORE else ():
         with suppress(ExpectedError):  # the restore has succeeded
             await disks.read(disk, partial(record_restore, image, name))
@@ -274,22 +277,17 @@ async def _delete(
         raise ControlError(message).of_kind(error.kind) from error
 
 
-async def _preview(
-    disks: SnapshotDisks, change: SnapshotChange, images: Mapping[str, Path], name: str
-) -> Json:
-    """Return the `users` of each disk and, for a restore, its current and new `sizes`."""
-    preview: Json = {"users": {disk: disks.users(disk) for disk in images}}
-    if change is RESTORE:
-        preview["sizes"] = {
-            disk: {
-                "before_bytes": disks.size_bytes(disk) or 0,
-                "size_bytes": await disks.read(
-                    disk, partial(snapshot_size, image, snapshot_path(image, name))
-                ),
-            }
-            for disk, image in images.items()
-        }
-    return preview
+async def _sizes(
+    disks: SnapshotDisks, images: Mapping[str, Path], name: str
+) -> dict[str, SnapshotSizes]:
+    """Return the size of each disk before and after a restore."""
+    sizes = {}
+    for disk, image in images.items():
+        new_bytes = await disks.read(
+            disk, partial(snapshot_size, image, snapshot_path(image, name))
+        )
+        sizes[disk] = SnapshotSizes(before_bytes=disks.size_bytes(disk) or 0, size_bytes=new_bytes)
+    return sizes
 
 
 async def _apply(

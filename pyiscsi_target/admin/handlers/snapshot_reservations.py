@@ -15,7 +15,7 @@ from ...scsi.transport_ids import device_name
 from ...storage.images.snapshot_marks import read_label
 from ...storage.snapshot_names import snapshot_path
 from ...util.printable import one_line
-from ..control import Json
+from ..control.responses import SnapshotReservations
 
 _OTHERS = "every other initiator"
 _EVERYONE = "every initiator"
@@ -49,21 +49,21 @@ class ReservationRestore:
         except ReservationsNotSaved as error:
             self.error = str(error)
 
-    def report(self) -> Json:
+    def report(self) -> SnapshotReservations:
         """Compare the disk's current reservations with those to restore."""
         now, then = self.unit.reservations, self.state
         is_same = (now.registrations, now.reservation) == (then.registrations, then.reservation)
         gains, loses = self._access_changes()
         ports = {port for _, port in then.registrations}
-        return {
-            "is_recorded": self.recorded is not None,
-            "differs": now.lost or not is_same,
-            "holder": then.holder_name and one_line(then.holder_name),
-            "gains": gains,
-            "loses": loses,
-            "missing_ports": sorted(ports.difference(self.target_ports)),
-            "error": self.error,
-        }
+        return SnapshotReservations(
+            is_recorded=self.recorded is not None,
+            differs=now.lost or not is_same,
+            holder=then.holder_name and one_line(then.holder_name),
+            gains=gains,
+            loses=loses,
+            missing_ports=sorted(ports.difference(self.target_ports)),
+            error=self.error,
+        )
 
     def _access_changes(self) -> tuple[list[str], list[str]]:
         """Return the initiators that would gain write access, and those that would lose it."""

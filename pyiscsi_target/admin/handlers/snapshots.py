@@ -79,10 +79,10 @@ def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Ha
         async with disks.changing_together(() if request.dry_run else request.disks):
             response = await change_snapshots(_ServedImages(disks, others), change, request)
         if not request.dry_run:
-            names = ", ".join(response["disks"])
+            names = ", ".join(response.disks)
             log_event(_log, logging.INFO, event, snapshot=request.snapshot, disks=names)
             await run_in_thread(trim_heap)  # the tables of the images that were closed
-        return response
+        return response.report()
 
     async def relabel(request: ChangeSnapshotRequest) -> Json:
         return await change_labels(_ServedImages(disks, others), request)

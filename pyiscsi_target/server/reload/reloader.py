@@ -81,13 +81,14 @@ class Reloader:
     ignored_reservations: Collection[str] = ()  # the disks whose reservations are no obstacle
     reopen: Collection[str] | None = None  # see `DiskChanges`
 
-    async def plan(self, config: Config) -> Plan:
-        """Return the changes that applying this config would make."""
-        await self.disks.probe(first=self.reopen or ())
+    def plan(self, config: Config) -> Plan:
+        """Return the changes that applying this config would make, as of the last probe."""
         return self._plan(self._served(DiskChanges(self.disks, config, self.reopen)), config)
 
     def leaving_alone(self, names: Collection[str], config: Config) -> tuple[Self, Config]:
         """Return a reloader and a config that neither change nor reopen these disks."""
+        if not names:
+            return self, config
         served = self.disks.by_name
         disks = config.disks | {name: served[name].config for name in names}
         reopen = {*(served if self.reopen is None else self.reopen)}.difference(names)

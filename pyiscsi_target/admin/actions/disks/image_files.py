@@ -58,7 +58,7 @@ class ImageFiles(ActionContext):
             if isinstance(wanted, ChangeSnapshotRequest):
                 return run_inline(change_labels(files, wanted))
             # Not in an event loop, which would keep Ctrl-C from interrupting a long copy.
-            return run_inline(change_snapshots(files, CHANGES[request], wanted))
+            return run_inline(change_snapshots(files, CHANGES[request], wanted)).report()
 
     async def _resize(self, request: ResizeRequest) -> Json:
         image, size_bytes, dry_run = Path(request.disk), request.size_bytes, request.dry_run

@@ -1,7 +1,7 @@
 """The action that puts the lost files of served disks back."""
 
 import logging
-from typing import Literal, cast
+from typing import Literal
 
 from ....config.model import Config
 from ....server.reload.change import Subject
@@ -33,8 +33,8 @@ class RescueDisks(Action):
 
     def run(self, context: ActionContext) -> Outcome:
         response = self._ask(context, context.load())
-        files, reasons = response["files"], response["errors"]
-        for disk in response["not_ready"]:
+        files, reasons = response.files, response.errors
+        for disk in response.not_ready:
             if self.disks:
                 reasons[disk] = f"it is not open; see `status`. {_CLOSED}"
             else:
@@ -44,17 +44,17 @@ class RescueDisks(Action):
         errors = tuple(f'disk "{disk}" {verb} rescued: {why}' for disk, why in reasons.items())
         if errors and not files:
             raise ControlError("; ".join(errors))
-        facts = {"files": files}
+        facts = {"files": [file.report() for file in files]}
         if not files:
             return Outcome(("No open file is lost, so there is nothing to rescue.",), result=facts)
         if context.dry_run:
             changes = tuple(
-                change("changed", Subject("disk", file["disk"]), _describe(file, "will be"))
+                change("changed", Subject("disk", file.disk), _describe(file, "will be"))
                 for file in files
             )
             return Outcome(errors=errors, changes=changes, result=facts)
         lines = [f"{sentence}." for file in files for sentence in _describe(file, "was")]
-        disks = dict.fromkeys(file["disk"] for file in files)
+        disks = dict.fromkeys(file.disk for file in files)
         lines += [f'Rescued disk "{disk}".' for disk in disks if disk not in reasons]
         return Outcome(tuple(lines), errors, result=facts)
 
@@ -81,20 +81,20 @@ class RescueDisks(Action):
                 ) from error
             finally:
                 on_progress.reset(token)
-        return cast(RescueResponse, response)
+        return RescueResponse.model_validate(response)
 
 
 def _describe(file: RescuedFile, tense: str) -> list[str]:
     """Return what happens to a file, as sentences without a period."""
-    path, moved_to = file["path"], file["moved_to"]
+    path, moved_to = file.path, file.moved_to
     sentences = []
-    if file["set_aside"]:
-        sentences.append(f"The other file at {path} {tense} renamed to {file['set_aside']}")
-    if not file["copied"]:
+    if file.set_aside:
+        sentences.append(f"The other file at {path} {tense} renamed to {file.set_aside}")
+    if not file.copied:
         return [*sentences, f"{moved_to} {tense} renamed back to {path}"]
     sentences.append(f"The open file {tense} copied to {path}")
     if moved_to:
         sentences.append(f"The disk then no longer needs {moved_to}")
-    if file["still_open"]:
+    if file.still_open:
         sentences.append("The space of a deleted original returns when the server restarts")
     return sentences

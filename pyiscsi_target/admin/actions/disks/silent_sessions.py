@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...control import ControlError, Json, OutdatedServer, ask
+from ...control.responses import SnapshotResponse
 
 MAX_WAIT_S = 60
 GRACE_S = 10  # an initiator logs in 2 to 5 s after it has closed its old connection
@@ -44,16 +45,16 @@ class SilentSessions(NamedTuple):
         )
 
 
-def find_silent_sessions(state_dir: Path, dry_run: Json) -> SilentSessions | None:
+def find_silent_sessions(state_dir: Path, dry_run: SnapshotResponse) -> SilentSessions | None:
     """Ping the sessions that the dry run of a restore has found. Raises ControlError.
 
     Returns None if it has found none, if one responds, or if the server cannot ping them.
     """
-    users = sorted(set().union(*dry_run["users"].values()))
+    users = sorted(set().union(*dry_run.users.values()))
     if not users:
         return None
     try:
-        ping = ask(state_dir, "ping_sessions", disks=dry_run["disks"])
+        ping = ask(state_dir, "ping_sessions", disks=dry_run.disks)
     except OutdatedServer:
         return None
     if ping["has_responded"]:

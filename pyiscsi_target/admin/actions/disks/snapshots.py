@@ -32,6 +32,7 @@ from ...control import ControlError, Json, OutdatedServer
 from ...control.command_line import command_line
 from ...control.messages import on_progress
 from ...control.requests import MAX_DESCRIPTION_LENGTH, describe_disks
+from ...control.responses import SnapshotReservations, SnapshotResponse
 from ...handlers.snapshot_request import ChangedDisks, changed_disks
 from ..action import Action, Button, Description, Flags, Force, FormField, Positional, Text
 from ..configs import reject_drive, require_disk
@@ -94,7 +95,7 @@ class _SnapshotAction(Action):
         )
         facts |= self.preview_facts(context, config, response)
         return Outcome(
-            changes=changes, harmful=tuple(response["harmful"]), based_on=str(taken_s), result=facts
+            changes=changes, harmful=tuple(response.harmful), based_on=str(taken_s), result=facts
         )
 
     @contextmanager
@@ -133,22 +134,24 @@ class _SnapshotAction(Action):
         """Return the sizes to write to the config. Blocking. Raises StorageError."""
         return {}
 
-    def warn(self, context: ActionContext, config: Config, response: Json) -> None:
+    def warn(self, context: ActionContext, config: Config, response: SnapshotResponse) -> None:
         """Report the warnings, given the response to the request or to its dry run."""
 
-    def preview_facts(self, context: ActionContext, config: Config, response: Json) -> Json:
+    def preview_facts(
+        self, context: ActionContext, config: Config, response: SnapshotResponse
+    ) -> Json:
         """Return further entries for `Outcome.result`, given the response to the dry run."""
         return {}
 
-    def outcome(self, response: Json, images: Mapping[str, Path]) -> Outcome:
+    def outcome(self, response: SnapshotResponse, images: Mapping[str, Path]) -> Outcome:
         """Return the result, given the response to the request."""
-        disks = response["disks"]
+        disks = response.disks
         return Outcome(
             tuple(self.result.format(snapshot=self.snapshot, disk=disk) for disk in disks)
         )
 
     @abstractmethod
-    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+    def preview(self, disk: str, config: Config, taken: str, response: SnapshotResponse) -> Json:
         """Return the disk's entry for `Outcome.changes`, given the response to the dry run."""
 
     def _subject(self, disk: str) -> Subject:
@@ -159,11 +162,12 @@ class _SnapshotAction(Action):
 
     def _ask(
         self, context: ActionContext, config: Config, disks: list[str], **options: object
-    ) -> Json:
+    ) -> SnapshotResponse:
         options |= self.model_dump(include={"force"})
-        return context.ask(
+        response = context.ask(
             config, self.action, opens=disks, snapshot=self.snapshot, disks=disks, **options
         )
+        return SnapshotResponse.model_validate(response)
 
 
 class TakeSnapshot(_SnapshotAction):
@@ -194,15 +198,15 @@ class TakeSnapshot(_SnapshotAction):
 
     def _ask(
         self, context: ActionContext, config: Config, disks: list[str], **options: object
-    ) -> Json:
+    ) -> SnapshotResponse:
         if self.description:
             options["description"] = self.description
         return super()._ask(context, config, disks, **options)
 
-    def warn(self, context: ActionContext, config: Config, response: Json) -> None:
-        warn_of_ambiguous_name(self.snapshot, response["disks"], config, context)
+    def warn(self, context: ActionContext, config: Config, response: SnapshotResponse) -> None:
+        warn_of_ambiguous_name(self.snapshot, response.disks, config, context)
 
-    def outcome(self, response: Json, images: Mapping[str, Path]) -> Outcome:
+    def outcome(self, response: SnapshotResponse, images: Mapping[str, Path]) -> Outcome:
         outcome = super().outcome(response, images)
         children = [image for image in images.values() if supports_differencing(image)]
         if not children:
@@ -227,10 +231,10 @@ class TakeSnapshot(_SnapshotAction):
             f" before you try again: {self._deletion_command(context, taken)}"
         )
 
-    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+    def preview(self, disk: str, config: Config, taken: str, response: SnapshotResponse) -> Json:
         is_raw = config.disks[disk].image_format is ImageFormat.RAW
         pause = "will be paused while the file is copied, unless its file system supports reflinks"
-        sessions = [f"{user} {pause}" for user in response["users"][disk]] if is_raw else []
+        sessions = [f"{user} {pause}" for user in response.users[disk]] if is_raw else []
         return change("added", self._subject(disk), sessions=sessions)
 
 
@@ -295,15 +299,17 @@ class RevertToSnapshot(_SnapshotAction):
             if wait_for_silent_sessions(state_dir, disks, sessions):
                 return
         latest = self._ask(context, config, disks, dry_run=True)  # it knows who has responded
-        reasons = latest["harmful"] or response["harmful"]
+        reasons = latest.harmful or response.harmful
         raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
 
-    def _is_only_in_use(self, response: Json) -> bool:
+    def _is_only_in_use(self, response: SnapshotResponse) -> bool:
         """Return whether a dry run needs `force`, but only as long as the disks are in use."""
-        reports = response["reservations"].values() if self.with_reservations else ()
-        return bool(response["harmful"]) and all(report["is_recorded"] for report in reports)
+        reports = response.reservations.values() if self.with_reservations else ()
+        return bool(response.harmful) and all(report.is_recorded for report in reports)
 
-    def preview_facts(self, context: ActionContext, config: Config, response: Json) -> Json:
+    def preview_facts(
+        self, context: ActionContext, config: Config, response: SnapshotResponse
+    ) -> Json:
         """Report what other front ends need to wait for the `silent_sessions`."""
         state_dir = config.server.state_dir
         silent = None
@@ -313,7 +319,7 @@ class RevertToSnapshot(_SnapshotAction):
 
     def _ask(
         self, context: ActionContext, config: Config, disks: list[str], **options: object
-    ) -> Json:
+    ) -> SnapshotResponse:
         if self.with_reservations:  # older servers reject the argument
             options["with_reservations"] = True
         try:
@@ -326,23 +332,25 @@ class RevertToSnapshot(_SnapshotAction):
                 " start the nodes"
             ) from error
 
-    def warn(self, context: ActionContext, config: Config, response: Json) -> None:
-        warn_of_omitted_disks(self.snapshot, response["disks"], config, context)
-        reports = response.get("reservations", {})  # older servers and image files have none
+    def warn(self, context: ActionContext, config: Config, response: SnapshotResponse) -> None:
+        warn_of_omitted_disks(self.snapshot, response.disks, config, context)
+        reports = response.reservations  # older servers and image files have none
         if not self.with_reservations:
             self._warn_of_kept_reservations(context, reports)
             return
         for disk, report in reports.items():
-            if ports := ", ".join(map(str, report["missing_ports"])):
+            if ports := ", ".join(map(str, report.missing_ports)):
                 context.inform(
                     logging.WARNING,
                     f'The snapshot has registrations on target ports that disk "{disk}" no longer'
                     f" has ({ports}). Initiators that used them must register again.",
                 )
 
-    def _warn_of_kept_reservations(self, context: ActionContext, reports: Json) -> None:
-        recorded = [disk for disk, report in reports.items() if report["is_recorded"]]
-        if not (differing := [disk for disk in recorded if reports[disk]["differs"]]):
+    def _warn_of_kept_reservations(
+        self, context: ActionContext, reports: Mapping[str, SnapshotReservations]
+    ) -> None:
+        recorded = [disk for disk, report in reports.items() if report.is_recorded]
+        if not (differing := [disk for disk in recorded if reports[disk].differs]):
             return
         # Only these disks, because the others have no record. Without --force, because the command
         # reverts the data again, and the nodes may be running by then.
@@ -359,16 +367,16 @@ class RevertToSnapshot(_SnapshotAction):
             f" from the snapshot's. {advice}",
         )
 
-    def outcome(self, response: Json, images: Mapping[str, Path]) -> Outcome:
+    def outcome(self, response: SnapshotResponse, images: Mapping[str, Path]) -> Outcome:
         lines, errors = [*super().outcome(response, images).lines], []
-        reports = response["reservations"] if self.with_reservations else {}
+        reports = response.reservations if self.with_reservations else {}
         for disk, report in reports.items():
-            if report["error"]:
+            if report.error:
                 errors.append(
                     f'disk "{disk}" keeps its current reservations, because the restored ones could'
-                    f" not be saved: {report['error']}; correct that, then repeat the restore"
+                    f" not be saved: {report.error}; correct that, then repeat the restore"
                 )
-            elif report["is_recorded"]:
+            elif report.is_recorded:
                 lines.append(f'Restored the reservations of disk "{disk}" ({_holder(report)}).')
             else:
                 lines.append(f'Cleared the reservations of disk "{disk}" (no readable record).')
@@ -393,19 +401,19 @@ class RevertToSnapshot(_SnapshotAction):
             if config.disks[disk].size_bytes is not None
         }
 
-    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+    def preview(self, disk: str, config: Config, taken: str, response: SnapshotResponse) -> Json:
         details = [
             Predicate(f'will be reverted to snapshot "{self.snapshot}", created {taken}'),
             "all data written since then will be lost",
         ]
-        sizes = response.get("sizes", {}).get(disk)
-        if sizes and sizes["before_bytes"] not in (0, sizes["size_bytes"]):
-            old, new = sizes["before_bytes"], sizes["size_bytes"]
+        sizes = response.sizes.get(disk)
+        if sizes and sizes.before_bytes not in (0, sizes.size_bytes):
+            old, new = sizes.before_bytes, sizes.size_bytes
             verb = "shrink" if new < old else "expand"
             details.append(f"the disk will {verb} from {format_size(old)} to {format_size(new)}")
         if self.with_reservations:
-            details += _reservation_details(response["reservations"][disk])
-        sessions = [f"{user} must discard its cached data" for user in response["users"][disk]]
+            details += _reservation_details(response.reservations[disk])
+        sessions = [f"{user} must discard its cached data" for user in response.users[disk]]
         return change("changed", Subject("disk", disk), details, sessions)
 
 
@@ -413,20 +421,20 @@ def _has_server(context: ActionContext, config: Config) -> bool:
     return not isinstance(context, ImageFiles) and is_in_use(config.server.state_dir)
 
 
-def _reservation_details(report: Json) -> list[str]:
+def _reservation_details(report: SnapshotReservations) -> list[str]:
     """Return the preview of what happens to one disk's reservations."""
     details = ["the reservations will be cleared, because the snapshot has no readable record"]
-    if report["is_recorded"]:
+    if report.is_recorded:
         details = [f"the reservations will be restored ({_holder(report)})"]
-    if report["gains"]:
-        details.append(f"write access will be given to {', '.join(report['gains'])}")
-    if report["loses"]:
-        details.append(f"write access will be taken from {', '.join(report['loses'])}")
+    if report.gains:
+        details.append(f"write access will be given to {', '.join(report.gains)}")
+    if report.loses:
+        details.append(f"write access will be taken from {', '.join(report.loses)}")
     return details
 
 
-def _holder(report: Json) -> str:
-    return f"reserved by {report['holder']}" if report["holder"] else "not reserved"
+def _holder(report: SnapshotReservations) -> str:
+    return f"reserved by {report.holder}" if report.holder else "not reserved"
 
 
 class DeleteSnapshot(_SnapshotAction):
@@ -476,7 +484,7 @@ class DeleteSnapshot(_SnapshotAction):
             f" finish, run: {self._deletion_command(context, left)}"
         )
 
-    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+    def preview(self, disk: str, config: Config, taken: str, response: SnapshotResponse) -> Json:
         age = Fact(f"created {taken}", f"It was created on {taken}")
         effect = "the disk and its other snapshots will not be affected"
         return change("removed", self._subject(disk), [age, effect])

@@ -29,6 +29,7 @@ from ....windows.sddl import GROUPS_OF_A_SERVICE, WRITE, Access, Descriptor, ser
 from ...control import Json
 from ...control.applied_config import running_config
 from ...control.command_line import command_line
+from ...control.responses import ReloadResponse
 from .. import requirements
 from . import debian as debian_grants
 from . import grantable
@@ -285,10 +286,10 @@ def _warn_of_withheld(grant: Grant, file: Path, warn: Callable[[str], None]) -> 
         )
 
 
-def awaits_grants(response: Json, grants: Sequence[Grant]) -> bool:
+def awaits_grants(response: ReloadResponse, grants: Sequence[Grant]) -> bool:
     """Return whether the server failed to preview a reload because it cannot read a file yet."""
     files = [grant for grant in grants if grant.access == _READ]
-    return bool(files and response["problems"] and not response["changes"])
+    return bool(files and response.problems and not response.changes)
 
 
 def _needs(config: Config, file: Path) -> Needs:
