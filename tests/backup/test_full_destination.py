@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from pyiscsi_target.admin.actions.backups.restore import RestoreDisk
+from pyiscsi_target.admin.actions.backups import restore_existing
 from pyiscsi_target.backup import pruning
 from pyiscsi_target.backup.restore import in_place
 from pyiscsi_target.disks import restore_marker
@@ -197,7 +197,7 @@ def test_a_restore_that_does_not_fit_leaves_the_reserve_and_a_way_out(tmp_path, 
             lab.write("a", 0, new[:4096])  # the disk is still online
 
             # The drive may also fill up after the estimate.
-            monkeypatch.setattr(RestoreDisk, "_require_space", lambda *_: None)
+            monkeypatch.setattr(restore_existing, "_require_space", lambda *_: None)
             assert "has a snapshot" in restore(lab, "--force", status=1)
             usage = shutil.disk_usage(mounted)
             assert usage.free > usage.total // 12

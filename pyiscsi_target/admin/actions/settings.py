@@ -97,7 +97,7 @@ def _entries(value: Any) -> list[Any]:
 class ChangeDisk(Action):
     """Change settings of DISK, such as `--set multi_writer=true` or `--set max_iops=500`.
 
-    Most settings apply immediately. --force is required to make a disk read-only while initiators
+    No restart is needed. --force is required to make a disk read-only while initiators
     use it or have reserved it. It is also required for `--set write_cache=true` if an initiator has
     turned the cache off. Reboot that host afterwards.
     """

@@ -2,5 +2,5 @@
 
 A deleted disk, a copy and a whole server are all restored by `recovery`, which writes the copies of
 a `Plan` and plans again if one of them is damaged. `recovery_sources` makes the plan for a server.
-`restore` uses the same steps for its warnings about a single disk.
+`restore_existing` uses the same steps for its warnings about a single disk.
 """

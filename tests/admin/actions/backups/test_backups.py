@@ -7,7 +7,7 @@ import socket
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.admin.actions.backups import restore as restore_action
+from pyiscsi_target.admin.actions.backups import restore_writing
 from pyiscsi_target.admin.control import ask, asking
 from pyiscsi_target.admin.handlers.offline import ask_for_data
 from pyiscsi_target.cli import main
@@ -237,14 +237,14 @@ def test_the_config_is_not_locked_during_the_transfer(tmp_path, monkeypatch):
     (lab.directory / "a.img").write_bytes(bytes(2 * MIB))
     lab.back_up()
     run("disk", "resize", "a", "1MiB", "--config", lab.config)
-    send, sizes = restore_action._send, []
+    send, sizes = restore_writing.send_copy, []
 
     def edit_and_send(*arguments):
         with edit_config(lab.config) as edit:
             sizes.append(edit.config.disks["a"].size_bytes)
         send(*arguments)
 
-    monkeypatch.setattr(restore_action, "_send", edit_and_send)
+    monkeypatch.setattr(restore_writing, "send_copy", edit_and_send)
     restore(lab)
     assert sizes == [2 * MIB]
 
@@ -255,6 +255,6 @@ def test_an_interrupted_restore_is_remembered_even_if_the_state_was_lost(lab, mo
         raise ExpectedError("the drive was unplugged")
 
     shutil.rmtree(lab.state_dir)
-    monkeypatch.setattr(restore_action, "_send", fail)
+    monkeypatch.setattr(restore_writing, "send_copy", fail)
     restore(lab, status=1)
     assert not can_be_opened(lab)

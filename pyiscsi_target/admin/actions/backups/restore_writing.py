@@ -1,0 +1,274 @@
+"""The three ways in which a verified copy is written to a disk of the config.
+
+Each is one function, whose numbered comments say what a crash after that step leaves behind.
+Repeating the restore finishes it from any of them. Hosts never see a mixture of old and new data,
+or an empty disk with the copy's identity. All functions block, and raise ExpectedError.
+"""
+
+import asyncio
+import logging
+import os
+from contextlib import AbstractContextManager, ExitStack, aclosing, suppress
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from pathlib import Path
+from secrets import token_hex
+
+from ....backup.destination import (
+    Image,
+)
+from ....backup.restore.recovery import Content
+from ....backup.restore.saved_config import SavedConfig
+from ....backup.verification import Progress
+from ....config.model import Config
+from ....config.pipe import base_dir_of
+from ....disks.identity.detached import announce_new_image
+from ....disks.restore_marker import delete_marker
+from ....state.store import StateError
+from ....storage.file.new_file import TEMPORARY_PREFIX
+from ....storage.schemes import image_path
+from ....util.errors import ExpectedError
+from ....util.files import discard
+from ....util.permissions import make_directories_for
+from ...control import ControlError, Incoming, Json, answer_in, ask
+from ...control.applied_config import running_config
+from ...control.responses import RestoreDiskResponse
+from ...handlers.offline import ask_for_data
+from ...handlers.restore import PIECE
+from ..context import ActionContext
+from ..disks.resize import sizes_in_config
+from .identity_match import Adoption, IdentityMatch
+from .recovery import recreate_state_dir, warn_of_space_limits
+from .standalone_image import remove_parent, require_unchanged, standalone_image
+
+
+class Way(Enum):
+    OVERWRITE = auto()  # the disk opens, so the server writes into it
+    RECREATE = auto()  # its image is missing, so the command creates one
+    REPLACE = auto()  # it has lost a parent, so the server swaps in a standalone image
+
+
+@dataclass(frozen=True, slots=True)
+class RestorePlan:
+    """What a restore will do. The preview prints it, and `write` carries it out."""
+
+    way: Way
+    copy: Image
+    adoption: Adoption | None
+
+
+@dataclass(frozen=True, slots=True)
+class RestoredDisk:
+    """A disk of the config, with the user's options for restoring it."""
+
+    context: ActionContext
+    config: Config
+    name: str
+    force: bool
+    connected: bool
+    is_specified: bool  # the user has chosen one backup, and not a destination
+
+    @property
+    def file(self) -> Path:
+        """The path of its image. Every disk that is not overwritten has one."""
+        file = image_path(self.config.disks[self.name].path, base_dir_of(self.context.file))
+        assert file is not None
+        return file
+
+    def match(self, copy: Image) -> IdentityMatch:
+        return IdentityMatch(
+            self.config, self.name, copy, force=self.force, is_specified=self.is_specified
+        )
+
+    def plan(self, way: Way, copy: Image) -> RestorePlan:
+        adoption = self.match(copy).adoption(is_new_image=way is not Way.OVERWRITE)
+        return RestorePlan(way, copy, adoption)
+
+    def request(self, copy: Image, **options: object) -> Json:
+        """Return the arguments of a `restore_disk` request."""
+        if self.connected:  # older servers reject the argument
+            options["connected"] = True
+        size_bytes = copy.entry.size_bytes
+        return {"disk": self.name, "size_bytes": size_bytes, "force": self.force, **options}
+
+    def examine(self, copy: Image, **options: object) -> RestoreDiskResponse:
+        """Return the server's dry run."""
+        request = self.request(copy, dry_run=True, **options)
+        response = self.context.ask(self.config, "restore_disk", opens=[self.name], **request)
+        return RestoreDiskResponse.model_validate(response)
+
+    def transfer(
+        self, copy: Image, **options: object
+    ) -> AbstractContextManager[tuple[Json, Incoming]]:
+        """Send the request that precedes `send_copy`."""
+        request = self.request(copy, needs_server=self.context.needs_server, **options)
+        return ask_for_data(
+            self.config, self.context.file, "restore_disk", opens=[self.name], **request
+        )
+
+    def expanding(self, size_bytes: int) -> AbstractContextManager[None]:
+        """Write a larger `size` to the config before a block, and revert that if the block fails."""
+        return sizes_in_config(self.context.file, self.config, {self.name: size_bytes})
+
+    def is_served_from_elsewhere(self) -> bool:
+        """Return whether the disk's path has been edited since the server last read the config."""
+        running = running_config(self.context.file, self.config.server.state_dir, self.config)
+        if (served := running.disks.get(self.name)) is None:
+            return False
+        return os.path.realpath(served.path) != os.path.realpath(self.config.disks[self.name].path)
+
+
+def write(
+    disk: RestoredDisk, plan: RestorePlan, content: Content, before: RestoreDiskResponse
+) -> None:
+    """Carry out a plan. The disk shrinks last, so a crash leaves it larger, with zeroes at its end."""
+    copy_bytes = plan.copy.entry.size_bytes
+    size_bytes = max(copy_bytes, before.size_bytes, disk.config.disks[disk.name].size_bytes or 0)
+    match plan.way:
+        case Way.OVERWRITE:
+            _overwrite(disk, plan, content, size_bytes)
+        case Way.RECREATE:
+            _recreate(disk, plan, content, size_bytes, is_open=before.is_open)
+        case Way.REPLACE:
+            _replace(disk, plan, content, size_bytes)
+    if size_bytes > copy_bytes:
+        _shrink(disk, copy_bytes)
+
+
+def _overwrite(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes: int) -> None:
+    with suppress(StateError):  # no server would start with this directory either
+        recreate_state_dir(disk.config, disk.context.file)  # for the marker of step 2
+    with disk.context.progress("restoring") as progress, ExitStack() as stack:
+        # 1. The config has the new size. The disk has its old data, and expands at the next start.
+        with disk.expanding(size_bytes):
+            progress(0, size_bytes)  # the last chance to cancel while the disk is unchanged
+            # 2. A durable marker keeps the disk offline, even after a restart.
+            _, incoming = stack.enter_context(disk.transfer(plan.copy))
+        try:
+            # 3. The server has flushed the data, and only then removed the marker. The disk is
+            #    online with the new data and its old identity.
+            send_copy(incoming, content, progress)
+        except ExpectedError as error:
+            message = f'disk "{disk.name}" stays offline until it is restored again: {error}'
+            raise ControlError(message) from error
+    # 4. The disk has the copy's identity too.
+    if plan.adoption is not None:
+        _adopt_identity(disk, plan)
+
+
+def _recreate(
+    disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes: int, *, is_open: bool
+) -> None:
+    context, config, file = disk.context, disk.config, disk.file
+    state_dir = config.server.state_dir
+    make_directories_for(file.parent, state_dir)
+    # 1. The data is in a temporary file, which a later command deletes. The image is missing.
+    with (
+        ExitStack() as expanded,
+        standalone_image(context, config, disk.name, content, file, size_bytes),
+    ):
+        # 2. The image is still missing, but the identity and the config are ready for it, because
+        #    the server may open it at any moment once it appears.
+        if plan.adoption is not None:
+            _adopt_identity(disk, plan)
+        remove_parent(context, config, disk.name, plan.copy)
+        expanded.enter_context(disk.expanding(size_bytes))
+    # 3. The image has appeared, complete and durable. The marker of an earlier, interrupted
+    #    overwrite would still keep it offline.
+    announce_new_image(file, state_dir)
+    # 4. The next start serves the image.
+    delete_marker(state_dir, disk.name)
+    warn_of_space_limits(context, config, [disk.name])
+    # 5. So does a running server, which may have had the deleted file open, or have expected a
+    #    child or another path.
+    was_child = config.disks[disk.name].differencing_of is not None
+    if is_open or was_child or disk.is_served_from_elsewhere():
+        _reopen(disk, force=is_open)
+    else:  # this opens the disk without waiting for the server's next attempt
+        with suppress(ControlError):
+            ask(state_dir, "resize", disk=disk.name, size_bytes=size_bytes)
+
+
+def _replace(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes: int) -> None:
+    context, config = disk.context, disk.config
+    new_file = disk.file.resolve().with_name(f"{TEMPORARY_PREFIX}{token_hex(4)}.tmp")
+    try:
+        # 1. The data is in a temporary file, which a later command deletes. The disk is unchanged.
+        with standalone_image(context, config, disk.name, content, new_file, size_bytes):
+            if harmful := disk.examine(plan.copy, file_is_missing=True).harmful:
+                raise ControlError(harmful)  # an initiator has connected meanwhile
+            # 2. A disk that was never served has the copy's identity, and still does not open.
+            if plan.adoption is Adoption.NEVER_SERVED:
+                _adopt_identity(disk, plan)
+            # 3. The config names no parent, which suits both images. The old one is in place.
+            remove_parent(context, config, disk.name, plan.copy)
+        # 4. The server, which has the image's lock, has replaced it atomically and durably.
+        with disk.expanding(size_bytes):
+            request = disk.request(plan.copy, new_image=new_file.name)
+            context.ask(config, "restore_disk", opens=[disk.name], **request)
+    finally:
+        discard(new_file)
+    # 5. A disk that began empty has the copy's identity too, now that it has the data.
+    if plan.adoption is Adoption.BEGAN_EMPTY:
+        _adopt_identity(disk, plan)
+    warn_of_space_limits(context, config, [disk.name])
+    # 6. A running server has read the config of step 3, as the next start would.
+    if config.disks[disk.name].differencing_of is not None:
+        _reopen(disk, force=False)
+
+
+def _reopen(disk: RestoredDisk, *, force: bool) -> None:
+    try:
+        errors = replace(disk.context, reopened_disks=(disk.name,)).reload(disk.config, force=force)
+    except ControlError as error:
+        raise ControlError(f"{disk.file} was restored, but is not being served: {error}") from error
+    for text in errors or ():  # about other disks
+        disk.context.inform(logging.WARNING, text)
+
+
+def _adopt_identity(disk: RestoredDisk, plan: RestorePlan) -> None:
+    """Store the copy's identity atomically, unless the reason has lapsed during a long copy."""
+    copy = plan.copy
+    if disk.plan(plan.way, copy).adoption is None:
+        return
+    identity = SavedConfig.of(copy.backup).identities.get(copy.disk)
+    if identity is None:
+        raise ExpectedError(f'{copy.backup.path}: the WWN of disk "{copy.disk}" is not valid')
+    recreate_state_dir(disk.config, disk.context.file)
+    # Any connected initiators have been accepted, or have never found the disk ready.
+    disk.context.ask(disk.config, "restore_identity", identities={disk.name: identity}, force=True)
+    text = f'Disk "{disk.name}" has {disk.match(copy).describe_former_identity()}.'
+    disk.context.inform(logging.INFO, text)
+
+
+def _shrink(disk: RestoredDisk, size_bytes: int) -> None:
+    context = disk.context
+    config = context.load()
+    try:
+        with sizes_in_config(context.file, config, {disk.name: size_bytes}):
+            context.ask(config, "resize", opens=[disk.name], disk=disk.name, size_bytes=size_bytes)
+    except ExpectedError as error:
+        text = f"The disk stays larger than its backup, with zeroes at the end: {error}"
+        context.inform(logging.WARNING, text)
+
+
+def send_copy(incoming: Incoming, chosen: Content, progress: Progress) -> None:
+    """Send an image after a `restore_disk` request. Raises ExpectedError."""
+    content = Content(chosen.image)
+
+    async def send_pieces() -> None:
+        async with aclosing(content.pieces()) as pieces:
+            async for piece in pieces:
+                assert piece.data is not None
+                header = PIECE.pack(piece.offset_bytes, piece.length_bytes, 0, 0, len(piece.data))
+                incoming.send(header + piece.data)
+                progress(piece.offset_bytes, chosen.image.entry.size_bytes)
+
+    with suppress(OSError):  # the server has failed, and its response says why
+        asyncio.run(send_pieces())
+        require_unchanged(chosen, content)
+        incoming.send(PIECE.pack(0, 0, 0, 0, 0))
+    try:
+        answer_in(incoming.line())
+    except OSError as error:
+        raise ControlError("the server closed the connection; see its log") from error
