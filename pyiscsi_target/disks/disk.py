@@ -30,7 +30,7 @@ from ..storage.blocks.chain import MissingParent
 from ..storage.file.drives import set_drive
 from ..storage.file.errors import open_error
 from ..storage.file.locks import IgnoredLock, Locks
-from ..storage.kept_layers import KeptLayers, image_chain, parent_locators, unchanging_layers
+from ..storage.kept_layers import KeptLayers, children_in, image_chain, unchanging_layers
 from ..storage.schemes import image_path
 from ..storage.unavailable import AbsentStore
 from ..util.errors import remedies_of
@@ -262,7 +262,7 @@ class ServedDisk:
         return image
 
     def _require_parents(self) -> None:
-        if locators := parent_locators(self.unit.store):
+        if locators := [child.parent_paths for child in children_in(self.unit.store)]:
             self.backend.require_parents(locators)
 
     def is_endangered(self) -> bool:

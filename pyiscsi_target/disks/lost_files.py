@@ -20,25 +20,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
-from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.base import BackingStore, OpenFile, StorageError, StorageFault
 from ..storage.blocks.chain import Chain
-from ..storage.file.engine import FileIo
 from ..storage.file.locks import open_locked
-from ..storage.filters import FilterStore
 from ..storage.images.orphans import unlocked
-from ..storage.kept_layers import Layer, image_chain
-from ..storage.overlay import OverlayStore
-from ..storage.raw import RawStore
-from ..storage.vhd.disk import VhdDisk
-from ..storage.vhd.layout import read_origin
-from ..storage.vhd.open import fits_parent
-from ..storage.vhdx.disk import VhdxDisk
-from ..storage.vhdx.header import read_headers
-from ..storage.vhdx.replay import OverlaidFile
+from ..storage.kept_layers import Child, children_in
 
 FileId = tuple[int, int]
 
@@ -62,7 +51,7 @@ class LostFile:
     """An open file of a disk that is not known to be at its path."""
 
     path: Path  # where the disk needs it, with links resolved
-    file: FileIo
+    file: OpenFile
     id: FileId
     is_parent: bool
     fate: Fate
@@ -106,7 +95,7 @@ class OpenFiles:
     """Knows which files a disk has opened, and compares them with those at their paths."""
 
     def __init__(self) -> None:
-        self._known: dict[FileIo, _Known] = {}  # the image, and then its parents
+        self._known: dict[OpenFile, _Known] = {}  # the image, and then its parents
         self._copy_locks: dict[Path, int] = {}
 
     @property
@@ -123,7 +112,7 @@ class OpenFiles:
         """Remember the files of a store that has just been opened. Raises OSError."""
         self._known = {
             file: _Known(Path(os.path.realpath(file.name)), os.stat(file.name))
-            for file in _files_of(store)
+            for file in store.open_files()
         }
 
     def accept_copy(self, lost: LostFile) -> None:
@@ -151,11 +140,10 @@ class OpenFiles:
         If a parent is `configured` with `differencing_of`, the disk opens only while that exists.
         """
         known = self._known
-        if [*known] != _files_of(store):  # the disk has just been reopened with other files
+        if [*known] != store.open_files():  # the disk has just been reopened with other files
             return
-        children = {_file_of(parent): child for child, parent in pairwise(image_chain(store))}
-        for file in known:
-            if (lost := _examine(file, known[file], children.get(file), configured)) is not None:
+        for file, child in zip(known, [None, *children_in(store)], strict=True):
+            if (lost := _examine(file, known[file], child, configured)) is not None:
                 yield lost
 
     def has_older_copy_at(self, path: Path) -> bool:
@@ -165,7 +153,7 @@ class OpenFiles:
         """
         image, known = next(iter(self._known.items()))
         is_own_path = Path(os.path.realpath(path)) == known.real_path
-        if image.read_only or not image.length.is_file or is_own_path:
+        if image.read_only or not stat.S_ISREG(known.status.st_mode) or is_own_path:
             return False
         original, copy = os.fstat(image.fd), path.stat()
         if original.st_nlink:
@@ -175,7 +163,7 @@ class OpenFiles:
 
 
 def _examine(
-    file: FileIo, known: _Known, child: Layer | None, configured: Path | None
+    file: OpenFile, known: _Known, child: Child | None, configured: Path | None
 ) -> LostFile | None:
     """Describe a file, unless it or an equivalent one would be opened again."""
     is_parent = child is not None
@@ -200,14 +188,14 @@ def _examine(
     return LostFile(path, file, _id_of(known.status), is_parent, fate, moved_to, now is not None)
 
 
-def _current_name(file: FileIo, known: _Known) -> Path | None:
+def _current_name(file: OpenFile, known: _Known) -> Path | None:
     names = [known.real_path]
     with suppress(OSError):
         names.append(Path(os.readlink(f"/proc/self/fd/{file.fd}")))
     return next((name for name in names if file_id(name) == _id_of(known.status)), None)
 
 
-def _fate(file: FileIo, known: _Known, path: Path, moved_to: Path | None) -> Fate:
+def _fate(file: OpenFile, known: _Known, path: Path, moved_to: Path | None) -> Fate:
     """Return the fate of a file that has changed, or is no longer at `path`. Raises OSError."""
     if moved_to is None and _is_disconnected(file, known, path):
         return Fate.DISCONNECTED
@@ -221,7 +209,7 @@ def _fate(file: FileIo, known: _Known, path: Path, moved_to: Path | None) -> Fat
     return Fate.MISSING
 
 
-def _fate_without_path(file: FileIo) -> Fate:
+def _fate_without_path(file: OpenFile) -> Fate:
     """Return what the open file alone reveals."""
     try:
         status = os.fstat(file.fd)
@@ -233,7 +221,7 @@ def _fate_without_path(file: FileIo) -> Fate:
     return Fate.MISSING if is_deleted else Fate.UNKNOWN
 
 
-def _is_disconnected(file: FileIo, known: _Known, path: Path) -> bool:
+def _is_disconnected(file: OpenFile, known: _Known, path: Path) -> bool:
     """Return whether the open file has left its path along with its device or file system."""
     try:
         status = os.fstat(file.fd)
@@ -259,20 +247,8 @@ def _status(path: Path) -> os.stat_result | None:
         return None
 
 
-def _files_of(store: BackingStore) -> list[FileIo]:
-    while isinstance(store, FilterStore):
-        store = store.inner
-    if isinstance(store, OverlayStore):  # its own file only has the changes that are discarded
-        assert store.parent is not None
-        store = store.parent
-    if isinstance(store, RawStore):
-        return [_file_of(store)]
-    return [*map(_file_of, image_chain(store))]
-
-
-def _finds_parent(child: Layer, parent: FileIo, *, may_move: bool) -> bool:
+def _finds_parent(child: Child, parent: OpenFile, *, may_move: bool) -> bool:
     """Return whether the child would accept the file that it finds now in place of `parent`."""
-    assert isinstance(child, VhdDisk | VhdxDisk)
     path = Path(parent.name)
     try:
         if may_move and not path.exists():  # for example, it may be next to the child now
@@ -280,27 +256,13 @@ def _finds_parent(child: Layer, parent: FileIo, *, may_move: bool) -> bool:
         if not path.is_file():
             return False
         with unlocked(path) as found:
-            if found.size_bytes != parent.size_bytes:
-                return False
-            if isinstance(child, VhdxDisk):
-                guid = read_headers(found).current.data_write_guid
-                return guid in (*child.metadata.parent_linkages, child.data_write_guid)
-            footer = read_origin(found.read_blocking, found.size_bytes, found.name).footer
-            return fits_parent(child.tables.layout, footer, found.name)
+            return found.size_bytes == parent.size_bytes and child.accepts_parent(found)
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return False
     except StorageError as error:
         if error.fault in (StorageFault.MEDIUM, StorageFault.GONE):
             raise
         return False
-
-
-def _file_of(image: RawStore | Layer) -> FileIo:
-    file = image.file
-    while isinstance(file, OverlaidFile):
-        file = file.inner
-    assert isinstance(file, FileIo)
-    return file
 
 
 def file_id(path: Path) -> FileId | None:

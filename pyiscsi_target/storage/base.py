@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Protocol, Self
 
 from ..util.errors import ErrorKind, ExpectedError
 
@@ -220,6 +220,21 @@ THREADS_PER_STORE = 8  # the number of blocking calls that run concurrently
 COPIED_EXTENTS = 64  # per call of `copy_to`, so that the caller can stop between calls
 
 
+class OpenFile(Protocol):
+    """A file or block device that a store has open. `FileIo` implements it."""
+
+    name: str
+    fd: int
+    read_only: bool
+
+    @property
+    def size_bytes(self) -> int: ...
+
+    def is_truncated(self) -> bool: ...
+
+    def read_blocking(self, offset_bytes: int, length_bytes: int) -> bytes: ...
+
+
 class BackingStore(ABC):
     """The storage behind a disk.
 
@@ -240,6 +255,10 @@ class BackingStore(ABC):
     def locked_fd(self) -> int | None:
         """The descriptor whose lock keeps other processes from writing the file, if any."""
         return None
+
+    def open_files(self) -> list[OpenFile]:
+        """Return the files that opening the disk again would need: its image, then its parents."""
+        return []
 
     def describe_route(self) -> RouteInUse:
         """Return the I/O route, which for a chain is that of its last file. Does not block."""

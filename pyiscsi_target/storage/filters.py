@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 
-from .base import BackingStore, Buffer, Extent, RouteInUse, StorageError, StorageFault
+from .base import BackingStore, Buffer, Extent, OpenFile, RouteInUse, StorageError, StorageFault
 from .file.workers import Workers
 from .schemes import delay_s, errors_in, split
 
@@ -29,6 +29,9 @@ class FilterStore(BackingStore):
     @property
     def locked_fd(self) -> int | None:
         return self.inner.locked_fd
+
+    def open_files(self) -> list[OpenFile]:
+        return self.inner.open_files()
 
     def describe_route(self) -> RouteInUse:
         return self.inner.describe_route()

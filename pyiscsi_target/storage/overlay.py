@@ -8,7 +8,7 @@ outlive the process.
 from collections.abc import Sequence
 from dataclasses import replace
 
-from .base import BackingStore, Buffer, OnComplete
+from .base import BackingStore, Buffer, OnComplete, OpenFile
 from .blocks.image import BlockImage
 from .blocks.image_file import ImageFile
 from .blocks.layout import Piece, Source
@@ -41,6 +41,9 @@ class OverlayStore(BlockImage):
         super().__init__(file, image.size_bytes, BLOCK_BYTES, capabilities, table, image)
         self._discarded: set[int] = set()  # blocks whose old data is still in the file
         self._writes_now = True
+
+    def open_files(self) -> list[OpenFile]:
+        return super().open_files()[1:]  # its own file only has the changes that are discarded
 
     def _pieces(self, block: int, start: int, end: int) -> list[Piece]:
         state = self.table[block]

@@ -3,7 +3,16 @@
 from collections.abc import Sequence
 
 from ..util.threads import run_in_thread
-from .base import BackingStore, Buffer, Capabilities, Extent, OnComplete, RouteInUse, whole_blocks
+from .base import (
+    BackingStore,
+    Buffer,
+    Capabilities,
+    Extent,
+    OnComplete,
+    OpenFile,
+    RouteInUse,
+    whole_blocks,
+)
 from .blocks.content import require_no_data
 from .blocks.image_file import ImageFile
 
@@ -22,6 +31,9 @@ class RawStore(BackingStore):
     @property
     def locked_fd(self) -> int | None:
         return self.file.locked_fd
+
+    def open_files(self) -> list[OpenFile]:
+        return [self.file.opened]
 
     def describe_route(self) -> RouteInUse:
         return self.file.describe_route()

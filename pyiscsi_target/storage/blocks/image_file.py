@@ -8,7 +8,16 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from ..base import BackingStore, Buffer, Completion, Extent, OnComplete, RouteInUse, StorageError
+from ..base import (
+    BackingStore,
+    Buffer,
+    Completion,
+    Extent,
+    OnComplete,
+    OpenFile,
+    RouteInUse,
+    StorageError,
+)
 from .buffers import all_zero
 
 _ERASE_READ_BYTES = 1 << 20
@@ -46,6 +55,10 @@ class ImageFile(Protocol):
     @property
     def locked_fd(self) -> int | None:
         """See `BackingStore.locked_fd`."""
+
+    @property
+    def opened(self) -> OpenFile:
+        """The file as it is stored, without a log that was replayed in memory."""
 
     def describe_route(self) -> RouteInUse:
         """See `BackingStore.describe_route`."""

@@ -13,6 +13,7 @@ from ..base import (
     Capabilities,
     Extent,
     OnComplete,
+    OpenFile,
     RouteInUse,
     append,
     end_of,
@@ -55,6 +56,10 @@ class BlockReader(BackingStore):
         # These are cached because every request needs them.
         self._pages = table.pages
         self._file_read_now = file.read_now
+
+    def open_files(self) -> list[OpenFile]:
+        parents = [] if self.parent is None else self.parent.open_files()
+        return [self.file.opened, *parents]
 
     def describe_route(self) -> RouteInUse:
         return self.file.describe_route()

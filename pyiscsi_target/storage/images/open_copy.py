@@ -10,6 +10,7 @@ from pathlib import Path
 from ...linux.walk import hand_over
 from ...util import files
 from ...util.durability import sync_file
+from ..base import OpenFile, StorageError, StorageFault
 from ..file.allocation import (
     RESERVE,
     allocate_mode,
@@ -19,7 +20,6 @@ from ..file.allocation import (
     overwrites_in_place,
     set_length,
 )
-from ..file.engine import FileIo
 from ..file.file_system import reports_holes_reliably
 from ..file.new_file import COPY_BYTES, data_bytes
 from ..file.ntfs import fill_ntfs_holes
@@ -30,14 +30,14 @@ from ..space import SpacePlan
 _UNSYNCED_BYTES = 64 << 20  # more would delay the flushes of other disks on the drive
 
 
-def space_for_copy(source: FileIo) -> int:
+def space_for_copy(source: OpenFile) -> int:
     """Return the space that `copy_open_file` needs. Raises OSError."""
     status = os.fstat(source.fd)
     return status.st_size if _is_thick(status) else data_bytes(source.fd)
 
 
 def copy_open_file(
-    source: FileIo, target: Path, space: SpacePlan, progress: Callable[[int, int], None]
+    source: OpenFile, target: Path, space: SpacePlan, progress: Callable[[int, int], None]
 ) -> None:
     """Create `target` durably, with the data, holes, permissions and time of `source`.
 
@@ -46,7 +46,7 @@ def copy_open_file(
     """
     status = os.fstat(source.fd)
     if source.is_truncated():  # a copy would hide the loss
-        source.length.require(0, source.size_bytes)
+        raise StorageError(StorageFault.SHORT, f"{source.name}: was truncated")
     name = Path(source.name)
     with open(target, "xb+", buffering=0, opener=files.open_private) as copy:
         fd = copy.fileno()
@@ -75,7 +75,7 @@ def _is_thick(status: os.stat_result) -> bool:
 
 
 def _copy_data(
-    source: FileIo, fd: int, space: SpacePlan | None, progress: Callable[[int, int], None]
+    source: OpenFile, fd: int, space: SpacePlan | None, progress: Callable[[int, int], None]
 ) -> None:
     size_bytes = os.fstat(fd).st_size
     skips_zeroes = not reports_holes_reliably(source.fd)

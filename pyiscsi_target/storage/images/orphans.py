@@ -8,6 +8,7 @@ are unreadable or are not images are ignored.
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
@@ -21,7 +22,7 @@ from ..file.new_file import is_replacement
 from ..formats import ImageFormat, format_of
 from ..vhd.format import DiskType
 from ..vhd.layout import read_origin
-from ..vhd.open import fits_parent
+from ..vhd.linkage import fits_parent
 from ..vhdx.header import read_headers
 from ..vhdx.metadata import read_header_and_metadata
 
@@ -156,20 +157,15 @@ def _vhd_origin(file: ImageFile) -> _Origin | None:
     child = read_origin(file.read_blocking, file.size_bytes, file.name)
     if child.footer.disk_type != DiskType.DIFFERENCING:
         return None
-
-    def fits(parent: ImageFile) -> bool:
-        layout = read_origin(parent.read_blocking, parent.size_bytes, parent.name)
-        return fits_parent(child, layout.footer, parent.name)
-
-    return child.parent_paths, fits
+    return child.parent_paths, partial(fits_parent, child)
 
 
 def _vhdx_origin(file: ImageFile) -> _Origin | None:
     header, metadata = read_header_and_metadata(file)
     if not metadata.has_parent:
         return None
-    guids = (*metadata.parent_linkages, header.data_write_guid)
-    return metadata.parent_paths, lambda it: read_headers(it).current.data_write_guid in guids
+    fits = partial(metadata.fits_parent, header.data_write_guid)
+    return metadata.parent_paths, lambda it: fits(read_headers(it).current.data_write_guid)
 
 
 _ORIGINS: Mapping[ImageFormat, Callable[[ImageFile], _Origin | None]] = {

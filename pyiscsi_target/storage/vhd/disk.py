@@ -10,11 +10,13 @@ from weakref import proxy
 from ..base import BackingStore, Capabilities, Finding
 from ..blocks.chain import ParentPaths
 from ..blocks.image import BlockImage
+from ..blocks.image_file import ImageFile
 from ..blocks.layout import Piece
 from .allocation import Allocator
 from .check import findings
 from .compact import Progress, compact
 from .format import Footer
+from .linkage import fits_parent
 from .resize import require_size, resize
 from .tables import Tables
 
@@ -45,6 +47,10 @@ class VhdDisk(BlockImage):
     def may_be_incomplete(self) -> bool:
         """Whether the file was not closed, or not copied completely."""
         return self.tables.layout.footer_missing
+
+    def accepts_parent(self, file: ImageFile) -> bool:
+        """Return whether this child would open on a file. Blocking. Raises StorageError."""
+        return fits_parent(self.tables.layout, file)
 
     # `BlockImage` methods
 

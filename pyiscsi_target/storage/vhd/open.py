@@ -1,35 +1,23 @@
 """Open a VHD of any type, including its parents, and repair a damaged footer."""
 
 import logging
-import os
 from collections.abc import Callable
-from uuid import UUID
 
 from ...log import log_event
 from ..base import BackingStore, Capabilities, StorageError, StorageFault
-from ..blocks.chain import ParentPaths, how_to_accept
+from ..blocks.chain import ParentPaths
 from ..blocks.image_file import ImageFile
 from .check import FOOTER_MISSING
 from .disk import VhdDisk
 from .fixed import FixedVhd
-from .format import (
-    ALIGNMENT_BYTES,
-    CREATOR_APPLICATION,
-    FOOTER_BYTES,
-    SECTOR,
-    STAYS_THICK_VERSION,
-    DiskType,
-    Footer,
-    Header,
-    stamp_of,
-)
+from .format import ALIGNMENT_BYTES, FOOTER_BYTES, SECTOR, STAYS_THICK_VERSION, DiskType, Footer
 from .layout import Layout, read_layout, read_origin
+from .linkage import check_parent
 from .sizes import choose_size
 from .tables import Tables
 
 FindParent = Callable[[ParentPaths], BackingStore]
 _log = logging.getLogger(__name__)
-CLOCK_SLACK_S = 2  # file systems round modification times
 
 
 def open_vhd(
@@ -141,8 +129,8 @@ def _open_parent(
             # so both hold the same data.
             if not file.read_only:
                 record_parent(file, layout, parent.footer)
-        else:
-            _check_parent(file, layout.footer, layout.header, parent)
+        elif doubt := check_parent(layout, file.name, parent.footer, parent.file.name):
+            log_event(_log, logging.WARNING, "parent_time_differs", path=file.name, reason=doubt)
     except BaseException:
         parent.close_blocking()
         raise
@@ -156,71 +144,3 @@ def record_parent(file: ImageFile, layout: Layout, parent: Footer) -> None:
         # Only the first sector has changed.
         file.write_blocking(layout.footer.data_offset, layout.header.pack()[:SECTOR])
         file.flush_blocking()
-
-
-def _check_parent(
-    file: ImageFile, child: Footer, header: Header, parent: FixedVhd | VhdDisk
-) -> None:
-    """Raise StorageError unless this is the disk that the child was created from.
-
-    VHD 1.0, "Dynamic Disk Header Format": Parent Unique ID and Parent Time Stamp.
-    """
-    name, footer = parent.file.name, parent.footer
-    if footer.unique_id != header.parent_unique_id:
-        message = (
-            f"{file.name}: its parent {name} is a different disk: its unique ID is"
-            f" {UUID(bytes=footer.unique_id)}, not {UUID(bytes=header.parent_unique_id)}"
-        )
-        raise StorageError(StorageFault.INVALID, f"{message}; {how_to_accept(file.name)}")
-    if _time_stamp_matches(header.parent_time_stamp, footer, name):
-        return
-    message = (
-        f"its parent {name} was modified after this child was created (its time stamp is"
-        f" {footer.time_stamp}, not {header.parent_time_stamp}), so the data may be inconsistent"
-    )
-    if _is_by_this_program(child, header):
-        message = f"{file.name}: {message}; {how_to_accept(file.name)}"
-        raise StorageError(StorageFault.INVALID, message)
-    log_event(_log, logging.WARNING, "parent_time_differs", path=file.name, reason=message)
-
-
-def fits_parent(child: Layout, parent: Footer, parent_name: str) -> bool:
-    """Whether `_open_parent` would accept this disk as the child's parent."""
-    header = child.header
-    return child.footer.identity == parent.identity or (
-        parent.unique_id == header.parent_unique_id
-        and (
-            _time_stamp_matches(header.parent_time_stamp, parent, parent_name)
-            or not _is_by_this_program(child.footer, header)
-        )
-    )
-
-
-def _is_by_this_program(footer: Footer, header: Header) -> bool:
-    """Whether this program created the child, and therefore recorded the parent's time stamp.
-
-    In that case the stamp is the only evidence that the parent has changed. Other programs record 0
-    (Windows 10) or the modification time of the parent file (XenServer, VirtualBox, DiscUtils),
-    which copying does not preserve. Windows uses the same creator code but reserves more space for
-    the paths.
-    """
-    return (
-        footer.creator_application == CREATOR_APPLICATION
-        and header.parent_time_stamp != 0
-        and all(one.data_space - one.data_length < SECTOR for one in header.locators)
-    )
-
-
-def _time_stamp_matches(stamp: int, footer: Footer, name: str) -> bool:
-    """Whether the recorded time stamp matches the parent.
-
-    Some tools record the time stamp in the parent's footer, and others the modification time of its
-    file. The modification time is the later of the two, unless the parent was changed afterwards.
-    """
-    if stamp <= footer.time_stamp:
-        return stamp == footer.time_stamp
-    try:
-        modified = stamp_of(os.stat(name).st_mtime)
-    except (OSError, ValueError):
-        return False
-    return abs(modified - stamp) <= CLOCK_SLACK_S

@@ -88,6 +88,11 @@ class VhdxDisk(BlockImage):
         """Whether the file was not closed cleanly, and could not be repaired."""
         return isinstance(self.file, OverlaidFile)
 
+    def accepts_parent(self, file: ImageFile) -> bool:
+        """Return whether this child would open on a file. Blocking. Raises StorageError."""
+        parent_guid = read_headers(file).current.data_write_guid
+        return self.metadata.fits_parent(self.data_write_guid, parent_guid)
+
     # The journal
 
     @property
@@ -417,7 +422,7 @@ def _parent_problem(
     """Return why this is not the child's parent, or an empty string if it is."""
     if not isinstance(parent, VhdxDisk):
         return "is not a VHDX file"
-    if not accepts and parent.data_write_guid not in (*metadata.parent_linkages, own_guid):
+    if not accepts and not metadata.fits_parent(own_guid, parent.data_write_guid):
         linkages = " or ".join(map(str, metadata.parent_linkages))
         return (
             f"was changed since, or is another file: its DataWriteGuid is {parent.data_write_guid},"

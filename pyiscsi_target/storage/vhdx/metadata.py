@@ -116,6 +116,10 @@ class Metadata:
         texts = (self.locator.get(key) for key in (PARENT_LINKAGE, PARENT_LINKAGE_2))
         return tuple(UUID(text) for text in texts if text is not None)
 
+    def fits_parent(self, own_guid: UUID, parent_guid: UUID) -> bool:
+        """Return whether a child accepts a parent, given their DataWriteGuids. See `vhdx.disk`."""
+        return parent_guid in (*self.parent_linkages, own_guid)
+
 
 def read_header_and_metadata(file: ImageFile) -> tuple[Header, Metadata]:
     """Describe an image without reading its BAT, log or parent. Raises StorageError."""

@@ -45,7 +45,7 @@ async def renew_parent(
     """
     own, parents = _Editor(child), _Editor(parent)
     old, new = parents.headers.current.data_write_guid, uuid4()
-    if old not in (*own.metadata().parent_linkages, own.headers.current.data_write_guid):
+    if not own.metadata().fits_parent(own.headers.current.data_write_guid, old):
         raise StorageError(StorageFault.INVALID, f"{parent.name}: was changed by another program")
     await parent.flush()  # a killed process may have written `old`
     if grandparent is not None and grandparent not in parents.metadata().parent_linkages:

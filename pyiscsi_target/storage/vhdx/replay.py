@@ -18,6 +18,7 @@ from ..base import (
     Buffer,
     Extent,
     OnComplete,
+    OpenFile,
     Provisioning,
     RouteInUse,
     StorageError,
@@ -269,6 +270,10 @@ class OverlaidFile:
         end = offset_bytes + length_bytes
         at = bisect_right(self._offsets, offset_bytes - LOG_SECTOR_BYTES)
         return end > self._file_bytes or (at < len(self._offsets) and self._offsets[at] < end)
+
+    @property
+    def opened(self) -> OpenFile:
+        return self.inner.opened
 
     def describe_route(self) -> RouteInUse:
         return self.inner.describe_route()

@@ -107,7 +107,7 @@ class RestoredDisk:
         )
 
     def expanding(self, size_bytes: int) -> AbstractContextManager[None]:
-        """Write a larger `size` to the config before a block, and revert that if the block fails."""
+        """Write a larger `size` to the config before a block, and revert it if that fails."""
         return sizes_in_config(self.context.file, self.config, {self.name: size_bytes})
 
     def is_served_from_elsewhere(self) -> bool:
@@ -121,7 +121,7 @@ class RestoredDisk:
 def write(
     disk: RestoredDisk, plan: RestorePlan, content: Content, before: RestoreDiskResponse
 ) -> None:
-    """Carry out a plan. The disk shrinks last, so a crash leaves it larger, with zeroes at its end."""
+    """Carry out a plan. The disk shrinks last, so a crash can leave zeroes at its end."""
     copy_bytes = plan.copy.entry.size_bytes
     size_bytes = max(copy_bytes, before.size_bytes, disk.config.disks[disk.name].size_bytes or 0)
     match plan.way:

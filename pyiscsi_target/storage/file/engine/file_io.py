@@ -9,7 +9,7 @@ import os
 from collections.abc import Sequence
 from functools import partial
 
-from ...base import BackingStore, Buffer, Extent, IoRoute, OnComplete, RouteInUse
+from ...base import BackingStore, Buffer, Extent, IoRoute, OnComplete, OpenFile, RouteInUse
 from ..allocation import PUNCH, RESERVE, ZERO
 from ..drives import holds_all_disks
 from ..workers import Workers
@@ -81,6 +81,10 @@ class FileIo(BlockingFile):
         self._closed = False
         self.stays_open = False  # closing it does nothing; see `storage.kept_layers`
         self.read_now, self.write_now = inline.read, inline.write
+
+    @property
+    def opened(self) -> OpenFile:
+        return self
 
     @property
     def locked_fd(self) -> int | None:

@@ -1,0 +1,77 @@
+"""Decides whether a VHD is the unmodified parent of a child."""
+
+import os
+from uuid import UUID
+
+from ..base import StorageError, StorageFault
+from ..blocks.chain import how_to_accept
+from ..blocks.image_file import ImageFile
+from .format import CREATOR_APPLICATION, SECTOR, Footer, Header, stamp_of
+from .layout import Layout, read_origin
+
+CLOCK_SLACK_S = 2  # file systems round modification times
+
+
+def check_parent(child: Layout, child_name: str, footer: Footer, name: str) -> str | None:
+    """Raise StorageError unless this is the disk that the child was created from.
+
+    VHD 1.0, "Dynamic Disk Header Format": Parent Unique ID and Parent Time Stamp. Returns a warning
+    if the time differs, but that proves nothing.
+    """
+    header = child.header
+    if footer.unique_id != header.parent_unique_id:
+        message = (
+            f"{child_name}: its parent {name} is a different disk: its unique ID is"
+            f" {UUID(bytes=footer.unique_id)}, not {UUID(bytes=header.parent_unique_id)}"
+        )
+        raise StorageError(StorageFault.INVALID, f"{message}; {how_to_accept(child_name)}")
+    if _time_stamp_matches(header.parent_time_stamp, footer, name):
+        return None
+    message = (
+        f"its parent {name} was modified after this child was created (its time stamp is"
+        f" {footer.time_stamp}, not {header.parent_time_stamp}), so the data may be inconsistent"
+    )
+    if _is_by_this_program(child.footer, header):
+        message = f"{child_name}: {message}; {how_to_accept(child_name)}"
+        raise StorageError(StorageFault.INVALID, message)
+    return message
+
+
+def fits_parent(child: Layout, parent: ImageFile) -> bool:
+    """Return whether a child would open on this file. Blocking. Raises StorageError."""
+    footer = read_origin(parent.read_blocking, parent.size_bytes, parent.name).footer
+    try:
+        check_parent(child, "the child", footer, parent.name)
+    except StorageError:
+        return child.footer.identity == footer.identity  # the child has been merged into it
+    return True
+
+
+def _is_by_this_program(footer: Footer, header: Header) -> bool:
+    """Whether this program created the child, and therefore recorded the parent's time stamp.
+
+    In that case the stamp is the only evidence that the parent has changed. Other programs record 0
+    (Windows 10) or the modification time of the parent file (XenServer, VirtualBox, DiscUtils),
+    which copying does not preserve. Windows uses the same creator code but reserves more space for
+    the paths.
+    """
+    return (
+        footer.creator_application == CREATOR_APPLICATION
+        and header.parent_time_stamp != 0
+        and all(one.data_space - one.data_length < SECTOR for one in header.locators)
+    )
+
+
+def _time_stamp_matches(stamp: int, footer: Footer, name: str) -> bool:
+    """Whether the recorded time stamp matches the parent.
+
+    Some tools record the time stamp in the parent's footer, and others the modification time of its
+    file. The modification time is the later of the two, unless the parent was changed afterwards.
+    """
+    if stamp <= footer.time_stamp:
+        return stamp == footer.time_stamp
+    try:
+        modified = stamp_of(os.stat(name).st_mtime)
+    except (OSError, ValueError):
+        return False
+    return abs(modified - stamp) <= CLOCK_SLACK_S
