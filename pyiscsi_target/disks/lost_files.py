@@ -110,9 +110,13 @@ class OpenFiles:
 
     def record(self, store: BackingStore) -> None:
         """Remember the files of a store that has just been opened. Raises OSError."""
+        image, *parents = store.open_files()
+        statuses = {image: os.stat(image.name)}
+        for parent in parents:  # one that was kept open may have moved since it got its name
+            statuses[parent] = os.fstat(parent.fd)
         self._known = {
-            file: _Known(Path(os.path.realpath(file.name)), os.stat(file.name))
-            for file in store.open_files()
+            file: _Known(Path(os.path.realpath(file.name)), status)
+            for file, status in statuses.items()
         }
 
     def accept_copy(self, lost: LostFile) -> None:

@@ -26,7 +26,6 @@ COMMANDS: Mapping[str, str] = {
     "change-target": "target change CONFIG {name}",
     "clear-lost-reservations": "reservations CONFIG --clear-lost {disk}",
     "clear-lost-writes": "reservations CONFIG --clear-lost {initiator}",
-    "clone": "disk clone {disk} {name} --config CONFIG",
     "delete-snapshot": "disk delete-snapshot {snapshot} {disk}",  # an image needs no config
     "dismiss": "initiator dismiss CONFIG {initiator}",
     "dismiss-alert": "status CONFIG --dismiss {alert}",

@@ -249,3 +249,13 @@ def test_reinstalling_with_a_missing_drive_starts_the_service(server, packages):
     assert "/mnt/data/data.vhdx" in output
     assert "its port" not in output
     assert (server.service("UnitFileState"), server.service("ActiveState")) == ("enabled", "active")
+
+
+def test_service_rescues_files_that_root_has_deleted_or_moved(server):
+    server.run("pyiscsi-target disk add data 8MiB; pyiscsi-target disk snapshot one data")
+    server.run(f"rm {HOME}/disks/data.vhdx; mv {HOME}/disks/data@one.vhdx /srv")
+    status = server.run("pyiscsi-target status --json || true")
+    command = re.search(r'"(pyiscsi-target disk rescue .*)"', status)[1]
+    assert 'Rescued disk "data"' in server.run(command)
+    assert "nothing to rescue" in server.run(command)
+    server.run(f"systemctl restart {UNIT}; pyiscsi-target disk delete-snapshot one data")

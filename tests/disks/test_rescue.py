@@ -5,6 +5,7 @@ import errno
 import os
 import shutil
 import sys
+from contextlib import suppress
 
 import pytest
 
@@ -86,6 +87,18 @@ async def test_unflushed_writes_are_rescued_with_a_deleted_directory(tmp_path, s
         shutil.rmtree(chain.image.parent)
         await chain.rescue()
     assert (await asyncio.to_thread(read_image, chain.image))[64 * 512 :].startswith(8 * LATER)
+
+
+async def test_journal_that_was_moved_with_its_image_is_not_used_afterwards(tmp_path):
+    async with filled(tmp_path) as chain:
+        journal = chain.image.with_suffix(".vhdx.journal")
+        await chain.write(64, 8 * LATER)
+        with suppress(FileNotFoundError):  # on a busy machine, it may have been closed already
+            trash(journal)
+        trash(chain.image)
+        await chain.rescue()
+        await chain.write(128, 8 * LATER)
+        assert not any(path.stat().st_size for path in tmp_path.glob("*.journal (deleted)"))
 
 
 async def test_image_in_use_is_renamed_back_but_not_copied(tmp_path, monkeypatch):

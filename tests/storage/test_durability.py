@@ -62,6 +62,13 @@ async def test_a_flushed_write_survives_a_power_cut(image):
     assert await image.read_after_power_cut(0) == DATA
 
 
+async def test_a_settled_image_has_every_write_and_accepts_more(image):
+    for offset in (0, SIZE // 2):
+        await submit_write(image.disk, offset, DATA, durable=False)
+        await FilterStore(image.disk).settle()
+        assert await image.read_after_power_cut(offset) == DATA
+
+
 async def test_a_fua_write_to_a_new_block_survives_a_power_cut(image):
     await submit_write(image.disk, 0, DATA, durable=True)
     assert await image.read_after_power_cut(0) == DATA

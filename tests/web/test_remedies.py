@@ -32,15 +32,17 @@ PERMITTED = {
     "admin/actions/backups/restore_server.py": {"notification add"},  # only for the CLI
     "admin/actions/disks/reservations.py": {"reservations"},  # only for the CLI
     "admin/actions/disks/snapshots.py": {"disk delete-snapshot"},  # for whoever tidies up files
+    "admin/handlers/rescue.py": {"disk clone", "disk rescue"},  # the disk has both buttons
     "admin/jobs/backup_report.py": {"status"},  # the Overview shows the same alert
     "admin/monitoring/delivery.py": {"status"},  # only in notifications
-    "admin/monitoring/alerts/lost_files.py": {"reload"},  # it must follow a `cp` in the shell
     "admin/monitoring/notifier.py": {"notify", "notification add"},  # for the on_problem program
     "backup/restore/server.py": {"backups restore-server"},  # an error of `restore`
     "backup/verification.py": {"backup"},  # no form has --full
     "config/edit.py": {"reload"},  # the web UI cannot use a config that is a mount point
+    "disks/changes.py": {"disk rescue", "reload"},  # the alert has the button that keeps the data
     "disks/disk.py": {"reload"},  # for the log
     "disks/file_checks.py": {"disk attach", "disk resize"},  # they would destroy or shrink images
+    "disks/lost_files.py": {"reload"},  # the alert of a disconnected drive has a button
     "server/access/denied_logins.py": {"allow"},  # for the log; the alert has a button
     "server/connections.py": {"portal enable"},  # for the log
     "server/reload/failed_disks.py": {"reload"},  # the disk's alert has a button

@@ -296,7 +296,7 @@ class ActionContext:
             if not (response.problems or response.harmful):
                 return response
         response = request(only_access=True)
-        warning = f"Other edits of {self.file} are still pending; `reload --dry-run` shows them."
+        warning = f"Other edits of {self.file} could not be applied, and are still pending."
         response.warnings.append(warning)
         return response
 

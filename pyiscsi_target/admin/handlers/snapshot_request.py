@@ -147,7 +147,7 @@ async def change_snapshots(
     def report() -> SnapshotResponse:
         response = SnapshotResponse(snapshot=name, disks=[*images])
         if reservations:
-            response.reservations = {disk: one.report() for disk, one in reservations.items()}
+            response.reservations = {disk: one.compare() for disk, one in reservations.items()}
         return response
 
     if request.dry_run:

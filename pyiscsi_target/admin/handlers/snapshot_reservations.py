@@ -49,7 +49,7 @@ class ReservationRestore:
         except ReservationsNotSaved as error:
             self.error = str(error)
 
-    def report(self) -> SnapshotReservations:
+    def compare(self) -> SnapshotReservations:
         """Compare the disk's current reservations with those to restore."""
         now, then = self.unit.reservations, self.state
         is_same = (now.registrations, now.reservation) == (then.registrations, then.reservation)

@@ -48,5 +48,5 @@ def test_report_covers_registrants_that_are_unknown_or_have_lost_their_port():
     reservation = Reservation(ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY, known)
     unit = make_disk(reservations=State({known: 1}, reservation))
     recorded = State({known: 1, unknown: 2}, reservation)
-    report = ReservationRestore(unit, recorded, target_ports=[1, 2]).report()
+    report = ReservationRestore(unit, recorded, target_ports=[1, 2]).compare().report()
     assert (report["gains"], report["loses"], report["missing_ports"]) == ([OTHER], [], [7])

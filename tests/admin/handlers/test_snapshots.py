@@ -15,6 +15,7 @@ from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.disks import file as disk_file
 from pyiscsi_target.disks.disk import ServedDisk
+from pyiscsi_target.disks.lost_files import Fate, LostFile
 from pyiscsi_target.disks.operation_locks import EVERYTHING
 from pyiscsi_target.storage.file import new_file
 from pyiscsi_target.storage.images import snapshots
@@ -319,16 +320,17 @@ async def test_request_for_a_replaced_file_is_rejected(tmp_path, suffix, becomes
 async def test_a_request_for_a_disk_that_hangs_does_not_block_others(tmp_path, monkeypatch):
     back, came_back = Event(), []
 
-    def hanging_file_id(path):
+    def hanging_search(backend, store):
         came_back.append(back.wait(10))
+        return (LostFile(backend.path, None, (0, 0), False, Fate.MISSING),)
 
-    # Disable the periodic probe, which would call `file_id` too.
+    # Disable the periodic probe, which would search too.
     monkeypatch.setattr(ServedDisk, "check_file", lambda disk: None)
     async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
         peer = await live.log_in()
         await ready(peer)
         with monkeypatch.context() as patch:
-            patch.setattr(disk_file, "file_id", hanging_file_id)
+            patch.setattr(disk_file.File, "lost_files", hanging_search)
             asked = asyncio.ensure_future(request(live, "snapshot", disks=["data"], snapshot="x"))
             await write(peer, 1)
             await reserve_out(peer, REGISTER, action_key=1)

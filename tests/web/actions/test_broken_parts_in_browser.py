@@ -1,4 +1,4 @@
-"""The buttons for a missing secret and for a disconnected drive, in a browser."""
+"""The buttons for a missing secret, a disconnected drive and a deleted image, in a browser."""
 
 import pytest
 from playwright.async_api import expect
@@ -43,3 +43,19 @@ async def test_buttons_replace_a_secret_and_reopen_a_disk(tmp_path, browser):
                     await complete(page, {"New CHAP secret": "a-new-secret"})
                 await expect(buttons).to_have_count(0)
                 await expect(page.get_by_role("button", name="Reopen the disk")).to_have_count(0)
+
+
+@pytest.mark.exhaustive
+async def test_button_rescues_a_deleted_image(tmp_path, browser):
+    image = tmp_path / "data.vhdx"
+    setup = Setup({"data": {"path": image, "size": "8 MiB"}}, server={"web": "127.0.0.1:0"})
+    with serving(setup, tmp_path) as server:
+        server.process.wait_for_line("event=ready")
+        image.unlink()
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            await press(page, "Rescue the disk")
+            await expect(page.get_by_role("dialog")).to_contain_text("will be copied")
+            await complete(page)
+            await expect(page.get_by_role("button", name="Rescue the disk")).to_have_count(0)
+    assert image.exists()
