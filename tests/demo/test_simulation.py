@@ -160,11 +160,14 @@ class TestIncidents:
 
     async def test_owner_that_does_not_defend_the_disk_loses_it(self, scenario, monkeypatch):
         """It keeps writing, gets a reservation conflict, and rejoins as the standby."""
+        renew = Node._renew
 
-        async def do_nothing(self):
-            """Ignore challengers."""
+        async def only_b_defends(self):
+            """Otherwise, on a busy machine, A could take the disk back before B loses power."""
+            if self.name == "B":
+                await renew(self)
 
-        monkeypatch.setattr(Node, "_renew", do_nothing)
+        monkeypatch.setattr(Node, "_renew", only_b_defends)
         outcome = await scenario.run(NETWORK, POWER_OF_B)
         first, second = outcome.results
         assert isinstance(first, Takeover)
