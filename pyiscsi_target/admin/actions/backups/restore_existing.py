@@ -37,10 +37,14 @@ from .standalone_image import require_room
 def restore_existing(disk: RestoredDisk, copies: list[Image], *, damaged: bool) -> Outcome:
     """Restore the first intact one of the copies, or preview that."""
     context, newest = disk.context, copies[0]
+    seed = current_seeds(disk.config)[disk.name]  # first, because opening the disk may generate one
     way = _choose_way(disk, newest)
-    seed = _expected_seed(disk, disk.plan(way, newest))
+    unread = disk.plan(way, newest)
+    if unread.adoption is Adoption.NEVER_SERVED:
+        require_state_dir(disk.config.server.state_dir, base_dir_of(context.file))
+        seed = newest.seed  # an older copy must be of the same disk
     if context.dry_run and context.from_web_ui:
-        return _preview_unread(disk, disk.plan(way, newest), seed)
+        return _preview_unread(disk, unread, seed)
     disk.match(newest).require_accepted(seed)  # fail before reading for hours
     early_state = _check(disk, way, newest)
 
@@ -79,14 +83,6 @@ def _choose_way(disk: RestoredDisk, copy: Image) -> Way:
     if disk.examine(copy, file_is_missing=True).has_lost_parent:
         return Way.REPLACE
     return Way.OVERWRITE
-
-
-def _expected_seed(disk: RestoredDisk, newest: RestorePlan) -> str | None:
-    """Return the identity that a copy must have. A disk without one takes that of the newest."""
-    if newest.adoption is Adoption.NEVER_SERVED:
-        require_state_dir(disk.config.server.state_dir, base_dir_of(disk.context.file))
-        return newest.copy.seed
-    return current_seeds(disk.config)[disk.name]
 
 
 def _check(disk: RestoredDisk, way: Way, copy: Image) -> RestoreDiskResponse:

@@ -1,8 +1,9 @@
 """The three ways in which a verified copy is written to a disk of the config.
 
 Each is one function, whose numbered comments say what a crash after that step leaves behind.
-Repeating the restore finishes it from any of them. Hosts never see a mixture of old and new data,
-or an empty disk with the copy's identity. All functions block, and raise ExpectedError.
+Hosts never see a mixture of old and new data, and the restore can always be repeated, after a
+reload if the path was edited. The next image that is created in a directory removes its leftover
+temporary files. All functions block, and raise ExpectedError.
 """
 
 import asyncio
@@ -140,7 +141,7 @@ def _overwrite(disk: RestoredDisk, plan: RestorePlan, content: Content, size_byt
         recreate_state_dir(disk.config, disk.context.file)  # for the marker of step 2
     with disk.context.progress("restoring") as progress, ExitStack() as stack:
         # 1. The config has the new size. The disk has its old data, and expands at the next start.
-        with disk.expanding(size_bytes):
+        with disk.expanding(size_bytes):  # a failed transfer must not revert it
             progress(0, size_bytes)  # the last chance to cancel while the disk is unchanged
             # 2. A durable marker keeps the disk offline, even after a restart.
             _, incoming = stack.enter_context(disk.transfer(plan.copy))
@@ -162,7 +163,7 @@ def _recreate(
     context, config, file = disk.context, disk.config, disk.file
     state_dir = config.server.state_dir
     make_directories_for(file.parent, state_dir)
-    # 1. The data is in a temporary file, which a later command deletes. The image is missing.
+    # 1. The data is in a temporary file. The image is missing.
     with (
         ExitStack() as expanded,
         standalone_image(context, config, disk.name, content, file, size_bytes),
@@ -173,9 +174,9 @@ def _recreate(
             _adopt_identity(disk, plan)
         remove_parent(context, config, disk.name, plan.copy)
         expanded.enter_context(disk.expanding(size_bytes))
-    # 3. The image has appeared, complete and durable. The marker of an earlier, interrupted
-    #    overwrite would still keep it offline.
-    announce_new_image(file, state_dir)
+        # 3. As the block ends, the image appears, complete and durable. The marker of an earlier,
+        #    interrupted overwrite would still keep it offline.
+    announce_new_image(file, state_dir)  # without this, it counts as attached instead of created
     # 4. The next start serves the image.
     delete_marker(state_dir, disk.name)
     warn_of_space_limits(context, config, [disk.name])
@@ -193,7 +194,7 @@ def _replace(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes
     context, config = disk.context, disk.config
     new_file = disk.file.resolve().with_name(f"{TEMPORARY_PREFIX}{token_hex(4)}.tmp")
     try:
-        # 1. The data is in a temporary file, which a later command deletes. The disk is unchanged.
+        # 1. The data is in a temporary file. The disk is unchanged.
         with standalone_image(context, config, disk.name, content, new_file, size_bytes):
             if harmful := disk.examine(plan.copy, file_is_missing=True).harmful:
                 raise ControlError(harmful)  # an initiator has connected meanwhile
@@ -202,7 +203,8 @@ def _replace(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes
                 _adopt_identity(disk, plan)
             # 3. The config names no parent, which suits both images. The old one is in place.
             remove_parent(context, config, disk.name, plan.copy)
-        # 4. The server, which has the image's lock, has replaced it atomically and durably.
+        # 4. The config has the new size. Then the server has replaced the image atomically and
+        #    durably, and removed any marker. The disk is online with the new data.
         with disk.expanding(size_bytes):
             request = disk.request(plan.copy, new_image=new_file.name)
             context.ask(config, "restore_disk", opens=[disk.name], **request)
@@ -229,7 +231,7 @@ def _reopen(disk: RestoredDisk, *, force: bool) -> None:
 def _adopt_identity(disk: RestoredDisk, plan: RestorePlan) -> None:
     """Store the copy's identity atomically, unless the reason has lapsed during a long copy."""
     copy = plan.copy
-    if disk.plan(plan.way, copy).adoption is None:
+    if disk.plan(plan.way, copy).adoption is not plan.adoption:
         return
     identity = SavedConfig.of(copy.backup).identities.get(copy.disk)
     if identity is None:

@@ -49,7 +49,7 @@ class RescueDisks(Action):
             return Outcome(("No open file is lost, so there is nothing to rescue.",), result=facts)
         if context.dry_run:
             changes = tuple(
-                change("changed", Subject("disk", file.disk), _describe(file, "will be"))
+                change("rescued", Subject("disk", file.disk), _describe(file, "will be"))
                 for file in files
             )
             return Outcome(errors=errors, changes=changes, result=facts)
