@@ -44,7 +44,7 @@ def test_images_are_not_accessed_unless_a_path_is_added(config, monkeypatch):
     assert not accessed
 
 
-@pytest.mark.parametrize("command", ["check"])
+@pytest.mark.parametrize("command", ["check", "serve"])
 def test_two_disks_that_link_to_one_file_are_rejected(config, command):
     config.write_text(f'[server]\nportals = ["127.0.0.1:0"]\nweb = false\n{DISKS}{LINKED}')
     assert DUPLICATE in run(command, config, status=2)

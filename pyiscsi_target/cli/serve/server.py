@@ -19,7 +19,7 @@ from ...admin.hosting.systemd import notify_ready
 from ...admin.hosting.web_process import WebProcess
 from ...admin.monitoring.overview import Overview
 from ...app import Application, StartError, StoppedWhileStarting
-from ...config.load import load_config, warnings_of
+from ...config.load import load_config, require_distinct_files, warnings_of
 from ...config.model import Config
 from ...config.pipe import base_dir_of, is_pipe
 from ...config.values import parse_endpoint
@@ -78,6 +78,7 @@ def run_server(file: Path, options: ServerOptions, supervisor: Supervisor) -> in
     """Serve the config until the server is stopped. Return the exit status. Raises ConfigError."""
     remember_mounts()
     config = load_config(file)
+    require_distinct_files(config, file)
     for warning in warnings_of(config, file):
         log.log_event(_log, logging.WARNING, "config_warning", file=file, **asdict(warning))
     _warn_of_closed_targets(config)
