@@ -22,6 +22,7 @@ from secrets import token_hex
 
 from ..storage.base import StorageError, StorageFault
 from ..storage.directories import nearest_existing, require_writable
+from ..storage.file.errors import open_error
 from ..storage.file.file_system import renames_open_files
 from ..storage.file.new_file import TEMPORARY_PREFIX, give_name
 from ..storage.file.os_lock import probe_image
@@ -36,6 +37,7 @@ from ..util.permissions import make_directories_for
 from ..util.threads import run_in_thread
 from .disk import ServedDisk
 from .lost_files import LostFile, file_id
+from .reserves import least_reserves
 
 
 @dataclass(slots=True)
@@ -82,8 +84,11 @@ class Rescue:
         """Check the permissions and the space. `needed_bytes` sums up the copies, by device."""
         for step in steps:
             path = step.lost.path
-            with mapped_errors(path):
+            try:
                 require_writable(path.parent)
+            except OSError as error:
+                raise open_error(error, str(path.parent)) from error
+            with mapped_errors(path):
                 if step.set_aside is not None:
                     _require_unused(path)
                 if step.is_copied:
@@ -93,7 +98,7 @@ class Rescue:
                     needed_bytes[device] = total_bytes
 
     def _space(self, path: Path) -> SpacePlan:
-        return SpacePlan(path, "the copy", self.reserves)
+        return SpacePlan(path, "the copy", {**least_reserves(path), **self.reserves})
 
     async def run(self, step: Step) -> None:
         """Put one file back. Raises TimeoutError if the disk's commands hang."""

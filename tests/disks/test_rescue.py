@@ -6,10 +6,12 @@ import os
 import shutil
 import sys
 from contextlib import suppress
+from unittest.mock import AsyncMock
 
 import pytest
 
 from pyiscsi_target.admin.control.streams import Client
+from pyiscsi_target.admin.handlers import rescue as rescue_handler
 from pyiscsi_target.client.cdbs import read_16
 from pyiscsi_target.disks import rescue
 from pyiscsi_target.disks.file import File
@@ -285,6 +287,8 @@ async def test_copy_does_not_take_the_reserve_of_the_disks(tmp_path, monkeypatch
         await chain.write(0, DATA)
         chain.image.unlink()
         monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+        # The reserve of a drive is unknown if none of its images is at its path.
+        monkeypatch.setattr(rescue_handler, "measure_reserves", AsyncMock(return_value=({}, set())))
         for options in ("--dry-run", ""):
             message = await chain.fails(f"disk rescue {options}")
             assert "must stay free" in message

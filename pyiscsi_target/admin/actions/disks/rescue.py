@@ -43,7 +43,7 @@ class RescueDisks(Action):
         verb = "cannot be" if context.dry_run else "was not"
         errors = tuple(f'disk "{disk}" {verb} rescued: {why}' for disk, why in reasons.items())
         if errors and not files:
-            raise ControlError("; ".join(errors))
+            raise ControlError("\n".join(errors))
         facts = {"files": [file.report() for file in files]}
         if not files:
             return Outcome(("No open file is lost, so there is nothing to rescue.",), result=facts)
@@ -54,6 +54,8 @@ class RescueDisks(Action):
             )
             return Outcome(errors=errors, changes=changes, result=facts)
         lines = [f"{sentence}." for file in files for sentence in _describe(file, "was")]
+        if any(file.still_open for file in files):
+            lines.append("The space of the deleted originals returns when the server restarts.")
         disks = dict.fromkeys(file.disk for file in files)
         lines += [f'Rescued disk "{disk}".' for disk in disks if disk not in reasons]
         return Outcome(tuple(lines), errors, result=facts)
@@ -72,8 +74,11 @@ class RescueDisks(Action):
                     **options,
                 )
             except NotRunning as error:
-                message = f"no server is running, so no lost file is open any more. {_CLOSED}"
-                raise NotRunning(message) from error
+                raise NotRunning(
+                    f"no server is using {config.server.state_dir}. {_CLOSED}. If the server is"
+                    " still running because that directory was lost too, do not stop it, but copy"
+                    " the data on an initiator"
+                ) from error
             except OutdatedServer as error:  # its advice to restart would lose the files
                 raise OutdatedServer(
                     "the running server is an older version that cannot rescue files. Do not"
@@ -95,6 +100,4 @@ def _describe(file: RescuedFile, tense: str) -> list[str]:
     sentences.append(f"The open file {tense} copied to {path}")
     if moved_to:
         sentences.append(f"The disk then no longer needs {moved_to}")
-    if file.still_open:
-        sentences.append("The space of a deleted original returns when the server restarts")
     return sentences

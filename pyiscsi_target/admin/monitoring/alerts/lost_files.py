@@ -14,15 +14,15 @@ _HARM = "its file was moved, replaced or deleted"
 def lost_file_alert(disk: ServedDisk, config_file: str) -> Alert:
     """Return the alert for a disk that has `lost_files`."""
     lost = disk.lost_files
+    for file in lost:
+        if file.other_remedy is not None:
+            text = f'{file}. Disk "{disk.name}" needs it.'
+            return Alert("disk_file_lost", text, file.other_remedy, disk=disk.name, harm=_HARM)
     were, them = ("was", "it") if len(lost) == 1 else ("were", "them")
     text = (
         f"{listed([file.path for file in lost])} {were} moved, replaced or deleted. Disk"
         f' "{disk.name}" needs {them}, and would be lost if the server stopped now.'
     )
-    for file in lost:
-        if file.other_remedy is not None:
-            remedy = f"{file}. {file.other_remedy}"
-            return Alert("disk_file_lost", text, remedy, disk=disk.name, harm=_HARM)
     remedy = " ".join(_advice(lost))
     rescue = Remedy("Rescue the disk", "rescue", {"disk": disk.name}, config_file)
     return Alert("disk_file_lost", text, remedy, rescue, disk=disk.name, harm=_HARM)
