@@ -26,7 +26,7 @@ from ..storage.file.errors import open_error
 from ..storage.file.file_system import renames_open_files
 from ..storage.file.new_file import TEMPORARY_PREFIX, give_name
 from ..storage.file.os_lock import probe_image
-from ..storage.images.open_copy import copy_open_file, space_for_copy
+from ..storage.images.open_copy import copy_open_file, require_space_for_copy
 from ..storage.images.orphans import unlocked
 from ..storage.images.snapshots import mapped_errors
 from ..storage.space import Reserves, SpacePlan
@@ -93,9 +93,9 @@ class Rescue:
                     _require_unused(path)
                 if step.is_copied:
                     device = nearest_existing(path.parent).stat().st_dev
-                    total_bytes = needed_bytes.get(device, 0) + space_for_copy(step.lost.file)
-                    self._space(path).require(total_bytes)
-                    needed_bytes[device] = total_bytes
+                    needed_bytes[device] = require_space_for_copy(
+                        step.lost.file, self._space(path), needed_bytes.get(device, 0)
+                    )
 
     def _space(self, path: Path) -> SpacePlan:
         return SpacePlan(path, "the copy", {**least_reserves(path), **self.reserves})

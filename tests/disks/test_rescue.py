@@ -296,6 +296,21 @@ async def test_copy_does_not_take_the_reserve_of_the_disks(tmp_path, monkeypatch
         assert files_of(chain) == {}
 
 
+async def test_fixed_image_needs_all_of_its_space_first_and_none_later(tmp_path, monkeypatch):
+    chain = Chain(tmp_path, "img")
+    chain.edit(kind="fixed")
+    usage = shutil.disk_usage(tmp_path)._replace(total=100 * MIB, free=13 * MIB)
+    async with chain.served():
+        await chain.write(0, DATA)
+        chain.image.unlink()
+        with monkeypatch.context() as patch:
+            patch.setattr(shutil, "disk_usage", lambda path: usage)
+            patch.setattr("pyiscsi_target.storage.space.may_compress", lambda path: True)
+            assert "needs 4 MiB" in await chain.fails("disk rescue")
+        monkeypatch.setattr("pyiscsi_target.storage.space.SpacePlan.take", fail)
+        await chain.rescue()
+
+
 async def test_renamed_directory_is_only_to_be_renamed_back(tmp_path):
     chain = Chain(tmp_path, "img")
     async with chain.served():

@@ -30,10 +30,16 @@ from ..space import SpacePlan
 _UNSYNCED_BYTES = 64 << 20  # more would delay the flushes of other disks on the drive
 
 
-def space_for_copy(source: OpenFile) -> int:
-    """Return the space that `copy_open_file` needs. Raises OSError."""
+def require_space_for_copy(source: OpenFile, space: SpacePlan, planned_bytes: int) -> int:
+    """Check that a copy fits besides other planned ones, and return the space for all of them.
+
+    Raises OSError and StorageError.
+    """
     status = os.fstat(source.fd)
-    return status.st_size if _is_thick(status) else data_bytes(source.fd)
+    is_thick = _is_thick(status)
+    total_bytes = planned_bytes + (status.st_size if is_thick else data_bytes(source.fd))
+    space.require(total_bytes, is_data=not is_thick)
+    return total_bytes
 
 
 def copy_open_file(
@@ -55,10 +61,9 @@ def copy_open_file(
         if format_of(name) is ImageFormat.RAW:  # Hyper-V rejects sparse VHD and VHDX files
             make_sparse(fd)
         set_length(fd, status.st_size)
-        if _is_thick(status) and allocate_mode(fd, RESERVE, 0, status.st_size):
-            _copy_data(source, fd, None, progress)
-        else:
-            _copy_data(source, fd, space, progress)
+        if _is_thick(status):
+            allocate_mode(fd, RESERVE, 0, status.st_size)
+        _copy_data(source, fd, space, progress)
         fill_ntfs_holes(target, space.require, name=name)
         _copy_attributes(source.fd, fd, status)
         with suppress(PermissionError):  # not every file system lets its users set these
@@ -75,9 +80,10 @@ def _is_thick(status: os.stat_result) -> bool:
 
 
 def _copy_data(
-    source: OpenFile, fd: int, space: SpacePlan | None, progress: Callable[[int, int], None]
+    source: OpenFile, fd: int, space: SpacePlan, progress: Callable[[int, int], None]
 ) -> None:
-    size_bytes = os.fstat(fd).st_size
+    status = os.fstat(fd)
+    size_bytes = status.st_size
     skips_zeroes = not reports_holes_reliably(source.fd)
     unsynced_bytes = 0
     for offset, end in data_runs(source.fd, 0, size_bytes):
@@ -87,7 +93,7 @@ def _copy_data(
             if skips_zeroes and data == bytes(len(data)):
                 offset += len(data)
                 continue
-            if space is not None:
+            if not _is_thick(status):  # otherwise the copy already has all of its space
                 space.take(len(data))
             os.lseek(fd, offset, os.SEEK_SET)
             offset += os.write(fd, data)
