@@ -65,6 +65,15 @@ def test_data_survives_snapshots_backups_and_kills(guest, mount):
 
 
 @pytest.mark.exhaustive
+def test_other_smb_clients_are_locked_out_after_a_snapshot(guest):
+    guest.run(f"mkdir /host/run/second && {SMB},nolease,nosharesock /host/run/second")
+    try:
+        run_story(guest, "smb-nolease", "second_client")
+    finally:
+        guest.run("umount /host/run/second")
+
+
+@pytest.mark.exhaustive
 def test_vhdx_snapshot_on_smb_asks_for_nolease(guest):
     run_story(guest, "smb", "leased_snapshot")
 

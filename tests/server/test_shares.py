@@ -14,7 +14,7 @@ from pyiscsi_target.backup.output_file import OutputFile
 from pyiscsi_target.client import ClientError, Portal, Session
 from pyiscsi_target.disks import watch
 from pyiscsi_target.storage.base import StorageError
-from pyiscsi_target.storage.file import file_system, new_file
+from pyiscsi_target.storage.file import file_system, locks, new_file
 from pyiscsi_target.storage.file.os_lock import DOES_NOT_SHARE_WRITING
 from pyiscsi_target.storage.file.temporary import TemporaryFileIo, has_reflinks
 from pyiscsi_target.storage.images.snapshots import take_snapshot
@@ -208,6 +208,15 @@ def test_origin_of_a_vhd_is_read_without_the_bytes_that_smb_locks(tmp_path):
         return data[offset : offset + length]
 
     assert read_origin(read, len(data), "data.vhd").footer.current_size == MIB
+
+
+async def test_image_is_locked_again_after_its_duplicate_is_closed(smb, tmp_path, monkeypatch):
+    locked = []
+    async with serving_disk(tmp_path) as (live, _):
+        monkeypatch.setattr(locks, "file_system_type", file_system.file_system_type)
+        monkeypatch.setattr(locks, "lock_image", lambda fd, *_, shared: locked.append((fd, shared)))
+        await change(tmp_path / "config.toml", "disk", "snapshot", "one", "data")
+        assert (live.app._units["data"].store.locked_fd, False) in locked
 
 
 def test_replacement_waits_for_the_reader_of_a_target_that_smb_has_deleted(tmp_path, monkeypatch):

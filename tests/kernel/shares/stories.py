@@ -21,9 +21,11 @@ from click.testing import CliRunner
 import pyiscsi_target.cli.serve.server  # noqa: F401 - or each fork would import it
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import ClientError, Session, parse_url
+from pyiscsi_target.storage.file.os_lock import WRITES, try_lock_byte
 from pyiscsi_target.util import files
 
 SHARE, LOCAL = "/run/share", "/run/local"
+SECOND_MOUNT = "/run/second"
 LBAS = (0, 1024, 3072)  # with holes between them
 TIMEOUT_S = 300
 CONFIG = """
@@ -105,6 +107,7 @@ def back_up_twice_and_restore(lab, *options):
     lab.write()
     lab.run("backups", "restore", destination, "data")
     assert lab.read() == saved
+    return destination
 
 
 def backups():
@@ -127,9 +130,14 @@ def life():
             lab.run("disk", "delete-snapshot", "one", "data")
             assert lab.read() == last
     with lab.serving():
-        back_up_twice_and_restore(lab, "--format", "automatic", "--keep", 1)
+        destination = back_up_twice_and_restore(lab, "--format", "automatic", "--keep", 1)
         last = lab.read()
-    lab = Lab(SHARE, lab.directory / "data.img", "discard_on_exit = true")
+    (lab.directory / "data.img").unlink()
+    lab = Lab(SHARE)
+    lab.config.write_text(CONFIG.partition("[disks")[0])
+    lab.run("backups", "restore-server", destination)
+    [restored] = lab.directory.rglob("data.img")
+    lab = Lab(SHARE, restored, "discard_on_exit = true")
     for _ in range(2):
         with lab.serving():
             assert lab.read() == last
@@ -142,6 +150,15 @@ def leased_snapshot():
         written = lab.write()
         assert "nolease" in lab.run("disk", "snapshot", "one", "data", status=1)
         assert lab.read() == written
+
+
+def second_client():
+    lab = Lab(SHARE, "data.img")
+    with lab.serving():
+        for name in ("one", "two"):
+            lab.run("disk", "snapshot", name, "data")
+        with open(Path(SECOND_MOUNT, lab.directory.name, "data.img"), "r+b") as file:
+            assert not try_lock_byte(file.fileno(), WRITES, shared=False)
 
 
 def replacement():
