@@ -303,7 +303,8 @@ class ServedDisk:
         if path is None or config.image_format is not self.config.image_format:
             return False
         with suppress(OSError):  # opening the file reports that
-            return bool(self.find_lost_files()) and self.backend.files.has_older_copy_at(path)
+            lost = self.find_lost_files()
+            return any(self.backend.files.is_older_copy(path, file) for file in lost)
         return False
 
     async def check_resize(self, size_bytes: int) -> None:

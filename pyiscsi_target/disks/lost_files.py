@@ -95,7 +95,7 @@ class OpenFiles:
     """Knows which files a disk has opened, and compares them with those at their paths."""
 
     def __init__(self) -> None:
-        self._known: dict[OpenFile, _Known] = {}  # the image, and then its parents
+        self._known: dict[str, _Known] = {}  # by name: the image, and then its parents
         self._copy_locks: dict[Path, int] = {}
 
     @property
@@ -115,7 +115,7 @@ class OpenFiles:
         for parent in parents:  # one that was kept open may have moved since it got its name
             statuses[parent] = os.fstat(parent.fd)
         self._known = {
-            file: _Known(Path(os.path.realpath(file.name)), status)
+            file.name: _Known(Path(os.path.realpath(file.name)), status)
             for file, status in statuses.items()
         }
 
@@ -124,13 +124,13 @@ class OpenFiles:
 
         Does nothing if this disk does not use that file. Raises OSError and StorageError.
         """
-        for file, known in self._known.items():
-            if _id_of(known.status) == lost.id and Path(os.path.realpath(file.name)) == lost.path:
+        for name, known in self._known.items():
+            if _id_of(known.status) == lost.id and Path(os.path.realpath(name)) == lost.path:
                 fd = open_locked(lost.path, os.O_RDONLY, shared=True)
                 if lost.path in self._copy_locks:  # an earlier copy was lost too
                     os.close(self._copy_locks[lost.path])
                 self._copy_locks[lost.path] = fd
-                self._known[file] = _Known(lost.path, lost.path.stat())
+                self._known[name] = _Known(lost.path, lost.path.stat())
 
     def unlock_copies(self) -> None:
         """Release the locks of `accept_copy`, when the disk is closed."""
@@ -144,24 +144,24 @@ class OpenFiles:
         If a parent is `configured` with `differencing_of`, the disk opens only while that exists.
         """
         known = self._known
-        if [*known] != store.open_files():  # the disk has just been reopened with other files
+        files = store.open_files()
+        if [*known] != [file.name for file in files]:  # the disk has just been reopened
             return
-        for file, child in zip(known, [None, *children_in(store)], strict=True):
-            if (lost := _examine(file, known[file], child, configured)) is not None:
+        for file, child in zip(files, [None, *children_in(store)], strict=True):
+            if (lost := _examine(file, known[file.name], child, configured)) is not None:
                 yield lost
 
-    def has_older_copy_at(self, path: Path) -> bool:
-        """Return whether the image was deleted, and may have been written since it was copied.
+    def is_older_copy(self, path: Path, lost: LostFile) -> bool:
+        """Return whether a deleted image may have been written since it was copied to `path`.
 
         A file at the image's own path is taken as a deliberate replacement. Raises OSError.
         """
-        image, known = next(iter(self._known.items()))
-        is_own_path = Path(os.path.realpath(path)) == known.real_path
-        if image.read_only or not stat.S_ISREG(known.status.st_mode) or is_own_path:
+        if lost.file.read_only or lost.fate is not Fate.MISSING or lost.moved_to is not None:
             return False
-        original, copy = os.fstat(image.fd), path.stat()
-        if original.st_nlink:
+        image = next(iter(self._known.values()))
+        if lost.is_parent or Path(os.path.realpath(path)) == image.real_path:
             return False
+        original, copy = os.fstat(lost.file.fd), path.stat()
         resolution_ns = next(one for one in _TIME_RESOLUTIONS_NS if copy.st_mtime_ns % one == 0)
         return original.st_mtime_ns >= copy.st_mtime_ns + resolution_ns
 
@@ -195,7 +195,9 @@ def _examine(
 def _current_name(file: OpenFile, known: _Known) -> Path | None:
     names = [known.real_path]
     with suppress(OSError):
-        names.append(Path(os.readlink(f"/proc/self/fd/{file.fd}")))
+        link = Path(os.readlink(f"/proc/self/fd/{file.fd}"))
+        if not link.name.startswith(".nfs"):  # NFS renames a deleted file until it is closed
+            names.append(link)
     return next((name for name in names if file_id(name) == _id_of(known.status)), None)
 
 

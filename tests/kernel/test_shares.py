@@ -87,3 +87,11 @@ def test_replacement_waits_for_a_reader(guest, mount):
 @pytest.mark.exhaustive
 def test_disk_is_writable_after_samba_restarts(guest):
     run_story(guest, "smb", "restart")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("mount", "story"), [("nfs", "moved_image"), ("9p", "renamed_image"), ("smb", "renamed_image")]
+)
+def test_lost_image_is_rescued(guest, mount, story):
+    run_story(guest, mount, story)

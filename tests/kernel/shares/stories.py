@@ -8,6 +8,7 @@ import gc
 import json
 import multiprocessing
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -142,6 +143,31 @@ def life():
         with lab.serving():
             assert lab.read() == last
             lab.write()
+
+
+def moved_image():
+    lab = Lab(SHARE, "data.img")
+    with lab.serving():
+        config = lab.config.read_text()
+        moved = shutil.move(lab.directory / "data.img", new_directory(LOCAL))
+        written = lab.write()
+        lab.config.write_text(config.replace("data.img", moved))
+        assert "disk rescue" in lab.run("reload", status=1)
+        lab.config.write_text(config)
+        lab.run("disk", "rescue")
+    with lab.serving():
+        assert lab.read() == written
+
+
+def renamed_image():
+    lab = Lab(SHARE)
+    with lab.serving():
+        lab.write()
+        (lab.directory / "data.vhdx").rename(lab.directory / "renamed.vhdx")
+        written = lab.write()
+        assert "copied" in lab.run("disk", "rescue")
+    with lab.serving():
+        assert lab.read() == written
 
 
 def leased_snapshot():
