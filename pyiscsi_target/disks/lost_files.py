@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from ..storage.base import BackingStore, OpenFile, StorageError, StorageFault
 from ..storage.blocks.chain import Chain
+from ..storage.file.file_system import renames_open_files
 from ..storage.file.locks import open_locked
 from ..storage.images.orphans import unlocked
 from ..storage.kept_layers import Child, children_in
@@ -57,6 +58,7 @@ class LostFile:
     fate: Fate
     moved_to: Path | None = None  # its current name, which only Linux reveals
     is_replaced: bool = False  # a file is at its path
+    can_rename: bool = False  # the server may move it back, so that it need not be copied
 
     @property
     def is_disconnected(self) -> bool:
@@ -171,6 +173,7 @@ def _examine(
 ) -> LostFile | None:
     """Describe a file, unless it or an equivalent one would be opened again."""
     is_parent = child is not None
+    opened = _id_of(known.status)
     try:
         now = _status(Path(file.name))
         if now is not None and os.path.samestat(now, known.status):
@@ -182,14 +185,14 @@ def _examine(
         if now is None and moved_to == path:  # it has just returned
             return None
         fate = _fate(file, known, path, moved_to)
+        can_rename = _can_rename(file, moved_to)
         if child is not None and fate is not Fate.DISCONNECTED:
             may_move = configured is None or os.path.exists(configured)
             if _finds_parent(child, file, may_move=may_move):
                 return None
     except (OSError, StorageError):
-        fate = _fate_without_path(file)
-        return LostFile(known.real_path, file, _id_of(known.status), is_parent, fate)
-    return LostFile(path, file, _id_of(known.status), is_parent, fate, moved_to, now is not None)
+        return LostFile(known.real_path, file, opened, is_parent, _fate_without_path(file))
+    return LostFile(path, file, opened, is_parent, fate, moved_to, now is not None, can_rename)
 
 
 def _current_name(file: OpenFile, known: _Known) -> Path | None:
@@ -199,6 +202,12 @@ def _current_name(file: OpenFile, known: _Known) -> Path | None:
         if not link.name.startswith(".nfs"):  # NFS renames a deleted file until it is closed
             names.append(link)
     return next((name for name in names if file_id(name) == _id_of(known.status)), None)
+
+
+def _can_rename(file: OpenFile, moved_to: Path | None) -> bool:
+    if moved_to is None or not renames_open_files(file.fd):
+        return False
+    return os.access(moved_to.parent, os.W_OK)
 
 
 def _fate(file: OpenFile, known: _Known, path: Path, moved_to: Path | None) -> Fate:

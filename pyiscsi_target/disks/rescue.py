@@ -23,7 +23,6 @@ from secrets import token_hex
 from ..storage.base import StorageError, StorageFault
 from ..storage.directories import nearest_existing, require_writable
 from ..storage.file.errors import open_error
-from ..storage.file.file_system import renames_open_files
 from ..storage.file.new_file import TEMPORARY_PREFIX, give_name
 from ..storage.file.os_lock import probe_image
 from ..storage.images.open_copy import copy_open_file, require_space_for_copy
@@ -54,14 +53,8 @@ def plan_steps(lost: Sequence[LostFile]) -> list[Step]:
     steps = []
     for file in reversed(lost):
         set_aside = _spare_path(file.path) if file.is_replaced else None
-        steps.append(Step(file, not _may_rename(file), set_aside))
+        steps.append(Step(file, not file.can_rename, set_aside))
     return steps
-
-
-def _may_rename(lost: LostFile) -> bool:
-    if lost.moved_to is None or not renames_open_files(lost.file.fd):
-        return False
-    return os.access(lost.moved_to.parent, os.W_OK)
 
 
 def _spare_path(path: Path) -> Path:

@@ -13,7 +13,7 @@ import pytest
 from pyiscsi_target.admin.control.streams import Client
 from pyiscsi_target.admin.handlers import rescue as rescue_handler
 from pyiscsi_target.client.cdbs import read_16
-from pyiscsi_target.disks import rescue
+from pyiscsi_target.disks import lost_files, rescue
 from pyiscsi_target.disks.file import File
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.file.locks import require_unused
@@ -111,7 +111,9 @@ async def test_image_in_use_is_renamed_back_but_not_copied(tmp_path, monkeypatch
         await chain.rescue()
         assert files_of(chain) == before
         trash(chain.image)
-        monkeypatch.setattr(rescue, "renames_open_files", lambda fd: False)
+        monkeypatch.setattr(lost_files, "renames_open_files", lambda fd: False)
+        (alert,) = await chain.alerts()
+        assert "Shut down the initiators" in alert["remedy"]
         for options in ("--dry-run", ""):
             assert INITIATOR in await chain.fails(f"disk rescue {options}")
         await peer.log_out()

@@ -37,7 +37,7 @@ def _advice(lost: Sequence[LostFile]) -> Iterator[str]:
         yield "If you meant to move the disk, correct `path` and reload the config."
     if any(file.is_replaced for file in lost):
         yield "A rescue renames the replacement instead of deleting it."
-    if any(image.moved_to is None and not image.file.read_only for image in images):
+    if any(not (image.can_rename or image.file.read_only) for image in images):
         yield "Shut down the initiators, then rescue the disk:"
     else:
         yield "Rescue the disk:"
