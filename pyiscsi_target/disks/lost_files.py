@@ -33,6 +33,9 @@ from ..storage.kept_layers import Child, children_in
 FileId = tuple[int, int]
 
 _ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
+_RECONNECTING = frozenset(  # a share returns these until its server is back
+    {errno.EAGAIN, errno.ETIMEDOUT, errno.EHOSTDOWN, errno.ECONNABORTED, errno.ECONNRESET}
+)
 _TIME_RESOLUTIONS_NS = (2 * 10**9, 10**9, 10**7, 1000, 100, 1)  # FAT, SFTP, exFAT, UDF, NTFS
 
 
@@ -228,10 +231,8 @@ def _fate_without_path(file: OpenFile) -> Fate:
     """Return what the open file alone reveals."""
     try:
         status = os.fstat(file.fd)
-    except (BlockingIOError, TimeoutError):  # a share is reconnecting
-        return Fate.UNKNOWN
-    except OSError:
-        return Fate.DISCONNECTED
+    except OSError as error:
+        return Fate.UNKNOWN if error.errno in _RECONNECTING else Fate.DISCONNECTED
     is_deleted = status.st_nlink == 0 and sys.platform == "win32"  # which denies access to it
     return Fate.MISSING if is_deleted else Fate.UNKNOWN
 
@@ -240,9 +241,9 @@ def _is_disconnected(file: OpenFile, known: _Known, path: Path) -> bool:
     """Return whether the open file has left its path along with its device or file system."""
     try:
         status = os.fstat(file.fd)
-    except (BlockingIOError, TimeoutError):
-        raise
-    except OSError:
+    except OSError as error:
+        if error.errno in _RECONNECTING:
+            raise
         return True
     if stat.S_ISBLK(status.st_mode):
         return status.st_nlink == 0  # the kernel has removed the device's node

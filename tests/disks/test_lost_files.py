@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -245,6 +246,20 @@ class FailingPath:
 
     def stat(self):
         raise OSError(self._code, os.strerror(self._code))
+
+
+@pytest.mark.parametrize(("code", "is_disconnected"), [(errno.EHOSTDOWN, False), (errno.EIO, True)])
+async def test_reconnecting_share_is_not_a_disconnected_drive(
+    tmp_path, monkeypatch, code, is_disconnected
+):
+    def fail(file):
+        return FailingPath(code).stat()
+
+    chain = Chain(tmp_path, "img")
+    async with chain.served():
+        monkeypatch.setattr(lost_files, "_status", fail)
+        monkeypatch.setattr(lost_files, "os", SimpleNamespace(**vars(os) | {"fstat": fail}))
+        assert ("disconnected" in str(await chain.alerts())) == is_disconnected
 
 
 async def test_alert_stays_while_a_lost_file_cannot_be_examined(tmp_path, monkeypatch):
