@@ -151,7 +151,7 @@ def _open_chains(view: View) -> dict[str, list[Path]]:
     return {
         name: [image] if view.disks[name]["format"] == "raw" else [image, *parents_of(image)]
         for name, image in images.items()
-        if view.served[name]["ready"]
+        if view.served[name]["ready"] and view.served[name]["io_route"]  # an offline disk has none
     }
 
 
