@@ -142,13 +142,10 @@ async def test_a_call_during_close_does_not_stop_the_event_loop(workers):
     await asyncio.sleep(0)
     last.may_end.set()
     await late.has_begun()
-
-    async def until_closed():
-        while True:
-            await workers.run(int)
-
+    while workers.has_thread():  # noqa: ASYNC110 - until it is closed, a call would wait for `late`
+        await asyncio.sleep(0)
     with pytest.raises(StorageError):
-        await until_closed()
+        await workers.run(int)
     assert not closing.done()
     late.may_end.set()
     await closing
