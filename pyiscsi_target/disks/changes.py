@@ -51,7 +51,7 @@ class DiskChanges:
         """
         self._disks = disks
         self._config = config
-        self._accepts_loss = force and reopen is None  # another command's --force means less
+        self._accepts_loss = force and reopen is None  # only `reload --force` may discard writes
         self._removed = [one for name, one in disks.by_name.items() if name not in config.disks]
         self.abandoned = [one for one in self._removed if one.is_file_lost]
         """The removed disks that have lost a file."""

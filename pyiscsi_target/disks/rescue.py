@@ -1,7 +1,7 @@
 """Puts the lost files of a served disk back at their paths, from the server's open files.
 
-A moved file is renamed back if possible. Any other is copied under a temporary name, and gets its
-own only when it is durable. A *replacement*, another file at that path, is set aside only then.
+A moved file is renamed back if possible. Otherwise, it is copied to a temporary file, which gets
+its name only when it is durable. A *replacement*, another file at that path, is renamed only then.
 
 - A file that does not change stays open, because reopening its disk could discard an overlay.
   Every disk that has it open accepts the copy instead.

@@ -46,11 +46,16 @@ def address(wildcard: str) -> str:
 def _default_route_address(wildcard: str) -> str | None:
     family, remote = _REMOTE_ADDRESSES[wildcard]
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((remote, 9))  # sends nothing: the kernel only chooses a route
-            return str(probe.getsockname()[0])
+        return source_address(family, (remote, 9))
     except OSError:  # no default route, or no IPv6
         return None
+
+
+def source_address(family: int, destination: tuple[object, ...]) -> str:
+    """Return the local address from which a destination is reached. Raises OSError."""
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect(destination)  # sends nothing: the kernel only chooses a route
+        return str(probe.getsockname()[0])
 
 
 def is_wildcard(portal: Endpoint) -> bool:

@@ -180,8 +180,8 @@ def _recreate(
     # 4. The next start serves the image.
     delete_marker(state_dir, disk.name)
     warn_of_space_limits(context, config, [disk.name])
-    # 5. So does a running server, which may have had the deleted file open, or have expected a
-    #    child or another path.
+    # 5. A running server serves it too, even if it had the deleted file open, or expected a child
+    #    or another path.
     was_child = config.disks[disk.name].differencing_of is not None
     if is_open or was_child or disk.is_served_from_elsewhere():
         _reopen(disk, force=is_open)

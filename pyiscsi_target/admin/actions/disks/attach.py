@@ -349,7 +349,7 @@ class Attach(Action):
         )
 
     def _is_former_ram_disk(self, config: Config, disk: str) -> bool:
-        """Only disks that store their data are recorded as served."""
+        """Return whether this is a RAM disk whose name no persistent disk was served under."""
         return is_volatile(self.disk) and not was_served(disk, config)
 
     @property

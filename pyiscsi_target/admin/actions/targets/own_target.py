@@ -2,7 +2,6 @@
 
 import itertools
 import re
-import socket
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -19,7 +18,7 @@ from ....config.own_addresses import is_usable, resolve
 from ....config.values import Endpoint, parse_endpoint
 from ....linux import debian_service
 from ....server.access.acl import ConfiguredTargets, credentials
-from ....server.local_addresses import address, enabled_portals, specific_endpoints
+from ....server.local_addresses import address, enabled_portals, source_address, specific_endpoints
 from ....util.errors import UsageError
 from ....util.remedy import Remedy
 from ...control import ControlError, ask
@@ -140,9 +139,7 @@ def _source_address(portal: Portal) -> str:
     """Return where a local connection comes from: for a secondary address, the primary one."""
     with suppress(OSError):
         family, destination = resolve(portal.host, portal.port)
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(destination)  # sends nothing: the kernel only chooses a route
-            return str(probe.getsockname()[0])
+        return source_address(family, destination)
     return portal.host
 
 
