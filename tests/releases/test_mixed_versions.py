@@ -15,7 +15,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "8172b354"
+PREVIOUS = "c82e0c0e"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -91,7 +91,8 @@ COMMANDS = {
     ],
     "9e989069": ["disk restore four vhdx raw --config config.toml"],
     "e453a927": ["disk snapshots --config config.toml"],
-    PREVIOUS: ["reservations config.toml --json"],
+    "8172b354": ["reservations config.toml --json"],
+    PREVIOUS: ["disk rescue config.toml"],
 }
 NEWEST_FIRST = [*reversed(COMMANDS)]  # CI runs only the previous release
 # One process runs them all, because starting each release's program takes seconds.
