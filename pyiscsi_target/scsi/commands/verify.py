@@ -14,8 +14,7 @@ from .read_write import (
     whole_blocks,
 )
 
-# BYTCHK, bits 2 and 1 of byte 1 (SBC-4 table 128)
-MEDIUM_ONLY = 0b00
+# BYTCHK, bits 2 and 1 of byte 1 (SBC-4 table 128). With 0, the blocks are only read.
 COMPARE_ALL = 0b01
 COMPARE_ONE_BLOCK = 0b11
 

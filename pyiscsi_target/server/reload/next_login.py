@@ -93,7 +93,6 @@ class _Rehearsal:
     def __init__(self, layout: Layout) -> None:
         self._running = RunningConfig(layout.config, {})
         self._running.portals = layout.portals
-        self._ports = layout.ports
         self._connections: Counter[str] = Counter()  # by address
         self._connection_count = 0
         self._sessions: Counter[tuple[str, str]] = Counter()  # by target, and name, address or ""
