@@ -13,6 +13,7 @@ from ..admin.handlers.faults import ErrorName
 from ..config.iscsi_names import PREFIXES
 from ..config.load import load_config
 from ..util import shell
+from ..util.errors import ErrorKind
 from .common import completion
 from .common.config_file import config_argument
 from .common.options import INITIATOR_NAME
@@ -135,7 +136,7 @@ def clear(config: Path, number: int | None) -> None:
     """Clear the fault with the number FAULT, or all faults."""
     cleared = _ask(config, "clear_faults", fault=number)["cleared"]
     if number is not None and not cleared:
-        raise ControlError(f"there is no fault {number}")
+        raise ControlError(f"there is no fault {number}").of_kind(ErrorKind.NOT_FOUND)
     add_result(cleared=cleared)
     echo(f"Cleared faults: {', '.join(map(str, cleared)) or 'none'}")
 

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from ...config.model import Config
+from ...util.errors import ErrorKind
 from ...util.remedy import Remedy
 from ..control import ControlError, Json, ask
 from ..control.command_line import command_line
@@ -140,7 +141,7 @@ class DismissAlert(Action):
         raise ControlError(
             f"{self.alert!r} matches none of the alerts that can be dismissed now:"
             f" {listed([str(alert) for alert in alerts])}"
-        )
+        ).of_kind(ErrorKind.NOT_FOUND)
 
 
 def _dismissible(status: Json) -> list[_Alert]:

@@ -17,7 +17,7 @@ from ...config.notification_settings import FIELDS, SettingError, password_of, s
 from ...config.notifications import NotificationConfig, parse_url
 from ...config.toml_layout import remove_table
 from ...server.reload.change import Detail, Difference, Predicate, Subject
-from ...util.errors import UsageError
+from ...util.errors import ErrorKind, UsageError
 from ..control import ask, require_support
 from ..monitoring.delivery import ALL, TEST, Delivery, digest_of, reason_of, why_invalid
 from .action import MAX_TEXT, Action, Button, FormField, FromStdin, Text, annotation_of, option_of
@@ -30,7 +30,8 @@ _SECRET_NAMES = {"ntfy": "password or token", "gotify": "token", "telegram": "to
 def _require(config: Config, context: ActionContext, name: str) -> None:
     if name not in config.notifications:
         known = ", ".join(config.notifications) or "none"
-        raise UsageError(f'{context.file}: has no notification "{name}"; it has: {known}')
+        message = f'{context.file}: has no notification "{name}"; it has: {known}'
+        raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
 
 
 def _needs_url(given: Mapping[str, Any]) -> bool:
@@ -159,8 +160,10 @@ class _NotificationFields(Action):
         new_file = new_secret_file(context.file, url, use="notification", dry_run=context.dry_run)
         with new_file as file, context.edit() as edit:
             if edit.config.notifications.get(self.name) != stored:
-                why = "already exists" if stored is None else "has just been changed; try again"
-                raise config_error(context.file, (_TABLE, self.name), why)
+                key = (_TABLE, self.name)
+                if stored is None:
+                    raise config_error(context.file, key, "already exists", ErrorKind.EXISTS)
+                raise config_error(context.file, key, "has just been changed; try again")
             tables = edit.document.setdefault(_TABLE, tomlkit.table(is_super_table=True))
             if stored is None:
                 table = tomlkit.item({"secret_file": name_in(context.file, file)})

@@ -39,6 +39,7 @@ from ...storage.images.snapshots import supports_differencing
 from ...storage.kept_layers import KeptLayers
 from ...storage.snapshot_names import snapshot_path
 from ...storage.space import Reserves
+from ...util.errors import ErrorKind
 from ...util.memory import trim_heap
 from ...util.threads import run_in_thread, shielded
 from ..control import OR_FORCE, ControlError, Json
@@ -394,4 +395,5 @@ def reserved_by(unit: LogicalUnit) -> set[str]:
 
 
 def unknown_disk(name: object, known: Iterable[str]) -> ControlError:
-    return ControlError(f'there is no disk "{name}"; the server has: {", ".join(known)}')
+    message = f'there is no disk "{name}"; the server has: {", ".join(known)}'
+    return ControlError(message).of_kind(ErrorKind.NOT_FOUND)

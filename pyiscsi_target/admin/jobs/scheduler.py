@@ -15,6 +15,7 @@ from ...config.model import Config
 from ...config.pipe import is_pipe
 from ...log import log_event
 from ...state.store import StateError, StateStore
+from ...util.errors import ErrorKind
 from ...util.printable import one_line
 from ...util.remedy import Remedy
 from ...util.tasks import BackgroundTasks, periodically
@@ -273,7 +274,8 @@ class Scheduler:
         if self._store is None:
             raise ControlError("the server is starting or stopping; try again")
         if name not in self._histories:
-            raise ControlError(f'the server has no job "{name}"; reload its config first')
+            message = f'the server has no job "{name}"; reload its config first'
+            raise ControlError(message).of_kind(ErrorKind.NOT_FOUND)
         if self._running is not None:
             raise ControlError(
                 f'{job_kind(self._running.job)} "{self._running.name}" is running; try again when'

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ...config.model import Config
 from ...disks.identity.document import Records
-from ...util.errors import ExpectedError, UsageError
+from ...util.errors import ErrorKind, ExpectedError, UsageError
 from ..destination import Backup, Image, backups_in
 from ..verification import Inform, changed_files
 
@@ -100,7 +100,8 @@ def _copies_by_backup(disk: str, backups: Sequence[Backup], source: Path) -> Map
     newest = next((backup for backup in backups if disk in backup.images), None)
     if newest is None:
         known = dict.fromkeys(name for backup in backups for name in backup.images)
-        raise UsageError(f'{source}: contains no disk "{disk}", only: {", ".join(known)}')
+        message = f'{source}: contains no disk "{disk}", only: {", ".join(known)}'
+        raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
     seeds = newest.seeds
     others = {seed for name, seed in seeds.items() if name != disk} - {seeds.get(disk)}
     copies = copies_of(disk, seeds.get(disk), backups)

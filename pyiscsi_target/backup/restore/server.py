@@ -20,7 +20,7 @@ from ...storage.formats import ImageFormat
 from ...storage.space import SpacePlan
 from ...util import shell
 from ...util.durability import sync_directory
-from ...util.errors import ExpectedError, UsageError
+from ...util.errors import ErrorKind, ExpectedError, UsageError
 from ...util.files import LONG_RETRY_S, remove, remove_tree, rename
 from ...util.permissions import make_private_directory
 from ...util.user_text import read_text
@@ -298,13 +298,14 @@ def _in_the_way(options: RestoreOptions, source: Path) -> list[Path]:
         raise UsageError(f"{into}: restoring there would change the backup; use another directory")
     if found and not options.replaces:
         message = "already exists; restore into another directory, or use --force to move it away"
-        raise StorageError(StorageFault.INVALID, f"{found[0]}: {message}")
+        raise StorageError(StorageFault.INVALID, f"{found[0]}: {message}").of_kind(ErrorKind.EXISTS)
     if not found:
         return found
     for state_dir in (into / STATE, *_state_dirs(into)):
         if is_in_use(state_dir):
             raise StateError(
-                f"{into}: a server is running with state_dir {state_dir}; stop it first"
+                f"{into}: a server or another command is using state_dir {state_dir}; stop the"
+                " server, or wait for the command to finish"
             )
     try:
         for directory in filter(Path.is_dir, found):

@@ -61,8 +61,8 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
     directory = loaded.server.state_dir
     if is_in_use(directory):
         raise StateError(
-            f"{directory}: is in use by a running server; disconnect the initiators, stop the"
-            " server, and run this command again"
+            f"{directory}: is in use by a running server or another command; disconnect the"
+            " initiators and stop the server, or wait for that command, and then try again"
         )
     chosen = {name: loaded.disks[name] for name in names}
     changed: dict[str, tuple[Identity, Identity]] = {}

@@ -23,7 +23,7 @@ from ...config.load import ConfigError, load_config
 from ...storage.base import StorageError, StorageFault
 from ...storage.file.new_file import new_file
 from ...util.durability import sync_file
-from ...util.errors import ExpectedError
+from ...util.errors import ErrorKind, ExpectedError
 from ...util.threads import run_in_thread
 from ..common.config_file import config_argument
 from ..common.options import ImagePath
@@ -57,7 +57,7 @@ def report(config: Path, output: Path | None) -> None:
     path = output or Path(time.strftime("pyiscsi-target-report-%Y%m%d-%H%M%S.zip"))
     if os.path.lexists(path):
         message = f"{path}: already exists; delete it, or choose another name with --output"
-        raise StorageError(StorageFault.INVALID, message)
+        raise StorageError(StorageFault.INVALID, message).of_kind(ErrorKind.EXISTS)
     cleaner = Cleaner(config)
     shown = cleaner.config()
     calls: dict[str, Part] = {

@@ -145,7 +145,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"action": "delete-image", "name": "free", "confirm": "free"}, "no detached image"),
     ({"action": "delete-image", "name": "data"}, "to confirm, repeat the name"),
     ({"action": "accept-device", "disk": "data"}, "is not a block device"),
-    ({"action": "rename", "disk": "data", "name": "new"}, "while the server runs; stop it"),
+    ({"action": "rename", "disk": "data", "name": "new"}, "stop the server first"),
     ({"action": "allow", "initiators": [NODE, "10.0.0"]}, "'10.0.0' is"),
     ({"action": "allow", "initiators": ["everyone"]}, "'*' to allow everyone"),
     ({"action": "dismiss", "initiator": NODE}, "there is no denied login"),

@@ -23,7 +23,7 @@ from ....server.reload.change import Fact, Predicate
 from ....storage.base import StorageError, StorageFault
 from ....storage.space import Reserves
 from ....util.durability import sync_directory
-from ....util.errors import ExpectedError, UsageError
+from ....util.errors import ErrorKind, ExpectedError, UsageError
 from ...jobs.backup_client import point_in_time_of
 from ...jobs.backup_report import (
     current_seeds,
@@ -98,7 +98,8 @@ def release_disk(context: ActionContext, config: Config, folder: Path, disk: str
         ]
         if not images:
             why = "; the disk with this name is still in the config" if disk in current else ""
-            raise UsageError(f'{folder}: keeps no backups for a removed disk "{disk}"{why}')
+            message = f'{folder}: keeps no backups for a removed disk "{disk}"{why}'
+            raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
         if disk in disks_with_lost_identity(config, backups):
             context.inform(
                 logging.WARNING,
@@ -126,7 +127,9 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
     """Delete one backup, after finishing any interrupted removal. Raises ExpectedError."""
     destination, config = path.parent, context.load()
     if not is_backup(path) or path not in directories_in(destination):
-        raise UsageError(f"{path}: is not a backup in a destination; see `backups list`")
+        message = f"{path}: is not a backup in a destination; see `backups list`"
+        kind = ErrorKind.INVALID if path.exists() else ErrorKind.NOT_FOUND
+        raise UsageError(message).of_kind(kind)
     configured = configured_files(config, base_dir_of(context.file))
 
     def prepare() -> tuple[Pruner, list[Path]]:

@@ -22,7 +22,7 @@ from ....backup.offline_lock import holding
 from ....backup.pruning import has_unfinished, remove_unfinished
 from ....backup.verification import changed_files, problems_of, verify_images
 from ....config.model import Config
-from ....util.errors import UsageError
+from ....util.errors import ErrorKind, UsageError
 from ...control import NotRunning, ask
 from ...control.events import report_event
 from ...jobs.backup_report import known_destinations
@@ -187,7 +187,8 @@ class ForgetDestination(Action):
         is_allowed = not context.from_web_ui or is_permitted(config, folder)
         if folder not in known and not (is_allowed and has_unfinished(folder)):
             others = ", ".join(map(str, known)) or "none"
-            raise UsageError(f"{folder}: is not a known destination; the server knows: {others}")
+            message = f"{folder}: is not a known destination; the server knows: {others}"
+            raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
         if context.dry_run:
             details = ["Its alerts will be cleared, and its backups will not be deleted"]
             changes = (change("removed", f"destination {folder}", details),)

@@ -92,7 +92,8 @@ class ServerFacts:
         self.copies = own_copies(self.newest, self.saved.config, self.backups)
         for disk in {*choices.use, *choices.directories} - self.copies.keys():
             known = listed(sorted(self.copies))
-            raise UsageError(f'{self.newest.path}: has no disk "{disk}", only: {known}')
+            message = f'{self.newest.path}: has no disk "{disk}", only: {known}'
+            raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
 
         self.state = SurvivingState(self.config.server.state_dir)
         self.former = {

@@ -366,7 +366,8 @@ class Attach(Action):
             return self
         image = usable_image(config, context.file, self.disk)
         if not os.path.exists(image) and self.size is None and not (self.create or self.cdrom):
-            raise ControlError(f"{image}: no such file; to create it, enter a size")
+            message = f"{image}: no such file; to create it, enter a size"
+            raise ControlError(message).of_kind(ErrorKind.NOT_FOUND)
         parent = self.parent and str(usable_image(config, context.file, self.parent))
         return self.model_copy(update={"disk": str(image), "parent": parent})
 

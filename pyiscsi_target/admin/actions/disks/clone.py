@@ -27,6 +27,7 @@ from ....storage.images.snapshots import existing_snapshot, snapshot_size
 from ....storage.open import open_image, require_creatable
 from ....storage.schemes import image_path, is_volatile
 from ....storage.space import SpacePlan
+from ....util.errors import ErrorKind
 from ....util.files import discard
 from ....util.permissions import make_directories_for
 from ...control import ControlError, require_support
@@ -139,7 +140,7 @@ class CloneDisk(Action):
         (info,) = list_disks(only_source, context.file, status)
         if status is None and info["supports_snapshots"] and info["allocated_bytes"] is None:
             require_created(Path(info["path"]), source, config)
-            raise ControlError(f"{info['path']}: no such file")
+            raise ControlError(f"{info['path']}: no such file").of_kind(ErrorKind.NOT_FOUND)
         is_ready = status is None or any(
             d["name"] == source and d["ready"] for d in status["disks"]
         )
@@ -154,7 +155,7 @@ class CloneDisk(Action):
         """Add the clone to the edited config, and return its target and LUN."""
         config, name = edit.config, self.name
         if name in config.disks:
-            raise config_error(context.file, ("disks", name), "already exists")
+            raise config_error(context.file, ("disks", name), "already exists", ErrorKind.EXISTS)
         disk = config.disks[require_disk(config, context.file, source)]
         targets = [one for one, target in config.targets.items() if source in target.disks]
         wanted = self.target or (targets[0] if len(targets) == 1 and not self.no_target else None)

@@ -15,7 +15,7 @@ from ....storage.file.new_file import remove_leftovers
 from ....storage.images.snapshots import list_snapshots, remove_snapshot_leftovers
 from ....storage.vhdx.journal.file import discard_journal
 from ....util.durability import sync_directory
-from ....util.errors import UsageError
+from ....util.errors import ErrorKind, UsageError
 from ....util.files import remove
 from ....util.os_errors import reason
 from ...control import ControlError
@@ -90,7 +90,7 @@ class DeleteImage(Action):
             raise UsageError(
                 f'no detached image belongs to a disk "{self.name}"; the detached disks are:'
                 f" {listed(sorted(images.by_name))}"
-            )
+            ).of_kind(ErrorKind.NOT_FOUND)
         snapshots = [one.path for one in list_snapshots(image.path)] if self.snapshots else []
         if (why := images.why_kept(image, snapshots)) is not None:
             raise ControlError(f"{image.path}: not deleted, because {why}")

@@ -165,7 +165,8 @@ def _reject_misspelled_name(image: Path) -> None:
     """Raise UsageError if the missing `image` is probably a typo for an existing file."""
     for similar in SimilarNames().of(image):
         if not any(configs_with([similar])):
-            raise UsageError(f"{str(image)!r}: no such file; did you mean {str(similar)!r}?")
+            message = f"{str(image)!r}: no such file; did you mean {str(similar)!r}?"
+            raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
 
 
 def require_creatable(context: ActionContext, edit: ConfigEdit, name: str, named: Needs) -> None:

@@ -10,6 +10,7 @@ from ....server.identity.lun_history import remember_luns
 from ....server.reload.change import Difference, Subject
 from ....server.reload.plan import DiskUse, make_plan
 from ....state.store import is_in_use
+from ....util.errors import ErrorKind
 from ...control import ControlError
 from ..action import Action, Disk, FormField, Text
 from ..configs import require_disk
@@ -38,9 +39,14 @@ class Rename(Action):
         with context.edit() as edit:
             config, disk = edit.config, require_disk(edit.config, context.file, self.disk)
             if self.name in config.disks:
-                raise config_error(context.file, ("disks", self.name), "already exists")
+                raise config_error(
+                    context.file, ("disks", self.name), "already exists", ErrorKind.EXISTS
+                )
             if is_in_use(config.server.state_dir):
-                raise ControlError("a disk cannot be renamed while the server runs; stop it first")
+                raise ControlError(
+                    "a disk cannot be renamed while the server or another command runs; stop the"
+                    " server first, or wait for that command"
+                )
             rename_disk(edit.document, disk, self.name)
             _, new = edit.draft()  # validates the name before the stored state is changed
         facts = {"disk": self.name, "old_name": disk}

@@ -8,6 +8,7 @@ from ....config.model import Config
 from ....disks.reservations import KnownReservations, read_boot_id
 from ....disks.state_router import state_to_read
 from ....server.reload.change import Subject
+from ....util.errors import ErrorKind
 from ...control import ControlError, Json, NotRunning, ask
 from ...control.command_line import command_line
 from ...control.names import initiator_name
@@ -57,7 +58,8 @@ class PurgeRegistrations(Action):
         if not response["purged"]:
             command = command_line("reservations", str(context.file))
             advice = context.wording(cli=f"; to list the registrations, run: {command}", web="")
-            raise ControlError(f"{name} is not registered on any disk{advice}")
+            message = f"{name} is not registered on any disk{advice}"
+            raise ControlError(message).of_kind(ErrorKind.NOT_FOUND)
         counts = {
             disk: f"{count} registration{'' if count == 1 else 's'} of {name}"
             for disk, count in response["purged"].items()
@@ -120,7 +122,8 @@ class ClearLostReservations(Action):
         reports, running = read_reservations(config := context.load())
         is_lost = {report["disk"]: report["lost"] for report in reports}
         if self.disk not in is_lost:
-            raise ControlError(f'there is no disk "{self.disk}"; the config has: {listed(is_lost)}')
+            message = f'there is no disk "{self.disk}"; the config has: {listed(is_lost)}'
+            raise ControlError(message).of_kind(ErrorKind.NOT_FOUND)
         if not is_lost[self.disk]:
             raise ControlError(f'the reservations of disk "{self.disk}" are not lost')
         if context.dry_run:
