@@ -220,6 +220,25 @@ def test_pytest_loads_only_the_fixture():
     assert done.stdout == "['pyiscsi_target.pytest_plugin']\n"
 
 
+async def test_actions_create_disks_and_accept_paths_and_integers(tmp_path):
+    image = tmp_path / "new.img"
+    async with serve() as target:
+        await asyncio.to_thread(target.do, "create-disk", name="logs", size="2 GiB")
+        await asyncio.to_thread(target.do, "attach", image=image, size=MIB, lun=5)
+        assert image.stat().st_size == MIB
+        assert [disk["disk"] for disk in target.reservations()] == ["disk0", "logs", "new"]
+        with target.fault(error="medium", lba=0, every=1), pytest.raises(CommandFailed):
+            await use(target)
+
+
+@pytest.mark.slow
+def test_server_process_imports_nothing_from_the_current_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "secrets.py").write_text("raise SystemExit")
+    with serve() as target:
+        assert asyncio.run(use(target)) == 1024 * MIB
+
+
 @pytest.mark.slow
 def test_actions_attach_and_detach_disks_while_serving(tmp_path):
     """This works with a server in a child process and in the event loop."""
