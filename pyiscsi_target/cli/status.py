@@ -3,7 +3,7 @@
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Mapping
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from functools import partial
 from pathlib import Path
 
@@ -360,8 +360,8 @@ def _event(event: Json, names: Mapping[str, str]) -> str:
     for key in ("number", "time", "level", "event"):
         del about[key]
     about.pop("summary", None)  # repeats the other fields, for the web UI
-    time_of_day = local_time(event["time"], "%H:%M:%S")
-    return f"{time_of_day} {event['event']} {KeyValueFormatter().spell(about)}"
+    when = local_time(event["time"], "%Y-%m-%d %H:%M:%S").removeprefix(f"{date.today()} ")
+    return f"{when} {event['event']} {KeyValueFormatter().spell(about)}"
 
 
 def describe_fault(fault: Json) -> str:

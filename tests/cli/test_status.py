@@ -4,6 +4,7 @@ import asyncio
 import io
 import json
 import re
+from datetime import date, datetime
 from unittest.mock import Mock
 
 import pytest
@@ -220,6 +221,13 @@ def test_only_watch_sends_the_request_that_pings_the_owners(tmp_path, monkeypatc
     for options in ((), ("--watch",)):
         assert "quorum" in invoke(tmp_path, "status", *options).stdout
     assert [call.args[1] for call in ask.call_args_list] == ["status", "live", "live"]
+
+
+def test_events_of_earlier_days_have_a_date(monkeypatch):
+    monkeypatch.setattr("pyiscsi_target.cli.status.date", Mock(today=lambda: date(2027, 3, 2)))
+    times = [datetime(2027, 3, day, 12).astimezone().isoformat() for day in (1, 2)]
+    events = [{"number": 1, "time": time, "level": "info", "event": "ready"} for time in times]
+    assert shown(report(events=events))[-2:] == ["2027-03-01 12:00:00 ready", "12:00:00 ready"]
 
 
 def test_status_and_events_fail_without_a_server(tmp_path):

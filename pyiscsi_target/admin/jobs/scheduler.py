@@ -22,6 +22,7 @@ from ...util.tasks import BackgroundTasks, periodically
 from ...util.threads import run_in_thread
 from ...util.times import time_zone_problem
 from ..control import ControlError, Json
+from ..control.origin import Origin
 from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport
 from ..monitoring.alerts.alert import Alert
 from ..monitoring.alerts.last_backups import Job, LastBackups
@@ -219,6 +220,7 @@ class Scheduler:
                     format=job.format,
                     keep=job.keep,
                     verify=verify,
+                    origin=Origin("job", name),
                 ),
                 on_progress,
             )

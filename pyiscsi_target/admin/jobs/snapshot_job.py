@@ -23,6 +23,7 @@ from ...util.errors import ErrorKind, ExpectedError
 from ...util.threads import run_in_thread
 from ..control import ControlError, ask
 from ..control.messages import on_progress
+from ..control.origin import Origin, current_origin
 from .process import RunResult
 
 # Each request reads all images to look for orphans, so one for each disk would take quadratic time.
@@ -60,6 +61,7 @@ def _run(name: str, config: Config, file: Path, stopped: Event) -> RunResult:
             return []
 
     on_progress.set(require_running)
+    current_origin.set(Origin("job", name))
     job, result = config.snapshot_jobs[name], RunResult(errors=[], output=[])
     if job.target is not None and job.target not in config.targets:
         result.errors.append(f"its target {job.target} is not in the config")

@@ -1,6 +1,6 @@
 """The recent log events, for the `events` command and the web UI.
 
-Events are retained in separate groups, so that neither strangers nor busy initiators can displace
+Events are retained in separate groups, so that strangers, busy initiators and jobs cannot displace
 the failovers, alerts and changes. An event that only repeats an earlier one replaces it, with a
 `count` and the `first_time`. None of this affects the log itself. The history keeps the events
 across restarts, except those that strangers can cause.
@@ -30,11 +30,14 @@ class _Group(Enum):
     SESSIONS = auto()  # what logged-in initiators do, where the order of repeats matters
     SERVER = auto()
     FAILOVERS = auto()
+    JOBS = auto()  # their routine work, but not their failures
 
 
 # Events that `_group_of` cannot tell by their fields
 _GROUPS = {
     "accept_failed": _Group.ANONYMOUS,
+    "backup_job_started": _Group.JOBS,
+    "backup_job_finished": _Group.JOBS,
     "failover": _Group.FAILOVERS,
     "takeover": _Group.FAILOVERS,
     "sign_in_error": _Group.ANONYMOUS,
@@ -163,6 +166,8 @@ class RecentEvents(logging.Handler):
 def _group_of(event: Event) -> _Group:
     if (group := _GROUPS.get(str(event["event"]))) is not None:
         return _Group.SERVER if event.get("by") == "operator" else group
+    if event.get("origin") == "job" and event["level"] == "info":
+        return _Group.JOBS
     if "peer" not in event:
         return _Group.SERVER
     is_logged_in = "isid" in event and event.get("target", NO_TARGET) != NO_TARGET

@@ -6,8 +6,10 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
+from tests.support.frontends.commands import change
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
 
 
@@ -35,3 +37,12 @@ async def test_deleting_a_backup_is_an_event_although_the_server_takes_no_part(t
         (backup,) = (tmp_path / "backups").glob("2*")
         await api.do(await api.preview("delete-backup", folder=str(backup)), wait_s=60)
         assert origins(api.live, "backup_deleted") == [("token", "127.0.0.1")]
+
+
+async def test_scheduled_snapshots_are_attributed_to_their_job(tmp_path):
+    config = tmp_path / "config.toml"
+    disks = {"data": {"path": "data.vhdx", "size": 4 * MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        await change(config, "schedule", "add-snapshots", "hourly", "data")
+        await change(config, "schedule", "run", "hourly")
+        assert origins(live, "snapshot_taken") == [("job", "hourly")]

@@ -294,7 +294,7 @@ async def test_failure_stored_with_the_schedule_by_an_older_version_is_kept(serv
 
 async def test_job_is_late_only_if_it_hangs(server):
     await server.start("01-01 12:00", a={})
-    for _ in range(3):  # without a job, these would make the next backup overdue after a day
+    for _ in range(8):  # without a job, these would make the next backup overdue after a day
         server.report("a", error=None)
     server.may_finish.clear()
     await server.run_until("01-03 02:00")

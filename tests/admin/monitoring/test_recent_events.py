@@ -73,3 +73,23 @@ def test_peers_cannot_displace_the_events_of_the_server(events, session):
     first, *others = events.later_than(0)
     assert first["event"] == "failover"
     assert len(others) == EVENTS_MAX
+
+
+@pytest.mark.parametrize(
+    "routine",
+    [
+        {"event": "snapshot_taken", "origin": "job"},
+        {"event": "backup_job_started"},
+        {"event": "backup_job_finished"},
+    ],
+)
+def test_routine_of_a_job_cannot_displace_crashes_changes_or_its_failures(events, routine):
+    kept = [
+        {"event": "unclean_stop", "level": "warning"},
+        {"event": "snapshot_deleted", "origin": "cli"},
+        {"event": "disk_error", "level": "error", "origin": "job"},
+    ]
+    defaults = {"number": 0, "time": "2020-01-01T00:00:00.000Z", "level": "info"}
+    events.restore(defaults | event for event in kept + [routine] * (EVENTS_MAX + 10))
+    names = [event["event"] for event in events.important()]
+    assert names == [event["event"] for event in kept + [routine] * EVENTS_MAX]

@@ -333,6 +333,8 @@ def _is_late(results: Results, now_s: float) -> bool:
     pauses_s = [later - earlier for earlier, later in pairwise(results.times_s)]
     if len(pauses_s) < 2 or results.running:
         return False
+    if sum(pauses_s) < _DAY_S and len(results.times_s) < _KEPT_TIMES:
+        return False  # a few backups within one day are no evidence of a schedule
     return now_s - results.times_s[-1] > max(_DAY_S, 2 * max(pauses_s))
 
 

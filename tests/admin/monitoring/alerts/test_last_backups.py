@@ -64,6 +64,18 @@ def test_burst_of_manual_backups_is_not_taken_for_a_schedule(store):
     assert not kinds(store, DAY_S)
 
 
+@pytest.mark.parametrize(
+    ("hours", "expected"),
+    [((14, 15, 17), []), (range(8), ["backup_late"]), ((0, 12, 24), ["backup_late"])],
+    ids=["one afternoon", "hourly", "twice a day"],
+)
+def test_only_a_schedule_that_stops_is_overdue(store, hours, expected):
+    backups = LastBackups(store)
+    for hour in hours:
+        note(backups, "/srv/backups", None, hour * 3600)
+    assert kinds(store, 3 * DAY_S) == expected
+
+
 def test_a_failure_without_text_raises_an_alert(store):
     note(LastBackups(store), "/srv/backups", "", 0)
     assert kinds(store, 1) == ["backup_failed"]
