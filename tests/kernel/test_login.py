@@ -104,7 +104,10 @@ def test_the_printed_commands_for_a_second_target_keep_the_settings_of_the_first
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("headings", "cards"),
-    [(["Linux multipath"], [0, 1]), (["Linux", "Changing the server address"], [1])],
+    [
+        (["Linux multipath"], [0, 1]),
+        (["Linux", "Disconnecting", "Changing the server address"], [1]),
+    ],
 )
 def test_the_manuals_commands_connect_disks_that_return_after_a_reboot(
     linux, tmp_path, headings, cards
