@@ -165,3 +165,27 @@ def test_hints_lead_back_to_the_service_after_root_has_replaced_its_config(machi
         assert machine.service("ActiveState") == "active"
     output = machine.run("cd /root; pyiscsi-target serve", succeeds=False)
     assert 'a separate server from service "pyiscsi-target"' in output
+
+
+@pytest.mark.parametrize("mode", ["644", "600"])
+def test_config_that_root_wrote_before_the_installation_is_served(machine, packages, mode):
+    home = machine.root / HOME.lstrip("/")
+    (home / "other").mkdir(parents=True)
+    (home / "secret").write_text("a-secret-of-16-b")
+    config = '[disks.data]\npath = "data.vhdx"\nsize = "8 MiB"\n'
+    config += '[targets."iqn.2026-11.lab.example:lab"]\nluns = { 0 = "data" }\n'
+    config += 'initiators = ["127.0.0.1"]\n'
+    if mode == "600":
+        config += 'chap = { user = "node", secret_file = "secret" }\n'
+    (home / "config.toml").write_text(config)
+    machine.run(f"chmod 755 {HOME}; chmod {mode} {HOME}/config.toml {HOME}/secret")
+    output = machine.install(packages[0])
+    owners = machine.run(f"cd {HOME}; stat -c %U . config.toml secret other")
+    assert owners.split() == ["pyiscsi-target", "root", "root", "root"]
+    if mode == "600":
+        machine.run(re.search(r"sudo chown .*", output)[0])
+        output = machine.run("pyiscsi-target check", succeeds=False)  # now it finds the secret
+        machine.run(re.search(r"sudo chown .*", output)[0])
+        machine.run("systemctl enable --now pyiscsi-target")
+    assert state(machine) == ("enabled", "active")
+    machine.run("pyiscsi-target health")
