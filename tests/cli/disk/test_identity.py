@@ -23,7 +23,7 @@ async def test_only_the_specified_disk_gets_a_new_identity(tmp_path):
         before = {name: unit.identity for name, unit in live.app._units.items()}
         refused = new_identity("a", "--config", path)
         assert refused.exit_code == 1
-        assert "disconnect the initiators, stop the server" in refused.stderr
+        assert "disconnect the initiators and stop the server" in refused.stderr
     done = new_identity(tmp_path / "a.img", "--config", path)
     assert done.exit_code == 0
     assert f"{before['a'].logical_unit_name} is now naa." in done.stdout
