@@ -1,5 +1,5 @@
 """The composition root: starts, runs and drains the server."""
 
-from .application import Application, StartError, StoppedWhileStarting
+from .application import Application, EditedWhileStarting, StartError, StoppedWhileStarting
 
-__all__ = ["Application", "StartError", "StoppedWhileStarting"]
+__all__ = ["Application", "EditedWhileStarting", "StartError", "StoppedWhileStarting"]

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -48,8 +49,9 @@ from ..admin.monitoring.recorder import History
 from ..admin.monitoring.server_status import ServerStatus
 from ..admin.monitoring.traces import Traces
 from ..backup.offline_lock import preempting_offline_backup
+from ..config.edit import wait_for_edit
 from ..config.iscsi_names import normalise
-from ..config.load import ConfigError, check_restart
+from ..config.load import ConfigError, check_restart, is_outdated
 from ..config.model import Config
 from ..disks.backend import load_backends
 from ..disks.operation_locks import EVERYTHING
@@ -72,6 +74,7 @@ from .stop_request import StopRequest
 
 LOGOUT_GRACE_S = 1.0  # for initiators to read the notice that their connection is closing
 ANSWER_S = 0.2  # for a control response to be delivered before the server restarts
+EDIT_WAIT_S = 5.0  # a suspended command must not prevent the start
 
 _DAMAGED_HINT = (
     "; restore its files from a backup. If you delete them instead, the disks may get new WWNs"
@@ -89,6 +92,10 @@ class StartError(Exception):
 
 class StoppedWhileStarting(StartError):
     """`stop` was called before the server had opened its ports."""
+
+
+class EditedWhileStarting(StartError):
+    """The config has changed since it was loaded. Load it again, and start a new server."""
 
 
 class Application:
@@ -197,11 +204,13 @@ class Application:
 
     # Start
 
-    async def start(self, *, require_disks: bool = False) -> None:
+    async def start(self, *, require_disks: bool = False, rechecks_file: bool = False) -> None:
         """Open the disks and accept connections. Raises StartError, with everything closed.
 
         With `require_disks`, a disk that is not ready is an error. The ports are opened last, so
         that no initiator or health check reaches a server that then fails to start.
+
+        With `rechecks_file`, an outdated config raises EditedWhileStarting.
 
         A gateway starts as the standby, and redirects initiators until it takes over the disks.
         """
@@ -212,6 +221,8 @@ class Application:
                 config = self.running.config
                 async with preempting_offline_backup(config.server.state_dir):
                     state = self._ownership.open_state()
+                if rechecks_file:
+                    await self._require_unedited()
                 why_deferred = None
                 if self._ownership.failover is None:
                     why_deferred = await self._ownership.open_disks(state)
@@ -252,6 +263,20 @@ class Application:
             disks=len(self._units),
             disks_not_ready=len(self.disks_not_ready()),
         )
+
+    async def _require_unedited(self) -> None:
+        """Raise EditedWhileStarting if a command has saved an edit without noticing this server.
+
+        Commands notice it once it has locked the state directory. One that is running just then
+        reverts its edit, so wait for that.
+        """
+        assert self._file is not None
+        with suppress(TimeoutError):
+            async with asyncio.timeout(EDIT_WAIT_S):
+                await run_in_thread(partial(wait_for_edit, self._file))
+        is_edited = await run_in_thread(partial(is_outdated, self.running.config, self._file))
+        if is_edited and not self._stop.requested.is_set():
+            raise EditedWhileStarting("the config was edited while the server was starting")
 
     def _start_monitoring(self) -> None:
         """Set up the status, the alerts and the metrics."""

@@ -5,14 +5,14 @@ import contextlib
 import itertools
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import click
 from rich.console import Console
 
-from ..admin.actions.targets.own_target import find_access, validator_access
-from ..admin.actions.targets.validation_events import announced
+from ..admin.actions.targets.own_target import find_access, only_validation, validate_with
 from ..client import ConnectionLost, TargetUrl
 from ..config.load import load_config
 from ..validate import (
@@ -48,11 +48,6 @@ from .common.login_options import (
 from .common.output import echo
 
 EXIT_READY, EXIT_NOT_READY, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
-
-_TEMPORARY_ACCESS = (
-    "The access rules and CHAP secrets of the real nodes were not tested: the target allows only"
-    " other addresses, so the simulated nodes used a one-time secret."
-)
 
 
 @click.command()
@@ -138,8 +133,7 @@ def validate(
     """
     initiators, credentials = _names(nodes, names), credentials_of(chap_file)
     console = Console()
-    state_dir = None
-    has_temporary_access = False
+    run: Callable[[Options], Report] = _run
     if isinstance(url, Path):
         state_dir = load_config(url).server.state_dir
         access = find_access(
@@ -151,10 +145,9 @@ def validate(
             risks_data=allow_writes or idle,
         )
         url, credentials = access.url, credentials or access.credentials
-        has_temporary_access = access.needs_rule
-        if has_temporary_access:
-            context = click.get_current_context()
-            credentials = context.with_resource(validator_access(access, state_dir))
+        run = partial(validate_with, access, state_dir, run=_run)
+        if access.needs_rule:
+            click.get_current_context().with_resource(only_validation(state_dir))
         if not names:
             initiators = access.names_for(len(initiators))
         is_summary = console.is_terminal and not verbose and not json_output
@@ -173,9 +166,7 @@ def validate(
         timeout_s=timeout_s,
     )
     try:
-        with announced(state_dir, url.target) as finish:
-            report = asyncio.run(_validate(options))
-            finish(report.headline)
+        report = run(options)
     except ConnectionLost as error:
         echo(f"Error: cannot reach the target: {error}", err=True)
         sys.exit(EXIT_USAGE)
@@ -185,8 +176,6 @@ def validate(
         click.echo(as_json(report), nl=False)  # noqa: TID251
     elif not report.refused:  # otherwise the error message is enough
         print_report(report, console, verbose=verbose)
-    if has_temporary_access:
-        echo(_TEMPORARY_ACCESS, err=True)
     if html_file is not None:
         _write(html_file, as_html(report))
     sys.exit(_status(report))
@@ -216,6 +205,10 @@ def _status(report: Report) -> int:
     if report.refused:
         return EXIT_USAGE
     return EXIT_READY if report.conclusion is Conclusion.READY else EXIT_NOT_READY
+
+
+def _run(options: Options) -> Report:
+    return asyncio.run(_validate(options))
 
 
 async def _validate(options: Options) -> Report:

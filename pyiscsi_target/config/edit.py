@@ -7,7 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -27,7 +27,7 @@ from .edit_jobs import rename_target_in_jobs, replace_disk_in_jobs
 from .iscsi_names import copied_names, normalise
 from .load import ConfigError, Problem, config_error, load_config, require_distinct_files
 from .model import Config, InitiatorRule
-from .toml_layout import dump_toml, parse_toml, remove_table, rename_table
+from .toml_layout import dump_toml, move_up, parse_toml, remove_table, rename_table
 from .values import decimal_size_note, disk_size_warning, parse_disk_size
 
 MAX_DISK_NAME = 56  # leaves room for a numeric suffix within the limit of 64 characters
@@ -84,6 +84,12 @@ def edit_config(path: Path) -> Iterator[ConfigEdit]:
     except OSError as error:
         why = why_unusable(error) or reason(error)
         raise config_error(path, (), f"cannot be changed: {why}") from error
+
+
+def wait_for_edit(path: Path) -> None:
+    """Wait until no command is editing the config at `path`."""
+    with suppress(OSError), locked_directory(path.resolve().parent):
+        pass
 
 
 @contextmanager
@@ -333,14 +339,16 @@ def set_nested_key(table: Any, path: Sequence[str], value: object) -> None:
 def rule_table(target: Any, rule: InitiatorRule) -> Any:
     """Return the table of a target's rule. If the rule is written as a string, it becomes one."""
     rules = target["initiators"]
-    index = next(index for index, one in enumerate(rules) if str(rule) in _entries(one))
+    index = _index_of(str(rule), rules)
     if isinstance(rules[index], str):
         entries = _entries(rules[index])
-        del rules[index]
-        for entry in reversed(entries):
-            table = tomlkit.value(_inline({"name" if rule.name else "address": entry}))
-            rules.insert(index, table if entry == str(rule) else entry)
-        index += entries.index(str(rule))
+        position = entries.index(str(rule))
+        # An assignment keeps the line's comment.
+        rules[index] = tomlkit.value(_inline({"name" if rule.name else "address": str(rule)}))
+        for offset, entry in enumerate(entries):
+            if offset != position:
+                rules.insert(index + offset, entry)
+        index += position
     return rules[index]
 
 
@@ -374,6 +382,17 @@ def add_initiator(document: TOMLDocument, target: str, initiator: str) -> None:
     rules = target_table(document, target).setdefault("initiators", tomlkit.array())
     key = "address" if InitiatorRule.model_validate(initiator).name is None else "name"
     rules.append({key: initiator} if isinstance(rules, AoT) else initiator)
+
+
+def move_initiator(document: TOMLDocument, target: str, entry: str, ahead_of: str) -> None:
+    """Move an entry of `initiators` up. Both entries are the `str` of their rules."""
+    table = target_table(document, target)
+    rules = table["initiators"]
+    move_up(table, "initiators", _index_of(entry, rules), _index_of(ahead_of, rules))
+
+
+def _index_of(entry: str, rules: Any) -> int:
+    return next(index for index, rule in enumerate(rules) if entry in _entries(rule))
 
 
 def add_chap(document: TOMLDocument, target: str, user: str, secret_file: str) -> None:

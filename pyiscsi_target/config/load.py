@@ -31,7 +31,7 @@ from .messages import KeyLines, KeyPath, Message, explain, invisible_hint, short
 from .model import Config
 from .pipe import base_dir_of, is_pipe, read_pipe
 from .secret_uses import secret_uses, unusable_secrets
-from .values import format_size
+from .values import SecretFileError, format_size, read_secret
 
 MAX_CONFIG_BYTES = MAX_TEXT_BYTES
 MAX_MESSAGE_LENGTH = 1000  # a message may list the names of many disks
@@ -158,6 +158,19 @@ def check_restart(path: Path, running: Config) -> None:
     ]
     if lost:
         raise ConfigError(path, _locate(config.source.text, lost))
+
+
+def is_outdated(config: Config, path: Path) -> bool:
+    """Return whether the file or a CHAP secret has changed since the config was loaded."""
+    for use in secret_uses(config):
+        if use.user is not None and use.secret.is_available:
+            with suppress(SecretFileError):
+                if read_secret(use.secret.path) != use.secret.reveal():
+                    return True
+    try:
+        return read_text(path) != config.source.text
+    except ConfigError:
+        return False
 
 
 def config_from_text(path: Path, text: str) -> Config:

@@ -2,6 +2,7 @@
 
 import ipaddress
 import re
+from collections.abc import Mapping
 from typing import Annotated, Any, Self
 
 from pydantic import (
@@ -86,6 +87,20 @@ class InitiatorRule(Authentication):
         if name is None or is_pattern(name):
             return name and _check_pattern(iscsi_names.normalise(name))
         return iscsi_names.check_form(name)
+
+    @classmethod
+    def from_str(cls, text: str) -> Self:
+        """Return a rule without settings from its `str`. Raises ValueError."""
+        name, _, address = text.partition(" at ")
+        return cls.model_validate({"name": name, "address": address} if address else text)
+
+    @property
+    def has_exact_name(self) -> bool:
+        return self.name is not None and not is_pattern(self.name)
+
+    @property
+    def has_exact_address(self) -> bool:
+        return self.address is not None and self.address.num_addresses == 1
 
     @property
     def has_rate_limit(self) -> bool:
@@ -210,6 +225,10 @@ class TargetConfig(Authentication):
         if alias is not None and any(letter < " " for letter in alias):
             raise ValueError("contains a control character; remove it")  # NUL ends a login key
         return alias
+
+    def luns_of(self, rule: InitiatorRule) -> Mapping[int, str]:
+        """Return the LUN map (LUN to disk name) that one of its rules grants."""
+        return self.luns if rule.luns is None else rule.luns
 
     @property
     def all_luns(self) -> list[tuple[int, str]]:

@@ -22,6 +22,8 @@ _ENCODED = re.compile(rf"^(.*)#{_ABOVE}([0-9a-f]+);", re.MULTILINE)
 _HEADER = re.compile(r"^(?=[ \t]*\[)", re.MULTILINE)
 _COMMENT_ABOVE = re.compile(r"(?<=\n\n)(?:[ \t]*#.*\n)+\Z")  # except at the top of the file
 _END = re.compile(r"(?:^[ \t]*(?:#.*)?\n)*\Z", re.MULTILINE)  # comments and empty lines
+# A line that starts with a string or an inline table, and the comments above it
+_ELEMENT_LINES = re.compile(r"""^(?:[ \t]*(?:#.*)?\n)*[ \t]*["'{].*\n""", re.MULTILINE)
 _EMPTY_LINE = re.compile(r"^[ \t]*\n", re.MULTILINE)
 
 
@@ -57,6 +59,26 @@ def dump_toml(document: TOMLDocument) -> str:
     text = tomlkit.dumps(document)
     text = _ENCODED.sub(lambda found: bytes.fromhex(found[2]).decode() + found[1], text)
     return _without_removed(text)
+
+
+def move_up(table: Any, key: str, index: int, new_index: int) -> None:
+    """Move an element of an array, with its comments if each element has a line to itself."""
+    array = table[key]
+    text = array.as_string()
+    lines = _ELEMENT_LINES.findall(text)
+    if isinstance(array, AoT) or len(lines) != len(array) or not _is_one_per_line(array, lines):
+        array.insert(new_index, array.pop(index))
+        return
+    head, _, tail = text.partition("".join(lines))
+    element = re.escape(array[index].as_string())
+    with_comma = re.sub(rf"(?m)^(\s*{element})(\s*,)?", r"\1,", lines.pop(index))
+    lines.insert(new_index, with_comma)
+    table[key] = tomlkit.value(head + "".join(lines) + tail)
+
+
+def _is_one_per_line(array: Any, lines: list[str]) -> bool:
+    starts = (text.splitlines()[-1].lstrip() for text in lines)
+    return all(map(str.startswith, starts, (element.as_string() for element in array)))
 
 
 def remove_table(tables: Any, name: str) -> None:

@@ -4,9 +4,10 @@ All parts of the server read from this single object, so a reload takes effect a
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from ..config.model import Config
+from ..config.model import Config, InitiatorRule, TargetConfig
 from ..config.values import Endpoint
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.scheduling.rate_limits import RateLimit
@@ -17,6 +18,18 @@ from .identity.lun_history import LunDisks
 from .login_routing import FindTarget
 from .portal import Portal
 from .validations import Validations
+
+
+class ValidatorAccess(NamedTuple):
+    """The temporary rules that let the validator log in to a target."""
+
+    target: str
+    rules: Sequence[InitiatorRule]
+
+
+def _lun_maps(target: TargetConfig) -> set[frozenset[tuple[int, str]]]:
+    maps = [target.luns, *map(target.luns_of, target.initiators)]
+    return {frozenset(luns.items()) for luns in maps}
 
 
 class RunningConfig:
@@ -35,6 +48,7 @@ class RunningConfig:
         self.portals: Sequence[Portal] = ()
         self.denied_logins = DeniedLogins()
         self.validations = Validations()
+        self.validator_access: ValidatorAccess | None = None
         self.find_target: FindTarget | None = None  # None if all targets are served here
         self.on_takeover_notice: Callable[[], None] = lambda: None  # see `pair.takeover_notice`
         self.twins: Mapping[int, Endpoint] = {}  # the other gateway's portals, by group tag
@@ -54,8 +68,9 @@ class RunningConfig:
         `exchanged` has, for each target, the LUNs that were previously mapped to other disks.
         """
         self.denied_logins.config_changed(self.config, config)
+        access = self.validator_access_under(config)
         self.config = config
-        self.targets = ConfiguredTargets(config)
+        self.set_validator_access(access)
         self.offline = config.offline_disks
         self.portals = portals
         self.ports = ports
@@ -71,6 +86,24 @@ class RunningConfig:
         for unit, its_ports in ports_of.items():
             unit.target_ports = tuple(its_ports)
         self._limit_disks()
+
+    def set_validator_access(self, access: ValidatorAccess | None) -> None:
+        """Serve the rules of the config, preceded by those of `access`."""
+        self.validator_access = access
+        targets = dict(self.config.targets)
+        if access is not None:
+            target = targets[access.target]
+            rules = (*access.rules, *target.initiators)
+            targets[access.target] = target.model_copy(update={"initiators": rules})
+        self.targets = ConfiguredTargets(self.config.model_copy(update={"targets": targets}))
+
+    def validator_access_under(self, config: Config) -> ValidatorAccess | None:
+        """Return the validator's access, if a config keeps its target's state and LUN maps."""
+        access = self.validator_access
+        if access is None or access.target not in config.targets:
+            return None
+        old, new = self.config.targets[access.target], config.targets[access.target]
+        return access if new.enabled and _lun_maps(old) == _lun_maps(new) else None
 
     def _limit_disks(self) -> None:
         limited = {

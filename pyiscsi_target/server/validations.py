@@ -17,6 +17,7 @@ if TYPE_CHECKING:  # the `list` commands import this module, and must start quic
 
 ANNOUNCED_S = 60.0  # for an announced connection to log in
 PAUSE_S = 10.0  # a validator that has had no session for this long has been killed
+LOCK_FILE = "validate.lock"  # in the state directory; a run with temporary rules holds it
 VALIDATOR = "a `bench` or `validate` session"  # in place of the name that it borrows
 
 

@@ -100,6 +100,10 @@ class Report:
     writes_allowed: bool
     interrupted: bool = False
     refused: str = ""
+    caveats: tuple[str, ...] = ()
+    """What the server's config shows, and the simulated nodes could not test."""
+    config_changed: bool = False
+    """Whether the nodes lost their temporary access, so that failed checks prove nothing."""
 
     @property
     def counts(self) -> Mapping[Verdict, int]:
@@ -115,13 +119,23 @@ class Report:
     @property
     def conclusion(self) -> Conclusion:
         """NOT_READY if a check failed, UNPROVEN if a required check could not run, else READY."""
+        if self.config_changed:
+            return Conclusion.UNPROVEN
         if self.counts[Verdict.FAIL]:
             return Conclusion.NOT_READY
         return Conclusion.UNPROVEN if self.doubts or self.interrupted else Conclusion.READY
 
     @property
     def headline(self) -> str:
-        """The conclusion in one line, with the tested LUN and whether writes were tested."""
+        """The conclusion in one line, followed by what was and was not tested."""
+        if self.config_changed:
+            return (
+                "UNPROVEN: the server's config changed during the validation; validate the same"
+                " disk again, which also clears any reservation that this run has left"
+            )
+        return "; ".join((self._summary_with_scope(), *self.caveats))
+
+    def _summary_with_scope(self) -> str:
         if self.target.lun is None:
             return self._summary()
         scope = f"LUN {self.target.lun} was tested"

@@ -85,9 +85,10 @@ def test_deny_removes_an_entry_as_it_is_written(config):
 def test_entries_in_every_form_can_be_added_and_removed(config):
     config.write_text(f'[[targets."{TARGET}".initiators]]\nname = "iqn.2026-11.example.test:*"\n')
     assert not invoke("allow", config, "192.0.2.0/24", "sql1.lab.example", NODE_1).exit_code
-    assert allowed(config)[1:] == ["192.0.2.0/24", "iqn.1991-05.com.microsoft:sql1.lab.example"]
+    sql1 = "iqn.1991-05.com.microsoft:sql1.lab.example"
+    assert allowed(config)[1:] == ["192.0.2.0/24", sql1, NODE_1]
     config.write_text(f'[targets."{TARGET}"]\ninitiators = ["iqn.2026* eui.*", "{NODE_1}"]\n')
-    assert "'iqn.2026*' still allows" in invoke("deny", config, "node1").stderr
+    assert "'iqn.2026*' allows" in invoke("deny", config, "node1").stderr
     assert not invoke("deny", config, "eui.*").exit_code
     assert allowed(config) == ["iqn.2026*"]
 

@@ -1,5 +1,6 @@
 """`validate CONFIG` finds the URL, the initiator names and the CHAP secrets."""
 
+import asyncio
 import json
 from functools import partial
 from ipaddress import ip_interface
@@ -7,13 +8,15 @@ from ipaddress import ip_interface
 import pytest
 
 from pyiscsi_target.admin.actions.targets import own_target
+from pyiscsi_target.admin.control import ask
 from pyiscsi_target.backup.offline_lock import holding
 from pyiscsi_target.server import local_addresses
 from pyiscsi_target.validate import CHECKS, node_names, validate
-from tests.support.frontends.commands import fails, succeeds
+from tests.support.frontends.commands import command, fails, succeeds
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 
+RUN_CHECKS = "pyiscsi_target.cli.validate.run_checks"
 NODES = [f"iqn.1991-05.com.microsoft:node{number}.lab" for number in (1, 2)]
 CHAP = {
     "chap": {"user": "nodes", "secret_file": "one"},
@@ -61,15 +64,78 @@ async def test_error_explains_why_validation_cannot_run(tmp_path):
 
 async def test_a_target_for_other_addresses_gets_temporary_access(tmp_path, monkeypatch):
     first_checks = partial(validate, checks=CHECKS[:3])  # which include the logins
-    monkeypatch.setattr("pyiscsi_target.cli.validate.run_checks", first_checks)
+    monkeypatch.setattr(RUN_CHECKS, first_checks)
     config = config_of(tmp_path, targets={TARGET: {"initiators": ["192.0.2.0/24"]}})
     command = ("validate", tmp_path / "config.toml", "--allow-writes")
     async with serving(config, tmp_path) as live:
         with holding(config.server.state_dir / "validate.lock"):
             assert "another validation" in await fails(*command, status=1)
-        assert "were not tested" in (await succeeds(*command)).stderr
+        assert "were not tested" in (await succeeds(*command)).stdout.splitlines()[-1]
         assert live.events("login")
         assert live.app.running.luns_for(TARGET, node_names(3)[0], "127.0.0.1") is None
+
+
+REMOTE = {"initiators": ["192.0.2.0/24"]}
+MISSING = {"chap": {"user": "nodes", "secret_file": "missing"}}
+
+
+async def test_verdict_has_the_caveats_in_json_and_html(tmp_path, monkeypatch):
+    monkeypatch.setattr(RUN_CHECKS, partial(validate, checks=CHECKS[:3]))
+    disks = {name: {"path": "ram:", "size": "1MiB"} for name in "ab"}
+    rules = [
+        {"address": "192.0.2.1", "luns": {0: "a"}, **MISSING},
+        {"address": "192.0.2.2", "luns": {0: "b"}},
+    ]
+    config = config_of(tmp_path, disks=disks, targets={TARGET: {"initiators": rules}})
+    async with serving(config, tmp_path) as live:
+        live.allowed_error = ""
+        page = tmp_path / "report.html"
+        done = await succeeds("validate", tmp_path / "config.toml", "--json", "--html", page)
+    report = json.loads(done.stdout)
+    for fact in ("were not tested", "secret file", "LUN maps"):
+        for text in (report["headline"], str(report["caveats"]), page.read_text()):
+            assert fact in text
+
+
+async def test_validation_fails_if_the_server_lacks_every_secret(tmp_path):
+    async with serving(config_of(tmp_path, targets={TARGET: REMOTE | MISSING}), tmp_path) as live:
+        live.allowed_error = ""
+        (tmp_path / "missing").write_text("not-reloaded-yet")
+        assert "every login" in await fails("validate", tmp_path / "config.toml", status=2)
+        assert live.app.running.validator_access is None
+
+
+@pytest.mark.parametrize(
+    ("targets", "is_kept"),
+    [
+        ({TARGET: {"initiators": NODES, "alias": "lab"}}, True),
+        ({TARGET: REMOTE | {"enabled": False}}, False),
+        ({TARGET: {"initiators": [{"address": "192.0.2.0/24", "luns": {}}]}}, False),
+        ({f"{TARGET}2": REMOTE}, False),
+    ],
+)
+async def test_reload_keeps_temporary_access_to_an_unchanged_target(
+    tmp_path, monkeypatch, targets, is_kept
+):
+    async def reload_and_validate(options, on_progress):
+        config_of(tmp_path, targets=targets)
+        assert ask(tmp_path / "state", "reload")["applied"]
+        return await validate(options, checks=CHECKS[:3])
+
+    monkeypatch.setattr(RUN_CHECKS, reload_and_validate)
+    async with serving(config_of(tmp_path, targets={TARGET: REMOTE}), tmp_path):
+        done = await command("validate", tmp_path / "config.toml", "--json")
+    report = json.loads(done.stdout)
+    outcome = done.exit_code, report["conclusion"], report["config_changed"]
+    assert outcome == ((0, "ready", False) if is_kept else (1, "unproven", True))
+
+
+async def test_reload_removes_the_access_of_a_killed_validator(tmp_path):
+    async with serving(config_of(tmp_path, targets={TARGET: REMOTE}), tmp_path) as live:
+        rule = {"target": TARGET, "host": "127.0.0.1", "names": NODES}
+        await asyncio.to_thread(ask, tmp_path / "state", "allow_validator", **rule)
+        await succeeds("reload", tmp_path / "config.toml")
+        assert live.app.running.luns_for(TARGET, NODES[0], "127.0.0.1") is None
 
 
 @pytest.mark.parametrize("option", ["--allow-writes", "--idle"])

@@ -45,7 +45,7 @@ async def test_secret_is_unchanged_if_the_server_rejects_the_reload(tmp_path):
     file.write_text("an-old-secret-16")
     chap = {"user": "node", "secret_file": "secret"}
     async with serving(config_of(tmp_path, targets={TARGET: {"chap": chap}}), tmp_path):
-        config_of(tmp_path, targets={TARGET: {"chap": chap}}, server={"poll_us": 7})
+        config_of(tmp_path, targets={f"{TARGET}2": {"chap": chap}}, server={"poll_us": 7})
         for options in ((), ("--dry-run",)):
             refused = await asyncio.to_thread(target, "secret", config, *options)
             assert "server.poll_us: cannot change" in refused.stderr

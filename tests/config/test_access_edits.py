@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
+from pyiscsi_target.admin.control import dispatcher
 from pyiscsi_target.config.load import load_config
-from tests.support.frontends.commands import change, command, result_of
+from tests.support.frontends.commands import change, command, fails, result_of
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
@@ -38,3 +39,54 @@ async def test_deny_leaves_a_refused_edit_pending(tmp_path, edit):
         assert live.app.running.config.disks == disks
         assert (await result_of(file, "target", "list"))["pending"]
         assert (await command("reload", file)).exit_code
+
+
+NETWORK = "127.0.0.0/8"
+RESTART = REFUSED_EDITS["restart"]
+CHAP = {"chap": {"user": "nodes", "secret_file": "config.chap-secret"}}
+
+
+@pytest.mark.parametrize("words", [("deny", OTHER), ("target", "secret")])
+async def test_only_the_named_access_reaches_the_server(tmp_path, words):
+    (tmp_path / "config.chap-secret").write_text("an-old-secret-16")
+    targets = {TARGET: {"initiators": [INITIATOR, OTHER], **CHAP}}
+    async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
+        config_of(tmp_path, targets={TARGET: {"initiators": [OTHER, "*"], **CHAP}}, **RESTART)
+        await change(tmp_path / "config.toml", *words, "--dry-run")
+        assert "'*'" not in str((await change(tmp_path / "config.toml", *words))["warnings"])
+        served = live.app.running.config.targets[TARGET]
+    assert {*map(str, served.initiators)} == {INITIATOR, OTHER} - {*words}
+    assert served.chap[0].secret.reveal() == (tmp_path / "config.chap-secret").read_bytes()
+
+
+async def test_secret_that_the_server_still_uses_is_not_deleted(tmp_path):
+    (tmp_path / "config.chap-secret").write_text("an-old-secret-16")
+    targets = {TARGET: CHAP, f"{TARGET}2": CHAP}
+    async with serving(config_of(tmp_path, targets=targets), tmp_path):
+        config_of(tmp_path, targets={TARGET: CHAP}, **RESTART)
+        assert f"{TARGET}2" in str(await change(tmp_path / "config.toml", "target", "secret"))
+        await change(tmp_path / "config.toml", "target", "secret", "--remove")
+    assert (tmp_path / "config.chap-secret").exists()
+
+
+@pytest.mark.parametrize(
+    ("edited", "reason"),
+    [
+        ({f"{TARGET}2": {"initiators": [NETWORK]}}, "has no target"),
+        ({TARGET: {"initiators": [NETWORK, INITIATOR]}}, f"'{INITIATOR}' would lose access"),
+        ({TARGET: {"initiators": [NETWORK]}}, "older version"),
+    ],
+)
+async def test_deny_that_cannot_be_applied_alone_changes_nothing(
+    tmp_path, monkeypatch, edited, reason
+):
+    if reason == "older version":
+        monkeypatch.setattr(dispatcher, "FEATURES", [*{*dispatcher.FEATURES} - {"access_keys"}])
+    config = config_of(tmp_path, targets={TARGET: {"initiators": [NETWORK]}})
+    async with serving(config, tmp_path) as live:
+        text = config_of(tmp_path, targets=edited, **RESTART).source.text
+        error = await fails("deny", tmp_path / "config.toml", NETWORK, status=1)
+        assert live.app.running.config == config
+    assert reason in error
+    assert "server.web" in error
+    assert (tmp_path / "config.toml").read_text() == text

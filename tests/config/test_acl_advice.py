@@ -73,6 +73,10 @@ def test_alternative_name_forms_match(tmp_path, rule):
         (["2001:db8::7"], "no portal uses IPv6"),
         (["iqn.*", {"name": NODE, "luns": {1: "disk"}}], "because 'iqn.*' comes before it"),
         (["10.0.0.0/8", {"address": "10.1.0.0/16", "max_iops": 5}], "because '10.0.0.0/8' comes"),
+        (["10.0.0.0/8", {"name": NODE, "luns": {0: "disk"}}], "logins that match '10.0.0.0/8'"),
+        (["10.0.0.7", {"name": NODE, "max_iops": 5}], "logins that match '10.0.0.7'"),
+        ([NODE, {"name": NODE, "max_iops": 5}], "to apply its IOPS limit"),
+        ([{"name": "*", "luns": {0: "disk"}}, NODE], "would lose that entry's LUN map"),
     ],
 )
 def test_ineffective_rule_gets_a_warning(tmp_path, rules, warning):
@@ -87,7 +91,10 @@ def test_ineffective_rule_gets_a_warning(tmp_path, rules, warning):
     [
         ["iqn.*", "eui.*", "naa.6*", "*:node1", "iqn.????-*"],
         ["iqn.2026-11.*", "iqn.1991-05.com.*", "iqn.2026-11.lab.example:node.?*"],
-        [{"name": "iqn.*", "address": "10.0.0.0/8"}, {"name": NODE, "max_iops": 5}],
+        ["10.0.0.0/8", {"name": NODE, "address": "192.0.2.7", "max_iops": 5}],
+        ["10.0.0.0/8", "*", NODE],
+        [NODE, "10.0.1.7", {"address": "10.0.0.0/8", "max_iops": 5}],
+        ["eui.*", {"name": "iqn.*", "max_iops": 5}],
         [{"name": NODE, "max_iops": 5}, "*"],
         ["10.0.0.0/8", "10.0.1.7", "0.0.0.0/0"],
     ],

@@ -130,7 +130,7 @@ def _set_secret(case: Case) -> bool:
 
 def _allowed(case: Case) -> bool:
     rules = {*case.target["initiators"]}
-    return "*" in rules or {*(case["initiators"] or [case["initiator"]])} <= rules
+    return {*(case["initiators"] or [case["initiator"]])} <= rules
 
 
 def _has_settings(case: Case, table: Json) -> bool:

@@ -3,20 +3,22 @@
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
-from ...config.access_edits import changes_only_access
+from ...config.access_edits import AccessKey, changed_access, changes_only_access
 from ...config.edit import ConfigEdit, edit_config
-from ...config.load import Problem, load_config
+from ...config.load import Problem, config_from_text, load_config
 from ...config.model import Config
 from ...config.pipe import base_dir_of
 from ...server.reload.change import Change, Detail, Subject
 from ...server.reload.plan import DiskUse, make_plan, revokes_access, snapshot_job_changes
 from ...util.errors import ErrorKind
 from ..control import ControlError, Json, NotRunning, ask_for_change
+from ..control.applied_config import running_config
 from ..control.dispatcher import NOTICE_DELAY_S
 from ..control.messages import without_override
 from ..control.responses import ReloadResponse
@@ -25,6 +27,8 @@ from ..handlers.reload import why_force
 from ..hosting.grants.grantable import resolved
 from ..hosting.grants.plan import Grant, Needs, awaits_grants, for_change, granted
 from ..hosting.next_start import next_start_findings
+from .access_warnings import access_warnings
+from .inventory import current_status
 from .locks import Lock, holding_locks
 from .result_lines import NextStep, Routine
 from .secret_files import release_unused
@@ -56,6 +60,8 @@ class Outcome:
     """New CHAP credentials."""
     config: Config | None = field(default=None, compare=False)
     """The changed config. It contains secrets."""
+    served: Config | None = field(default=None, compare=False)
+    """The changed config without the edits that remain pending."""
     changes: tuple[Json, ...] = ()
     """Dry run: the planned changes and the affected sessions, as in `reload --dry-run`."""
     harmful: tuple[str, ...] = ()
@@ -92,6 +98,23 @@ def change(
     return Change(action, subject, tuple(details), tuple(sessions)).report()
 
 
+class EditResult(NamedTuple):
+    """What the server makes of an edit."""
+
+    response: ReloadResponse | None  # None if no server is running
+    served: Config  # see `Outcome`
+    access_warnings: list[str]
+
+    @property
+    def errors(self) -> list[str] | None:
+        return None if self.response is None else self.response.errors
+
+    def with_access_warnings(self, warnings: Iterable[str]) -> list[str]:
+        """Add them to the warnings about the next start, which can repeat a hidden entry."""
+        own = tuple(text.removeprefix("The entry ") for text in self.access_warnings)
+        return [*self.access_warnings, *(text for text in warnings if not text.endswith(own))]
+
+
 @dataclass(frozen=True, slots=True)
 class ActionContext:
     """Gives an action access to a config file and its server."""
@@ -115,6 +138,12 @@ class ActionContext:
     """The keys in [server] that a reload may leave for the next restart."""
     reopened_disks: tuple[str, ...] | None = ()
     """The disks that a reload may reopen although their config is the same, or None for all."""
+    access_keys: tuple[AccessKey, ...] = ()
+    """The access settings that the command names, even if the file already has their values."""
+
+    def naming(self, *keys: AccessKey) -> "ActionContext":
+        """Return a copy with these `access_keys`."""
+        return replace(self, access_keys=keys)
 
     @property
     def needs_server(self) -> bool:
@@ -194,8 +223,9 @@ class ActionContext:
         config = edit.write()
         grants = self.grants_for(edit.config, config, named)
         with granted(grants):
-            errors = self.reload(config, force=force, before=edit.config)
-            if errors is None and (harmful := self._check_next_start(edit.config, config, force)):
+            edited = self.apply_to_server(edit.config, config, force)
+            errors, served = edited.errors, edited.served
+            if errors is None and (harmful := self._check_next_start(edit.config, edited, force)):
                 message = f"{self.file}: not changed: {'; '.join(harmful)}"
                 raise ControlError(message).of_kind(ErrorKind.IN_USE)
         server = "no server is running" if errors is None else "the server has applied the change"
@@ -204,8 +234,9 @@ class ActionContext:
             keys = ", ".join(self.deferred_keys)
             saved = NextStep(f"Saved {self.file}; a change of {keys} takes effect after a restart.")
         lines = [result, *effects_on_jobs(edit.config, config), saved]
-        lines += release_unused(self.file, edit.config, config, delete=delete_secrets)
-        return Outcome(tuple(lines), tuple(errors or ()), config=config).with_grants(grants)
+        lines += release_unused(self.file, edit.config, config, served, delete=delete_secrets)
+        outcome = Outcome(tuple(lines), tuple(errors or ()), config=config, served=served)
+        return outcome.with_grants(grants)
 
     def grants_for(self, saved: Config, new: Config, named: Needs | None) -> list[Grant]:
         """Return the access that an installed service needs for `new`. See `for_change`."""
@@ -218,37 +249,44 @@ class ActionContext:
         grants = quiet.grants_for(saved, new, named)
         return any(resolved(path) in (one.path, one.path.parent) for one in grants)
 
-    def reload(
-        self, config: Config, *, force: bool | None = None, before: Config | None = None
-    ) -> list[str] | None:
+    def reload(self, config: Config, *, force: bool | None = None) -> list[str] | None:
         """Reload the running server and return its errors, or None if no server is running.
 
-        A dry run only checks that the server would accept the config. `before` is the file as it
-        was before the action edited it.
+        A dry run only checks that the server would accept the config.
         """
+        return self.apply_to_server(config, config, force).errors
+
+    def apply_to_server(
+        self, before: Config, after: Config, force: bool | None = None
+    ) -> EditResult:
+        """Like `reload`, for a file that the action has edited. Only a server causes warnings."""
         try:
-            response = self._request_edit(before or config, config, force, dry_run=self.dry_run)
-        except NotRunning:
-            return None
+            edited = self._request_edit(before, after, force, dry_run=self.dry_run)
         except ControlError as error:
             message = f"{self.file}: not changed, because the server could not apply it: {error}"
             raise ControlError(message) from error
+        response = edited.response
+        if response is None:
+            return edited
         problems = [*response.problems, *response.harmful]
         if not response.applied and (problems or not self.dry_run):
             kind = ErrorKind.INVALID if response.problems else ErrorKind.IN_USE
             raise self._rejected(problems).of_kind(kind)
-        self._warn(response.warnings)
-        return response.errors
+        self._warn(edited.with_access_warnings(response.warnings))
+        return edited
 
-    def _check_next_start(self, before: Config, after: Config, force: bool | None) -> list[str]:
+    def _check_next_start(
+        self, before: Config, edited: EditResult, force: bool | None
+    ) -> list[str]:
         """Warn of what the next start would not serve, in place of a server that is not running.
 
         Returns the reasons why the change requires `force`.
         """
+        after = edited.served
         findings = next_start_findings(before, after, base_dir_of(self.file))
         is_blocked = force is False and not revokes_access(before, after)
         blocking = [one for one in findings if one.needs_force and is_blocked]
-        self._warn(one.text for one in findings if one not in blocking)
+        self._warn(edited.with_access_warnings(one.text for one in findings if one not in blocking))
         return [*map(why_force, blocking)]
 
     def _warn(self, warnings: Iterable[str]) -> None:
@@ -258,44 +296,84 @@ class ActionContext:
     def _preview(self, edit: ConfigEdit, named: Needs | None, *, force: bool | None) -> Outcome:
         """Ask the running server what the edit would change, or compare the two configs."""
         draft, config = edit.draft()
-        grants, response = self.grants_for(edit.config, config, named), None
-        try:
-            response = self._request_edit(
-                edit.config, config, force, dry_run=True, candidate=str(draft.absolute())
-            )
-        except NotRunning:
-            if self.needs_server:
-                raise
+        grants = self.grants_for(edit.config, config, named)
+        edited = self._request_edit(
+            edit.config, config, force, dry_run=True, candidate=str(draft.absolute())
+        )
+        response, served = edited.response, edited.served
         if response is None or awaits_grants(response, grants):
             unused = dict.fromkeys(edit.config.disks, DiskUse(None))
             changes = [one.report() for one in make_plan(edit.config, config, unused, ()).changes]
-            outcome = Outcome(config=config, changes=tuple(changes))
+            outcome = Outcome(config=config, served=served, changes=tuple(changes))
             if response is None:
-                reasons = self._check_next_start(edit.config, config, force)
+                reasons = self._check_next_start(edit.config, edited, force)
                 outcome = replace(outcome, harmful=tuple(reasons))
             return outcome.with_grants(grants, planned=True)
         if response.problems:
             raise self._rejected(response.problems)
-        for text in response.warnings:
+        for text in edited.with_access_warnings(response.warnings):
             if not any(str(grant.path) in text for grant in grants):  # it has no access yet
                 self.inform(logging.WARNING, text)
         harmful = tuple(response.reasons or map(_describe, response.harmful))
-        outcome = Outcome(config=config, changes=tuple(response.changes), harmful=harmful)
+        outcome = Outcome(
+            config=config, served=served, changes=tuple(response.changes), harmful=harmful
+        )
         return outcome.with_grants(grants, planned=True)
 
     def _request_edit(
         self, before: Config, after: Config, force: bool | None, **options: object
-    ) -> ReloadResponse:
+    ) -> EditResult:
         """Request a reload. If earlier edits of the file prevent a revocation, leave them out."""
         request = partial(self._request_reload, before, force, **options)
-        texts = before.source.text, after.source.text
-        if not (revokes_access(before, after) and changes_only_access(*texts)):
-            return request()
-        with suppress(ControlError):  # unless those edits are its cause, it is raised again
+        keys = [*dict.fromkeys((*self.access_keys, *changed_access(before, after)))]
+        status = current_status(before) if any(key.entry for key in keys) else None
+        running = before
+        if self._is_revocation(before, after, keys):
+            running = running_config(self.file, before.server.state_dir, before)
+        try:
+            response = request() if running is before else self._revoke(request, keys)
+        except NotRunning:
+            if self.needs_server and "candidate" in options:
+                raise
+            response = None
+        if response is not None and response.text is not None:
+            before = running
+            after = config_from_text(self.file, response.text)
+            # Which entries have been removed can differ from the file.
+            keys += (key for key in changed_access(before, after) if key.key is None)
+        warnings = access_warnings(before, after, keys, status["sessions"] if status else ())
+        return EditResult(response, after, [*warnings])
+
+    def _is_revocation(self, before: Config, after: Config, keys: Sequence[AccessKey]) -> bool:
+        """Return whether the edit only changes access, and must not wait for pending edits."""
+        # A LUN map could be half of a pending edit, and a dry run does not write a new secret.
+        if not keys or any(key.key == "luns" for key in keys):
+            return False
+        revokes = any(key.key == "chap" for key in keys) or revokes_access(before, after)
+        return revokes and changes_only_access(before, after)
+
+    def _revoke(
+        self, request: Callable[..., ReloadResponse], keys: Sequence[AccessKey]
+    ) -> ReloadResponse:
+        """Apply the whole file, or else only `keys`. Raises ControlError."""
+        try:
             response = request()
-            if not (response.problems or response.harmful):
+        except NotRunning:
+            raise
+        except ControlError as error:
+            obstacle = str(error)
+        else:
+            obstacle = "; ".join(map(_describe, (*response.problems, *response.harmful)))
+            if not obstacle:
                 return response
-        response = request(only_access=True)
+        try:
+            response = request(access_keys=keys)
+        except ControlError as error:
+            raise ControlError(
+                f"{error}. Access is unchanged, and the pending edits of {self.file} are refused"
+                f" ({obstacle}). Undo those edits, which `pyiscsi-target reload --dry-run` lists,"
+                " and repeat this command"
+            ) from error
         warning = f"Other edits of {self.file} could not be applied, and are still pending."
         response.warnings.append(warning)
         return response

@@ -10,10 +10,11 @@ from typing import Literal, cast
 
 from typing_extensions import TypedDict
 
+from ...config.acl_index import RuleIndex
+from ...config.acl_order import hidden_settings, why_hidden
 from ...config.model import Config, InitiatorRule, TargetConfig, is_pattern
 from ...config.values import Endpoint, parse_endpoint, parse_host
 from ...server.access.acl import ConfiguredTargets, parse_address
-from ...server.access.acl_index import RuleIndex
 from ...server.local_addresses import is_wildcard, specific_endpoints
 from ...server.validations import VALIDATOR
 from ..control import Json, NotRunning, ask
@@ -75,6 +76,8 @@ class AccessRuleInfo(TypedDict):
     """The entry's own CHAP users, which replace those of the target."""
     luns: list[LunReport] | None
     """The entry's own LUN map, which replaces that of the target."""
+    warning: str | None
+    """Which earlier entry can hide this entry's settings, and how to correct that."""
 
 
 class TargetInfo(TypedDict):
@@ -236,6 +239,10 @@ def _rules(
     for session in host_sessions(sessions or ()):
         rule = index.first(session["initiator"], parse_address(address_of(session)))
         connected[id(rule)].add(session["initiator"])
+    warnings = {}
+    for number, earlier in hidden_settings(target.initiators):
+        hidden = target.initiators[number]
+        warnings[number] = f"The entry {why_hidden(hidden, earlier)}."
     return [
         {
             "rule": str(rule),
@@ -247,8 +254,9 @@ def _rules(
             "connected": None if sessions is None else sorted(connected[id(rule)]),
             "chap_users": [chap.user for chap in rule.chap],
             "luns": None if rule.luns is None else _luns(rule.luns),
+            "warning": warnings.get(number),
         }
-        for rule in target.initiators
+        for number, rule in enumerate(target.initiators)
     ]
 
 

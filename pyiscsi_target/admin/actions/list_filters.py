@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+from ...config.acl_index import RuleIndex
 from ...config.model import Config, InitiatorRule, TargetConfig, is_pattern
-from ...server.access.acl_index import RuleIndex
 from ...util.errors import UsageError
 from ..control.names import expand_initiator
 from .configs import require_disk, require_target

@@ -7,7 +7,7 @@ earlier are named after it, and are deleted or reported together with it.
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
@@ -30,9 +30,10 @@ def _use_of_copies(secret: Path, file: Path) -> str:
     return f"{secret.name.removeprefix(f'{file.stem}.')}.old"
 
 
-def release_unused(file: Path, before: Config, after: Config, *, delete: bool) -> Iterator[str]:
+def release_unused(file: Path, before: Config, *after: Config, delete: bool) -> Iterator[str]:
     """Yield a message for each secret file that the config `file` no longer uses.
 
+    `after` has the saved config, and the running one, which differs while edits are pending.
     With `delete`, delete the files that were generated for this config, unless another config in
     the same directory mentions them.
     """
@@ -50,9 +51,9 @@ def release_unused(file: Path, before: Config, after: Config, *, delete: bool) -
         )
 
 
-def _unused_files(file: Path, before: Config, after: Config) -> set[Path]:
+def _unused_files(file: Path, before: Config, after: Iterable[Config]) -> set[Path]:
     """Return the secret files that only `before` uses, and their copies."""
-    used = _secret_files(after)
+    used = {secret for config in after for secret in _secret_files(config)}
     unused = _secret_files(before) - used
     # Files with the same name in different directories share the names of their copies.
     uses = {_use_of_copies(secret, file) for secret in unused}

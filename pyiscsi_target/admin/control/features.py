@@ -22,7 +22,7 @@ _INTRODUCED_WITH: Mapping[str, str] = {
 _REJECTED_BY_FIRST_RELEASE = "this server has no request 'hello'"
 
 # Arguments that a request can do without. Each is also the name of its feature.
-_HINTS = frozenset({"offers_force", "reopen", "keeps_identity", "only_access"})
+_HINTS = frozenset({"offers_force", "reopen", "keeps_identity"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +71,8 @@ class Features:
             self.require("ignore_reservations")
         if arguments.get("with_reservations"):
             self.require("--with-reservations")
+        if arguments.get("access_keys"):
+            self.require("access_keys")
         if arguments.get("defer"):
             self.require("deferred keys")
         is_plain_reload = request == "reload" and "candidate" not in arguments

@@ -32,6 +32,7 @@ FEATURES = (
     "--with-reservations",
     "keeps_identity",
     "only_access",
+    "access_keys",
     *keys_with(Trait.ANNOUNCED, DiskConfig),
 )
 """What `hello` reports besides the requests."""
@@ -350,7 +351,9 @@ class ReloadRequest(Request):
     reopen: list[str] | None = None
     """The disks to reopen if their file was replaced or, with `force`, has failed. Default: all."""
     only_access: bool = False
-    """Apply only the rules and secrets for logins, and leave all other edits pending."""
+    """Ignored. Older commands do not name their `access_keys`, so they get all edits or none."""
+    access_keys: list[Annotated[list[str | None], Field(min_length=3, max_length=3)]] = []
+    """Apply only these, and leave all other edits pending. See `AccessKey`."""
     offers_force: bool = False
     """Whether the user could pass `force`. If so, losing a registration or the ability to start
     requires it, and is otherwise a warning."""

@@ -69,6 +69,7 @@ class ReloadResponse(Response):
     reasons: list[str] = []  # `harmful` without locations; older servers and standbys omit it
     warnings: list[str] = []  # about the next login or start; older servers and standbys omit it
     errors: list[str]  # what is not working yet, such as a hung disk
+    text: str | None = None  # of the resulting config, if the request had `access_keys`
 
 
 class RescuedFile(Response):

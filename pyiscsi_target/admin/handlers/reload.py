@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from ...config.access_edits import with_access_of
+from ...config.access_edits import AccessKey, DependsOnPendingEdit, with_access_of
 from ...config.load import ConfigError, Problem, load_config, warnings_of
 from ...config.messages import Message
 from ...config.model import Config
@@ -34,6 +34,7 @@ from ..control.responses import ReloadResponse
 from ..hosting.container_files import stale_files
 from ..hosting.next_start import next_start_findings
 from ..hosting.web_process import web_listeners
+from .validator_access import end_abandoned_access
 
 _log = logging.getLogger(__name__)
 
@@ -67,9 +68,13 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
         loaded = await run_in_thread(partial(_load, request, source, reloader.running.config))
     except ConfigError as error:
         return _response(source, problems=error.problems, logs=not request.dry_run)
+    await end_abandoned_access(reloader.running)
     decision = await _decide(request, source, reloader, loaded)
     result = await _apply(request, source, decision)
-    return await _report(request, source, decision, result)
+    response = await _report(request, source, decision, result)
+    if request.access_keys:
+        response.text = loaded.source.text
+    return response
 
 
 async def _decide(
@@ -114,7 +119,7 @@ def _as_requested(
     reloader = replace(
         server, ignored_reservations=request.ignore_reservations, reopen=request.reopen
     )
-    if request.only_access:  # the running text lacks the sizes that `disk resize` has changed
+    if request.access_keys:  # the running text lacks the sizes that `disk resize` has changed
         return reloader.leaving_alone(server.disks.by_name, config)
     return reloader, config
 
@@ -162,12 +167,18 @@ async def _report(
 
 
 def _load(request: ReloadRequest, file: Path, running: Config) -> Config:
-    """Return the config that is requested. Blocking. Raises ConfigError."""
+    """Return the config that is requested. Blocking. Raises ConfigError, ControlError."""
     config = load_config(file, running=running)
-    if request.only_access:
-        text = with_access_of(running.source.text, config.source.text)
+    if not request.access_keys:
+        return config
+    try:
+        text = with_access_of(running, config, [AccessKey(*key) for key in request.access_keys])
         return load_config(file, running=running, text=text)
-    return config
+    except DependsOnPendingEdit as error:
+        raise ControlError(str(error)) from None
+    except ConfigError as error:
+        problem = error.problems[0]
+        raise ControlError(f"without the pending edits, {problem.key} {problem.message}") from None
 
 
 def _failed(file: Path, reason: object) -> ControlError:

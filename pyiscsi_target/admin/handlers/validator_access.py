@@ -1,19 +1,23 @@
 """The validator's requests: it announces its run and its connections, and may need access.
 
 A target that allows only the addresses of other machines gets temporary rules. They exist only in
-memory, until the validator or a reload removes them. They require a secret that only the validator
-receives, so no other initiator gains access, even if it is killed.
+memory, until the validator removes them. A reload removes them if the validator has died, or if it
+changes what the target serves. They require a secret that only the validator receives, so no other
+initiator gains access, even if it is killed.
 """
 
 import logging
 import secrets
+from functools import partial
 from pathlib import Path
 
-from ...config.model import ChapConfig, InitiatorRule
+from ...backup.offline_lock import is_locked
+from ...config.model import ChapConfig, InitiatorRule, TargetConfig
 from ...config.values import Secret
 from ...log import log_event
-from ...server.access.acl import ConfiguredTargets
-from ...server.running_config import RunningConfig
+from ...server.running_config import RunningConfig, ValidatorAccess
+from ...server.validations import LOCK_FILE
+from ...util.threads import run_in_thread
 from ..control import ControlError, Json
 from ..control.requests import AllowValidatorRequest, ValidationRequest
 
@@ -35,12 +39,14 @@ async def announce_validation(running: RunningConfig, request: ValidationRequest
 async def allow_validator(running: RunningConfig, request: AllowValidatorRequest) -> Json:
     """Allow `names` from `host` on a `target`, and return their CHAP `user` and `secret`.
 
-    They see the same LUNs as the target's first rule with an address.
+    They see the same LUNs as the target's first rule with an address. `lacks_secrets` reports that
+    no real node could log in. Without `names`, end the access, and return whether it `was_lost`.
     """
     config = running.config
     if not request.names:
-        running.targets = ConfiguredTargets(config)
-        return {}
+        was_lost = running.validator_access is None
+        running.set_validator_access(None)
+        return {"was_lost": was_lost}
     target = config.targets.get(request.target)
     model = target and next((rule for rule in target.initiators if rule.address), None)
     if target is None or model is None:
@@ -54,7 +60,23 @@ async def allow_validator(running: RunningConfig, request: AllowValidatorRequest
         )
         for name in request.names
     ]
-    changed = target.model_copy(update={"initiators": (*rules, *target.initiators)})
-    targets = {**config.targets, request.target: changed}
-    running.targets = ConfiguredTargets(config.model_copy(update={"targets": targets}))
-    return {"user": _USER, "secret": secret}
+    running.set_validator_access(ValidatorAccess(request.target, rules))
+    return {"user": _USER, "secret": secret, "lacks_secrets": _lacks_secrets(target)}
+
+
+def _lacks_secrets(target: TargetConfig) -> bool:
+    for rule in target.initiators:
+        chaps = rule.chap or target.chap
+        if not chaps or any(chap.secret.is_available for chap in chaps):
+            return False
+    return True
+
+
+async def end_abandoned_access(running: RunningConfig) -> None:
+    """Remove the rules of a validator that was killed, and so no longer holds its lock."""
+    access = running.validator_access
+    if access is None:
+        return
+    is_alive = await run_in_thread(partial(is_locked, running.config.server.state_dir / LOCK_FILE))
+    if not is_alive and running.validator_access is access:
+        running.set_validator_access(None)

@@ -115,6 +115,10 @@ def target_list(file: Path, as_json: bool, **wanted: str | None) -> None:
     hint = f"No targets. To create one, run: {command_line('target', 'add', str(file), 'NAME')}"
     hint = NO_MATCH if config.targets else hint
     print_list(titles, list(map(_target_row, targets)), hint, running=status is not None)
+    for target in targets:
+        for rule in target["initiators"]:
+            if rule["warning"] is not None:
+                echo(f"Warning for target {target['name']}: {rule['warning']}")
 
 
 def _target_row(target: TargetInfo) -> Row:
@@ -139,6 +143,8 @@ def _describe_rule(rule: AccessRuleInfo) -> str:
     if rule["luns"] is not None:
         luns = ", ".join(f"{one['lun']}: {one['disk']}" for one in rule["luns"])
         notes.append(f"LUNs {luns or 'none'}")
+    if rule["warning"] is not None:
+        notes.append("see the warning")
     return f"{rule['rule']} ({'; '.join(notes)})" if notes else rule["rule"]
 
 

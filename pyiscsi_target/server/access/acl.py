@@ -7,13 +7,13 @@ import ipaddress
 from collections.abc import Mapping
 
 from ...config import iscsi_names
+from ...config.acl_index import Address as Address
+from ...config.acl_index import RuleIndex
 from ...config.fields import Digest
 from ...config.model import Authentication, Config, InitiatorRule, TargetConfig
 from ...iscsi.chap import Credentials
 from ...iscsi.keys import CRC32C, NONE
 from ...iscsi.keys import Limits as EngineLimits
-from .acl_index import Address as Address
-from .acl_index import RuleIndex
 
 LunMap = Mapping[int, str]
 
@@ -36,15 +36,12 @@ class Acl:
         """Return the rule that allows an initiator, given its normalized name."""
         return self._rules.first(name, address)
 
-    def luns_of(self, rule: InitiatorRule) -> LunMap:
-        """Return the LUN map (LUN to disk name) that a rule grants."""
-        return self._target.luns if rule.luns is None else rule.luns
-
     def lists_name(self, name: str) -> bool:
         return any(rule.name is not None for rule in self._rules.of_name(name))
 
     def may_use(self, name: str, disk: str) -> bool:
-        return any(disk in self.luns_of(rule).values() for rule in self._rules.of_name(name))
+        rules = self._rules.of_name(name)
+        return any(disk in self._target.luns_of(rule).values() for rule in rules)
 
 
 def parse_address(text: str) -> Address | None:
@@ -74,7 +71,7 @@ class ConfiguredTargets:
         rule = self.rule_for(name, initiator_name, address)
         if rule is None or not self._targets[name].enabled:
             return None
-        return self._acls[name].luns_of(rule)
+        return self._targets[name].luns_of(rule)
 
     def rule_for(self, target_name: str, initiator_name: str, address: str) -> InitiatorRule | None:
         """Return the rule that allows an initiator on a target, even on a disabled one."""

@@ -125,6 +125,16 @@ class Reloader:
         )
 
     def _plan(self, served: _Served, config: Config) -> Plan:
+        sessions = [
+            _open_session(session, session.nexus, connection.peer)
+            for session in self.connections.sessions.by_key.values()
+            if session.nexus is not None
+            for connection in session.connections.values()
+        ]
+        if (kept := self.running.validator_access_under(config)) is not None:
+            sessions = [
+                one for one in sessions if not one.is_validator or one.target != kept.target
+            ]
         return make_plan(
             served.config,
             config,
@@ -132,12 +142,7 @@ class Reloader:
                 name: _use(unit, served, self.ignored_reservations)
                 for name, unit in self.disks.units.items()
             },
-            [
-                _open_session(session, session.nexus, connection.peer)
-                for session in self.connections.sessions.by_key.values()
-                if session.nexus is not None
-                for connection in session.connections.values()
-            ],
+            sessions,
         )
 
     async def apply(self, config: Config, *, force: bool) -> list[str]:

@@ -19,6 +19,8 @@ def as_json(report: Report) -> str:
         "duration_s": round(report.duration_s, 3),
         "conclusion": report.conclusion.value,
         "headline": report.headline,
+        "caveats": report.caveats,
+        "config_changed": report.config_changed,
         "interrupted": report.interrupted,
         "refused": report.refused,
         "writes_allowed": report.writes_allowed,

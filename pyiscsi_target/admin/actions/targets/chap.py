@@ -12,6 +12,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field, SecretStr
 
+from ....config.access_edits import CHAP_KEYS, AccessKey
 from ....config.create import name_in, new_secret_file, random_secret
 from ....config.edit import add_chap, keep_last_chap, new_content, remove_chap
 from ....config.load import config_error, load_config
@@ -288,7 +289,13 @@ def _overwrite_secret(
     file = chap.secret.path
     try:
         with new_content(file, secret.encode(), dry_run=context.dry_run):
-            errors = context.reload(load_config(context.file))
+            config = load_config(context.file)
+            context = context.naming(AccessKey(target, key="chap"))
+            edited = context.apply_to_server(config, config)
+        if edited.response is None:
+            for warning in edited.access_warnings:
+                context.inform(logging.WARNING, warning)
+        _warn_of_shared_file(context, edited.served, target, file)
         if context.dry_run:
             changes = (change("changed", Subject("target", target), [Difference("chap")]),)
             return Outcome(changes=changes, based_on=str(file.stat().st_mtime_ns))
@@ -296,7 +303,15 @@ def _overwrite_secret(
         message = f"{file}: cannot be changed: {reason(error)}"
         raise config_error(context.file, ("targets", target, "chap"), message) from error
     password = Password(chap.user, file)
-    return Outcome((_describe_secret(target, password),), tuple(errors or ()), password)
+    return Outcome((_describe_secret(target, password),), tuple(edited.errors or ()), password)
+
+
+def _warn_of_shared_file(context: ActionContext, config: Config, target: str, file: Path) -> None:
+    for use in secret_uses(config):
+        is_named = use.target == target and use.rule is None
+        if not is_named and use.secret.path.resolve() == file.resolve():
+            warning = f"This also changes {use.subject}, which is in the same file."
+            context.inform(logging.WARNING, warning)
 
 
 def _drop_old(context: ActionContext, config: Config, target: str) -> Outcome:
@@ -316,17 +331,8 @@ def _turn_off(context: ActionContext, target: str) -> Outcome:
         if not edit.config.targets[target].chap:
             raise config_error(context.file, ("targets", target, "chap"), "CHAP is already off")
         remove_chap(edit.document, target)
-        warn_of_missing_chap(context)
+        context = context.naming(*(AccessKey(target, key=key) for key in CHAP_KEYS))
         return context.apply(edit, f"Turned off CHAP on target {target}.", delete_secrets=True)
-
-
-def warn_of_missing_chap(context: ActionContext) -> None:
-    """Warn of the consequences of turning CHAP off."""
-    context.inform(
-        logging.WARNING,
-        "Without CHAP, anyone who can reach the server can claim the name of an allowed"
-        " initiator. Turn CHAP off on the initiators too, or their next login will fail.",
-    )
 
 
 def _warn_of_lockout(context: ActionContext, config: Config, target: str) -> None:

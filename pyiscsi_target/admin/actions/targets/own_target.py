@@ -3,9 +3,9 @@
 import itertools
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -13,21 +13,25 @@ from ....backup.offline_lock import holding, is_locked
 from ....client import Credentials, Portal, TargetUrl
 from ....config.iscsi_names import check_name
 from ....config.load import load_config
-from ....config.model import TargetConfig, is_pattern
+from ....config.model import Config, TargetConfig, is_pattern
 from ....config.own_addresses import is_usable, resolve
+from ....config.secret_uses import unusable_secrets
 from ....config.values import Endpoint, parse_endpoint
 from ....linux import debian_service
 from ....server.access.acl import ConfiguredTargets, credentials
 from ....server.local_addresses import address, enabled_portals, source_address, specific_endpoints
+from ....server.validations import LOCK_FILE
 from ....util.errors import UsageError
 from ....util.remedy import Remedy
+from ....validate import Options, Report
 from ...control import ControlError, ask
 from ...control.command_line import command_line
 from ..configs import require_target
 from ..inventory import current_status
+from .validation_events import announced
 
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
-_LOCK = "validate.lock"
+_ONE_TIME_SECRET = "the real nodes' access rules and CHAP secrets were not tested"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +43,8 @@ class TargetAccess:
     credentials: Credentials | None
     needs_rule: bool = False
     """Whether the server must first be asked to allow the names."""
+    caveats: tuple[str, ...] = ()
+    """Why a cluster may fail although the simulated nodes pass."""
 
     def names_for(self, node_count: int) -> tuple[str, ...]:
         """Return a name for each node. Nodes that share a name are told apart by their ISIDs."""
@@ -77,6 +83,7 @@ def find_access(
     listening = [*map(parse_endpoint, status["server"]["portals"])]
     portals = list(_local_portals(enabled_portals(config.server, listening)))
     targets = ConfiguredTargets(config)
+    caveats = tuple(_caveats(config, target))
     choices = [names, *(_allowed_names(config.targets[target], len(names)) if may_rename else ())]
     for choice in choices:
         for portal in portals:
@@ -86,7 +93,7 @@ def find_access(
                 required = targets.authentication(target, group[0], source)
                 assert required is not None
                 newest = next(reversed(credentials(required)), None)
-                return TargetAccess(TargetUrl(portal, target), group, newest)
+                return TargetAccess(TargetUrl(portal, target), group, newest, caveats=caveats)
     if not may_rename and len(set(names)) == 1:
         raise UsageError(f"target {target} does not allow {names[0]} to log in from the server")
     if not may_rename:
@@ -98,7 +105,9 @@ def find_access(
     if may_add_rule and risks_data and _has_several_lun_maps(config.targets[target]):
         why += ", and its LUN maps differ, so temporary access could affect the wrong disk"
     elif may_add_rule and any(rule.address for rule in config.targets[target].initiators):
-        return TargetAccess(TargetUrl(portals[0], target), tuple(names), None, needs_rule=True)
+        url = TargetUrl(portals[0], target)
+        caveats = (_ONE_TIME_SECRET, *caveats)
+        return TargetAccess(url, tuple(names), None, needs_rule=True, caveats=caveats)
     if may_add_rule and not config.targets[target].initiators:
         raise UsageError(f"target {target} allows no initiators yet; add the nodes first")
     arguments = {"initiators": _source_address(portals[0]), "target": target}
@@ -109,26 +118,61 @@ def find_access(
     ).with_remedy(allow)
 
 
-@contextmanager
-def validator_access(access: TargetAccess, state_dir: Path) -> Iterator[Credentials | None]:
-    """Yield the credentials to log in with, and add a temporary rule if that is necessary.
+def _caveats(config: Config, name: str) -> Iterator[str]:
+    if any(use.target == name for use in unusable_secrets(config)):
+        yield "a CHAP secret file of the target cannot be read"
+    target = config.targets[name]
+    disks = [set(target.luns_of(rule).values()) for rule in target.initiators]
+    if any(disks) and not set.intersection(*disks):
+        yield "no disk is in the LUN maps of all nodes"
 
-    Raises ControlError during another such block, because two runs would use the same initiator
-    ports, and remove each other's rules.
+
+@contextmanager
+def only_validation(state_dir: Path) -> Iterator[None]:
+    """Raise ControlError during another such block.
+
+    Two runs would use the same initiator ports, and remove each other's rules.
     """
-    if is_locked(state_dir / _LOCK):
+    if is_locked(state_dir / LOCK_FILE):
         raise ControlError("another validation is running; wait until it has finished")
-    with holding(state_dir / _LOCK):
-        if not access.needs_rule:
-            yield access.credentials
-            return
-        request = partial(ask, state_dir, "allow_validator", target=access.url.target)
-        chap = request(host=_source_address(access.url.portal), names=[*access.names])
-        try:
-            yield Credentials(chap["user"], chap["secret"].encode())
-        finally:
-            with suppress(ControlError):  # the rule is useless without its secret
-                request()
+    with holding(state_dir / LOCK_FILE):
+        yield
+
+
+def validate_with(
+    access: TargetAccess, state_dir: Path, options: Options, run: Callable[[Options], Report]
+) -> Report:
+    """Call `run`, announce it to the server, and add the caveats to its report.
+
+    If the access `needs_rule`, call this inside `only_validation`. Raises ExpectedError.
+    """
+    with announced(state_dir, access.url.target) as finish:
+        report = _with_rule(access, state_dir, options, run) if access.needs_rule else run(options)
+        report = replace(report, caveats=access.caveats)
+        finish(report.headline)
+    return report
+
+
+def _with_rule(
+    access: TargetAccess, state_dir: Path, options: Options, run: Callable[[Options], Report]
+) -> Report:
+    request = partial(ask, state_dir, "allow_validator", target=access.url.target)
+    granted = request(host=_source_address(access.url.portal), names=[*access.names])
+    was_lost = False
+    try:
+        if granted.get("lacks_secrets"):
+            raise UsageError(
+                f"target {access.url.target} denies every login, because the server could not read"
+                " its CHAP secret; restore the secret file and reload, or set a new secret"
+            )
+        one_time_secret = Credentials(granted["user"], granted["secret"].encode())
+        report = run(replace(options, credentials=one_time_secret))
+    finally:
+        with suppress(ControlError):  # the rule is useless without its secret
+            was_lost = request().get("was_lost", False)
+    if was_lost:
+        return replace(report, config_changed=True, refused="")
+    return report
 
 
 def _has_several_lun_maps(target: TargetConfig) -> bool:

@@ -11,10 +11,13 @@ from typing import Annotated, Literal
 
 from pydantic import Field, SecretStr
 
+from ....config.access_edits import AccessKey, changed_in_target, entries_of
+from ....config.acl_order import entry_to_pass, own_settings
 from ....config.edit import (
     ConfigEdit,
     add_initiator,
     keep_initiators,
+    move_initiator,
     rename_target,
     rule_table,
     set_enabled,
@@ -47,7 +50,7 @@ from ..disks.reservations import read_reservations
 from ..inventory import BURST_LIMITS
 from ..settings import Reset, Set, confine, new_paths, parse_changes, require_rule, write_changes
 from .access import initiator_entries, warn_of_reservations
-from .chap import ChapChange, Switch, changed_authentication, warn_of_missing_chap
+from .chap import ChapChange, Switch, changed_authentication
 from .targets import require_unused_name, sessions_on
 
 
@@ -146,15 +149,25 @@ class ChangeTarget(Action):
             name = self._new_name(context, config, target)
             harmful = require_unused(context, self._uses(config, target, name), force=self.force)
             self._set_plain_keys(context, edit, target, name)
-            self._set_settings(context, edit, target, secret_files)
+            keys = self._set_settings(context, edit, target, secret_files)
+            if self.state is not None:
+                keys.append(AccessKey(target, key="enabled"))
             if self.deny_all or self.allow is not None:
                 _replace_initiators(context, edit, target, self.allow or ())
+                keys.append(AccessKey(target, key="initiators"))
+            result = f"Changed target {name}."
+            if self.initiator is not None:
+                entry = str(self._table_in(config, context, target))
+                result += _move_if_hidden(context, edit, target, entry, keys)
             if name != target:
                 rename_target(edit.document, target, name)
-            result = f"Changed target {name}."
+                keys = [key._replace(target=name) for key in keys]
+                renamed = edit.draft()[1].targets[name]
+                keys += changed_in_target(name, config.targets[target], renamed)
+            context = context.naming(*keys)
             outcome = context.apply(edit, result, force=self.force, delete_secrets=True)
-        if outcome.config is not None and (self.deny_all or self.allow is not None):
-            warn_of_reservations(context, outcome.config)
+        if outcome.served is not None and (self.deny_all or self.allow is not None):
+            warn_of_reservations(context, outcome.served)
         return replace(outcome, harmful=(*harmful, *outcome.harmful)).with_result(target=name)
 
     def _new_name(self, context: ActionContext, config: Config, target: str) -> str:
@@ -202,8 +215,11 @@ class ChangeTarget(Action):
 
     def _set_settings(
         self, context: ActionContext, edit: ConfigEdit, target: str, files: ExitStack
-    ) -> None:
-        """Change the settings and CHAP secrets of the target, or of its entry for `initiator`."""
+    ) -> list[AccessKey]:
+        """Change the settings and CHAP secrets of the target, or of its entry for `initiator`.
+
+        Returns the keys that the user has named.
+        """
         current = self._table_in(edit.config, context, target)
         table, owner = target_table(edit.document, target), f"target {target}"
         if isinstance(current, InitiatorRule):
@@ -222,9 +238,15 @@ class ChangeTarget(Action):
             if settings_of(TargetConfig)["alias"] in changes:
                 shown = display_name(target, new.targets[target].alias)
                 require_unused_name(edit.config, context.file, shown, but=target)
-        inherits_chap = self.initiator is not None and edit.config.targets[target].chap
-        if self.chap == "off" and current.chap and not inherits_chap:
-            warn_of_missing_chap(context)
+        named = {*keys}
+        if chap.is_given:
+            named.add("chap")
+        if mutual.is_given:
+            named.add("mutual_chap")
+        if self.initiator is None:
+            return [AccessKey(target, key=key) for key in named]
+        named.update(setting.key for setting in changes)
+        return [AccessKey(target, str(current), key) for key in named]
 
     def _table_in(
         self, config: Config, context: ActionContext, target: str
@@ -232,6 +254,24 @@ class ChangeTarget(Action):
         if self.initiator is None:
             return config.targets[target]
         return require_rule(config, context.file, target, self.initiator)
+
+
+def _move_if_hidden(
+    context: ActionContext, edit: ConfigEdit, target: str, entry: str, keys: Sequence[AccessKey]
+) -> str:
+    """Move an entry so that its new settings apply. Return a sentence to append to the result."""
+    changed = edit.draft()[1].targets[target]
+    rule = entries_of(changed).get(entry)
+    if rule is None or not own_settings(rule):
+        return ""
+    settings = {key.key for key in keys if key.entry and key.key}
+    passed = entry_to_pass(changed.initiators, rule, settings)
+    if passed is None:
+        return ""
+    move_initiator(edit.document, target, entry, str(passed))
+    where = f"ahead of '{passed}', so that its settings apply."
+    context.explain(f"The entry '{entry}' will move {where}")
+    return f" Moved '{entry}' {where}"
 
 
 def _replace_initiators(

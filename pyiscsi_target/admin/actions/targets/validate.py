@@ -18,8 +18,7 @@ from ....validate.reports.json import as_json
 from ...control import ControlError
 from ..action import Action, Button, FormField, Target
 from ..context import ActionContext, Outcome, change
-from .own_target import find_access, validator_access
-from .validation_events import announced
+from .own_target import find_access, only_validation, validate_with
 
 
 class Validate(Action):
@@ -59,12 +58,12 @@ class Validate(Action):
                 )
             return Outcome(changes=(change("validated", Subject("target", url.target)),))
         state_dir = context.load().server.state_dir
+        options = Options(url, access.names_for(NODES_DEFAULT), access.credentials)
         try:
-            with validator_access(access, state_dir) as credentials:
-                options = Options(url, access.names_for(NODES_DEFAULT), credentials)
-                with announced(state_dir, url.target) as finish:
-                    report = asyncio.run(_validate(options, context))
-                    finish(report.headline)
+            with only_validation(state_dir):
+                report = validate_with(
+                    access, state_dir, options, lambda given: asyncio.run(_validate(given, context))
+                )
         except ConnectionLost as error:
             raise ControlError(f"cannot reach the target: {error}") from error
         return _outcome(report)

@@ -36,7 +36,7 @@ def announced_connections(state_dir: Path | None, target: str) -> Iterator[str]:
 
 
 @contextmanager
-def announced(state_dir: Path | None, target: str) -> Iterator[Callable[[str], None]]:
+def announced(state_dir: Path, target: str) -> Iterator[Callable[[str], None]]:
     """Report the block as one validation event. It passes its result to the yielded function."""
     results = ["It did not finish."]
     with announced_connections(state_dir, target) as run:

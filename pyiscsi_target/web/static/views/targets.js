@@ -89,12 +89,14 @@ function accessPanel(target) {
   const rows = target.initiators.map((rule) =>
     ({ ...rule, sessions: (isExact(rule) && !rule.address ? [rule.name] : rule.connected ?? []).flatMap((name) => sessions.get(name) ?? []) }));
   return panel("Allowed initiators", addInitiatorButton(target),
+    rows.filter(({ warning }) => warning).map(({ rule, warning }) => h("p.banner", { key: rule }, warning)),
     table(`access ${target.name}`, [
       { title: "Initiator", cell: (row) => (isExact(row) ? [link("initiators", row.name), h("div.iqn", row.rule)] : h("code", row.rule)) },
       { title: "Status", cell: (row) => (isExact(row) || !isResponding(row) ? initiatorState(row) : badge("good", `${connectedTo(row).size} connected`)) },
       INITIATOR.address,
       { title: "CHAP user", style: "wider", cell: (row) => (row.chap_users.length ? row.chap_users : target.chap_users).join(", ") || none() },
       actionsColumn(({ rule }) => [
+        actionButton("change-target", { name: target.name, initiator: rule, chap_secret: "" }, { label: "Secret", title: `Set the CHAP secret of ${nameOf(rule)}` }),
         actionButton("change-target", { name: target.name, initiator: rule, set: [] }, { label: "Limits", title: `Change the limits of ${nameOf(rule)}` }),
         actionsFor({ kind: "rule", target: target.name, initiator: rule }),
       ]),

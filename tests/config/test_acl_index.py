@@ -6,9 +6,9 @@ from itertools import product
 
 import pytest
 
+from pyiscsi_target.config import acl_index
+from pyiscsi_target.config.acl_index import RuleIndex
 from pyiscsi_target.config.model import InitiatorRule
-from pyiscsi_target.server.access import acl_index
-from pyiscsi_target.server.access.acl_index import RuleIndex
 
 RULES = (
     "iqn.2026-11.lab.example:a1",
