@@ -141,6 +141,7 @@ export function neededChoices({ fields }, about) {
 // Return the fields that the user must fill in: those that are not in `about`. If it has `set`, they
 // are the settings alone, and if it has an empty secret, that alone.
 export function fieldsOf(form, about, subject, choices) {
+  if (about.chap === "off") return [];
   if (about.set) return settingFields(choices, about);
   const secret = form.fields.find(({ name, choices: kind }) => kind === "chosen secret" && about[name] === "");
   if (secret) return [{ name: secret.name, label: secret.label, ...CHOICES[secret.choices](), required: true, placeholder: null }];

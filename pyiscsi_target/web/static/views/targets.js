@@ -95,9 +95,10 @@ function accessPanel(target) {
       { title: "Status", cell: (row) => (isExact(row) || !isResponding(row) ? initiatorState(row) : badge("good", `${connectedTo(row).size} connected`)) },
       INITIATOR.address,
       { title: "CHAP user", style: "wider", cell: (row) => (row.chap_users.length ? row.chap_users : target.chap_users).join(", ") || none() },
-      actionsColumn(({ rule }) => [
+      actionsColumn(({ rule, chap_users: users }) => [
         actionButton("change-target", { name: target.name, initiator: rule, chap_secret: "" }, { label: "Secret", title: `Set the CHAP secret of ${nameOf(rule)}` }),
         actionButton("change-target", { name: target.name, initiator: rule, set: [] }, { label: "Limits", title: `Change the limits of ${nameOf(rule)}` }),
+        users.length > 0 && actionButton("change-target", { name: target.name, initiator: rule, chap: "off" }, { label: "Clear secret", title: `Clear the CHAP secret of ${nameOf(rule)}` }),
         actionsFor({ kind: "rule", target: target.name, initiator: rule }),
       ]),
     ], rows, {
