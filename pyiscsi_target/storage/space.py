@@ -8,11 +8,13 @@ that knows only an upper bound reports a `warning` instead of refusing.
 
 import os
 import shutil
+import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from ..linux.mount_table import mount_table
 from ..util.sizes import format_size
 from ..util.threads import run_in_thread
 from .base import StorageError, StorageFault
@@ -33,6 +35,23 @@ def least_reserve_bytes(total_bytes: int) -> int:
     return min(RESERVE_BYTES, total_bytes // 10)
 
 
+def _other_datasets(device: int) -> dict[int, str]:
+    """Return the mount points of the other datasets in a ZFS dataset's pool, by `st_dev`."""
+    if sys.platform != "linux" or os.major(device):
+        return {}
+    pools: dict[str, dict[int, str]] = {}
+    for mount in mount_table():
+        if mount.fs_type == "zfs":
+            major, minor = map(int, mount.device_number.split(":"))
+            pool = mount.source.partition("/")[0]
+            pools.setdefault(pool, {})[os.makedev(major, minor)] = mount.point
+    for datasets in pools.values():
+        if device in datasets:
+            del datasets[device]
+            return datasets
+    return {}
+
+
 @dataclass(slots=True)
 class SpacePlan:
     """Guards the free space of one file system for one operation. Methods raise StorageError."""
@@ -42,6 +61,7 @@ class SpacePlan:
     reserves: Reserves = field(default_factory=dict)
     advice: str = "free some space and try again"
     _credit_bytes: int = field(default=0, init=False)  # may be taken before the next check
+    _datasets: dict[int, str] | None = field(default=None, init=False)  # from `_other_datasets`
 
     def temporary(self) -> "SpacePlan":
         """Return the plan of an operation that gives its space back, such as a merge. Blocking.
@@ -52,7 +72,8 @@ class SpacePlan:
         with self._errors():
             directory = self._directory()
             device, free_bytes = directory.stat().st_dev, shutil.disk_usage(directory).free
-        return replace(self, reserves={device: min(self.reserves.get(device, 0), free_bytes // 2)})
+        reserve_bytes = self._reserve_bytes(device, free_bytes)
+        return replace(self, reserves={device: min(reserve_bytes, free_bytes // 2)})
 
     def spare_bytes(self) -> int:
         """Return how much can be written now. It is negative below the reserve. Blocking."""
@@ -115,10 +136,23 @@ class SpacePlan:
         """Return the free, reserved and total bytes."""
         with self._errors():
             directory = self._directory()
-            reserve_bytes = self.reserves.get(directory.stat().st_dev, 0)
             usage = shutil.disk_usage(directory)
+            reserve_bytes = self._reserve_bytes(directory.stat().st_dev, usage.free)
         # Some FUSE and WebDAV file systems report a size of 0. Only a write can tell there.
         return usage.free if usage.total else 1 << 62, reserve_bytes, usage.total
+
+    def _reserve_bytes(self, device: int, free_bytes: int) -> int:
+        """Return how much of a file system's free space the disks in it or in its ZFS pool need."""
+        if self._datasets is None:
+            self._datasets = _other_datasets(device) if self.reserves else {}
+        reserve_bytes = self.reserves.get(device, 0)
+        for other in self._datasets.keys() & self.reserves.keys():
+            unreachable_bytes = 0  # because of a reservation there, or a quota here
+            with suppress(OSError):
+                other_free_bytes = shutil.disk_usage(self._datasets[other]).free
+                unreachable_bytes = max(0, other_free_bytes - free_bytes)
+            reserve_bytes = max(reserve_bytes, self.reserves[other] - unreachable_bytes)
+        return reserve_bytes
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
