@@ -39,6 +39,7 @@ Range = tuple[int, int]
 
 _BATCH_EXTENTS = 128  # written concurrently, so that they share the parent's syncs
 _BATCH_BYTES = 4 << 20
+_BATCH_HOLE_BYTES = 256 << 20  # a file without holes may have to write them as zeroes
 _FLUSH_BYTES = 16 << 20  # more dirty data would delay the syncs of other files
 _SCAN_BYTES = 64 << 20  # searched for holes in one call
 _DEALLOCATED_BYTES = 1 << 30  # per call
@@ -174,15 +175,22 @@ class Merge:
 
     async def _batches(self, ranges: Iterable[Range]) -> AsyncIterator[list[Extent]]:
         batch: list[Extent] = []
-        batch_bytes = 0
-        async for extent in _own_extents(self.child, ranges):
+        batch_bytes = hole_bytes = 0
+        extents = _own_extents(self.child, ranges)
+        if isinstance(self.parent, VhdxDisk) and self.parent.parent is None and self._frees_bytes:
+            extents = _join_holes(extents, self.parent.block_bytes)
+        async for extent in extents:
             is_hole = extent.state is Provisioning.DEALLOCATED
             for part in [extent] if is_hole else _chunks(extent):
                 batch.append(part)
-                batch_bytes += 0 if is_hole else part.length_bytes
-                if len(batch) == _BATCH_EXTENTS or batch_bytes >= _BATCH_BYTES:
+                if is_hole:
+                    hole_bytes += part.length_bytes
+                else:
+                    batch_bytes += part.length_bytes
+                is_large = batch_bytes >= _BATCH_BYTES or hole_bytes >= _BATCH_HOLE_BYTES
+                if is_large or len(batch) == _BATCH_EXTENTS:
                     yield batch
-                    batch, batch_bytes = [], 0
+                    batch, batch_bytes, hole_bytes = [], 0, 0
         if batch:
             yield batch
 
@@ -237,6 +245,27 @@ def _data_bytes(batch: Iterable[Extent]) -> int:
 def _chunks(extent: Extent) -> Iterator[Extent]:
     for start in range(extent.offset_bytes, end_of(extent), CHUNK_BYTES):
         yield Extent(start, min(CHUNK_BYTES, end_of(extent) - start), extent.state)
+
+
+async def _join_holes(extents: AsyncIterator[Extent], block_bytes: int) -> AsyncIterator[Extent]:
+    """Yield the extents, with adjacent holes joined within each block of this size.
+
+    A dynamic image frees a block only if one call deallocates all of it, and the blocks of its
+    child are usually smaller.
+    """
+    previous: Extent | None = None
+    async for extent in extents:
+        if previous is not None:
+            are_holes = previous.state is extent.state is Provisioning.DEALLOCATED
+            start = previous.offset_bytes
+            share_block = start // block_bytes == (end_of(extent) - 1) // block_bytes
+            if are_holes and share_block and end_of(previous) == extent.offset_bytes:
+                previous = Extent(start, end_of(extent) - start, extent.state)
+                continue
+            yield previous
+        previous = extent
+    if previous is not None:
+        yield previous
 
 
 async def _own_extents(
