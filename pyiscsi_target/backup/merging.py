@@ -5,7 +5,6 @@ read and written, so the cost follows the size of the change.
 """
 
 import asyncio
-import os
 import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, closing, suppress
@@ -24,7 +23,7 @@ from ..storage.open import open_image
 from ..storage.space import SpacePlan
 from ..storage.vhdx.disk import VhdxDisk
 from ..util.durability import sync_directory
-from ..util.files import LONG_RETRY_S, discard, remove, replace
+from ..util.files import LONG_RETRY_S, discard, remove, replace, set_mode, set_times
 from .checksums import DIGEST_BYTES, NO_DATA, Records, differing, digest_of, read_records
 from .destination import Backup, Image, hand_over, images_by_disk, seal
 from .manifest import Ranges
@@ -153,8 +152,8 @@ def unshare(image: Path, space: SpacePlan) -> None:
             copy.clone(image)
             copy.finish()
         hand_over(temporary, image.parent)
-        os.utime(temporary, ns=(status.st_atime_ns, status.st_mtime_ns))
-        temporary.chmod(0o400)
+        set_times(temporary, status.st_atime_ns, status.st_mtime_ns)
+        set_mode(temporary, 0o400)
         replace(temporary, image, LONG_RETRY_S)
         sync_directory(image.parent)
     finally:
@@ -167,7 +166,7 @@ def merge(parent: Path, child: Image, space: SpacePlan) -> None:
     The result has the child's name, and often its size. It gets a later modification time than any
     earlier file of that name, or else rsync and similar tools would not copy it.
     """
-    parent.chmod(0o600)
+    set_mode(parent, 0o600)
     asyncio.run(_merge(parent, child, space))
     fill_ntfs_holes(parent, space.check)
     seal(parent, max(time.time(), child.path.stat().st_mtime + _TIME_STEP_S))

@@ -146,6 +146,34 @@ def kept_writable(path: Path) -> Iterator[None]:
         yield
 
 
+# Modes and times of images, backups and the config
+#
+# Changing them can be denied even for a writable file: on exFAT, if its owner is not mapped into a
+# container, or by an ACL. A file whose mode must keep other users out needs a plain `chmod`.
+
+
+def set_mode(path: Path, mode: int) -> None:
+    """Change a file's mode. A denial is ignored if we already have the access of its owner bits."""
+    try:
+        path.chmod(mode)
+    except PermissionError:
+        needed = os.R_OK | os.W_OK if mode & stat.S_IWUSR else os.R_OK
+        if not os.access(path, needed):
+            raise
+
+
+def set_times(path: Path, accessed_ns: int, modified_ns: int) -> None:
+    """Change a file's times, unless that is denied."""
+    with suppress(PermissionError):
+        os.utime(path, ns=(accessed_ns, modified_ns))
+
+
+def require_changeable(path: Path) -> None:
+    """Raise OSError unless the file is writable, or `set_mode` can make it so."""
+    if not os.access(path, os.W_OK):
+        path.chmod(stat.S_IMODE(path.stat().st_mode))
+
+
 # Renaming and deleting
 
 

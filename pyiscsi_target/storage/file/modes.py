@@ -5,7 +5,7 @@ import stat
 import tempfile
 from pathlib import Path
 
-from ...util.files import discard
+from ...util.files import discard, set_mode
 from .new_file import TEMPORARY_PREFIX
 
 WRITABLE = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
@@ -20,7 +20,7 @@ def keeps_modes(directory: Path) -> bool:
         descriptor, name = tempfile.mkstemp(prefix=TEMPORARY_PREFIX, dir=directory)
         try:
             os.close(descriptor)
-            os.chmod(name, stat.S_IRUSR)
+            set_mode(Path(name), stat.S_IRUSR)
             return not os.stat(name).st_mode & WRITABLE
         finally:
             discard(Path(name))

@@ -97,14 +97,18 @@ class Deletion:
                 apply_journal(self.image, locks)
             for path in (self.snapshot, self.child):
                 locks.require_closed(path)
+            is_vhdx = format_of(self.snapshot) is ImageFormat.VHDX
+            files.require_changeable(self.snapshot)
+            if is_vhdx:
+                files.require_changeable(self.child)
             mark, self._status = deletion_mark(self.snapshot), self.snapshot.stat()
             self.was_intact = not mark.exists()
             if self.was_intact:
                 mark.touch(exist_ok=False)
                 give_to_owner(mark, self.snapshot)
             sync_directory(mark.parent)
-            self.snapshot.chmod(stat.S_IMODE(self._status.st_mode) | stat.S_IWUSR)
-            if format_of(self.snapshot) is not ImageFormat.VHDX:
+            files.set_mode(self.snapshot, stat.S_IMODE(self._status.st_mode) | stat.S_IWUSR)
+            if not is_vhdx:
                 return {}
             with _writable(self.child, None if self.child == self.image else mark):
                 return asyncio.run(_relink(self.child, self.snapshot, locks))
@@ -113,7 +117,7 @@ class Deletion:
         """Make the closed snapshot read-only again after an error, and keep its time."""
         if self._status is not None:
             with suppress(OSError):  # it may have been renamed
-                os.utime(self.snapshot, ns=(self._status.st_atime_ns, self._status.st_mtime_ns))
+                files.set_times(self.snapshot, self._status.st_atime_ns, self._status.st_mtime_ns)
                 protect(self.snapshot)
                 if self.was_intact:
                     files.remove(deletion_mark(self.snapshot))
@@ -295,7 +299,7 @@ def _writable(child: Path, mark: Path | None) -> Iterator[None]:
             file.seek(0)
             file.truncate(file.write(json.dumps([child.name, mode, time_ns]).encode()))
             os.fsync(file.fileno())
-    child.chmod(stat.S_IMODE(status.st_mode) | stat.S_IWUSR)
+    files.set_mode(child, stat.S_IMODE(status.st_mode) | stat.S_IWUSR)
     try:
         yield
     finally:
@@ -309,8 +313,8 @@ def _set_mode_and_time(path: Path, mode: int, time_ns: int) -> None:
     """Durably set a writable file's mode and modification time, which dates a snapshot."""
     descriptor = files.open_file(path, os.O_RDWR)
     try:
-        os.utime(path, ns=(time_ns, time_ns))
-        path.chmod(mode)
+        files.set_times(path, time_ns, time_ns)
+        files.set_mode(path, mode)
         sync_file(descriptor, whole=True)
     finally:
         os.close(descriptor)

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...util.durability import replacing, synced_file
-from ...util.files import open_file, remove
+from ...util.files import open_file, remove, set_mode
 from ...util.permissions import give_to_owner
 from ...util.remedy import Remedy
 from ..base import StorageError, StorageFault
@@ -43,11 +43,11 @@ _CREATION_S = 1.0  # creating a file also changes its inode shortly after the la
 
 
 def protect(snapshot: Path) -> None:
-    """Mark a file as a snapshot and make it read-only. Raises OSError."""
+    """Mark a file as a snapshot and make it read-only, as far as possible. Raises OSError."""
     if hasattr(os, "setxattr"):
         with suppress(OSError):  # not all file systems have extended attributes
             mark(snapshot)
-    snapshot.chmod(stat.S_IMODE(snapshot.stat().st_mode) & ~WRITABLE)
+    set_mode(snapshot, stat.S_IMODE(snapshot.stat().st_mode) & ~WRITABLE)
 
 
 def needs_mark(path: Path) -> bool:
