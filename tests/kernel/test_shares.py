@@ -1,4 +1,4 @@
-"""The server runs inside a guest, with its files on Linux's SMB, NFS and 9p clients."""
+"""The server runs inside a guest, with its files on Linux's SMB, NFS and 9p clients, or on ZFS."""
 
 import shlex
 import sys
@@ -8,6 +8,7 @@ import pytest
 
 from tests.kernel.guest import QEMU, TEST_TIMEOUT_S, accelerator, booted
 from tests.kernel.image import FILE_SERVER, image
+from tests.kernel.openzfs import BUILD_TIMEOUT_S, openzfs
 from tests.support.system.process import tool
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
@@ -95,3 +96,16 @@ def test_disk_is_writable_after_samba_restarts(guest):
 )
 def test_lost_image_is_rescued(guest, mount, story):
     run_story(guest, mount, story)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.slow
+@pytest.mark.timeout(BUILD_TIMEOUT_S + TEST_TIMEOUT_S)
+def test_copies_snapshots_and_backups_on_zfs_have_the_current_data(guest):
+    zfs = shlex.quote(str(openzfs()))
+    guest.run(f"busybox insmod /host{zfs}/spl.ko")
+    guest.run(f"busybox insmod /host{zfs}/zfs.ko zfs_arc_max={128 << 20}")
+    programs = f"PATH=$PATH:{zfs}/sbin:{zfs}/usr/sbin"
+    libraries = f"LD_LIBRARY_PATH={zfs}/lib/x86_64-linux-gnu:{zfs}/usr/lib/x86_64-linux-gnu"
+    command = shlex.join([sys.executable, str(SCRIPTS / "zfs_story.py")])
+    guest.run(f"HOME=/run/local TMPDIR=/run/local {programs} {libraries} chroot /host {command}")

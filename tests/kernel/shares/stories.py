@@ -80,9 +80,11 @@ class Lab:
             server.kill()
             server.join()
 
+    def session(self):
+        return Session.connect(self._url.portal, self._url.target, timeout_s=TIMEOUT_S)
+
     async def _transfer(self, block=None):
-        url = self._url
-        async with Session.connect(url.portal, url.target, timeout_s=TIMEOUT_S) as session:
+        async with self.session() as session:
             await session.ready(0)
             if block is not None:
                 for lba in LBAS:

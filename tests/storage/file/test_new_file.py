@@ -3,6 +3,7 @@
 import errno
 import os
 import tempfile
+import time
 
 import pytest
 
@@ -148,3 +149,14 @@ def test_next_file_removes_what_killed_processes_have_left(tmp_path):
             pass
     left = [name.removeprefix(TEMPORARY_PREFIX) for name in names(tmp_path)]
     assert left == [".other.tmp", "busy", "locked.tmp", "recent.tmp", "disk.vhd"]
+
+
+def test_new_files_survive_each_other_on_a_share_whose_clock_is_behind(tmp_path, monkeypatch):
+    share_s = time.time()
+    leftover = tmp_path / f"{TEMPORARY_PREFIX}killed.tmp"
+    leftover.touch()
+    os.utime(leftover, (share_s - 120, share_s - 120))
+    monkeypatch.setattr(time, "time", lambda: share_s + 120)
+    with new_file(tmp_path / "a.img"), new_file(tmp_path / "b.img"):
+        pass
+    assert names(tmp_path) == ["a.img", "b.img"]

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError
+from pyiscsi_target.storage.images import merge
 from pyiscsi_target.storage.images.merge import merge_into_parent
 from pyiscsi_target.storage.vhd.create import new_fixed
 from pyiscsi_target.storage.vhd.open import open_vhd
@@ -189,3 +190,40 @@ async def test_power_loss_during_a_vhdx_merge_with_a_resize_loses_no_data(kind, 
     changed = again.file.killed()
     again = vhdx_disks.reopened(changed, vhdx_disks.reopened(recorded.killed()))
     assert await read_all(again) == b"e" * 512 + content[512:]
+
+
+async def make_trimmed_chain():
+    """Like `make_vhdx_chain`. The child trims all of the parent's first block, and parts of two."""
+    file = vhdx_disks.new_file(12 * MIB, block_bytes=4 * MIB)
+    async with vhdx_disks.open_disk(file) as disk:
+        await write_bytes(disk, 0, b"p" * 12 * MIB)
+    raw = file.killed()
+    child = vhdx_disks.new_file(12 * MIB, parent=vhdx_disks.reopened(raw))
+    async with vhdx_disks.open_disk(child, vhdx_disks.reopened(raw)) as disk:
+        await disk.deallocate(0, 5 * MIB)
+        await disk.deallocate(6 * MIB, 6 * MIB)
+        await write_bytes(disk, 9 * MIB, b"c" * MIB)
+        content = await read_all(disk)
+    return raw, child.killed(), content
+
+
+async def test_merge_joins_only_the_childs_holes_in_bounded_batches(monkeypatch):
+    monkeypatch.setattr(merge, "_BATCH_HOLE_BYTES", 4 * MIB)
+    parent, child, content = await make_trimmed_chain()
+    async with vhdx_disks.reopened(child, vhdx_disks.reopened(parent)) as disk:
+        batches = [batch async for batch in merge.Merge(disk)._batches([(0, 12 * MIB)])]
+        assert [extent.length_bytes for extent in batches[0]] == [4 * MIB]
+        await merge_into_parent(disk, check_progress)
+        assert await read_all(disk.parent) == content
+
+
+@pytest.mark.slow
+async def test_power_loss_during_a_merge_that_frees_a_block_loses_no_data():
+    parent, child, content = await make_trimmed_chain()
+    file = CrashRecordingFile(parent, share=0.5)
+    async with vhdx_disks.reopened(child, vhdx_disks.open_disk(file)) as disk:
+        await merge_into_parent(disk, check_progress, adopts=True)
+    assert len(file.states) > 5
+    for state in file.states:
+        assert await read_all(vhdx_disks.reopened(child, vhdx_disks.reopened(state))) == content
+    assert await read_all(vhdx_disks.reopened(file.killed())) == content
