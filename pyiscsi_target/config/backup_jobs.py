@@ -60,7 +60,7 @@ class BackupJobConfig(Section):
     format: Literal["raw", "vhdx"] | None = Field(
         default=None,
         description="The image format. Default: `vhdx`, unless raw images are incremental in the"
-        " destination (XFS and btrfs) and its newest backup is not a VHDX backup.",
+        " destination (with reflinks) and its newest backup is not a VHDX backup.",
     )
     keep: int | None = Field(
         default=None,

@@ -104,7 +104,7 @@ class BackUp(Action):
     the same point in time, and hosts stay online. Snapshots are not included.
 
     After the first backup, only the changes are read and stored: with --format vhdx on any file
-    system, and with raw images on XFS and btrfs. Once a week, a backup also verifies the data that
+    system, and with raw images where reflinks work. Once a week, a backup also verifies data that
     it builds on, and reads the disks completely to check that no change was missed.
 
     Exits with status 1 if a disk is missing or incomplete. The other disks are still saved.
