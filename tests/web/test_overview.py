@@ -18,7 +18,7 @@ from tests.support.frontends.browser import (
 from tests.support.frontends.commands import succeeds
 from tests.support.frontends.first_run import submit
 from tests.support.servers.server import Setup, serving
-from tests.web.test_page import NODE, TYPE, Node, served
+from tests.web.test_page import LAPTOP, NODE, TYPE, Node, failed_over, served
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -39,6 +39,21 @@ async def test_unused_placeholder_nodes_are_not_counted(tmp_path, browser):
                 "1 of 2"
             )
         await node.session.close()
+
+
+@pytest.mark.exhaustive
+async def test_lost_file_alert_is_visible_without_scrolling_after_a_failover(tmp_path, browser):
+    disks = {name: {"path": f"{name}.vhdx", "size": "64 MiB"} for name in ("data", "quorum")}
+    with serving(Setup(disks, server={"web": "127.0.0.1:0"}), tmp_path) as server:
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        async with failed_over(server) as node, open_page(browser, url, viewport=LAPTOP) as page:
+            await node.write()
+            await expect(page.locator(".gap")).to_be_visible()
+            (tmp_path / "data.vhdx").unlink()
+            headline = re.compile(r'^Critical: Disk "data"[^/]*do not stop the server')
+            await expect(page.get_by_title("Go to the alerts")).to_have_text(headline)
+            rescue = page.get_by_role("button", name="Rescue the disk")
+            await expect(rescue).to_be_in_viewport(ratio=1)
 
 
 @pytest.mark.exhaustive

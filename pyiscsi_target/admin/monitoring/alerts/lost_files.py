@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from ....disks.disk import ServedDisk
-from ....disks.lost_files import LostFile
+from ....disks.lost_files import Fate, LostFile
 from ....storage.images.orphans import listed
 from ....util.remedy import Remedy
 from .alert import Alert
@@ -14,25 +14,29 @@ _HARM = "its file was moved, replaced or deleted"
 def lost_file_alert(disk: ServedDisk, config_file: str) -> Alert:
     """Return the alert for a disk that has `lost_files`."""
     lost = disk.lost_files
+    # The Overview's headline has room only for the first words.
+    headline = f'Disk "{disk.name}" has lost a file: do not stop the server.'
+    if all(file.fate is Fate.OVERWRITTEN for file in lost):  # the server has no better copy
+        headline = f'Disk "{disk.name}" has lost a file.'
     for file in lost:
         if file.other_remedy is not None:
-            text = f'{file}. Disk "{disk.name}" needs it.'
+            text = f"{headline} {file}."
             return Alert("disk_file_lost", text, file.other_remedy, disk=disk.name, harm=_HARM)
-    were, them = ("was", "it") if len(lost) == 1 else ("were", "them")
-    text = (
-        f"{listed([file.path for file in lost])} {were} moved, replaced or deleted. Disk"
-        f' "{disk.name}" needs {them}, and would be lost if the server stopped now.'
-    )
+    were = "was" if len(lost) == 1 else "were"
+    text = f"{headline} {listed([file.path for file in lost])} {were} moved, replaced or deleted."
     remedy = " ".join(_advice(lost))
     rescue = Remedy("Rescue the disk", "rescue", {"disk": disk.name}, config_file)
     return Alert("disk_file_lost", text, remedy, rescue, disk=disk.name, harm=_HARM)
 
 
 def _advice(lost: Sequence[LostFile]) -> Iterator[str]:
-    yield "Do not stop the server, because it may have the only copy of the data."
+    yield "The server may have the only copy of the data."
     images = [file for file in lost if not file.is_parent]
     if any(image.is_replaced for image in images):
-        yield "If you meant to serve the new image instead, reload the config."
+        yield (
+            "A reload would serve the replacement, and discard all writes that it lacks, such as"
+            " those since it was copied or moved to another drive."
+        )
     elif any(image.moved_to is not None for image in images):
         yield "If you meant to move the disk, correct `path` and reload the config."
     if any(file.is_replaced for file in lost):

@@ -3,7 +3,7 @@
 import { h } from "../dom.js";
 import { age, bytes, count, number } from "../format.js";
 import { totalSamples } from "../history.js";
-import { iopsOf, isResponding, sum, throughputOf } from "../model.js";
+import { alertsOf, iopsOf, isCritical, isResponding, sum, throughputOf } from "../model.js";
 import { nameOf, shorten } from "../names.js";
 import { alertHeadline, drawAlerts } from "../parts/alerts.js";
 import { connectCommands, isUsable } from "../parts/connect.js";
@@ -34,14 +34,16 @@ export function overviewView(context) {
   const failovers = drawFailovers(context);
   const hasRecentFailover = status.failovers.some(({ steps }) => now - Date.parse(steps.at(-1).time) < RECENT_MS);
   const isPictureFirst = picture && (!setup || hasRecentFailover); // then an alert must not push it down during a failover
+  const hasCriticalAlert = alertsOf(status).some(isCritical);
   return [
     viewTitle("Overview", { actions: [isPictureFirst && alertHeadline(status), !setup && setupButton(status, "wide")] }),
     !isPictureFirst && drawAlerts(status),
     drawRecovery(context),
     !isPictureFirst && setup,
     picture,
+    isPictureFirst && hasCriticalAlert && drawAlerts(status),
     hasRecentFailover && failovers,
-    isPictureFirst && [drawAlerts(status), setup],
+    isPictureFirst && [!hasCriticalAlert && drawAlerts(status), setup],
     !setup && [tiles(context), connectPanel(context)],
     !picture && disks.size > 0 && h("div.columns", { key: "lists" },
       summary("disks", "Disks", [DISK.nameWithState, DISK.state, DISK.capacity, DISK.owner], disks,
