@@ -144,7 +144,7 @@ class Application:
         self._operations = LongOperations(file, config.server.state_dir) if file else None
         self._destinations = DestinationWatch(lambda: self.running.config, self.alerts.lost_disks)
         self._volume_alert = VolumeAlert(lambda: self.running.config, base_dir)
-        self._rescues = RescueRequests(self._disks, self._stop.requested.is_set)
+        self._rescues = RescueRequests(self._disks, file, self._stop.requested.is_set)
         self.handlers = self._handlers()
         dispatcher = Dispatcher(self.handlers, self._disks.locks, self._ownership.require_active)
         self._control = ControlServer(config.server.state_dir, dispatcher)

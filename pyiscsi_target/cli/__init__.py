@@ -133,6 +133,8 @@ class _Main(Group):
                 inform(ERROR, line)
             if HINT in ctx.meta:
                 inform(ERROR, ctx.meta[HINT])
+            elif rescue := _rescue_of_config(error):
+                inform(ERROR, f"If it was deleted, do not stop the server, but run: {rescue}")
             elif ctx.invoked_subcommand in ("check", "serve"):
                 _suggest_init(error)
             sys.exit(error.exit_status)
@@ -157,6 +159,19 @@ class _Main(Group):
         finally:
             current_origin.reset(origin)
             on_delay.reset(token)
+
+
+def _rescue_of_config(error: ExpectedError) -> str | None:
+    """Return the command that gets a missing config back, if a server may still have it."""
+    from ..config.load import ConfigError
+
+    if not (isinstance(error, ConfigError) and isinstance(error.__cause__, FileNotFoundError)):
+        return None
+    from ..admin.actions.disks.lost_config import used_state_dirs  # imports the image formats
+
+    if not used_state_dirs(error.path):
+        return None
+    return shell.join(("pyiscsi-target", "disk", "rescue", "--config", str(error.path)))
 
 
 def _suggest_init(error: ExpectedError) -> None:

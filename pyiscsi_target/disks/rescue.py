@@ -46,6 +46,8 @@ class Step:
     lost: LostFile
     is_copied: bool  # otherwise it is renamed
     set_aside: Path | None  # the new name of its replacement
+    later_bytes: int = 0  # the data of the files that will be copied to its drive afterwards
+    keeps_reserved_space: bool = True  # known once it has been copied
 
 
 def plan_steps(lost: Sequence[LostFile]) -> list[Step]:
@@ -154,7 +156,9 @@ class Rescue:
         with mapped_errors(path):
             try:
                 self._make_directory(path)
-                copy_open_file(step.lost.file, temporary, self._space(path), self.progress)
+                step.keeps_reserved_space = copy_open_file(
+                    step.lost.file, temporary, self._space(path), self.progress, step.later_bytes
+                )
                 undo.enter_context(_synced_afterwards(path))
                 _set_aside(step, undo)
                 if sys.platform == "win32":  # deleting one of two links would make it writable

@@ -16,7 +16,10 @@ from pyiscsi_target.client.cdbs import read_16
 from pyiscsi_target.disks import lost_files, rescue
 from pyiscsi_target.disks.file import File
 from pyiscsi_target.storage.base import StorageError, StorageFault
+from pyiscsi_target.storage.file.allocation import allocate_mode
 from pyiscsi_target.storage.file.locks import require_unused
+from pyiscsi_target.storage.file.new_file import data_bytes
+from pyiscsi_target.storage.images import open_copy
 from tests.disks.served_chain import (
     DATA,
     Chain,
@@ -26,7 +29,7 @@ from tests.disks.served_chain import (
     sync,
     trash,
 )
-from tests.support.frontends.commands import change
+from tests.support.frontends.commands import change, fails
 from tests.support.frontends.disk_commands import done
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, config_of
@@ -53,10 +56,11 @@ def after_copy(monkeypatch, work):
     """Await `work` when a copy is complete but has no name yet, and then report the progress."""
     copy, loop = rescue.copy_open_file, asyncio.get_running_loop()
 
-    def copy_and_work(source, target, space, progress):
-        copy(source, target, space, progress)
+    def copy_and_work(source, target, space, progress, later_bytes):
+        has_fitted = copy(source, target, space, progress, later_bytes)
         asyncio.run_coroutine_threadsafe(work(), loop).result()
         progress(1, 1)
+        return has_fitted
 
     monkeypatch.setattr(rescue, "copy_open_file", copy_and_work)
 
@@ -298,19 +302,83 @@ async def test_copy_does_not_take_the_reserve_of_the_disks(tmp_path, monkeypatch
         assert files_of(chain) == {}
 
 
-async def test_fixed_image_needs_all_of_its_space_first_and_none_later(tmp_path, monkeypatch):
-    chain = Chain(tmp_path, "img")
-    chain.edit(kind="fixed")
-    usage = shutil.disk_usage(tmp_path)._replace(total=100 * MIB, free=13 * MIB)
+def allocated_bytes(file):
+    return 512 * file.stat().st_blocks
+
+
+def require_visible_reserve(image):
+    with image.open("rb") as file:
+        if allocated_bytes(image) - data_bytes(file.fileno()) < 32 * MIB:
+            pytest.skip("this file system does not tell reserved space from data")
+
+
+@pytest.mark.parametrize("obstacle", [None, "no FIEMAP", "full drive", "quota"])
+@pytest.mark.parametrize("suffix", ["img", "vhdx"])
+async def test_reserved_space_is_kept_if_it_fits(tmp_path, monkeypatch, suffix, obstacle):
+    def exceed_quota(*arguments):
+        allocate_mode(*arguments)
+        raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    chain = Chain(tmp_path, suffix)
+    chain.edit(kind="fixed", size="64 MiB")
+    usage = shutil.disk_usage(tmp_path)._replace(total=100 * MIB, free=60 * MIB)
+    fits = obstacle in (None, "no FIEMAP")
     async with chain.served():
         await chain.write(0, DATA)
+        require_visible_reserve(chain.image)
         chain.image.unlink()
-        with monkeypatch.context() as patch:
-            patch.setattr(shutil, "disk_usage", lambda path: usage)
-            patch.setattr("pyiscsi_target.storage.space.may_compress", lambda path: True)
-            assert "needs 4 MiB" in await chain.fails("disk rescue")
-        monkeypatch.setattr("pyiscsi_target.storage.space.SpacePlan.take", fail)
-        await chain.rescue()
+        if fits:  # the copy then needs no more space
+            monkeypatch.setattr("pyiscsi_target.storage.space.SpacePlan.take", fail)
+        if obstacle == "no FIEMAP":
+            monkeypatch.setattr(open_copy, "has_fiemap", lambda fd: False)
+        elif obstacle == "full drive":
+            monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+        elif obstacle == "quota":
+            monkeypatch.setattr(open_copy, "allocate_mode", exceed_quota)
+        result = await chain.succeeds("disk rescue")
+        assert ("did not fit" not in result.stderr) == fits
+        assert (allocated_bytes(chain.image) >= 64 * MIB) == fits
+        assert await chain.read() == DATA
+
+
+async def test_reserved_space_leaves_room_for_the_data_of_other_files(tmp_path, monkeypatch):
+    lab = Chain(tmp_path)
+    fixed = {"path": "a.img", "size": 64 * MIB, "kind": "fixed"}
+    config_of(tmp_path, disks={"a": fixed, "b": {"path": "b.img"}})
+    (tmp_path / "b.img").write_bytes(b"b" * 2 * MIB)
+    async with lab.served():
+        require_visible_reserve(tmp_path / "a.img")
+        for image in tmp_path.glob("*.img"):
+            image.unlink()
+        monkeypatch.setattr(open_copy.SpacePlan, "spare_bytes", lambda plan: 65 * MIB)
+        assert 'disk "a"' in (await lab.succeeds("disk rescue")).stderr
+
+
+async def test_deleted_config_comes_back_with_its_comments_and_current_sizes(tmp_path):
+    chain = Chain(tmp_path, "img")
+    chain.config.write_text(f"# The lab\n{chain.config.read_text()}")
+    async with chain.served():
+        await chain.write(0, DATA)
+        await chain.succeeds("disk resize data '2 MiB'")
+        text = chain.config.read_text()
+        chain.config.unlink()
+        chain.image.unlink()
+        await chain.succeeds("disk rescue --dry-run")
+        advice = await fails("check", chain.config, status=2)
+        assert "pyiscsi-target init" not in advice
+        assert "Do not stop" in (await chain.paste(advice.partition("run: ")[2])).stderr
+        assert chain.config.read_text() == text
+        assert not chain.config.stat().st_mode & 0o077
+    assert await chain.stored() == DATA
+
+
+async def test_config_is_not_taken_from_the_server_of_another_file(tmp_path, monkeypatch):
+    chain, other = Chain(tmp_path, "img"), tmp_path / "other.toml"
+    async with chain.served():
+        assert "Do not stop" in await fails("disk", "rescue", "--config", other, status=2)
+        assert not other.exists()
+        monkeypatch.chdir(chain.image.parent)
+        assert "do not stop" in await fails("disk", "rescue", status=2)
 
 
 async def test_renamed_directory_is_only_to_be_renamed_back(tmp_path):

@@ -101,8 +101,8 @@ STORIES = {
         Lab.start_to_lose_files,
         Given("mv disks/raw.img moved.img"),
         "disk rescue",
-        Given("rm -r disks"),
-        "disk rescue",
+        Given("rm -r disks config.toml"),
+        "disk rescue --config config.toml",
     ],
     "child": [
         "disk create base.vhd --size 2MiB",

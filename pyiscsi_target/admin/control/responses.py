@@ -87,3 +87,4 @@ class RescueResponse(Response):
     files: list[RescuedFile]
     errors: dict[str, str]  # by disk
     not_ready: list[str]  # these disks have no open files
+    warnings: list[str] = []  # older servers omit it

@@ -2,19 +2,23 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
+from pathlib import Path
 
+from ...config.load import ConfigError, config_from_text, read_text
+from ...config.model import DiskConfig
 from ...disks.disk import ServedDisk
 from ...disks.in_parallel import for_each
-from ...disks.lost_files import LostFile
+from ...disks.lost_files import FileId, LostFile
 from ...disks.operation_locks import Scope
 from ...disks.rescue import Rescue, Step, plan_steps
 from ...disks.reserves import measure_reserves
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...storage.base import StorageError
+from ...storage.file.new_file import data_bytes
 from ...storage.space import Reserves
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json
@@ -37,8 +41,11 @@ _log = logging.getLogger(__name__)
 class RescueRequests:
     """Runs rescues. A stop waits for them, because it would close the only copy of the data."""
 
-    def __init__(self, disks: ServedDisks, is_stopping: Callable[[], bool]) -> None:
+    def __init__(
+        self, disks: ServedDisks, config_file: Path | None, is_stopping: Callable[[], bool]
+    ) -> None:
         self._disks = disks
+        self._config_file = config_file
         self._is_stopping = is_stopping
         self._running: set[asyncio.Task[RescueResponse]] = set()
 
@@ -46,7 +53,8 @@ class RescueRequests:
         """Put back the lost files of the `disks`, or of all. One that fails affects no other."""
         if self._is_stopping():
             raise ControlError("the server is stopping; nothing was changed")
-        task = asyncio.create_task(_Request(self._disks, request, self._is_stopping).run())
+        rescue = _Request(self._disks, request, self._is_stopping)
+        task = asyncio.create_task(rescue.run(self._config_file))
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         return (await asyncio.shield(task)).report()
@@ -68,12 +76,14 @@ class _Request:
         self._disks = disks
         self._request = request
         self._is_stopping = is_stopping
-        self._response = RescueResponse(files=[], errors={}, not_ready=[])
+        self._response = RescueResponse(files=[], errors={}, not_ready=[], warnings=[])
+        self._unsaved_bytes: dict[FileId, int] = {}  # the data of each file that awaits its copy
         self._previewed_bytes: dict[int, int] = {}  # see `Rescue.check`
         self._loop = asyncio.get_running_loop()
         self._report_at_s = 0.0
 
-    async def run(self) -> RescueResponse:
+    async def run(self, config_file: Path | None) -> RescueResponse:
+        configured = await run_in_thread(partial(_configured_disks, config_file))
         lost = await self._search(self._selected())
         lost_ids = {file.id for files in lost.values() for file in files}
         opened = [disk for disk in self._disks.by_name.values() if disk.store is not None]
@@ -87,6 +97,7 @@ class _Request:
             reserves, _ = await measure_reserves(self._disks)
             for disk in disks:
                 with self._recording_errors(disk):
+                    _require_same_path(disk, configured.get(disk.name, disk.config))
                     await self._rescue(disk, locked, reserves)
             await self._disks.probe(first={disk.name for disk in locked})
         return self._response
@@ -107,6 +118,7 @@ class _Request:
             with self._recording_errors(disk):
                 if files := await _lost_files(disk):
                     lost[disk] = files
+                    self._unsaved_bytes.update(await run_in_thread(partial(_data_to_copy, files)))
 
         await for_each(disks, examine)
         return lost
@@ -142,11 +154,24 @@ class _Request:
             _require_no_hosts(disk)
         for step in steps:
             if not self._request.dry_run:
-                await rescue.run(step)
-                log_event(_log, logging.INFO, "file_rescued", disk=disk.name, path=step.lost.path)
+                await self._run_step(rescue, step)
             done.append(_describe(disk, step))
         if not self._request.dry_run and (left := await _lost_files(disk)):
             raise ControlError(f"{left[0]}; see `status`")
+
+    async def _run_step(self, rescue: Rescue, step: Step) -> None:
+        own_device, _ = step.lost.id
+        self._unsaved_bytes.pop(step.lost.id, None)
+        for (device, _), size_bytes in self._unsaved_bytes.items():
+            if device == own_device:
+                step.later_bytes += size_bytes
+        await rescue.run(step)
+        log_event(_log, logging.INFO, "file_rescued", disk=rescue.disk.name, path=step.lost.path)
+        if not step.keeps_reserved_space:
+            self._response.warnings.append(
+                f"{step.lost.path} has all of its data, but its preallocated space did not fit."
+                f' Writes to disk "{rescue.disk.name}" can now fail if its drive fills up.'
+            )
 
     def _require_rescuable(self, disk: ServedDisk, file: LostFile) -> None:
         if file.other_remedy is not None:
@@ -177,6 +202,35 @@ class _Request:
 async def _lost_files(disk: ServedDisk) -> Sequence[LostFile]:
     async with asyncio.timeout(EXAMINE_TIMEOUT_S):
         return await run_in_thread(disk.find_lost_files)
+
+
+def _data_to_copy(files: Sequence[LostFile]) -> dict[FileId, int]:
+    """Return the bytes of data in each file that cannot be renamed back. Blocking."""
+    sizes_bytes = {}
+    for lost in files:
+        if lost.other_remedy is None and not lost.can_rename:
+            with suppress(OSError):  # its rescue reports that
+                sizes_bytes[lost.id] = data_bytes(lost.file.fd)
+    return sizes_bytes
+
+
+def _configured_disks(file: Path | None) -> Mapping[str, DiskConfig]:
+    """Return the disks that the next reload or start would serve. Blocking."""
+    if file is not None:
+        with suppress(ConfigError):  # the command has dealt with that
+            return config_from_text(file, read_text(file)).disks
+    return {}
+
+
+def _require_same_path(disk: ServedDisk, configured: DiskConfig) -> None:
+    """Raise ControlError if the next reload would leave the rescued image for another file."""
+    if configured.path == disk.config.path:
+        return
+    raise ControlError(
+        f"its `path` in the config is now {configured.path}, so the next reload or start would not"
+        f" serve the rescued image. Do not stop the server. Set `path` back to {disk.config.path},"
+        " and then try again"
+    )
 
 
 def _require_no_hosts(disk: ServedDisk) -> None:

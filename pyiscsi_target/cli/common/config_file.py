@@ -148,7 +148,10 @@ def default_config(context: click.Context | None = None) -> Path:
             "The Windows services have" if found[0].is_absolute() else "The current directory has"
         )
         why = f"{owner} several configs: {listed([*map(str, found)])}"
-    raise click.UsageError(f"{why}. Specify one with --config or {CONFIG_VARIABLE}.", context)
+    message = f"{why}. Specify one with --config or {CONFIG_VARIABLE}."
+    if context is not None and context.command.name == "rescue":
+        message += " If it was deleted, do not stop the server, but specify the path that it had."
+    raise click.UsageError(message, context)
 
 
 def optional_config() -> Path | None:

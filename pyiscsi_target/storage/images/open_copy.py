@@ -10,11 +10,13 @@ from pathlib import Path
 from ...linux.walk import hand_over
 from ...util import files
 from ...util.durability import sync_file
-from ..base import OpenFile, StorageError, StorageFault
+from ..base import OpenFile, Provisioning, StorageError, StorageFault
 from ..file.allocation import (
     RESERVE,
     allocate_mode,
     data_runs,
+    extents,
+    has_fiemap,
     make_sparse,
     overwrite_in_place,
     overwrites_in_place,
@@ -28,24 +30,30 @@ from ..formats import ImageFormat, format_of
 from ..space import SpacePlan
 
 _UNSYNCED_BYTES = 64 << 20  # more would delay the flushes of other disks on the drive
+_OVERHEAD_BYTES = 1 << 20  # a file system may count this much for a file besides its data
 
 
 def require_space_for_copy(source: OpenFile, space: SpacePlan, planned_bytes: int) -> int:
-    """Check that a copy fits besides other planned ones, and return the space for all of them.
+    """Check that a file's data fits besides other planned copies, and return the space for all.
 
     Raises OSError and StorageError.
     """
-    status = os.fstat(source.fd)
-    is_thick = _is_thick(status)
-    total_bytes = planned_bytes + (status.st_size if is_thick else data_bytes(source.fd))
-    space.require(total_bytes, is_data=not is_thick)
+    total_bytes = planned_bytes + data_bytes(source.fd)
+    space.require(total_bytes)
     return total_bytes
 
 
 def copy_open_file(
-    source: OpenFile, target: Path, space: SpacePlan, progress: Callable[[int, int], None]
-) -> None:
+    source: OpenFile,
+    target: Path,
+    space: SpacePlan,
+    progress: Callable[[int, int], None],
+    later_bytes: int,
+) -> bool:
     """Create `target` durably, with the data, holes, permissions and time of `source`.
+
+    The copy also gets the source's reserved ranges, if that leaves `later_bytes` for the data of
+    other copies. Returns False if it does not.
 
     Others may read the source meanwhile. Raises OSError and StorageError, after which the caller
     removes the target.
@@ -60,10 +68,10 @@ def copy_open_file(
         overwrite_in_place(fd, overwrites_in_place(source.fd))
         if format_of(name) is ImageFormat.RAW:  # Hyper-V rejects sparse VHD and VHDX files
             make_sparse(fd)
-        set_length(fd, status.st_size)
-        if _is_thick(status):
-            allocate_mode(fd, RESERVE, 0, status.st_size)
-        _copy_data(source, fd, space, progress)
+        has_fitted = _reserve(fd, status.st_size, _ranges_to_reserve(source), space, later_bytes)
+        # Reading ahead makes reserved ranges look like data, so they would be written after all.
+        skips_zeroes = not (has_fitted and reports_holes_reliably(source.fd))
+        _copy_data(source, fd, space, progress, skips_zeroes=skips_zeroes)
         fill_ntfs_holes(target, space.require, name=name)
         _copy_attributes(source.fd, fd, status)
         with suppress(PermissionError):  # not every file system lets its users set these
@@ -71,20 +79,62 @@ def copy_open_file(
             target.chmod(stat.S_IMODE(status.st_mode))
         sync_file(fd, whole=True)
     progress(status.st_size, status.st_size)
+    return has_fitted
 
 
-def _is_thick(status: os.stat_result) -> bool:
-    """Return whether all of a file is allocated. Its unwritten ranges still look like holes."""
-    blocks: int = getattr(status, "st_blocks", 0)
-    return 512 * blocks >= status.st_size
+def _allocated_bytes(fd: int) -> int:
+    blocks: int = getattr(os.fstat(fd), "st_blocks", 0)
+    return 512 * blocks
+
+
+def _ranges_to_reserve(source: OpenFile) -> list[tuple[int, int]]:
+    """Return (offset, length) of a file's allocated ranges, unless its data alone needs them."""
+    size_bytes = os.fstat(source.fd).st_size
+    allocated_bytes = _allocated_bytes(source.fd)
+    if allocated_bytes >= size_bytes:
+        return [(0, size_bytes)]
+    if not has_fiemap(source.fd):  # reserved ranges look like holes, but a VHDX has few real ones
+        is_vhdx = format_of(Path(source.name)) is ImageFormat.VHDX
+        if is_vhdx and allocated_bytes > data_bytes(source.fd) + _OVERHEAD_BYTES:
+            return [(0, size_bytes)]
+        return []
+    ranges = []
+    has_reserved = False
+    for extent in extents(source.fd, 0, size_bytes, anchors=True):
+        if extent.state is Provisioning.ANCHORED:
+            has_reserved = True
+        if extent.state is not Provisioning.DEALLOCATED:
+            ranges.append((extent.offset_bytes, extent.length_bytes))
+    return ranges if has_reserved else []
+
+
+def _reserve(
+    fd: int, size_bytes: int, ranges: list[tuple[int, int]], space: SpacePlan, later_bytes: int
+) -> bool:
+    """Extend an empty file, and reserve all of the ranges or none. Return whether they fit."""
+    set_length(fd, size_bytes)
+    if ranges and sum(length for _, length in ranges) + later_bytes > space.spare_bytes():
+        return False
+    try:
+        for offset, length in ranges:
+            allocate_mode(fd, RESERVE, offset, length)
+    except OSError:  # as with a quota; the data may still fit
+        set_length(fd, 0)
+        set_length(fd, size_bytes)
+        return False
+    return True
 
 
 def _copy_data(
-    source: OpenFile, fd: int, space: SpacePlan, progress: Callable[[int, int], None]
+    source: OpenFile,
+    fd: int,
+    space: SpacePlan,
+    progress: Callable[[int, int], None],
+    *,
+    skips_zeroes: bool,
 ) -> None:
-    status = os.fstat(fd)
-    size_bytes = status.st_size
-    skips_zeroes = not reports_holes_reliably(source.fd)
+    size_bytes = os.fstat(fd).st_size
+    is_reserved = _allocated_bytes(fd) >= data_bytes(source.fd)
     unsynced_bytes = 0
     for offset, end in data_runs(source.fd, 0, size_bytes):
         while offset < end:
@@ -93,7 +143,7 @@ def _copy_data(
             if skips_zeroes and data == bytes(len(data)):
                 offset += len(data)
                 continue
-            if not _is_thick(status):  # otherwise the copy already has all of its space
+            if not is_reserved:
                 space.take(len(data))
             os.lseek(fd, offset, os.SEEK_SET)
             offset += os.write(fd, data)

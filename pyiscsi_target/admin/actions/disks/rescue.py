@@ -1,10 +1,13 @@
 """The action that puts the lost files of served disks back."""
 
 import logging
+import os
 from typing import Literal
 
+from ....config.create import state_dir_for
 from ....config.model import Config
 from ....server.reload.change import Subject
+from ....storage.base import StorageError
 from ...control import ControlError, NotRunning, OutdatedServer, ask_for_change
 from ...control.messages import on_progress
 from ...control.responses import RescuedFile, RescueResponse
@@ -12,15 +15,18 @@ from ...handlers.offline import MAX_WAIT_S
 from ..action import Action, Button
 from ..configs import find_disk
 from ..context import ActionContext, Outcome, change
+from .lost_config import config_in_server, used_state_dirs, write_back
 from .snapshots import OptionalDisks
 
 _CLOSED = "Look for a missing file in the trash, or restore a backup"
+_KEEP_RUNNING = "Do not stop the server, because it may have the only copy of the data."
 
 
 class RescueDisks(Action):
     """Put back the moved, replaced or deleted files that the server still has open.
 
     Without DISK, it rescues every disk that needs it, unless another file has taken the path.
+    If the config was deleted too, specify it with --config to get it back from the server.
     """
 
     command = "disk rescue"
@@ -32,7 +38,9 @@ class RescueDisks(Action):
     disks: OptionalDisks = ()
 
     def run(self, context: ActionContext) -> Outcome:
-        response = self._ask(context, context.load())
+        response = self._ask(context, _load_or_recover(context))
+        for warning in response.warnings:
+            context.inform(logging.WARNING, warning)
         files, reasons = response.files, response.errors
         for disk in response.not_ready:
             if self.disks:
@@ -87,6 +95,41 @@ class RescueDisks(Action):
             finally:
                 on_progress.reset(token)
         return RescueResponse.model_validate(response)
+
+
+def _load_or_recover(context: ActionContext) -> Config:
+    """Load the config, after getting it back from the server if it was deleted."""
+    if not os.path.lexists(context.file):
+        if (config := _recover(context)) is not None:
+            return config
+        context.inform(
+            logging.WARNING,
+            f"{_KEEP_RUNNING} No server was found for {context.file}, so check that path. If its"
+            f" state_dir is not {state_dir_for(context.file)}, create a symbolic link of that name"
+            " to it, and repeat the rescue, which then gets the config back from the server. If"
+            " that directory was lost too, copy the data on an initiator.",
+        )
+    return context.load()
+
+
+def _recover(context: ActionContext) -> Config | None:
+    file = context.file
+    state_dirs = [context.web_state_dir] if context.web_state_dir else used_state_dirs(file)
+    config = config_in_server(file, state_dirs)
+    if config is None:
+        return None
+    if not context.dry_run:
+        try:
+            write_back(file, config)
+        except StorageError as error:
+            raise ControlError(f"{error}. {_KEEP_RUNNING} Correct that, and try again") from error
+    tense = "will be" if context.dry_run else "was"
+    context.inform(
+        logging.WARNING,
+        f"The missing config {file} {tense} written again from the server's copy. Do not stop the"
+        " server until `check` passes, because images and secret files may be missing too.",
+    )
+    return config
 
 
 def _describe(file: RescuedFile, tense: str) -> list[str]:
