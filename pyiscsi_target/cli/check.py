@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from ..admin.actions.disk_inventory import list_disks
 from ..admin.hosting.certificate_check import inspect_certificate
 from ..admin.hosting.container_files import stale_files
 from ..admin.hosting.file_advice import host_warnings
@@ -22,7 +23,7 @@ from ..config.messages import Message
 from ..config.model import Config
 from ..config.pipe import base_dir_of
 from ..config.values import format_size
-from ..disks.file_checks import unstable_device_paths
+from ..disks.file_checks import size_mismatch, unstable_device_paths
 from ..server.identity.clone_detection import REMEDY, this_machine, why_copied
 from ..service.firewall import blocked_portals
 from ..state.store import DryRunStore, StateError
@@ -74,7 +75,8 @@ def check(config: Path, config_only: bool) -> None:
     incomplete = partial(_incomplete, base_dir=base_dir)
     unsuitable = partial(host_warnings, base_dir=base_dir)
     unknown = partial(unknown_images, base_dir=base_dir)
-    of_state = (_copies, changed_identities, unknown, _registrations)
+    outdated = partial(_outdated_sizes, file=config)
+    of_state = (_copies, changed_identities, unknown, _registrations, outdated)
     of_servable = () if problems else (*of_state, changing, incomplete, expiring, unsuitable)
     boot_order = partial(boot_order_warnings, file=config)
     for find in (*of_servable, partial(_windows, file=config), boot_order):
@@ -143,6 +145,14 @@ def _new_images(config: Config, base_dir: Path) -> Iterator[Message]:
             size = "" if disk.size_bytes is None else f" of {format_size(disk.size_bytes)}"
             kind = "an empty disk" if disk.differencing_of is None else "a copy of its parent"
             yield ("disks", name), f"does not exist yet; {kind}{size} will be created: '{image}'"
+
+
+def _outdated_sizes(config: Config, file: Path) -> Iterator[Message]:
+    """Warn of disks that are served whole although their `size` is smaller."""
+    for disk in list_disks(config, file, None):
+        name = disk["name"]
+        if mismatch := size_mismatch(config.disks[name], disk["size_bytes"] or 0):
+            yield ("disks", name, "size"), mismatch
 
 
 def _incomplete(config: Config, base_dir: Path) -> Iterator[Message]:

@@ -102,6 +102,9 @@ class Backend(ABC):
     def require_usable(self, locks: Locks | None = None) -> None:
         """Raise StorageError if the disk could not be opened now. Blocking. Changes nothing."""
 
+    def require_size(self, size_bytes: int) -> None:  # noqa: B027
+        """Raise StorageError if a medium of this size would not be served. Blocking."""
+
     async def check_resize(self, store: BackingStore, size_bytes: int) -> None:
         """Raise StorageError if `store`, which may be unavailable, could not be resized."""
         if store.is_ready and size_bytes < store.size_bytes:

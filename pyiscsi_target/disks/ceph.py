@@ -78,7 +78,7 @@ class Ceph(Backend):
             # With two gateways, `disk resize` updates the config of only one of them.
             is_known = served is not None and served.size_bytes == image.size_bytes
             if opening.is_first and opening.accepted_bytes is None and not is_known:
-                require_configured_size(self.name, config, image.size_bytes)
+                require_configured_size(config, image.size_bytes)
             self._remember(image.size_bytes)
             self._opened, self._is_renamed, self.harm = image, False, None
             return CephDisk(image, read_only=read_only, changed=self._on_change)

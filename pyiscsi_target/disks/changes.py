@@ -4,8 +4,8 @@ New disks are opened while the old ones are still served. A disk that must be re
 logical unit, and therefore its reservations. It is quiesced meanwhile, and if it was ready before,
 its sessions are closed afterwards, unless they still see the same disk (see `replaces`).
 
-Closing a disk that has lost a file cannot be rolled back. Such a disk is therefore closed last, and
-only if it is removed or its new config opens.
+Closing a disk that has lost a file, or its access to one, cannot be rolled back. Such a disk is
+therefore closed last, and only if it is removed or its new config opens.
 """
 
 import asyncio
@@ -78,6 +78,8 @@ class DiskChanges:
         ]
         reopened.update(self._released)
         self._reopened = [one for one in kept if one in reopened]
+        self.superseded = [disk for disk in self._reopened if _has_only_current_copy(disk)]
+        """The reopened disks whose open image may have writes that their next one lacks."""
         self._exchanged = {
             one
             for one in reopened
@@ -93,13 +95,14 @@ class DiskChanges:
         self._in_use: list[ServedDisk] = []  # locked, perhaps by a removed disk that was renamed
         self._still_missing: list[ServedDisk] = []
         self._closed: dict[ServedDisk, DiskConfig] = {}  # with the config to roll back to
+        self._closed_bytes: dict[ServedDisk, int] = {}  # the sizes to roll back to
         self._identities: dict[str, Identity] = {}
         self._locks = Locks()  # for the disks in `_closed`
         self._current = ""  # the disk that is being prepared
         self._opening: dict[str, None] = {}  # new disks that are being opened, oldest first
 
     async def obstacles(self) -> dict[str, str]:
-        """Return why disks that have lost a file could not be reopened now, by their name."""
+        """Return why disks could not be reopened now, by their name."""
         reasons = {}
 
         async def check(disk: ServedDisk) -> None:
@@ -111,12 +114,7 @@ class DiskChanges:
             except StorageError as error:
                 reasons[disk.name] = str(error)
 
-        suspects = [
-            disk
-            for disk in self._reopened
-            if disk.is_file_lost or disk.is_replaced or disk.has_unknown_files
-        ]
-        await for_each(suspects, check)
+        await for_each(self._reopened, check)
         return reasons
 
     async def _require_reopenable(self, disk: ServedDisk) -> None:
@@ -232,6 +230,8 @@ class DiskChanges:
         for disk in closing:
             if disk in self.failed:
                 self._disks.note_lost_writes(disk)
+            elif disk.unit.store.is_ready and disk.name not in self.new_files:
+                self._closed_bytes[disk] = disk.unit.store.size_bytes
             await self._close(disk)
         for disk in reopened:
             disk.configure(config.disks[disk.name], config)
@@ -287,7 +287,7 @@ class DiskChanges:
             if disk.name in self.new_files:  # the old file cannot be opened again
                 disk.unit.content_replaced()
             with suppress(Exception):  # already logged
-                await disk.open_or_retry(self._locks)
+                await disk.open_as_before(self._locks, self._closed_bytes.get(disk))
 
     def reopened(self) -> list[LogicalUnit]:
         """Return the disks that were reopened, possibly with a different file or identity."""
@@ -362,6 +362,14 @@ class DiskChanges:
             except StorageError as error:
                 errors.append(f'disk "{disk.name}" cannot be expanded: {error}')
         return errors
+
+
+def _has_only_current_copy(disk: ServedDisk) -> bool:
+    """Return whether the disk still writes to an image that was deleted or replaced."""
+    for lost in disk.lost_files:
+        if lost.fate is Fate.MISSING and not (lost.file.read_only or disk.has_failed):
+            return lost.is_replaced or lost.moved_to is None
+    return False
 
 
 def _is_too_small(disk: ServedDisk) -> bool:

@@ -39,6 +39,7 @@ from ..util.tasks import STOP, periodically, uninterrupted
 from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult, backend_of
 from .change_tracker import ChangeTracker
+from .file_checks import require_access, size_mismatch
 from .free_space import FreeSpace, warning_bytes
 from .lost_files import Fate, LostFile
 
@@ -49,7 +50,7 @@ MAX_PHYSICAL_BLOCK_BYTES = 4096  # SQL Server and ESXi reject disks with larger 
 
 _LOST_HINT = (
     "the file was moved, replaced or deleted, and the server may have its only copy: do not stop"
-    " the server, but move it back, or follow the alert in `status`"
+    " the server, but see the alert in `status`, and put the file back with `disk rescue`"
 )
 _DISCONNECTED_HINT = (
     "its drive was disconnected or unmounted, so unflushed writes may be lost; mount it again, then"
@@ -135,6 +136,8 @@ class ServedDisk:
             self.mark_not_ready(error)
             tried.set()
             return None
+        if mismatch := size_mismatch(self.config, self.unit.store.size_bytes):
+            log_event(_log, logging.WARNING, "disk_size_outdated", disk=self.name, reason=mismatch)
         self._opening = None
         tried.set()
         return STOP
@@ -149,6 +152,14 @@ class ServedDisk:
             self.mark_not_ready(error)
             self.start_opening(locks)
             raise
+
+    async def open_as_before(self, locks: Locks, size_bytes: int | None) -> None:
+        """Like `open_or_retry`, after a failed reload, which may have recorded another file."""
+        self._accepted_bytes = size_bytes
+        try:
+            await self.open_or_retry(locks)
+        finally:
+            self._accepted_bytes = None
 
     async def open(self, locks: Locks | None = None, layers: KeptLayers | None = None) -> None:
         """Open the store and attach it to the logical unit. Raises StorageError."""
@@ -236,27 +247,35 @@ class ServedDisk:
             return ()
         return self.backend.lost_files(store)
 
+    def require_known_files(self) -> tuple[LostFile, ...]:
+        """Like `find_lost_files`, but raise StorageError (GONE) if a file cannot be examined."""
+        lost_files = self.find_lost_files()
+        for lost in lost_files:
+            if lost.fate is Fate.UNKNOWN:
+                raise StorageError(StorageFault.GONE, f"{lost}. {lost.other_remedy}")
+        return lost_files
+
     def image(self, *, keeps_content: bool = True) -> Path | None:
         """Return the file to take snapshots of, if any. Blocking. Raises StorageError.
 
-        The fault is GONE if the disk could not be reopened. Without `keeps_content`, the caller is
+        It is an error if the disk could not be reopened. Without `keeps_content`, the caller is
         responsible for the parents that it needs.
         """
         image = self.backend.image()
         if image is None:
             return None
-        for lost in self.find_lost_files():
-            if lost.fate is Fate.UNKNOWN:
-                raise StorageError(StorageFault.GONE, f"{lost}. {lost.other_remedy}")
+        lost_files = self.require_known_files()
+        for lost in lost_files:
             if not lost.is_parent:
                 message = (
                     f"{self.path}: is not the file that is served: it was replaced or deleted; see"
-                    " `status`, or reload the config to serve the file that is there now"
+                    " the alert in `status`"
                 )
                 raise StorageError(StorageFault.GONE, message)
             if keeps_content:
                 message = f"{lost}, and the disk needs it; `status` shows how to put it back"
                 raise StorageError(StorageFault.GONE, message)
+        require_access(self.unit.store, self.config, lost_files)
         if keeps_content:
             self._require_parents()
         return image
@@ -274,6 +293,7 @@ class ServedDisk:
             harmless = {Fate.DISCONNECTED, Fate.UNKNOWN} if self.has_failed else {Fate.DISCONNECTED}
             return any(file.fate not in harmless for file in lost)
         try:
+            require_access(self.unit.store, self.config)
             self._require_parents()
         except StorageError:
             return not self.has_failed
@@ -284,10 +304,11 @@ class ServedDisk:
         store, old = self.store, self.backend
         if store is None or not self.is_endangered():
             return
-        for lost in self.find_lost_files():
-            if lost.fate is Fate.UNKNOWN:
-                raise StorageError(StorageFault.GONE, f"{lost}. {lost.other_remedy}")
-            keeps_image = config.path == self.config.path and not self.is_replaced
+        lost_files = self.require_known_files()
+        keeps_image = config.path == self.config.path and not self.is_replaced
+        if keeps_image:
+            require_access(store, config, lost_files)
+        for lost in lost_files:
             if lost.is_parent and lost.is_replaced and keeps_image:  # even a partial copy may open
                 raise StorageError(StorageFault.GONE, str(lost))
         backend = backend_of(config)(self.name, old.records, old.base_dir, old.changed)
@@ -433,7 +454,7 @@ class ServedDisk:
         reopening fails. With `keeps_content`, backups and change tracking continue afterwards.
         Raises StorageError and any exception from `change`.
         """
-        await run_in_thread(partial(self.image, keeps_content=keeps_content))  # for a lost file
+        await run_in_thread(partial(self.image, keeps_content=keeps_content))  # it must open again
         self._is_exchanging = True
         try:
             async with Locks() as locks:  # otherwise a waiting server could take the lock
@@ -446,6 +467,8 @@ class ServedDisk:
         self, change: Callable[[Locks], object], locks: Locks, keeps_content: bool
     ) -> None:
         await self.stop_opening()
+        before_bytes = self.unit.store.size_bytes
+        is_size_outdated = size_mismatch(self.config, before_bytes) is not None
         try:
             await run_in_thread(partial(self.backend.keep_locked, self.unit.store, locks))
             await self.tracker.suspend(keeps_content=keeps_content)
@@ -455,7 +478,9 @@ class ServedDisk:
             await run_in_thread(partial(change, locks))
         finally:
             await self.open_or_retry(locks, self._layers)
-            self._note_size()
+            # An outdated size stays as in the config file, or a reload would seem to lower it.
+            if self.unit.store.size_bytes != before_bytes or not is_size_outdated:
+                self._note_size()
 
     async def switch_to_copy(self, afterwards: AsyncExitStack) -> None:
         """Serve the copy of the image that is now at the disk's path. Raises StorageError.

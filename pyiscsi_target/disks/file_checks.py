@@ -8,10 +8,13 @@ format is recorded with the disk's identity. That record also shows that the dis
 before, in which case a missing file is not recreated.
 """
 
+import json
 import os
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from ..config.edit import exact_size
 from ..config.messages import Message
 from ..config.model import Config, DiskConfig
 from ..state.store import StateReader
@@ -41,13 +44,15 @@ from ..storage.vhd.fixed import FixedVhd
 from ..storage.vhd.format import FIXED_MAX_BYTES, size_problem
 from ..storage.vhdx import resize as vhdx_resize
 from ..storage.vhdx.disk import VhdxDisk
-from ..util import shell
+from ..storage.vhdx.journal.file import journal_path
+from ..util import files, shell
 from ..util.remedy import Remedy
 from ..util.similar_names import SimilarNames
 from ..util.threads import run_in_thread
 from .identity.detached import is_announced, known_raw_image
 from .identity.document import ImageRecord, load_records
 from .identity.records import DiskRecord
+from .lost_files import LostFile
 
 
 class SimilarFile(StorageError):
@@ -101,10 +106,45 @@ def require_right_file(
             )
             raise StorageError(StorageFault.MISSING, message)
         if disk.size_bytes is None and disk.differencing_of is None:
-            message = f"{image}: no such file; to create it, add the size of the disk to the config"
+            message = (
+                f"{image}: no such file; correct `path`, or mount its file system; for a new, empty"
+                f" disk, run: {_create_command(image, disk, served)}"
+            )
             raise StorageError(StorageFault.MISSING, message)
     elif served is None:
         _require_plausible_content(image, disk, state_dir)
+
+
+def require_access(store: BackingStore, disk: DiskConfig, lost: Sequence[LostFile] = ()) -> None:
+    """Raise StorageError if this process may no longer open the files of a store. Blocking.
+
+    `disk` is the config with which they would be opened. Files that are `lost` are skipped.
+    """
+    skipped = {lost_file.file for lost_file in lost}
+    for depth, file in enumerate(store.open_files()):
+        if file in skipped:
+            continue
+        path = Path(file.name)
+        writes = depth == 0 and not (file.read_only or disk.read_only or disk.discard_on_exit)
+        _require_permission(path, writes=writes)
+        if writes and sys.platform != "win32":  # where opening a journal would delay its deletion
+            _require_permission(journal_path(path), writes=False)
+
+
+def _require_permission(path: Path, *, writes: bool) -> None:
+    # On a share, closing a descriptor can release the lock, so the file is opened only to learn the
+    # error. Windows keeps a lock with its handle, and its `access` ignores the ACL.
+    mode = os.R_OK | os.W_OK if writes else os.R_OK
+    if sys.platform != "win32" and os.access(path, mode):
+        return
+    try:
+        os.close(files.open_file(path, os.O_RDWR if writes else os.O_RDONLY))
+    except OSError as error:
+        refusal = open_error(error, str(path))
+        if refusal.fault is StorageFault.READ_ONLY:
+            rights = "read and write" if writes else "read"
+            message = f"it cannot be reopened until the server may {rights} {refusal}"
+            raise StorageError(refusal.fault, message) from error
 
 
 def require_created(image: Path, name: str, config: Config) -> None:
@@ -225,14 +265,25 @@ def require_not_truncated(
         raise StorageError(StorageFault.INVALID, message)
 
 
-def require_configured_size(name: str, disk: DiskConfig, size_bytes: int) -> None:
-    """Raise StorageError if the disk is larger than configured. A smaller one is expanded."""
-    if disk.size_bytes is not None and size_bytes > disk.size_bytes:
-        command = shell.join(["pyiscsi-target", "disk", "resize", name, str(disk.size_bytes)])
-        message = (
-            f"{disk.path}: has {size_bytes} bytes, but the configured size is {disk.size_bytes}"
-            f" bytes; correct the size, or to shrink the disk, run: {command} --config CONFIG"
-        )
+def size_mismatch(disk: DiskConfig, size_bytes: int) -> str | None:
+    """Describe a disk that is larger than configured, or return None. A smaller one is expanded."""
+    if disk.size_bytes is None or size_bytes <= disk.size_bytes:
+        return None
+    return (
+        f"{disk.path}: has {size_bytes} bytes, but the configured size is {disk.size_bytes} bytes;"
+        f" set {size_setting(size_bytes)} in the config"
+    )
+
+
+def size_setting(size_bytes: int) -> str:
+    """Return the line of a config that specifies this size."""
+    return f"size = {json.dumps(exact_size(int(size_bytes)))}"
+
+
+def require_configured_size(disk: DiskConfig, size_bytes: int) -> None:
+    """Raise StorageError if an image that may not be the disk's own is larger than configured."""
+    if mismatch := size_mismatch(disk, size_bytes):
+        message = f"{mismatch}, or correct `path` if this is the wrong image"
         raise StorageError(StorageFault.INVALID, message)
 
 

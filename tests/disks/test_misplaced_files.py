@@ -1,11 +1,13 @@
 """Commands lose no data after the files of a disk were moved, linked or overwritten by hand."""
 
+import errno
 import os
 import shutil
 import sys
 
 import pytest
 
+from pyiscsi_target.util import files
 from tests.disks.served_chain import (
     DATA,
     Chain,
@@ -45,6 +47,84 @@ async def test_older_copy_of_a_deleted_image_needs_force(tmp_path, leaves_link):
         assert await chain.read() == DATA
 
 
+async def test_rescue_refuses_only_the_disk_whose_path_was_edited(tmp_path):
+    lab = Chain(tmp_path)
+    disks = {name: {"path": f"{name}.img", "size": MIB} for name in "ab"}
+    config_of(tmp_path, disks=disks)
+    async with lab.served():
+        move_to_another_drive(tmp_path / "a.img", tmp_path / "moved.img")
+        (tmp_path / "b.img").unlink()
+        await lab.write(0, LATER)
+        config_of(tmp_path, disks=disks | {"a": {"path": "moved.img"}})
+        assert f"back to {tmp_path}/a.img" in await lab.fails("disk rescue")
+        assert [alert["disk"] for alert in await lab.alerts()] == ["a"]
+        await lab.fails("reload")
+        config_of(tmp_path, disks=disks)
+        await lab.rescue()
+        await lab.succeeds("reload")
+        assert await lab.read() == LATER
+
+
+def deny(monkeypatch, denied, *, may_read):
+    """Deny access to a file as another owner would, which no mode does for root."""
+    access, open_file = os.access, files.open_file
+
+    def is_denied(path, writes):
+        return str(path) == str(denied) and (writes or not may_read)
+
+    def checked_access(path, mode, **options):
+        return not is_denied(path, mode & os.W_OK) and access(path, mode, **options)
+
+    def checked_open(path, flags, *mode):
+        if is_denied(path, flags & os.O_RDWR):
+            raise PermissionError(errno.EACCES, "Permission denied", str(path))
+        return open_file(path, flags, *mode)
+
+    monkeypatch.setattr(os, "access", checked_access)
+    monkeypatch.setattr(files, "open_file", checked_open)
+
+
+@pytest.mark.slow(after=2)
+@pytest.mark.parametrize(
+    ("name", "may_read"),
+    [
+        ("data.vhdx", True),
+        ("data@one.vhdx", False),
+        ("data.vhdx", False),
+        ("data.vhdx.journal", False),
+    ],
+)
+async def test_disk_stays_online_if_a_file_may_not_be_opened_again(
+    tmp_path, monkeypatch, name, may_read
+):
+    reopen = "change --set io_route=threads"
+    async with filled(tmp_path) as chain:
+        with monkeypatch.context() as patch:
+            deny(patch, chain.image.with_name(name), may_read=may_read)
+            for words in (
+                "snapshot new",
+                "delete-snapshot two",
+                "restore two",
+                reopen,
+                f"{reopen} --dry-run",
+            ):
+                assert f"{name}: Permission denied" in await chain.fails(f"disk {words} data")
+            assert await chain.read() == DATA
+        assert not chain.live.events("disk_not_ready")
+        await chain.succeeds("disk snapshot new data")
+
+
+async def test_check_of_access_opens_no_file_whose_lock_that_could_release(tmp_path, monkeypatch):
+    async with Chain(tmp_path).served() as live:
+        disk, opened = live.app._disks.by_name["data"], []
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                files, "open_file", lambda path, flags: opened.append(path) or os.open(path, flags)
+            )
+            assert not disk.is_endangered()
+        assert disk.path not in opened
+
+
 async def test_current_copy_and_replacement_at_the_same_path_need_no_force(tmp_path):
     chain, moved = Chain(tmp_path, "img"), tmp_path / "moved.img"
     async with chain.served():
@@ -55,6 +135,9 @@ async def test_current_copy_and_replacement_at_the_same_path_need_no_force(tmp_p
         shutil.copy2(moved, chain.image)
         await chain.write(0, LATER)
         chain.image.replace(moved)
+        (alert,) = await chain.alerts()
+        assert "discard" in alert["remedy"]
+        assert "will be discarded" in await chain.fails("reload --dry-run")
         await chain.succeeds("reload")
         assert await chain.read() == DATA
 

@@ -20,7 +20,6 @@ from ...backup.output_file import drop_cache
 from ...backup.restore.in_place import Estimate, Overwriter, Room
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
-from ...disks.lost_files import Fate
 from ...disks.reserves import measure_reserves
 from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
@@ -84,10 +83,7 @@ class RestoreRequests:
 
 
 async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | None) -> Json:
-    lost = await run_in_thread(disk.find_lost_files)
-    for file in lost:
-        if file.fate is Fate.UNKNOWN:
-            raise ControlError(f'disk "{disk.name}" was not changed: {file}. {file.other_remedy}')
+    lost = await run_in_thread(disk.require_known_files)
     if not request.file_is_missing:
         await _require_restorable(disk, request.size_bytes)
         if lost:  # the restored data would not survive a restart

@@ -17,7 +17,7 @@ from ...config.own_addresses import is_missing
 from ...config.values import Endpoint, parse_endpoint
 from ...disks.backend import Backend, backend_of
 from ...disks.disk import ServedDisk
-from ...disks.file_checks import SimilarFile, has_no_images, require_configured_size
+from ...disks.file_checks import SimilarFile, has_no_images
 from ...disks.identity.legacy import legacy_settings
 from ...disks.identity.records import DiskRecords, state_errors
 from ...disks.served import ServedDisks
@@ -227,7 +227,7 @@ def _require_usable(disk: ServedDisk, served: Mapping[str, Json]) -> None:
         own = files.get(os.path.realpath(disk.path or disk.config.path))
         if error.fault is not StorageFault.BUSY or own is None:
             raise
-        require_configured_size(disk.name, disk.config, own["size_bytes"])
+        disk.backend.require_size(own["size_bytes"])
         _require_allowed_parents(disk.backend)
 
 

@@ -25,6 +25,15 @@ def failure_warnings(changes: DiskChanges, *, applied: bool) -> Iterator[str]:
                 f'{lost}. Unless you still have that file, the data of disk "{disk.name}" is lost'
                 " with its removal."
             )
+    for disk in changes.superseded:
+        tense = "were" if applied else "will be"
+        warning = (
+            f'Any writes to disk "{disk.name}" that its new file lacks {tense} discarded, such as'
+            " those since that file was copied or moved to another drive."
+        )
+        if not applied:
+            warning += f" To keep them, run `disk rescue {disk.name}` instead."
+        yield warning
     for disk in changes.left_failed:
         yield (
             f'The storage of disk "{disk.name}" has failed. To reopen the disk, reload the config'

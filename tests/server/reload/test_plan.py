@@ -126,7 +126,7 @@ def test_state_directory_and_smaller_size_cannot_be_reloaded(tmp_path):
     assert state_dir == ("server", "state_dir")
     assert "restart the server" in restart
     assert size == ("disks", "a", "size")
-    assert f"pyiscsi-target disk resize a {MIB}" in smaller
+    assert 'size = "64 MiB"' in smaller
 
 
 def test_secrets_are_not_shown(tmp_path):

@@ -42,6 +42,7 @@ const SENTENCES = {
   disk_hangs: ({ disk, waited_s: waited }) => `Disk "${disk}" has not responded for ${wait(waited)}`,
   disk_not_grown: ({ disk }) => `Disk "${disk}" could not be expanded`,
   disk_not_ready: ({ disk }) => `Disk "${disk}" is not ready`,
+  disk_size_outdated: ({ disk }) => `Disk "${disk}" is larger than its size in the config`,
   disk_space_low: ({ disk, available_bytes: free }) => `Only ${bytes(free)} of free space is left for disk "${disk}"`,
   drain_cut_short: () => "The server is stopping without waiting for initiators to log out",
   draining: () => "The server is stopping, and waiting for initiators to log out",
