@@ -101,7 +101,7 @@ STORIES = {
         Lab.start_to_lose_files,
         Given("mv disks/raw.img moved.img"),
         "disk rescue",
-        Given("rm -r disks config.toml"),
+        Given("rm -r disks config.toml; ln -s var/state config.state"),
         "disk rescue --config config.toml",
     ],
     "child": [
