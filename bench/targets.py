@@ -17,6 +17,7 @@ from scripts.deletion import temporary_directory
 from tests.support.servers.server import ROOT, Server, Setup, serving
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import GIB, MIB
+from tests.support.system.capabilities import WRITABLE_RUN
 from tests.support.system.process import run_tool, tool
 
 IMAGE_BYTES = GIB
@@ -131,7 +132,7 @@ def why_no_tgtd() -> str | None:
         tool("tgtd")
     except pytest.skip.Exception as skipped:
         return str(skipped)
-    if os.geteuid():
+    if not WRITABLE_RUN.is_available:
         return "tgtd needs root"
     return None
 

@@ -2,8 +2,11 @@
 
 import gc
 import math
+import os
 import signal
+import socket
 from collections import Counter
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +17,7 @@ from pyiscsi_target import log
 from pyiscsi_target.server.transport import liveness
 from pyiscsi_target.storage.file.engine import (
     blocking_budget,
+    calls,
     device_queue,
     direct_io,
     late_completions,
@@ -26,6 +30,7 @@ from scripts.deletion import delete_tree
 from tests.support.ceph.cluster import running_ceph
 from tests.support.frontends.advice import checking_advice
 from tests.support.surroundings.fixed_machine import fix_machine
+from tests.support.system.capabilities import CANNOT, HOLES
 from tests.support.system.io_engines import ENGINES
 from tests.support.system.process import NO_HISTORY, NOT_INSTALLED
 from tests.support.system.temporary_space import allocated_bytes, unmount_all
@@ -47,7 +52,13 @@ def pytest_addoption(parser):
     parser.addoption(
         "--require-tools",
         action="store_true",
-        help="fail a test that lacks a tool or the git history; do not skip it",
+        help="fail a test that lacks a tool or the git history, or, as root, a capability",
+    )
+    parser.addoption(
+        "--list-skipped",
+        type=Path,
+        metavar="FILE",
+        help="write the tests that lack a capability to a file, which `pytest @FILE` runs",
     )
 
 
@@ -134,7 +145,8 @@ def tmp_path(tmp_path, request):
     if request.node.stash.get(_WAS_SKIPPED, False):  # pytest would keep them, as after a failure
         delete_tree(tmp_path, ignore_errors=True)
     elif request.node.get_closest_marker("slow") is None:
-        assert allocated_bytes(tmp_path) <= QUICK_TEST_SPACE_BYTES
+        # Without holes, a sparse file counts with its whole length.
+        assert allocated_bytes(tmp_path) <= QUICK_TEST_SPACE_BYTES or not HOLES.is_available
 
 
 @pytest.fixture(params=ENGINES, ids=lambda engine: engine.name)
@@ -164,6 +176,23 @@ def fast_drive(monkeypatch):
     monkeypatch.setattr(late_completions, "LATE_S", 60.0)
     monkeypatch.setattr(miss_budget, "CREDIT_S", 60.0)
     monkeypatch.setattr(request_queue, "SLOW_S", 60.0)
+
+
+@pytest.fixture
+def recent_kernel(monkeypatch):
+    """Keep the kernel's version from ruling out RWF_DSYNC. gVisor reports Linux 4.4."""
+    monkeypatch.setattr(calls, "linux_version", lambda: (6, 1))
+
+
+@pytest.fixture
+def no_name_server(monkeypatch):
+    """Resolve only numeric addresses, because a real name server may hang, or answer any name."""
+    resolve = socket.getaddrinfo
+
+    def numeric_only(host, port, family=0, type=0, proto=0, flags=0):
+        return resolve(host, port, family, type, proto, flags | socket.AI_NUMERICHOST)
+
+    monkeypatch.setattr(socket, "getaddrinfo", numeric_only)
 
 
 @pytest.fixture(scope="session")
@@ -222,6 +251,12 @@ def pytest_collection_modifyitems(items):
 # Skipped tests
 
 
+def pytest_runtest_setup(item):
+    for marker in item.iter_markers("needs"):
+        for capability in marker.args:
+            capability.require()
+
+
 def _skip_reason(report):
     return report.longrepr[2].removeprefix("Skipped: ")
 
@@ -238,13 +273,21 @@ def pytest_runtest_makereport(item):
             report.outcome, report.longrepr = "failed", f"{reason}: see scripts/install-test-tools"
         elif reason == NO_HISTORY:
             report.outcome, report.longrepr = "failed", reason
+        elif reason.startswith(CANNOT) and os.name == "posix" and os.geteuid() == 0:
+            # Otherwise, a broken probe would go unnoticed. Other users never have all capabilities.
+            report.outcome, report.longrepr = "failed", f"{reason}, which --require-tools demands"
     return report
 
 
-def pytest_terminal_summary(terminalreporter):
+def pytest_terminal_summary(terminalreporter, config):
     """List why tests were skipped, one line for each reason."""
-    reasons = Counter(map(_skip_reason, terminalreporter.stats.get("skipped", ())))
+    skipped = terminalreporter.stats.get("skipped", ())
+    reasons = Counter(map(_skip_reason, skipped))
     if reasons:
         terminalreporter.section("skipped")
     for reason, count in reasons.most_common():
         terminalreporter.line(f"{count:5}  {reason}")
+    is_worker = hasattr(config, "workerinput")
+    if config.option.list_skipped and not is_worker:
+        tests = [report.nodeid for report in skipped if _skip_reason(report).startswith(CANNOT)]
+        config.option.list_skipped.write_text("\n".join(sorted(tests)), encoding="utf-8")

@@ -37,6 +37,7 @@ from pyiscsi_target.state.store import StateError, StateStore
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, config_of, recording, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.capabilities import HOLES, needs
 
 BLOCK = 512
 
@@ -559,6 +560,7 @@ async def assert_discovery_logout_is_logged(live):
 # Space
 
 
+@needs(HOLES)
 async def test_low_space_raises_one_unit_attention(tmp_path, monkeypatch):
     """The session continues afterwards."""
     monkeypatch.setattr(disk_watch, "WATCH_INTERVAL_S", 0.001)

@@ -7,7 +7,7 @@ import pytest
 
 from pyiscsi_target.server.local_addresses import address, private_networks
 from tests.support.servers.server import ROOT
-from tests.support.system.network import ip, needs_root, network_namespace
+from tests.support.system.network import ip, network_namespace
 from tests.support.system.process import run_tool
 
 CHECKS = """
@@ -39,7 +39,6 @@ def test_a_child_process_sees_the_fixed_machine(variables):
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@needs_root
 @pytest.mark.slow
 def test_a_private_network_has_its_real_addresses_and_route():
     with network_namespace():

@@ -1,6 +1,7 @@
-"""Which tests pytest selects by default."""
+"""Which tests pytest selects by default, and which it skips."""
 
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -28,3 +29,36 @@ def test_only_the_quick_tier_runs_without_a_selection(tmp_path, monkeypatch, sel
     output = run_tool([*command, *selection.split()]).stdout
     assert ("::test_slow" in output) == bool(selection)
     assert ("only the quick tier" in output) == (not selection)
+
+
+WITH_CAPABILITIES = """
+import os
+from tests.support.system.capabilities import Capability, needs
+
+os.geteuid = lambda: {user}
+
+@needs(Capability("find a file", lambda file: file.exists()))
+def test_possible(): pass
+
+@needs(Capability("list a file", os.listdir))
+def test_impossible(): pass
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("user", "option", "outcome"),
+    [(0, "-q", "skipped"), (0, "--require-tools", "error"), (1000, "--require-tools", "skipped")],
+)
+def test_missing_capability_fails_only_if_root_requires_it(
+    tmp_path, monkeypatch, user, option, outcome
+):
+    monkeypatch.chdir(tmp_path)
+    Path("test_sample.py").write_text(WITH_CAPABILITIES.format(user=user))
+    command = [sys.executable, "-m", "pytest", "--rootdir=.", "--list-skipped=skipped", option]
+    command += ["-c", ROOT / "pyproject.toml", "-p", "tests.conftest", "--basetemp=temporary", "."]
+    output = run_tool(command, check=False).stdout
+    assert f"1 passed, 1 {outcome}" in output
+    assert "cannot list a file" in output
+    is_listed = Path("skipped").read_text() == "test_sample.py::test_impossible"
+    assert is_listed == (outcome == "skipped")

@@ -1,6 +1,5 @@
 """An emulated gigabit link between two network namespaces, and its calibration with plain TCP."""
 
-import os
 import socket
 import statistics
 import time
@@ -14,6 +13,7 @@ import pytest
 
 from bench.clients import MARGIN_S
 from tests.support.storage.images import MIB
+from tests.support.system.capabilities import NETWORKS
 from tests.support.system.network import enter, ip, network_namespace
 from tests.support.system.process import child, run_tool
 
@@ -84,8 +84,9 @@ def _receive_all(connection: socket.socket) -> float:
 @contextmanager
 def gigabit_link(directory: Path) -> Iterator[Link]:
     """Move this thread to the server's end of a new link, which is compiled into `directory`."""
-    if os.geteuid() or not Path("/dev/net/tun").exists():
-        pytest.skip("needs root and /dev/net/tun to emulate a link")
+    NETWORKS.require()
+    if not Path("/dev/net/tun").exists():
+        pytest.skip("needs /dev/net/tun to emulate a link")
     program = directory / "network_link"
     run_tool(["cc", "-O2", "-o", program, Path(__file__).with_name("network_link.c")])
     with ExitStack() as stack:

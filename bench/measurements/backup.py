@@ -29,6 +29,7 @@ from pyiscsi_target.storage.tracking_store import TrackingStore
 from scripts.deletion import delete_tree, temporary_directory
 from tests.support.servers.server import Server, Setup, serving
 from tests.support.storage.images import GIB, KIB, MIB
+from tests.support.system.capabilities import LOOP_DEVICES, MOUNTS
 from tests.support.system.small_file_system import small_file_system
 
 DISK_BYTES = int(os.environ.get("BACKUP_GIB", "1")) * GIB
@@ -206,7 +207,7 @@ def backup(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
             "peak memory of command and server, relative to a tenth of the size",
             f"{growth:.2f}x ({first.peak_bytes // MIB} MiB)",
         )
-        if shutil.which("mkfs.xfs") and not os.geteuid():
+        if shutil.which("mkfs.xfs") and MOUNTS.is_available and LOOP_DEVICES.is_available:
             with small_file_system(lab.home, "xfs", size_bytes=2 * DISK_BYTES) as mounted:
                 costs = lab.first_and_next(mounted / "backups", "raw")
             yield from _incremental("raw on XFS", *costs, baseline_s)

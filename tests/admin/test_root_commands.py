@@ -15,10 +15,11 @@ import pytest
 from tests.lifecycle.lab import NOBODY
 from tests.lifecycle.processes import launching, until
 from tests.support.storage.backups import Lab
+from tests.support.system.capabilities import CHOWN, SETUID, needs
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(os.geteuid() != 0, reason="only root can run commands as another user"),
+    needs(CHOWN, SETUID),
 ]
 
 CONFIG = """

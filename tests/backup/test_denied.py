@@ -1,7 +1,6 @@
 """A backup that a process may not read, such as another user's, is not damaged."""
 
 import json
-import os
 import sys
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -10,6 +9,7 @@ import pytest
 
 from tests.support.servers.server import ROOT
 from tests.support.storage.backups import content, run
+from tests.support.system.capabilities import DAC_OVERRIDE
 from tests.support.system.process import tool
 from tests.windows.shell import commands
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 def unprivileged():
     """Run commands in a process to which permissions apply, even if its user is root."""
     capabilities = "--bounding-set=-dac_override,-dac_read_search"
-    prefix = [tool("setpriv"), capabilities] if os.geteuid() == 0 else []
+    prefix = [tool("setpriv"), capabilities] if DAC_OVERRIDE.is_available else []
     python = SimpleNamespace(
         command=[*prefix, sys.executable], environment={"PYTHONPATH": str(ROOT)}, path=str
     )

@@ -23,6 +23,7 @@ from pyiscsi_target.storage.formats import ImageFormat, format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.util.spare_space import SPARE_FILE
 from tests.support.servers.live import config_of
+from tests.support.system.capabilities import CREATION_TIMES, needs
 
 SIZE = 1 << 20
 SEED, OTHER_SEED = "11" * 16, "22" * 16
@@ -148,6 +149,7 @@ def test_image_that_the_state_has_recorded_is_permitted_anywhere(site):
 
 
 @pytest.mark.parametrize("name", ["data.raw", "other.img"])
+@needs(CREATION_TIMES)
 def test_file_that_is_accounted_for_is_no_rival(site, name):
     image = site.add(name)
     assert site.found(lost(), taken=[image]) == {}

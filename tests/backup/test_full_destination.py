@@ -16,6 +16,7 @@ from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.backups import Lab, read_image, run
 from tests.support.storage.images import MIB
+from tests.support.system.capabilities import CHOWN, needs
 from tests.support.system.small_file_system import fill_up, small_file_system
 
 pytestmark = pytest.mark.slow
@@ -292,7 +293,7 @@ def test_a_restore_that_cannot_write_its_marker_leaves_the_disk_online(lab, monk
         lab.write("a", 0, bytes(4096))
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create files for another user")
+@needs(CHOWN)
 def test_images_that_root_creates_belong_to_the_user_of_the_server(lab):
     for path in (lab.directory, *lab.directory.rglob("*")):
         os.chown(path, 1234, 1235)

@@ -22,6 +22,7 @@ from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.file.locks import Locks
 from tests.support.frontends.disk_commands import done
 from tests.support.servers.live import MIB, config_of, serving
+from tests.support.system.capabilities import UNNAMED_FILES, needs
 
 VALID = """
 [disks.a]
@@ -103,6 +104,7 @@ def files(directory):
     return {path: (status.st_size, status.st_mtime_ns) for path, status in found.items()}
 
 
+@needs(UNNAMED_FILES)
 def test_all_problems_are_reported_and_none_is_repaired(tmp_path):
     done("create", tmp_path / "parent.vhdx", "--size", MIB * 8)
     done("create", tmp_path / "child.vhdx", "--parent", tmp_path / "parent.vhdx")

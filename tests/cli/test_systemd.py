@@ -10,12 +10,13 @@ from pyiscsi_target.cli.systemd import packaged_unit
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.linux import mount_table, unit_files
 from tests.support.servers.server import Setup, toml_document
+from tests.support.system.capabilities import WRITABLE_RUN
 from tests.support.system.process import run_tool
 
 
 def verify_command(*units):
-    if not os.path.isdir("/run/systemd") and os.geteuid() != 0:
-        pytest.skip("systemd-analyze needs root to create /run/systemd")
+    if not os.path.isdir("/run/systemd"):
+        WRITABLE_RUN.require()  # systemd-analyze creates that directory
     return ["systemd-analyze", "verify", *units]
 
 

@@ -175,6 +175,7 @@ async def test_cancelling_a_login_leaves_no_connection():
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "host.invalid"])
+@pytest.mark.usefixtures("no_name_server")
 async def test_unreachable_portal_raises_connection_lost(host):
     with pytest.raises(ConnectionLost, match=f"{host}:1: no connection: "):
         await Session.connect(Portal(host, 1), TARGET_NAME)

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import json
-import os
 import re
 import signal
 import sys
@@ -31,6 +30,7 @@ from tests.support.ceph.pair import ACTIVE, STANDBY, Pair, block, write_until_lo
 from tests.support.protocol.peer import PATIENCE_S
 from tests.support.protocol.write_cache import has_write_cache, set_write_cache
 from tests.support.servers.server import ROOT, TARGET
+from tests.support.system.capabilities import NETWORKS, SETUID, needs
 from tests.support.system.clock import FakeClock
 from tests.support.system.process import run_tool
 
@@ -337,9 +337,7 @@ async def test_disks_move_to_the_standby_if_a_host_reaches_only_it(pair):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.skipif(
-    not hasattr(os, "geteuid") or os.geteuid() != 0, reason="a network namespace needs root"
-)
+@needs(NETWORKS, SETUID)
 @pytest.mark.usefixtures("ceph")  # which skips the test if Ceph is not installed
 def test_gateway_that_loses_either_network_hands_over_its_disks():
     command = ["unshare", "--net", sys.executable, "-m", "tests.support.ceph.pair"]

@@ -35,7 +35,7 @@ from pyiscsi_target.config.settings import Setting, as_text, settings_of
 from pyiscsi_target.config.values import Endpoint
 from tests.support.servers.live import run_on_server_loop
 from tests.support.servers.server import TARGET, serve_command, toml_document
-from tests.support.system.network import needs_root, network_namespace, reserved_port
+from tests.support.system.network import network_namespace, reserved_port
 from tests.support.system.process import Child, child
 
 TIMEOUT_S = 400  # the web process has a low priority, so a busy machine starts it very slowly
@@ -92,8 +92,6 @@ def cases() -> list[object]:
             for value in (*dict.fromkeys(values_of(setting)), RESET):
                 name = setting.key if value is RESET else f"{setting.key}={value}"
                 marks = [pytest.mark.slow if name in FIRST else pytest.mark.exhaustive]
-                if name in WELL_KNOWN_PORTS:
-                    marks.append(needs_root)
                 case_id = f"{model.__name__}-{name}"
                 found.append(pytest.param(model, setting, value, id=case_id, marks=marks))
     return found

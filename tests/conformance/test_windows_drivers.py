@@ -27,6 +27,7 @@ from tests.conformance.windows_disks import (
 from tests.conformance.windows_initiator import ILLEGAL_REQUEST, UNIT_ATTENTION, WindowsSession
 from tests.support.servers.live import Live, config_of, serving
 from tests.support.storage.images import GIB, MIB
+from tests.support.system.capabilities import HOLES, needs
 
 # The drivers' allocation lengths
 VPD_BYTES = 255
@@ -261,6 +262,7 @@ START_CHECKS = (
 
 @pytest.mark.slow(after=3)
 @each_disk_type
+@needs(HOLES)
 async def test_disk_starts_as_a_writable_thin_disk_with_a_write_cache(tmp_path, disk_type):
     async with connected(tmp_path, disk_type) as disk:
         for check in START_CHECKS:
@@ -375,6 +377,7 @@ async def mapped_slabs(disk, slabs):
 
 @pytest.mark.slow(after=2)
 @each_disk_type
+@needs(HOLES)
 async def test_allocation_is_reported_in_whole_slabs_before_and_after_a_trim(tmp_path, disk_type):
     sectors = DISK_BYTES // disk_type.sector_bytes
     async with connected(tmp_path, disk_type) as disk:

@@ -6,6 +6,7 @@ import os
 import pytest
 
 from tests.container.engines import Buildah, Docker
+from tests.support.system.capabilities import CHOWN, NAMESPACES
 from tests.support.system.network import network_namespace
 
 ENGINE = "PYISCSI_TEST_ENGINE"  # "docker" uses this machine's engine and its ports 3260 and 9860
@@ -26,8 +27,8 @@ def engine(tmp_path_factory):
         docker = Docker()
         docker.build()
         return docker
-    if os.geteuid() != 0:
-        pytest.skip("needs root")
+    NAMESPACES.require()
+    CHOWN.require()
     directory = _shared_directory(tmp_path_factory)
     buildah = Buildah(directory)
     with (directory / "lock").open("w") as lock:

@@ -1,6 +1,5 @@
 """The Debian package of the checkout, and containers to install it in."""
 
-import os
 import platform
 import shutil
 
@@ -11,6 +10,7 @@ from scripts.deb.package import build_deb
 from scripts.deb.wheels import MACHINES
 from scripts.deletion import delete_tree
 from tests.deb.machine import booted, debian
+from tests.support.system.capabilities import CHOWN, NAMESPACES
 from tests.support.system.process import run_tool, tool
 
 
@@ -29,8 +29,8 @@ def packages(tmp_path_factory):
 @pytest.fixture
 def machine(request, packages, tmp_path):
     """A new Debian system of the suite in the parameter, or else Debian 12."""
-    if os.geteuid() != 0:
-        pytest.skip("systemd-nspawn needs root")
+    NAMESPACES.require()
+    CHOWN.require()
     root = tmp_path / "root"
     run_tool(["cp", "-a", debian(getattr(request, "param", "bookworm")), root], timeout_s=600)
     with booted(root, packages[0].parent) as running:

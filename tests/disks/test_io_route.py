@@ -81,6 +81,7 @@ def test_ram_disk_rejects_threads(tmp_path):
 
 
 @pytest.mark.parametrize("route", ["auto", "inline"])
+@pytest.mark.usefixtures("recent_kernel")
 async def test_route_follows_the_file_system(tmp_path, route):
     disks = {"disk": {"path": "disk.img", "size": "1 MiB", "io_route": route}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:

@@ -1,11 +1,11 @@
 """The manual's commands for Ceph disks work on a real cluster."""
 
-import os
 import sys
 
 import pytest
 
 from tests.support.servers.server import ROOT
+from tests.support.system.capabilities import NAMESPACES, needs
 from tests.support.system.process import run_tool
 
 _TIMEOUT_S = 600  # about 25 commands, on a busy machine
@@ -13,7 +13,7 @@ _TIMEOUT_S = 600  # about 25 commands, on a busy machine
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(_TIMEOUT_S)
-@pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="needs root")
+@needs(NAMESPACES)
 @pytest.mark.usefixtures("ceph")  # skips the test if Ceph is not installed
 def test_commands_of_the_ceph_section_succeed():
     # Killing unshare also kills every process in its namespace.

@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.servers.server import TARGET, Setup, serving
 from tests.support.storage.images import GIB, MIB
+from tests.support.system.capabilities import HOLES, needs
 from tests.support.system.process import run_tool
 
 # What iscsi-inq prints for each page
@@ -79,6 +80,7 @@ def test_iscsi_inq_shows_the_standard_inquiry_data(server):
         assert expected in output
 
 
+@needs(HOLES)
 def test_iscsi_inq_reads_every_vpd_page(server):
     for page, expected in VPD_PAGES.items():
         done = run_tool(["iscsi-inq", "-e", "1", "-c", str(page), server.url()])
@@ -104,6 +106,7 @@ def test_identity_survives_a_restart_and_a_move(serve, tmp_path):
 
 
 @pytest.mark.parametrize(("lun", "block_size", "size"), [(0, 512, 64 * MIB), (1, 4096, 3 * GIB)])
+@needs(HOLES)
 def test_readcapacity16_shows_the_size_and_block_size(server, lun, block_size, size):
     output = run_tool(["iscsi-readcapacity16", server.url(lun)]).stdout
     assert f"RETURNED LOGICAL BLOCK ADDRESS:{size // block_size - 1}\n" in output

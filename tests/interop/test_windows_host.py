@@ -28,6 +28,7 @@ from tests.server.test_anchored_disks import DEALLOCATED, MAPPED, unmap, write_s
 from tests.support.servers import server as test_server
 from tests.support.servers.like_windows import CTRL_BREAK, PROFILE, SLEEP
 from tests.support.servers.server import ROOT, TARGET, Setup, serving
+from tests.support.system.capabilities import UNNAMED_FILES
 from tests.support.system.process import run_tool
 
 __all__ = [
@@ -41,6 +42,7 @@ TEXT = b"line\nline\r\n\x1a".ljust(512, b"\n")  # what a file in text mode would
 
 @pytest.fixture(autouse=True)
 def like_windows(monkeypatch):
+    UNNAMED_FILES.require()  # or `tempfile` deletes an open file, which the emulation forbids
     monkeypatch.setattr(test_server, "PROGRAM", PROGRAM)
     monkeypatch.delattr(asyncio, "start_unix_server")  # for `ask`
 

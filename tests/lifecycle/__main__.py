@@ -30,6 +30,7 @@ from tests.lifecycle.processes import Launcher, Violation, launching
 from tests.lifecycle.simulation import Simulation
 from tests.lifecycle.steps import NEVER_SUCCEED, Chooser, Step, Steps
 from tests.lifecycle.webhook import start_webhook
+from tests.support.system.capabilities import CANNOT, FUSE, LOOP_DEVICES, NAMESPACES
 
 ROOT = Path(__file__).resolve().parents[2]
 UNSHARE = ("unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
@@ -195,9 +196,10 @@ def main() -> None:
     parser.add_argument("--keep-going", action="store_true", help="continue after a failure")
     parser.add_argument("--verbose", action="store_true", help="print each step")
     options = parser.parse_args()
-    if os.geteuid():
-        parser.error("mounting file systems needs root")
     if os.getppid():  # the first process of a PID namespace has no parent
+        for capability in (NAMESPACES, LOOP_DEVICES, FUSE):
+            if not capability.is_available:
+                parser.error(f"{CANNOT} {capability.action}: run it as root, outside a container")
         os.environ["GLIBC_TUNABLES"] = REUSE_MEMORY
         os.execvp(UNSHARE[0], [*UNSHARE, sys.executable, "-m", "tests.lifecycle", *sys.argv[1:]])
     run("ip", "link", "set", "lo", "up")

@@ -10,12 +10,14 @@ from pyiscsi_target.admin.actions.all import ACTIONS
 from tests.lifecycle.drives import TOOLS
 from tests.lifecycle.effects import EFFECTS
 from tests.support.servers.server import ROOT
+from tests.support.system.capabilities import FUSE, LOOP_DEVICES, NAMESPACES
 from tests.support.system.process import tool
 
 
 def simulate(arguments: str) -> None:
-    if sys.platform != "linux" or os.geteuid() or not os.path.exists("/dev/loop-control"):
-        pytest.skip("needs root and loop devices")
+    NAMESPACES.require()
+    LOOP_DEVICES.require()
+    FUSE.require()
     directories = dict.fromkeys(os.path.dirname(tool(name)) for name in TOOLS)
     done = subprocess.run(
         [sys.executable, "-m", "tests.lifecycle", *arguments.split(), "--shorten=0"],

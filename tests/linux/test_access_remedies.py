@@ -8,6 +8,7 @@ import pytest
 
 from pyiscsi_target.linux import access_remedies, mount_table
 from pyiscsi_target.linux.debian_service import is_home
+from tests.support.system.capabilities import CHOWN
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the commands are for Linux")
 
@@ -29,7 +30,8 @@ def test_chown_names_only_the_files_outside_its_directories(tmp_path):
         directory.mkdir()
     for file in (inside, outside):
         file.touch()
-    if os.geteuid() == 0:  # the files of root are never taken recursively
+    if outside.stat().st_uid == 0:  # the files of root are never taken recursively
+        CHOWN.require()
         for path in (*directories, inside, outside):
             os.chown(path, 1, -1)
     remedy = access_remedies.to_take_over([inside, outside], directories, "service")

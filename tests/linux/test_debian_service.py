@@ -9,6 +9,7 @@ from pyiscsi_target.cli.systemd import packaged_unit, unit_of
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.linux import debian_service, unit_files
 from pyiscsi_target.linux.debian_service import is_installed, service_of
+from tests.support.system.capabilities import CHOWN
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has systemd")
 
@@ -73,7 +74,8 @@ def test_a_generated_unit_decides_whoever_owns_the_config(etc, tmp_path, user, e
 def test_a_service_cannot_claim_another_config_with_a_link(etc, tmp_path):
     own, other = tmp_path / "own.toml", tmp_path / "other.toml"
     own.symlink_to(other)
-    if os.geteuid() == 0:
+    if own.lstat().st_uid == 0:  # root's links are trusted
+        CHOWN.require()
         os.lchown(own, NOBODY, NOBODY)
     (etc / "lab.service").write_text(
         f"[Service]\nUser=nobody\nExecStart=pyiscsi-target serve {own}"

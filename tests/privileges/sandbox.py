@@ -24,14 +24,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import pytest
-
 import pyiscsi_target
 from pyiscsi_target import cli
 from pyiscsi_target.cli.systemd import packaged_unit
 from pyiscsi_target.config.create import create_empty_config
 from pyiscsi_target.linux.debian_service import CONFIG, NAME, STATE_DIR, UNIT
 from scripts.deletion import delete_tree
+from tests.support.system.capabilities import NAMESPACES, SETUID
 from tests.support.system.process import tool
 
 SERVICE = 470
@@ -48,11 +47,9 @@ def in_sandbox(test):
 
     @functools.wraps(test)
     def run(tmp_path, **arguments):
-        if os.geteuid() != 0:
-            pytest.skip("only root can become another user")
+        SETUID.require()
+        NAMESPACES.require()
         unshare = [tool("unshare"), "--mount", "--net", "--pid", "--mount-proc", "--kill-child"]
-        if subprocess.run([*unshare, tool("ip"), "link"], capture_output=True).returncode:
-            pytest.skip("namespaces are not permitted")
         call = [tmp_path, Path(inspect.getfile(test)).stem, test.__name__, json.dumps(arguments)]
         command = [*unshare, sys.executable, "-m", __spec__.name, *call]
         done = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True)

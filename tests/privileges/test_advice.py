@@ -14,6 +14,7 @@ import pyiscsi_target
 from pyiscsi_target.linux.debian_service import CONFIG
 from tests.privileges.sandbox import HOME, PRIVATE, SERVICE, in_sandbox, wait_until
 from tests.privileges.test_arguments import PERSON, add_user, make_lab, owners
+from tests.support.system.capabilities import FUSE, needs
 from tests.support.system.process import tool
 
 pytestmark = pytest.mark.slow
@@ -57,7 +58,7 @@ def _sshfs_tools():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.skipif(not os.path.exists("/dev/fuse"), reason="needs FUSE")
+@needs(FUSE)
 @pytest.mark.usefixtures("_sshfs_tools")
 @in_sandbox
 def test_an_sshfs_mount_needs_the_options_that_the_errors_name(sandbox):

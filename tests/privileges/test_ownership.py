@@ -5,13 +5,12 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-import pytest
-
 import pyiscsi_target
 from pyiscsi_target.util.permissions import give_to_owner, open_for_owner
+from tests.support.system.capabilities import CHOWN, needs
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change owners")
+@needs(CHOWN)
 def test_root_hands_over_only_what_it_has_created(tmp_path):
     directory, marker = tmp_path / "lab", tmp_path / "marker"
     directory.mkdir()

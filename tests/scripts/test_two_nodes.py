@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.servers.server import ROOT
-from tests.support.system.network import needs_root, network_namespace
+from tests.support.system.network import network_namespace
 from tests.support.system.process import child, missing_tool, run_tool, tool
 
 pytestmark = pytest.mark.slow
@@ -91,7 +91,6 @@ def assert_evidence_is_saved(directory):
 
 
 @pytest.mark.exhaustive
-@needs_root
 def test_guests_start_and_the_script_fails_when_one_dies(tmp_path):
     with running(tmp_path) as script:
         work = wait_for_guests(script, tmp_path)
@@ -106,7 +105,6 @@ def test_guests_start_and_the_script_fails_when_one_dies(tmp_path):
     assert_evidence_is_saved(tmp_path)
 
 
-@needs_root
 @pytest.mark.exhaustive
 def test_interrupted_script_saves_the_evidence_and_stops_its_processes(tmp_path):
     with running(tmp_path, sshpass="echo connected; exec sleep infinity") as script:
@@ -120,7 +118,6 @@ def test_interrupted_script_saves_the_evidence_and_stops_its_processes(tmp_path)
     assert_evidence_is_saved(tmp_path)
 
 
-@needs_root
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("step", "status", "last_line"),
@@ -140,7 +137,6 @@ def test_last_line_and_exit_status_give_the_result(tmp_path, step, status, last_
     assert_evidence_is_saved(tmp_path)
 
 
-@needs_root
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("node1", "node2", "result"),

@@ -24,6 +24,7 @@ from pyiscsi_target.server.transport.liveness import (
 from pyiscsi_target.storage.base import THREADS_PER_STORE
 from tests.support.servers.live import config_of, serving
 from tests.support.storage.logical_unit import settle
+from tests.support.system.capabilities import TCP_COUNTERS, needs
 from tests.support.system.clock import ManualClock
 
 BLOCK = 512
@@ -288,6 +289,7 @@ async def test_shutdown_resets_only_the_connection_of_a_host_that_is_off(tmp_pat
         assert not await is_reset(alive)
 
 
+@needs(TCP_COUNTERS)
 async def test_host_that_reads_only_after_the_shutdown_gets_its_responses(tmp_path, monkeypatch):
     async with serving(config_of(tmp_path, server={"poll_us": 0}), tmp_path) as live:
         peer = await (await live.connect(receive_buffer=8192)).log_in()

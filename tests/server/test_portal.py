@@ -23,7 +23,7 @@ from pyiscsi_target.server.portal import (
 )
 from tests.support.servers.live import config_of, recording, serving
 from tests.support.servers.server import TARGET
-from tests.support.system.network import ip, needs_root, network_namespace
+from tests.support.system.network import ip, network_namespace
 
 LOOPBACK = Endpoint("127.0.0.1", 0)
 
@@ -173,7 +173,6 @@ def listening_at(portals):
     return [portal.endpoint.host for portal in portals.open]
 
 
-@needs_root
 async def test_portals_follow_addresses_that_are_added_and_removed():
     """This includes an interface that is recreated with another index."""
     hosts = ["127.0.0.1", "192.0.2.1", "2001:db8::1", "fe80::1%veth0"]
@@ -203,7 +202,6 @@ async def test_portals_follow_addresses_that_are_added_and_removed():
             ip("link delete other")
 
 
-@needs_root
 async def test_missing_addresses_are_fatal_only_at_startup():
     """A running server continues without any address, even across a reload."""
     endpoints = [Endpoint("192.0.2.1", 3260), Endpoint("2001:db8::1", 3260)]
@@ -221,7 +219,6 @@ async def test_missing_addresses_are_fatal_only_at_startup():
             portals.prepare([Endpoint("198.51.100.1", 3260)])
 
 
-@needs_root
 async def test_port_in_use_at_a_new_address_is_fatal_only_at_startup():
     """Later, it must not stop a server that hosts are using."""
     endpoints = [Endpoint("127.0.0.1", 3260), Endpoint("192.0.2.1", 3260)]
@@ -239,7 +236,6 @@ async def test_port_in_use_at_a_new_address_is_fatal_only_at_startup():
 
 
 @pytest.mark.slow
-@needs_root
 async def test_startup_waits_for_a_tentative_address(monkeypatch):
     """After a boot, an IPv6 address is not usable immediately."""
     endpoint = Endpoint("2001:db8::1", 3260)

@@ -23,6 +23,7 @@ from pyiscsi_target.state.store import (
 from pyiscsi_target.storage.file import os_lock as lock
 from pyiscsi_target.util import durability
 from pyiscsi_target.util.durability import sync_directory, sync_file
+from tests.support.system.capabilities import CHOWN, needs
 from tests.support.system.small_file_system import fill_up, small_file_system
 
 FIRST, SECOND, THIRD = ({"generation": n, "keys": {"b": [1], "a": None}} for n in (1, 2, 3))
@@ -56,7 +57,7 @@ def test_files_are_private(store):
     assert {stat.S_IMODE(file.stat().st_mode) for file in store.directory.iterdir()} == {0o600}
 
 
-@pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="needs root")
+@needs(CHOWN)
 def test_what_root_saves_belongs_to_the_user_of_the_server(tmp_path):
     os.chown(tmp_path, 1234, 1235)
     store = StateStore(tmp_path)

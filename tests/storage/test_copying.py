@@ -21,6 +21,7 @@ from pyiscsi_target.storage.space import SpacePlan
 from pyiscsi_target.storage.tracking_store import TrackingStore
 from tests.support.storage.images import KIB, MIB, content_of
 from tests.support.storage.store_copies import copy
+from tests.support.system.capabilities import COPY_FILE_RANGE, needs
 from tests.support.system.power_cut import cut_power
 from tests.support.system.small_file_system import remount, small_file_system
 
@@ -134,6 +135,7 @@ def test_copy_takes_no_space_with_reflinks(sharing, suffix):
     assert content_of(sharing / f"two{suffix}")[2 * MIB : 5 * MIB] == DATA[: 3 * MIB]
 
 
+@needs(COPY_FILE_RANGE)
 def test_thick_disk_gets_no_shared_blocks_or_holes(tmp_path):
     """Overwriting such a block would need new space, so the write could fail."""
 
@@ -152,6 +154,7 @@ def test_thick_disk_gets_no_shared_blocks_or_holes(tmp_path):
 
 
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
+@needs(COPY_FILE_RANGE)
 def test_block_being_copied_is_not_reused(tmp_path, suffix, monkeypatch):
     """This holds even if the block is deallocated and others are written meanwhile."""
 
@@ -181,6 +184,7 @@ def test_block_being_copied_is_not_reused(tmp_path, suffix, monkeypatch):
     assert content_of(tmp_path / "two.img")[:MIB] == DATA[:MIB]
 
 
+@needs(COPY_FILE_RANGE)
 def test_backup_keeps_the_data_that_a_copy_overwrites(tmp_path):
     """This holds although the server never reads the copied data."""
 

@@ -19,6 +19,7 @@ from pyiscsi_target.storage.schemes import image_path, is_volatile, resolve_path
 from pyiscsi_target.storage.vhdx.disk import VhdxDisk
 from tests.storage.conftest import Opener
 from tests.support.storage.vhdx_disks import lose_power
+from tests.support.system.capabilities import HOLES, needs
 
 MIB = 1 << 20
 
@@ -32,6 +33,7 @@ def refused(opener, path, *args, **options):
     return caught.value
 
 
+@needs(HOLES)
 async def test_a_missing_file_is_created_sparse(opener, tmp_path):
     store = opener("disks/deep/a.img", 1 << 40)
     assert isinstance(store, RawStore)
@@ -271,6 +273,7 @@ async def test_capabilities_are_multiples_of_the_block_size(opener):
 
 
 @pytest.mark.parametrize("name", ["a.img", "a.vhd", "a.vhdx"])
+@needs(HOLES)
 async def test_anchoring_support_depends_on_the_file_system(opener, tmp_path, monkeypatch, name):
     asked: list[Path] = []
 
@@ -328,6 +331,7 @@ def test_a_damaged_image_leaves_nothing_open(opener, tmp_path, suffix):
 
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx", ".img"])
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
+@needs(HOLES)
 async def test_a_missing_image_is_created_in_the_format_of_its_name(tmp_path, suffix, kind):
     name = f"disk{suffix}"
     for _ in range(2):  # created, then opened

@@ -21,6 +21,7 @@ from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.raw import RawStore
 from pyiscsi_target.storage.request import DiskRequest
 from tests.storage.conftest import VARIANTS, hide
+from tests.support.system.capabilities import HOLES, needs
 
 MIB = 1 << 20
 SIZE_BYTES = 1 * MIB
@@ -136,6 +137,7 @@ def knows_holes(variant):
     return not {"SEEK_HOLE", "pread"} & set(variant.hidden)
 
 
+@needs(HOLES)
 async def test_extents_report_data_and_holes(variant, opener):
     store = opener(variant.path, SIZE_BYTES)
     await write(store, 64 * 1024, b"m" * 64 * 1024)
@@ -156,6 +158,7 @@ async def test_extents_report_data_and_holes(variant, opener):
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 4, 5, 6])
+@needs(HOLES)
 async def test_extents_stop_at_the_limit(opener, limit):
     store = opener("ram:", SIZE_BYTES)
     await write(store, 64 * 1024, b"m" * 64 * 1024)
@@ -166,6 +169,7 @@ async def test_extents_stop_at_the_limit(opener, limit):
     await store.close()
 
 
+@needs(HOLES)
 async def test_extents_are_clipped_to_the_requested_range(opener):
     store = opener("ram:", SIZE_BYTES)
     await write(store, 64 * 1024, b"m" * 64 * 1024)
@@ -178,6 +182,7 @@ async def test_extents_are_clipped_to_the_requested_range(opener):
     await store.close()
 
 
+@needs(HOLES)
 async def test_hole_is_reported_until_it_is_rewritten(opener):
     store = opener("ram:", SIZE_BYTES)
     await write(store, 0, b"m" * SIZE_BYTES)
@@ -267,6 +272,7 @@ async def test_closed_store_fails_with_gone(variant, opener):
         assert caught.value.fault is StorageFault.GONE
 
 
+@needs(HOLES)
 async def test_read_only_store_rejects_writes(variant, opener):
     writable = opener(variant.path, SIZE_BYTES)
     await writable.close()

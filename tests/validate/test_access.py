@@ -14,6 +14,7 @@ from pyiscsi_target.validate.access import (
 from pyiscsi_target.validate.cluster import Cluster
 from tests.support.frontends.validation import options_for
 from tests.support.servers.broken_target import illegal_request
+from tests.support.system.capabilities import HOLES, needs
 
 
 @pytest.fixture
@@ -33,6 +34,7 @@ async def test_reservation_rejects_only_the_unregistered_node(cluster):
     assert len(await wrongly_accepted(owner.nexus, conflicting)) == len(conflicting)
 
 
+@needs(HOLES)
 async def test_probe_commands_do_not_change_the_disk(cluster, live):
     """Commands that a target may accept by mistake do nothing."""
     unit = live.app._units["disk"]

@@ -18,7 +18,7 @@ from tests.support.protocol.relay import Link, relaying
 from tests.support.servers.broken_target import illegal_request
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
-from tests.support.system.network import enter, narrow_bridge, needs_root
+from tests.support.system.network import enter, narrow_bridge
 
 TEST_UNIT_READY, READ_10, PR_OUT = 0x00, 0x28, 0x5F
 PREEMPT_AND_ABORT = 5
@@ -105,7 +105,6 @@ async def test_read_that_trickles_in_gets_no_mtu_hint(live, monkeypatch):
 
 
 @pytest.mark.slow
-@needs_root
 @pytest.mark.usefixtures("impatient", "short_ping")
 async def test_switch_without_jumbo_frames_fails_one_check_of_a_whole_validation(tmp_path):
     with narrow_bridge(9000, 1500) as (_, host):

@@ -36,6 +36,7 @@ from tests.support.protocol.engine import TARGET_NAME
 from tests.support.protocol.fake_target import fake_target
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.capabilities import HOLES, needs
 
 
 def not_passed(report):
@@ -57,6 +58,7 @@ NO_ODX = {"odx": (Verdict.SKIP, "ODX is not supported (page 8Fh is for EXTENDED 
 # A good target
 
 
+@needs(HOLES)
 async def test_this_server_is_ready(live, tmp_path):
     """All checks pass, including those that write, and the disk is unchanged afterwards."""
     image = tmp_path / "disk.img"
@@ -481,13 +483,14 @@ async def test_clean_up_does_not_retry_a_failed_restore(live, monkeypatch):
 # Reaching the portal
 
 
+@pytest.mark.usefixtures("no_name_server")
 async def test_reach_succeeds_only_if_the_portal_listens():
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         await _reach(Portal("127.0.0.1", port), 5)
     with pytest.raises(ConnectionLost, match=f"127.0.0.1:{port}: Connection refused"):
         await _reach(Portal("127.0.0.1", port), 5)
-    with pytest.raises(ConnectionLost, match=r"nobody\.invalid:1: .*(not known|resolution)"):
+    with pytest.raises(ConnectionLost, match=r"nobody\.invalid:1: .*not known"):
         await _reach(Portal("nobody.invalid", 1), 5)
 
 

@@ -7,6 +7,7 @@ import pytest
 from pyiscsi_target.client.cdbs import write_16
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.live import MIB
+from tests.support.system.capabilities import HOLES, needs
 from tests.web.actions.test_backups import apply
 
 
@@ -22,6 +23,7 @@ async def drive_mib(page):
     return {key.removesuffix("_bytes"): drive[key] / MIB for key in drive if key != "path"}
 
 
+@needs(HOLES)
 async def test_drive_shows_disks_snapshots_backups_and_growth(tmp_path):
     disks = {
         "data": {"path": "data.vhd", "size": 100 * MIB},

@@ -20,7 +20,7 @@ from pyiscsi_target.web import https, listener
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.frontends.https import PASSWORD, TIMEOUT_S, WebClient, web_url
 from tests.support.servers.server import ROOT, Server, Setup, events, serve_command, serving
-from tests.support.system.network import ip, needs_root, network_namespace
+from tests.support.system.network import ip, network_namespace
 from tests.support.system.process import child
 
 DISKS = {"data": {"path": "data.img", "size": "1 MiB"}}
@@ -227,7 +227,6 @@ def test_an_unusable_certificate_disables_the_web_ui_but_not_the_disks(tmp_path)
 
 
 @pytest.mark.exhaustive(after=1)
-@needs_root
 @pytest.mark.parametrize("metrics_port", [9860, 9861])
 def test_plain_http_serves_only_local_readers_and_public_metrics(tmp_path, metrics_port):
     server = {"web": "0.0.0.0:9860", "web_https": True, "metrics": f"0.0.0.0:{metrics_port}"}

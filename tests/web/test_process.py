@@ -23,7 +23,7 @@ from pyiscsi_target.admin.hosting.web_process import WebProcess
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.web.listener import CONNECTIONS_MAX
 from tests.support.servers.server import ROOT, TARGET, Setup, serving
-from tests.support.system.network import ip, needs_root, network_namespace
+from tests.support.system.network import ip, network_namespace
 from tests.support.system.process import run_tool
 
 DISKS = {"data": {"path": "ram:", "size": "64 MiB"}}
@@ -286,7 +286,6 @@ def test_disks_are_served_if_the_web_port_is_in_use(tmp_path):
 
 
 @pytest.mark.exhaustive
-@needs_root
 def test_web_ui_listens_on_an_address_that_appears_later(tmp_path):
     """This happens if a management network is connected after startup."""
     addresses = {"web": "192.0.2.1:9860", "metrics": "[2001:db8::1]:9861"}

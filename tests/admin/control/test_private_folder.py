@@ -16,6 +16,7 @@ from pyiscsi_target.cli import main
 from tests.support.servers.control import control_server
 from tests.support.servers.live import MIB, config_of, recording, serving
 from tests.support.storage.images import sparse_image
+from tests.support.system.capabilities import FUSE, LOOP_DEVICES, SETUID, needs
 from tests.support.system.process import tool
 from tests.support.system.small_file_system import small_file_system
 
@@ -160,6 +161,7 @@ for access, path in ((socket.socket(socket.AF_UNIX).connect, "control"), (open, 
 
 
 @pytest.mark.slow
+@needs(SETUID)
 async def test_other_user_cannot_open_the_socket_or_the_token(state_dir, home):
     """Both the state directory and the directory with the real files are tried."""
     server = control_server(state_dir, {"status": echo})
@@ -186,13 +188,14 @@ def test_a_new_token_is_not_written_to_an_old_file(tmp_path):
 @pytest.fixture(params=["umask=000", "umask=077"])
 def exfat(tmp_path, request):
     """A file system that cannot hold Unix sockets."""
+    FUSE.require()
+    LOOP_DEVICES.require()
     tool("mount.exfat-fuse")
     image, mounted = sparse_image(tmp_path / "exfat.fs", 32 * MIB), tmp_path / "exfat"
     mounted.mkdir()
     subprocess.run([tool("mkfs.exfat"), image], check=True, capture_output=True)
     mount = ["mount", "-t", "exfat-fuse", "-o", f"loop,{request.param}", str(image), str(mounted)]
-    if subprocess.run(mount, capture_output=True).returncode:
-        pytest.skip("needs root and FUSE")
+    subprocess.run(mount, check=True)
     yield mounted
     subprocess.run(["umount", "--lazy", mounted], check=True)
 

@@ -10,6 +10,7 @@ from tests.support.protocol.peer import INITIATOR, ISID
 from tests.support.protocol.reserving import PREEMPT, REGISTER, RESERVE, reserve_out
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.capabilities import TCP_COUNTERS, needs
 
 ABSENT = "iqn.2026-11.lab.example:absent"
 
@@ -18,6 +19,7 @@ async def status(live):
     return await asyncio.to_thread(ask, live.app.running.config.server.state_dir, "status")
 
 
+@needs(TCP_COUNTERS)
 async def test_status_lists_disks_sessions_and_missing_initiators(tmp_path):
     disks = {"quorum": {"path": "quorum.img", "size": MIB}, "memory": {"path": "ram:", "size": MIB}}
     config = config_of(tmp_path, disks=disks, targets={TARGET: {"initiators": ["*", ABSENT]}})

@@ -14,6 +14,7 @@ from pyiscsi_target.cli.common.group import _SUGGESTIONS
 from pyiscsi_target.config.load import load_config
 from tests.support.servers.live import MIB, config_of
 from tests.support.servers.server import TARGET
+from tests.support.system.capabilities import MOUNT_IDS, MOUNTS, needs
 
 NODE = "iqn.2026-11.example.test:node"
 
@@ -136,13 +137,12 @@ def test_errors_name_the_option(tmp_path):
     assert "Error: NAME: must not be empty\n" in run("target add", "").stderr
 
 
+@needs(MOUNTS, MOUNT_IDS)
 def test_a_config_that_is_mounted_as_a_single_file(tmp_path):
     config_of(tmp_path)
     before = Path("config.toml").read_text()
     Path("mounted.toml").touch()
-    mount = ["mount", "--bind", "config.toml", "mounted.toml"]
-    if sys.platform != "linux" or subprocess.run(mount, capture_output=True).returncode:
-        pytest.skip("bind mounts require root on Linux")
+    subprocess.run(["mount", "--bind", "config.toml", "mounted.toml"], check=True)
     try:
         for options in ((), ("--dry-run",)):
             result = run("target add mounted.toml sql", *options)

@@ -14,6 +14,7 @@ from pyiscsi_target.config.load import load_config
 from pyiscsi_target.util.os_errors import VOLUME, reason
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.servers.server import ROOT, Setup, serving
+from tests.support.system.capabilities import CHOWN
 
 
 @pytest.fixture
@@ -79,6 +80,7 @@ def test_the_remedy_for_a_foreign_volume_never_suggests_running_as_root(volume, 
     assert f"`sudo chown {own}:{os.getgid()} DIRECTORY`" in reason(error)
     if volume.stat().st_uid == 0:
         assert "--user" not in reason(error)
+        CHOWN.require()
         os.chown(volume, 4321, 4322)
     assert f"--user {volume.stat().st_uid}:{volume.stat().st_gid}`" in reason(error)
 

@@ -10,6 +10,7 @@ from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
 from tests.support.frontends.commands import fails, listed, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.capabilities import HOLES, needs
 
 NODE1, NODE2, DENIED = (f"iqn.1991-05.com.microsoft:{it}.lab" for it in ("node1", "node2", "x"))
 DISKS = {
@@ -20,6 +21,7 @@ DISKS = {
 }
 
 
+@needs(HOLES)
 async def test_disk_list_is_the_same_with_and_without_a_server(tmp_path):
     config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
     new = await listed("disk", file)

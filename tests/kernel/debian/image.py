@@ -9,6 +9,7 @@ import re
 import subprocess
 from pathlib import Path
 
+from tests.support.system.capabilities import MOUNTS
 from tests.support.system.process import run_tool, tool
 
 BOOT = Path(__file__).parent / "boot"
@@ -28,7 +29,7 @@ def make_disks(folder, scenario, packages, *words, **secrets):
     debian = _debian(scenario.name, sorted({*_PACKAGES, *packages}))
     # Root may mount and change owners. Other users may do so in a user namespace.
     unshare = ["unshare", "--mount"]
-    if os.geteuid() != 0:
+    if not MOUNTS.is_available:
         unshare += ["--map-root-user", "--map-auto"]
     command = [*unshare, "bash", BOOT / "prepare", debian, folder, scenario / "setup", *words]
     subprocess.run(command, env=os.environ | secrets, check=True)

@@ -1,14 +1,12 @@
 """The fields of Linux' TCP_INFO."""
 
 import socket
-import sys
-
-import pytest
 
 from pyiscsi_target.server.transport.tcp_info import tcp_state
+from tests.support.system.capabilities import TCP_COUNTERS, needs
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+@needs(TCP_COUNTERS)
 def test_acknowledged_bytes_and_packets_are_counted():
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,

@@ -8,6 +8,7 @@ from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.blocks.image_file import ImageFile
 from pyiscsi_target.storage.file.engine import FileIo
 from tests.support.storage.recording_file import RecordingFile
+from tests.support.system.capabilities import HOLES, needs
 
 
 @pytest.fixture(params=["file", "recorded"])
@@ -63,6 +64,7 @@ async def test_writes_and_zeroing_change_only_their_ranges(file):
     )
 
 
+@needs(HOLES)
 async def test_zeroing_does_not_extend_the_file(file):
     await file.punch(4096, 1 << 20)
     assert file.size_bytes == 8192

@@ -18,6 +18,7 @@ from pyiscsi_target.storage.file.allocation import (
     extents,
 )
 from pyiscsi_target.storage.file.file_system import is_copy_on_write
+from tests.support.system.capabilities import UNNAMED_FILES, needs
 from tests.support.system.small_file_system import small_file_system
 
 SIZE_BYTES = 1 << 20
@@ -176,7 +177,7 @@ def fake_fiemap(monkeypatch, *runs):
     monkeypatch.setattr(holes, "unwritten_runs", lambda *_: iter(runs))
 
 
-@pytest.mark.skipif(not hasattr(os, "O_TMPFILE"), reason="needs O_TMPFILE")
+@needs(UNNAMED_FILES)
 @pytest.mark.parametrize(
     ("codes", "runs", "anchors"),
     [

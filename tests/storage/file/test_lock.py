@@ -7,6 +7,7 @@ import pytest
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.file import os_lock as lock
 from pyiscsi_target.storage.file.os_lock import lock_image, probe_image
+from tests.support.system.capabilities import QEMU_LOCKS, needs
 
 OPEN = """
 import os, sys
@@ -124,7 +125,7 @@ def test_missing_lock_support_logs_a_warning(image, monkeypatch, caplog):
     assert "disk: this file system has no locks" in caplog.text
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+@needs(QEMU_LOCKS)
 def test_qemu_sees_the_lock_and_can_force_a_read(image):
     fd = open_image(image, shared=False)
     lock_image(fd, str(image), shared=False)

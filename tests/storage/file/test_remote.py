@@ -13,6 +13,7 @@ from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.images import KIB, MIB
 from tests.support.storage.submitted import submit_read, submit_write
+from tests.support.system.capabilities import HOLES, needs
 from tests.support.system.fuse import fuse_mount
 
 SIZE = 16 * MIB
@@ -36,6 +37,7 @@ async def test_data_in_the_write_back_cache_is_not_a_hole(tmp_path, name):
 
 
 @pytest.mark.slow
+@needs(HOLES)
 def test_a_copy_has_the_cached_data_and_stays_thin(tmp_path):
     image = new_image(tmp_path / "share" / "disk.img")
     with (

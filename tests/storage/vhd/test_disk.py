@@ -28,6 +28,7 @@ from tests.support.storage.vhd_files import (
     small_dynamic,
     write_bytes,
 )
+from tests.support.system.capabilities import HOLES, needs
 from tests.support.system.process import run_tool
 
 MIB = 1 << 20
@@ -146,6 +147,7 @@ async def test_libvhdi_reads_the_same_data_from_our_chains(tmp_path):
     await disk.close()
 
 
+@needs(HOLES)
 async def test_child_allocates_only_the_written_part_of_a_block(tmp_path):
     parent = put(tmp_path / "p.vhd", new_fixed(64 * MIB))
     with parent.open("r+b") as file:

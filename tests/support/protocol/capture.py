@@ -1,14 +1,12 @@
 """Capture a server's iSCSI traffic on the loopback interface, and decode it with tshark."""
 
 import contextlib
-import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
 from xml.etree import ElementTree
 
-import pytest
-
+from tests.support.system.capabilities import PACKET_CAPTURE
 from tests.support.system.process import Child, child, run_tool, tool
 
 Pdu = dict[str, ElementTree.Element]  # tshark's fields by name, with those of TCP and SCSI
@@ -21,8 +19,7 @@ def _decoding_options(port: int) -> list[str]:
 @contextlib.contextmanager
 def capturing(port: int, file: Path) -> Iterator[Child]:
     """Capture one port during the block. tshark prints a line for each packet that it has saved."""
-    if os.geteuid():
-        pytest.skip("capturing packets requires root")
+    PACKET_CAPTURE.require()
     capture = ["-i", "lo", "-f", f"host 127.0.0.1 and tcp port {port}", "-B", "64", "-w", file]
     command = [tool("tshark"), "-n", "-l", "-P", *capture, *_decoding_options(port)]
     with child(command, merge=True) as tshark:

@@ -5,15 +5,13 @@ begin at 1.
 """
 
 import contextlib
-import os
 import socket
 import time
 from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 
-import pytest
-
 from tests.support.servers.server import TARGET, Server
+from tests.support.system.capabilities import WRITABLE_RUN
 from tests.support.system.process import child, run_tool, tool
 
 # The caching mode page (08h) of tgtd, but with WCE=0. It cannot be read first: tgtadm only sets it.
@@ -45,8 +43,7 @@ def tgtd(
 
     Images whose index is in `uncached` have no write cache. `lun_options` are for tgtadm.
     """
-    if os.geteuid():
-        pytest.skip("needs root")  # for its control socket in /run
+    WRITABLE_RUN.require()  # for its control socket in /run
     port = _free_port()
     number = port % 32768  # the port is unique, so this number is too
     full = [*command, tool("tgtd"), "-f", "-C", str(number), "--iscsi", f"portal={host}:{port}"]

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 
 NAMES = {
     1: "lookup", 3: "getattr", 4: "setattr", 14: "open", 15: "read", 16: "write", 17: "statfs",
-    18: "release", 20: "fsync", 25: "flush", 26: "init", 46: "lseek",
+    18: "release", 20: "fsync", 25: "flush", 26: "init", 34: "access", 46: "lseek",
 }  # fmt: skip
 _WITHOUT_REPLY = {2, 36, 42}  # forget, interrupt, batch forget
 _WRITEBACK_CACHE, _BIG_WRITES, _DIRECT_IO, _SETS_SIZE = 1 << 16, 1 << 5, 1, 1 << 3
@@ -75,6 +75,7 @@ class Passthrough:
         return b""
 
     release = flush
+    access = flush  # optional on Linux, but not on gVisor
 
     def fsync(self, fd, body):
         time.sleep(self.fsync_delay_s)
@@ -110,8 +111,9 @@ def fuse_mount(source, *, writeback, fsync_delay_s=0, write_delay_s=0):
 
     `requests(thread)` returns the names of all requests from this native thread ID so far.
     """
-    import pytest  # not in the daemon, which starts faster without it
+    from tests.support.system.capabilities import FUSE  # the daemon does not need pytest
 
+    FUSE.require()
     mounted, log = source.with_suffix(".fuse"), source.with_suffix(".log")
     mounted.mkdir()
     log.touch()
@@ -133,8 +135,7 @@ def fuse_mount(source, *, writeback, fsync_delay_s=0, write_delay_s=0):
     ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as daemon:
         assert daemon.stdout is not None
-        if not daemon.stdout.readline():
-            pytest.skip("needs root and FUSE")
+        assert daemon.stdout.readline() == b"mounted\n"
         mounted.with_suffix(".pid").write_text(str(daemon.pid))
         try:
             yield mounted, requests

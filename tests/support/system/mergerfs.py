@@ -6,16 +6,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
+from tests.support.system.capabilities import FUSE
 from tests.support.system.process import child, run_tool, tool
 
 
 @contextmanager
 def mergerfs(branch: Path, mounted: Path) -> Iterator[Path]:
     """Mount a pool of the one directory `branch` at the new directory `mounted`."""
-    if not hasattr(os, "geteuid") or os.geteuid() or not os.path.exists("/dev/fuse"):
-        pytest.skip("needs root and FUSE")
+    FUSE.require()
     mounted.mkdir()
     options = "cache.files=off,minfreespace=0"
     with child([tool("mergerfs"), "-f", "-o", options, branch, mounted]) as daemon:

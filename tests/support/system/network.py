@@ -1,4 +1,4 @@
-"""Reserved ports, and a private network namespace whose addresses root can change."""
+"""Reserved ports, and a private network namespace whose addresses a test can change."""
 
 import contextlib
 import ctypes
@@ -9,13 +9,11 @@ from collections.abc import Iterator
 import pytest
 
 from pyiscsi_target.config.own_addresses import is_usable
+from tests.support.system.capabilities import NETWORKS
 from tests.support.system.process import run_tool
 
 _CLONE_NEWNET = 0x40000000
 
-needs_root = pytest.mark.skipif(
-    not hasattr(os, "geteuid") or os.geteuid() != 0, reason="needs root"
-)
 needs_ipv6 = pytest.mark.skipif(not is_usable("::1"), reason="this machine has no IPv6")
 
 
@@ -37,8 +35,9 @@ def ip(command: str) -> None:
 def network_namespace() -> Iterator[int]:
     """Move this thread to a new namespace that has only loopback, and yield its descriptor.
 
-    Sockets stay in the namespace in which they were created.
+    Sockets stay in the namespace in which they were created. Skips the test if it may not do this.
     """
+    NETWORKS.require()
     with _network() as before:
         _call("unshare", _CLONE_NEWNET)
         try:

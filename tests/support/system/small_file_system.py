@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.storage.images import MIB, sparse_image
+from tests.support.system.capabilities import FUSE, LOOP_DEVICES, MOUNTS
 from tests.support.system.process import tool
 
 _MAKE = {
@@ -31,8 +32,10 @@ def small_file_system(
 
     By default, it is as small as possible.
     """
-    if not hasattr(os, "geteuid") or os.geteuid():
-        pytest.skip("needs root")
+    MOUNTS.require()
+    LOOP_DEVICES.require()
+    if kind in ("ntfs", "exfat"):
+        FUSE.require()
     command = [tool(_MAKE[kind][0]), *_MAKE[kind][1:]]
     image = sparse_image(directory / f"{kind}.fs", size_bytes or _LEAST_MIB[kind] * MIB)
     mounted = directory / f"mounted-{kind}"
@@ -43,7 +46,7 @@ def small_file_system(
         ["mount", *driver, "-o", "loop", str(image), str(mounted)], capture_output=True, text=True
     )
     if done.returncode:
-        pytest.skip(f"needs loop devices and a kernel with {kind}")
+        pytest.skip(f"needs a kernel with {kind}")
     try:
         yield mounted
     finally:

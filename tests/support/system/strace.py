@@ -8,8 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import pytest
-
+from tests.support.system.capabilities import missing_capability
 from tests.support.system.process import child, tool
 
 _SET_PTRACER = 0x59616D61
@@ -31,7 +30,7 @@ def traced_system_calls(*options: str) -> Iterator[list[str]]:
         command = [tool("strace"), "-y", "-s", "0", *options, "-o", output, "-p", thread]
         with child(command) as tracer:
             if " attached" not in tracer.wait_for_line(".+")[0]:
-                pytest.skip("needs ptrace")
+                missing_capability("trace processes")
             yield calls
             tracer.stop()
         calls += output.read_text(errors="replace").splitlines()

@@ -11,6 +11,7 @@ from tests.support.frontends.validation import Breakage, judge, run
 from tests.support.servers.broken_target import illegal_request, with_bytes
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.storage.logical_unit import overwrite_raw_image
+from tests.support.system.capabilities import HOLES, needs
 
 INQUIRY, UNMAP, SERVICE_ACTION_IN = 0x12, 0x42, 0x9E
 READ_CAPACITY_16, GET_LBA_STATUS = 0x10, 0x12
@@ -132,6 +133,7 @@ async def test_a_fully_provisioned_disk_passes(tmp_path):
     assert {found[check.id] for check in area.checks} == {(Verdict.SKIP, False)}
 
 
+@needs(HOLES)
 async def test_unmap_below_the_granularity_may_keep_the_data(live, breaker):
     breaker.instead(UNMAP, lambda task: Result())
     result = await judge(live, "unmap", allow_writes=True)

@@ -26,6 +26,7 @@ from tests.support.servers.server import TARGET
 from tests.support.storage.backups import Lab, damage, read_image, run
 from tests.support.storage.images import MIB
 from tests.support.storage.losses import NEW, EmptySetup, Loss
+from tests.support.system.capabilities import CREATION_TIMES, needs
 
 
 @pytest.fixture
@@ -305,6 +306,7 @@ def test_renamed_copy_of_a_lost_vhdx_needs_a_decision(tmp_path):
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", ["sql/sql.vhdx", "sql@lab.vhdx"])
+@needs(CREATION_TIMES)
 def test_image_in_a_subdirectory_or_named_like_a_snapshot_is_found_on_a_moved_drive(tmp_path, name):
     image = tmp_path / "drive" / name
     image.parent.mkdir(parents=True)

@@ -13,10 +13,11 @@ from tests.lifecycle.processes import launching
 from tests.support.storage.backups import Lab
 from tests.support.storage.images import MIB
 from tests.support.storage.losses import EmptySetup
+from tests.support.system.capabilities import CHOWN, SETUID, needs
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(os.geteuid() != 0, reason="only root can run commands as another user"),
+    needs(CHOWN, SETUID),
 ]
 
 FORMER_USER = 54321

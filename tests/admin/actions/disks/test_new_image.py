@@ -18,6 +18,7 @@ from tests.support.frontends.commands import change, error_kind, listed, result_
 from tests.support.frontends.disk_commands import image_info
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.capabilities import CHOWN, needs
 
 ATTACH = ("disk", "attach", "--no-target")
 CREATE = (*ATTACH, "--create")
@@ -139,7 +140,7 @@ async def test_snapshot_id_is_stable_and_never_reused(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create files for another user")
+@needs(CHOWN)
 async def test_image_that_root_creates_belongs_to_the_servers_user(tmp_path):
     image = tmp_path / "new/d.vhdx"
     config_of(tmp_path, disks={})

@@ -3,7 +3,6 @@
 import errno
 import os
 import stat
-import sys
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
@@ -18,11 +17,10 @@ from pyiscsi_target.linux.access_remedies import advice
 from pyiscsi_target.linux.accounts import Account
 from pyiscsi_target.util.errors import ExpectedError
 from pyiscsi_target.windows.sddl import Access
+from tests.support.system.capabilities import ACLS, CHOWN, SETUID, needs
 from tests.support.system.process import run_tool, tool
 
-pytestmark = pytest.mark.skipif(
-    sys.platform != "linux" or os.geteuid() != 0, reason="only root can change owners"
-)
+pytestmark = needs(CHOWN, SETUID)
 
 SERVICE = 65534
 OTHER = 1  # daemon
@@ -248,6 +246,7 @@ def test_a_directory_is_granted_before_its_image_whichever_is_named_first(drive)
         assert [step.path for step in lacking_for(named)] == [drive, image]
 
 
+@needs(ACLS)
 def test_a_directory_of_iso_files_need_not_be_writable(drive):
     os.chown(drive, OTHER, OTHER)
     [step] = debian_grants.lacking(directory_needs(drive), {drive: debian_grants.OPTIONAL_WRITE})

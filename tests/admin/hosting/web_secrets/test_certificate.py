@@ -13,7 +13,7 @@ from pyiscsi_target.admin.hosting.web_secrets.certificate import Certificate
 from pyiscsi_target.config.load import ConfigError
 from tests.support.frontends.commands import command
 from tests.support.servers.live import config_of
-from tests.support.system.network import needs_root
+from tests.support.system.capabilities import CHOWN, needs
 
 
 def generated(directory):
@@ -50,7 +50,7 @@ def test_a_full_disk_only_postpones_the_renewal(tmp_path, monkeypatch):
     assert certificate.load().fingerprint == before
 
 
-@needs_root
+@needs(CHOWN)
 def test_files_that_root_writes_belong_to_the_servers_user(tmp_path):
     os.chown(tmp_path, 12345, 12345)
     assert generated(tmp_path).key_file.stat().st_uid == 12345

@@ -32,6 +32,7 @@ from tests.support.protocol.peer import INITIATOR, ISID
 from tests.support.protocol.reserving import REGISTER, RESERVE, persistent_reserve_out, reserve_out
 from tests.support.servers.live import MIB, config_of, recording, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.capabilities import HOLES, needs
 from tests.support.system.loop_device import loop_device
 from tests.support.system.small_file_system import fill_up, small_file_system
 
@@ -129,6 +130,7 @@ async def test_low_space_raises_an_alert_unless_the_file_is_fully_allocated(live
     assert await alerts(live) == []
 
 
+@needs(HOLES)
 async def test_low_space_alert_is_raised_when_hosts_are_warned(tmp_path):
     disks = {"disk": {"path": "disk.img", "size": 64 * MIB, "space_warning": "1000 TiB"}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:

@@ -21,7 +21,7 @@ from tests.support.frontends.commands import succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
-from tests.support.system.network import enter, narrow_bridge, needs_root
+from tests.support.system.network import enter, narrow_bridge
 
 
 class Host:
@@ -258,7 +258,6 @@ def narrow(request):
 
 
 @pytest.mark.exhaustive(after=1)
-@needs_root
 @pytest.mark.parametrize(
     ("narrow", "portal", "command"),
     [

@@ -13,6 +13,7 @@ from pyiscsi_target.storage.file.engine.blocking_budget import (
     BlockingBudget,
     count_waits,
 )
+from tests.support.system.capabilities import CONTEXT_SWITCHES, needs
 
 
 class Machine:
@@ -154,6 +155,7 @@ def test_pause_never_shrinks_and_is_bounded(budget, machine):
     assert pause_s(budget, machine) == pytest.approx(LONGEST_PAUSE_S, abs=0.002)
 
 
+@needs(CONTEXT_SWITCHES)
 def test_waits_of_this_thread_are_counted():
     waits = count_waits()
     before = waits()

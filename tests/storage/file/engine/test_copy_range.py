@@ -7,6 +7,7 @@ from threading import Event
 from pyiscsi_target.storage.base import Capabilities
 from pyiscsi_target.storage.file.engine import FileIo, blocking, copy_range
 from pyiscsi_target.storage.raw import RawStore
+from tests.support.system.capabilities import COPY_FILE_RANGE, needs
 from tests.support.system.os_calls import replace_call
 from tests.support.system.small_file_system import small_file_system
 
@@ -18,6 +19,7 @@ def new_disk(path):
     return RawStore(FileIo(os.open(path, os.O_RDWR), path.name), LENGTH, Capabilities())
 
 
+@needs(COPY_FILE_RANGE)
 async def test_no_write_on_the_event_loop_waits_for_a_copy(tmp_path, monkeypatch):
     """The kernel locks both files, perhaps until all data of the source is on the medium."""
     begun, may_end = asyncio.Event(), Event()

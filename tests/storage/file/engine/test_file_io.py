@@ -18,6 +18,7 @@ from pyiscsi_target.storage.file.engine.file_io import FileIo
 from pyiscsi_target.storage.file.engine.flushes import LITTLE_BYTES
 from pyiscsi_target.storage.file.engine.libc import flagged_io
 from tests.storage.conftest import NOWAIT, POSITIONED
+from tests.support.system.capabilities import HOLES, MOUNTS, needs
 from tests.support.system.io_engines import without_aio
 from tests.support.system.os_calls import hide_calls, replace_call
 
@@ -307,19 +308,15 @@ async def test_full_device_fails_with_out_of_space(full_device):
 @pytest.fixture
 def tiny_file_system(tmp_path):
     """A 1 MiB tmpfs."""
+    MOUNTS.require()
     mount = tmp_path / "tiny"
     mount.mkdir()
-    command = ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(mount)]
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-    except FileNotFoundError:
-        pytest.skip("needs the mount command")
-    if done.returncode:
-        pytest.skip("needs root")
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(mount)], check=True)
     yield mount
     subprocess.run(["umount", mount], check=True)
 
 
+@needs(HOLES)
 async def test_full_file_system_fails_writes_until_space_is_freed(tiny_file_system):
     path = tiny_file_system / "disk.img"
     fd = os.open(path, os.O_RDWR | os.O_CREAT)
@@ -344,6 +341,12 @@ async def test_full_file_system_fails_writes_until_space_is_freed(tiny_file_syst
 def syncs_in_threads():
     with without_aio():
         yield
+
+
+@pytest.fixture
+def with_range_syncs(recent_kernel, monkeypatch):
+    """Trust RWF_DSYNC even on overlayfs. The test must replace `pwritev`."""
+    monkeypatch.setattr(module, "syncs_ranges", lambda fd: True)
 
 
 class Calls:
@@ -391,6 +394,7 @@ async def test_durable_writes_share_a_sync_that_begins_after_them(make, calls):
     }
 
 
+@pytest.mark.usefixtures("with_range_syncs")
 async def test_with_much_dirty_data_a_durable_write_syncs_only_itself(make, calls):
     """It does not wait for a running flush either."""
     io = make()
@@ -435,6 +439,7 @@ async def test_after_a_failed_sync_each_write_is_retried_alone(make, calls):
     ("code", "is_permanent"),
     [(errno.EOPNOTSUPP, False), (errno.ENOSPC, False), (errno.EIO, True)],
 )
+@pytest.mark.usefixtures("with_range_syncs")
 async def test_a_failed_range_sync_is_repeated_and_only_an_io_error_is_permanent(
     make, monkeypatch, code, is_permanent
 ):
@@ -451,6 +456,7 @@ async def test_a_failed_range_sync_is_repeated_and_only_an_io_error_is_permanent
     assert (io.durability.failure is not None) == is_permanent
 
 
+@pytest.mark.usefixtures("with_range_syncs")
 async def test_without_dsync_a_durable_write_syncs_the_whole_file(make, calls, monkeypatch):
     hide_calls(monkeypatch, NOWAIT)
     io = make()

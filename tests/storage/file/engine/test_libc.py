@@ -16,6 +16,7 @@ from pyiscsi_target.storage.file.engine import (
 from pyiscsi_target.storage.file.engine.late_completions import LateCompletions
 from tests.support.storage.cold_file import PAGE, cold_file
 from tests.support.storage.submitted import submit_read, submit_write
+from tests.support.system.capabilities import COPY_FILE_RANGE, needs
 
 BEYOND_32_BITS = 5 << 30
 
@@ -54,6 +55,7 @@ async def test_direct_route_is_kept(portable_python, direct_file, monkeypatch, i
     assert (route.name, route.fallbacks) == ("direct", [])
 
 
+@needs(COPY_FILE_RANGE)
 def test_calls_pass_large_offsets_flags_and_errors(portable_python, tmp_path):
     with (tmp_path / "disk.img").open("w+b") as file:
         fd = file.fileno()
@@ -76,6 +78,7 @@ def test_calls_pass_large_offsets_flags_and_errors(portable_python, tmp_path):
         ("_HAS_DSYNC", False, "pwritev2"),
     ],
 )
+@pytest.mark.usefixtures("recent_kernel")
 async def test_route_reports_why_direct_io_is_missing(
     portable_python, tmp_path, monkeypatch, name, value, cause
 ):

@@ -10,6 +10,7 @@ from pyiscsi_target.storage.file import file_system
 from pyiscsi_target.storage.file.engine import range_extents
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.images import KIB, MIB
+from tests.support.system.capabilities import HOLES, needs
 
 PIECE = 64 * KIB
 
@@ -40,6 +41,7 @@ async def state_at(disk, offset):
     return extent.state
 
 
+@needs(HOLES)
 async def test_a_run_of_data_is_scanned_once_for_all_its_pieces(image, seeks):
     async with open_image(image, read_only=False) as disk:
         for offset in range(0, MIB, PIECE):
@@ -49,6 +51,7 @@ async def test_a_run_of_data_is_scanned_once_for_all_its_pieces(image, seeks):
         assert await state_at(disk, PIECE) is Provisioning.DEALLOCATED
 
 
+@needs(HOLES)
 async def test_zfs_is_not_asked_again_soon_after_a_pool_sync(image, seeks, monkeypatch):
     monkeypatch.setattr(range_extents, "file_system_type", lambda fd: file_system.ZFS)
     monkeypatch.setattr(range_extents, "monotonic", count(1).__next__)  # each call takes 1 s

@@ -270,6 +270,7 @@ async def test_durable_writes_keep_a_cached_working_set(direct_file):
     assert into == b"b" * PAGE
 
 
+@pytest.mark.usefixtures("fast_drive")  # without RWF_NOWAIT, only a fast file is read inline
 def test_misses_fill_the_page_cache(tmp_path, io_engine):
     async def main():
         file, offsets = cold_file(tmp_path), random.Random(1).sample(range(0, SIZE, PAGE), 64)

@@ -15,6 +15,7 @@ from tests.support.storage.journaled_drive import new_drive
 from tests.support.storage.recording_file import HistoryFile
 from tests.support.storage.submitted import submit_write, submitted
 from tests.support.storage.vhdx_disks import child_of_full_image, fill, read, reopened, write
+from tests.support.system.capabilities import CHOWN
 from tests.support.system.small_file_system import fill_up, small_file_system
 
 PAGE = 4 * KIB
@@ -145,7 +146,7 @@ async def test_failed_sync_fails_the_pending_pages_until_recovery(drive):
 
 async def test_journal_has_the_permissions_of_its_image(child):
     child.chmod(0o640)
-    if os.geteuid() == 0:
+    if CHOWN.is_available:
         os.chown(child, 1234, 5678)
     async with open_image(child, read_only=False) as disk:
         await write(disk, 0, DATA)

@@ -10,6 +10,7 @@ from pyiscsi_target.storage.file.engine import FileIo
 from pyiscsi_target.storage.vhdx.journal import file as journal_file
 from pyiscsi_target.storage.vhdx.journal.file import JournalFile, discard_journal, journal_path
 from pyiscsi_target.storage.vhdx.journal.records import JOURNAL_BYTES
+from tests.support.system.capabilities import CHOWN, needs
 
 
 @pytest.fixture
@@ -31,7 +32,7 @@ def test_file_that_is_too_large_is_rejected(image, journal):
         journal.read()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs(CHOWN)
 def test_journal_in_a_sticky_directory_needs_a_trusted_owner(image, journal, monkeypatch):
     journal_path(image).write_bytes(b"records")
     os.chown(journal_path(image), 1234, -1)
