@@ -20,6 +20,7 @@ from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.space import SpacePlan
 from tests.support.storage.store_copies import copy
+from tests.support.system.capabilities import HOLES
 
 SIZE = 8192
 OLD, NEW, ZEROES = b"o" * SIZE, b"n" * SIZE, bytes(SIZE)
@@ -64,6 +65,7 @@ class Zfs:
 
 @pytest.fixture
 def zfs(tmp_path, monkeypatch):
+    HOLES.require()
     zfs = Zfs()
     for module in (file_system, new_file, copy_range):
         monkeypatch.setattr(module, "file_system_type", lambda fd: file_system.ZFS)
@@ -134,6 +136,13 @@ def test_snapshot_fails_instead_of_making_an_unchecked_copy(zfs, image, step, nu
     with pytest.raises(StorageError):
         snapshots.take_snapshot(image, "one")
     assert not [*image.parent.glob("*@one*")]
+
+
+def test_other_file_system_copies_if_it_cannot_search_for_holes(zfs, image, monkeypatch):
+    monkeypatch.setattr(new_file, "file_system_type", lambda fd: file_system.TMPFS)
+    zfs.errors["wait"] = errno.EINVAL
+    assert snapshots.take_snapshot(image, "one").path.read_bytes() == OLD
+    assert not zfs.clones
 
 
 @pytest.mark.parametrize(
