@@ -90,3 +90,32 @@ async def test_deny_that_cannot_be_applied_alone_changes_nothing(
     assert reason in error
     assert "server.web" in error
     assert (tmp_path / "config.toml").read_text() == text
+
+
+async def test_deny_warns_of_a_server_that_an_edited_state_dir_hides(tmp_path):
+    async with serving(config_of(tmp_path, **LAB), tmp_path):
+        config_of(tmp_path, **LAB, server={"state_dir": "other"})
+        assert "state_dir" in str(
+            (await change(tmp_path / "config.toml", "deny", OTHER))["warnings"]
+        )
+    assert not (await change(tmp_path / "config.toml", "allow", OTHER))["warnings"]
+
+
+async def test_edit_of_a_disk_that_cannot_be_reopened_stays_pending_as_a_whole(tmp_path):
+    async with serving(config_of(tmp_path, **LAB), tmp_path) as live:
+        live.allowed_error = "disk_file_lost"
+        (tmp_path / "data.img").unlink()
+        edited = {TARGET: {"initiators": [INITIATOR, OTHER, "eui.*"]}}
+        config_of(tmp_path, disks={"data": DISK | {"read_only": True}}, targets=edited)
+        await change(tmp_path / "config.toml", "deny", OTHER)
+        assert [*map(str, live.app.running.config.targets[TARGET].initiators)] == [INITIATOR]
+
+
+async def test_short_name_of_a_connected_node_is_understood(tmp_path):
+    file, short_name = tmp_path / "config.toml", INITIATOR.rpartition(":")[2]
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        await live.log_in()
+        assert "can still log in" in await fails("deny", file, short_name, status=2)
+        assert (await change(file, "allow", short_name))["initiators"] == [INITIATOR]
+        config_of(tmp_path)
+        assert "until you reload" in await fails("deny", file, short_name, status=2)

@@ -7,16 +7,22 @@ use. If a node has sessions, their addresses decide; otherwise, a warning states
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_network
 from itertools import chain, islice
+from pathlib import Path
+from threading import Thread
 
 from ...config.access_edits import CHAP_KEYS, AccessKey, entries_of
 from ...config.acl_index import RuleIndex, covers
 from ...config.acl_order import describe_settings, is_exception, own_settings, why_hidden
 from ...config.model import Config, InitiatorRule, TargetConfig
 from ...server.access.acl import parse_address
+from ...storage.base import StorageError, StorageFault
+from ...storage.file.locks import require_unused
+from ...storage.schemes import image_path
 from ..control.schema import SessionReport
 from .configs import listed
 from .inventory import address_of, host_sessions
 
+_PROBE_TIMEOUT_S = 3.0  # a hung drive must not block a revocation
 _WARNINGS_MAXIMUM = 50  # for each target
 _HOW_TO_FINISH = (
     "To lock it out, allow the other nodes by name, and then deny each entry that still allows it."
@@ -43,6 +49,36 @@ def access_warnings(
         yield from dict.fromkeys(islice(warnings, _WARNINGS_MAXIMUM))
         if next(warnings, None) is not None:
             yield f"More entries of target {name} overlap. Review its list of initiators."
+
+
+def unreached_server_warnings(config: Config, base_dir: Path) -> list[str]:
+    """Warn if no server was found but an image is locked, as after an edit of `state_dir`."""
+    warnings = []
+
+    def probe() -> None:
+        for disk in config.disks.values():
+            image = image_path(disk.path, base_dir)
+            if image is not None and _is_locked(image):
+                warnings.append(
+                    f"Another process is using {image}. If that is this config's server, it has"
+                    " not applied this change: undo any edit of state_dir, and reload."
+                )
+                return
+
+    thread = Thread(target=probe, daemon=True)
+    thread.start()
+    thread.join(_PROBE_TIMEOUT_S)
+    return warnings
+
+
+def _is_locked(image: Path) -> bool:
+    try:
+        require_unused(image)
+    except StorageError as error:
+        return error.fault is StorageFault.BUSY
+    except OSError:
+        pass
+    return False
 
 
 class _TargetChange:

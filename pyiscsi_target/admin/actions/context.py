@@ -27,7 +27,7 @@ from ..handlers.reload import why_force
 from ..hosting.grants.grantable import resolved
 from ..hosting.grants.plan import Grant, Needs, awaits_grants, for_change, granted
 from ..hosting.next_start import next_start_findings
-from .access_warnings import access_warnings
+from .access_warnings import access_warnings, unreached_server_warnings
 from .inventory import current_status
 from .locks import Lock, holding_locks
 from .result_lines import NextStep, Routine
@@ -341,8 +341,10 @@ class ActionContext:
             after = config_from_text(self.file, response.text)
             # Which entries have been removed can differ from the file.
             keys += (key for key in changed_access(before, after) if key.key is None)
-        warnings = access_warnings(before, after, keys, status["sessions"] if status else ())
-        return EditResult(response, after, [*warnings])
+        warnings = [*access_warnings(before, after, keys, status["sessions"] if status else ())]
+        if response is None and keys:
+            warnings += unreached_server_warnings(after, base_dir_of(self.file))
+        return EditResult(response, after, warnings)
 
     def _is_revocation(self, before: Config, after: Config, keys: Sequence[AccessKey]) -> bool:
         """Return whether the edit only changes access, and must not wait for pending edits."""
@@ -357,6 +359,9 @@ class ActionContext:
     ) -> ReloadResponse:
         """Apply the whole file, or else only `keys`. Raises ControlError."""
         try:
+            # The server would leave out a disk that it cannot reopen, and apply all other edits.
+            if errors := request(dry_run=True).errors:
+                raise ControlError(errors[0])
             response = request()
         except NotRunning:
             raise
@@ -374,7 +379,7 @@ class ActionContext:
                 f" ({obstacle}). Undo those edits, which `pyiscsi-target reload --dry-run` lists,"
                 " and repeat this command"
             ) from error
-        warning = f"Other edits of {self.file} could not be applied, and are still pending."
+        warning = f"Other edits of {self.file} were refused, and are still pending ({obstacle})."
         response.warnings.append(warning)
         return response
 

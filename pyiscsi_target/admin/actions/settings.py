@@ -217,7 +217,8 @@ def require_rule(config: Config, file: Path, target: str, text: str) -> Initiato
     """Return the entry of a target's `initiators` that `text` refers to. Raises ExpectedError."""
     rules = {str(rule): rule for rule in reversed(config.targets[target].initiators)}
     if (rule := rules.get(full_initiator_name(text, rules, config))) is None:
-        message = f"has no entry {text!r}; its entries are: {listed([*reversed(rules)])}"
+        entries = listed([*reversed(rules)])
+        message = f"has no entry {text!r}; allow it first, or specify one of these: {entries}"
         raise config_error(file, ("targets", target, "initiators"), message, ErrorKind.NOT_FOUND)
     return rule
 

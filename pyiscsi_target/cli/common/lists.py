@@ -123,6 +123,8 @@ def target_list(file: Path, as_json: bool, **wanted: str | None) -> None:
 
 def _target_row(target: TargetInfo) -> Row:
     chap = ", ".join(target["chap_users"]) or "off"
+    if not target["chap_users"] and any(rule["chap_users"] for rule in target["initiators"]):
+        chap = "per initiator"
     return (
         [target["name"], f'"{target["alias"]}"'] if target["alias"] else target["name"],
         "enabled" if target["enabled"] else "disabled",

@@ -280,5 +280,8 @@ def _check_allowed(path: Path, config: Config, allow: Sequence[str]) -> None:
             if rule not in target.initiators:
                 key = ("targets", name, "initiators")
                 command = shell.join(["pyiscsi-target", "allow", str(path), initiator])
-                message = f"does not include {initiator}; to add it, run: {command}"
+                message = (
+                    f"does not include {initiator}; omit --allow to keep the saved rules, or to add"
+                    f" it, run: {command}"
+                )
                 raise config_error(path, key, message)
