@@ -93,13 +93,22 @@ def changes_precedence(before: Sequence[InitiatorRule], after: Sequence[Initiato
     """Return whether an entry has come ahead of one that gave its initiators other settings."""
     if not any(map(own_settings, after)):
         return False
-    positions = {str(rule): number for number, rule in reversed([*enumerate(after)])}
+    positions = _positions(after)
+    old_positions = _positions(before)
     index = RuleIndex(before)
-    for number, rule in enumerate(after):
-        if number < len(before) and str(before[number]) == str(rule):
+    lowest_below = len(before)  # of the old positions of the entries that now follow
+    for number, rule in reversed([*enumerate(after)]):
+        old_position = old_positions.get(str(rule), len(before))
+        if old_position <= lowest_below:  # it has passed no entry
+            lowest_below = old_position
             continue
         for former, _ in index.deciding(rule):
             is_passed = positions.get(str(former), number) > number
             if is_passed and own_settings(former) != own_settings(rule):
                 return True
     return False
+
+
+def _positions(rules: Sequence[InitiatorRule]) -> dict[str, int]:
+    """Return where each entry first appears."""
+    return {str(rule): number for number, rule in reversed([*enumerate(rules)])}
