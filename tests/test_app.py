@@ -589,7 +589,7 @@ async def test_a_served_file_that_was_moved_is_logged(tmp_path, monkeypatch):
             image.rename(tmp_path / "elsewhere")
             await live.until(partial(was_logged, count))
             assert live.events("disk_file_lost")[-1]["disk"] == "disk"
-            assert "move it back" in str(live.events("disk_file_lost")[-1]["hint"])
+            assert "disk rescue" in str(live.events("disk_file_lost")[-1]["hint"])
             (tmp_path / "elsewhere").rename(image)
             await live.until(lambda: not live.app._disks.by_name["disk"].is_file_lost)
 

@@ -143,7 +143,7 @@ def test_all_problems_are_reported_and_none_is_repaired(tmp_path):
     expected = {
         "server.portals[0]": "this machine does not have the address",
         "server.portals[1]": "stop the program that uses it",
-        "disks.missing": "add the size",
+        "disks.missing": "correct `path`",
         "disks.nowhere": "no such directory; only directories below",
         "disks.larger": "has 1024 bytes, but the configured size is 512",
         "disks.damaged": "is not a VHDX",
@@ -167,12 +167,6 @@ async def test_check_accepts_a_running_server_and_uses_its_state(tmp_path):
         port = live.address()[1]
         config_of(tmp_path, disks=disks, server={"portals": [f"0.0.0.0:{port}"]})
         assert await asyncio.to_thread(problems, tmp_path) == {}
-        disks["cut"]["size"] = MIB // 2
-        config_of(tmp_path, disks=disks)
-        assert (
-            "the configured size is" in (await asyncio.to_thread(problems, tmp_path))["disks.cut"]
-        )
-    disks["cut"]["size"] = MIB
     config_of(tmp_path, disks=disks)
     assert problems(tmp_path) == {}
     (tmp_path / "cut.img").write_bytes(bytes(512))

@@ -63,4 +63,5 @@ async def test_failed_reload_returns_to_the_own_file(tmp_path):
     async with chain.served():
         config_of(tmp_path, disks={"data": {"path": "larger.img"}, "logs": {"path": "absent.img"}})
         await chain.fails("reload")
+        assert await chain.alerts() == []
         assert await chain.read() == DATA

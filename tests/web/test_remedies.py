@@ -40,7 +40,7 @@ PERMITTED = {
     "backup/verification.py": {"backup"},  # no form has --full
     "config/edit.py": {"reload"},  # the web UI cannot use a config that is a mount point
     "disks/changes.py": {"disk rescue", "reload"},  # the alert has the button that keeps the data
-    "disks/disk.py": {"reload"},  # for the log
+    "disks/disk.py": {"disk rescue", "reload"},  # for the log
     "disks/file_checks.py": {"disk attach", "disk resize"},  # they would destroy or shrink images
     "disks/lost_files.py": {"reload"},  # the alert of a disconnected drive has a button
     "server/access/denied_logins.py": {"allow"},  # for the log; the alert has a button

@@ -32,7 +32,7 @@ def failure_warnings(changes: DiskChanges, *, applied: bool) -> Iterator[str]:
             " those since that file was copied or moved to another drive."
         )
         if not applied:
-            warning += f" To keep them, run `disk rescue {disk.name}` instead."
+            warning += " To keep them, rescue the disk instead."
         yield warning
     for disk in changes.left_failed:
         yield (
