@@ -238,6 +238,8 @@ def unstable_device_paths(config: Config, base_dir: Path) -> Iterator[Message]:
         is_kernel_name = path == device.node and not path.is_symlink()
         shared = shared_id(device) if is_kernel_name or path.parent.name == "by-id" else None
         link = persistent_link(device) if is_kernel_name or shared else None
+        if link is None and is_kernel_name and device.name.startswith("zd"):
+            link = Path("/dev/zvol/POOL/NAME")  # a container lacks udev's links
         if link == path or not (link or shared):
             continue
         message = "may refer to another device after the server reboots"

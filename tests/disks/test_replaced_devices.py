@@ -165,6 +165,16 @@ def test_unstable_device_path_gets_a_warning(machine):
     assert f"use '{links['sdb']}'" in found["disks", "0", "path"]
 
 
+@pytest.mark.parametrize("has_link", [True, False])
+def test_kernel_name_of_a_zvol_gets_a_warning(machine, has_link):
+    volume = machine.devices.add("zd16")
+    machine.plug("dev/zd16", volume)
+    link = machine.devices.link("zvol/tank/data", volume) if has_link else "/dev/zvol/POOL/NAME"
+    config = config_of(machine.folder, disks={"disk": {"path": "dev/zd16"}})
+    [(_, message)] = unstable_device_paths(config, machine.folder)
+    assert f"use '{link}'" in message
+
+
 def record_as_earlier_release(machine, device):
     state = StateStore(config_of(machine.folder, disks={}).server.state_dir)
     document = state.load(DOCUMENT)
