@@ -292,7 +292,6 @@ async def test_reload_expands_a_disk_but_never_shrinks_it(tmp_path):
     async with serving(config_of(tmp_path, **resized(32 * MIB)), tmp_path):
         assert (tmp_path / "a.img").stat().st_size == 32 * MIB
     async with serving(config_of(tmp_path, **resized(16 * MIB)), tmp_path) as live:
-        live.allowed_error = "disk_not_ready"
         assert not live.app.disks_not_ready()
 
 
