@@ -376,8 +376,7 @@ class ActionContext:
         except ControlError as error:
             raise ControlError(
                 f"{error}. Access is unchanged, and the pending edits of {self.file} are refused"
-                f" ({obstacle}). Undo those edits, which `pyiscsi-target reload --dry-run` lists,"
-                " and repeat this command"
+                f" ({obstacle}). Undo those edits, and try again"
             ) from error
         warning = f"Other edits of {self.file} were refused, and are still pending ({obstacle})."
         response.warnings.append(warning)

@@ -54,7 +54,7 @@ class Application:
     def handle_signals(self):
         pass
 
-    async def start(self, require_disks):
+    async def start(self, require_disks, rechecks_file):
         if self.fault:
             raise StartError(self.fault)
 
