@@ -3,7 +3,7 @@
 They are submitted to Linux AIO on the event loop with RWF_NOWAIT, in one system call per batch. If
 that may block, or the kernel reports that it would, a thread submits them instead. Each write of a
 short queue is a blocking call in a thread while AIO completes late (`late_completions`).
-`sequential_writes` keeps most writes of a log from needing a thread.
+`sequential_writes` keeps most writes of a log from needing a thread or a second flush.
 """
 
 import errno
@@ -58,8 +58,6 @@ class DirectIo(Route):
             has_writes
             and not self._deep_batches
             and self._late.prefers_thread()
-            and self._workers.has_thread()
-            and self._file.has_full_length()
             and not (requests := self._write_in_threads(requests))
         ):
             return
@@ -107,9 +105,18 @@ class DirectIo(Route):
         """Start a blocking call for each write, and return the reads."""
         for write in requests:
             if write.opcode == WRITE:
-                self._workers.start(Job(partial(self._write, write), self._writes_ended, write))
+                start = partial(self._write_in_thread, write)
+                if not self._sequential.prepare(write, start):
+                    start()
         self._reactor.stop_polling()
         return [request for request in requests if request.opcode == READ]
+
+    def _write_in_thread(self, write: Request) -> None:
+        if self._file.has_full_length() and self._workers.has_thread():
+            self._workers.start(Job(partial(self._write, write), self._writes_ended, write))
+        else:
+            self._exclusion.direct_ended([write])
+            self._repeat([write])
 
     def _write(self, write: Request) -> None:
         assert write.data is not None

@@ -3,13 +3,13 @@
 With AIO, a kernel worker runs the sync and delivers the result. On busy CPUs, that worker often
 waits for a whole time slice, whereas a thread that sleeps in the system call is woken
 immediately. On idle CPUs, the thread is slower. Threads are therefore used only after late
-completions, and AIO is tried again regularly. A slow disk looks the same, and there the cost of a
-thread does not matter.
+completions, and AIO is tried again regularly. A drive with slow flushes, such as an SSD without
+power-loss protection, looks the same, and there a thread costs little compared with a flush.
 """
 
 from time import monotonic
 
-LATE_S = 0.002  # less than a time slice, and more than a durable write to an SSD
+LATE_S = 0.002  # less than a time slice; only a drive with fast flushes stays below it
 SAMPLES = 16  # the number of completions that the average covers, roughly
 LATE_SHARE = 0.2
 RETRY_S = 1.0

@@ -12,10 +12,10 @@ other writes to the file wait.
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from ....util.memory import page_aligned
-from ..allocation import data_runs
 from ..workers import Job
 from .aio import Operation
 from .route import Parts
@@ -26,7 +26,7 @@ MAX_AHEAD_BYTES = 1024 * 1024
 
 
 class SequentialWrites:
-    """Detects runs among the direct writes of a file that would block."""
+    """Detects runs among the direct writes of a file that need a thread."""
 
     __slots__ = ("_exclusion", "_file", "_run_end", "_run_start", "_workers")
 
@@ -42,8 +42,10 @@ class SequentialWrites:
         """
         start_bytes = write.offset_bytes
         end_bytes = start_bytes + write.length_bytes
+        # The fill stops at the first data, so it must skip what the write shares with the run.
+        unprepared_bytes = self._run_end
         if not self._run_start < start_bytes <= self._run_end:
-            self._run_start = start_bytes
+            self._run_start = unprepared_bytes = start_bytes
         elif end_bytes <= self._run_end:
             return False
         self._run_end = end_bytes
@@ -58,14 +60,17 @@ class SequentialWrites:
             self._exclusion.unlock_file()
             on_prepared()  # even after an error, which the write reports if it is affected
 
-        self._workers.start(Job(partial(self._evict_and_fill, start_bytes, self._run_end), ended))
+        fill = partial(self._evict_and_fill, unprepared_bytes, self._run_end)
+        self._workers.start(Job(fill, ended))
         return True
 
     def _evict_and_fill(self, start_bytes: int, end_bytes: int) -> None:
         file, alignment = self._file, self._file.direct_alignment_bytes
         os.posix_fadvise(file.fd, start_bytes, end_bytes - start_bytes, os.POSIX_FADV_DONTNEED)
         end_bytes = min(end_bytes, file.length.minimum_size_bytes)
-        end_bytes, _ = next(data_runs(file.fd, start_bytes, end_bytes), (end_bytes, 0))
+        # `data_runs` would also seek the end of the data, which is slow in a fragmented file.
+        with suppress(OSError):  # ENXIO: no data follows
+            end_bytes = min(end_bytes, os.lseek(file.fd, start_bytes, os.SEEK_DATA))
         if alignment and (length_bytes := (end_bytes - start_bytes) // alignment * alignment) > 0:
             content = page_aligned(length_bytes)
             is_read = os.preadv(file.direct_fd, (content,), start_bytes) == length_bytes

@@ -11,7 +11,13 @@ from unittest import mock
 import pytest
 
 from pyiscsi_target.storage.base import IoRoute, StorageError
-from pyiscsi_target.storage.file.engine import FileIo, direct_io, flushes, request_queue
+from pyiscsi_target.storage.file.engine import (
+    FileIo,
+    direct_io,
+    flushes,
+    request_queue,
+    sequential_writes,
+)
 from pyiscsi_target.storage.file.engine.flushes import LITTLE_BYTES
 from pyiscsi_target.storage.file.engine.late_completions import LateCompletions
 from tests.support.storage.cold_file import PAGE, SIZE
@@ -85,6 +91,11 @@ async def blocking_direct_write(file):
         await submitted_write(file)
 
 
+async def blocking_write_to_a_prepared_range(file):
+    with mock.patch.object(sequential_writes, "MIN_RUN_BYTES", 0):
+        await blocking_direct_write(file)
+
+
 async def group_commit(file):
     with mock.patch.object(request_queue, "SLOW_S", -1):
         await submitted_write(file)
@@ -116,6 +127,7 @@ async def write_whose_sync_fails_twice(file):
         (submitted_write, IoRoute.THREADS),
         (write_that_a_thread_submits, IoRoute.AUTO),
         (blocking_direct_write, IoRoute.AUTO),
+        (blocking_write_to_a_prepared_range, IoRoute.AUTO),
         (group_commit, IoRoute.AUTO),
         (write_whose_sync_fails_once, IoRoute.THREADS),
         (write_whose_sync_fails_twice, IoRoute.THREADS),
