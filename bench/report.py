@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from bench.progress import Progress
 from bench.sampling import Comparison, RunOptions, ratio_text
-from docs.benchmark_results import NOT_MEASURED, P99, PLAIN_TCP, SYSTEM, Tables
+from docs.benchmark_results import FLUSHES, NOT_MEASURED, P99, PLAIN_TCP, SYSTEM, Tables
 from tests.support.markdown import table
 from tests.support.storage.images import MIB
 
@@ -18,6 +18,7 @@ _DETAILS = (  # column, field of `Sample`, unit, decimals
     ("IOPS", "operations_per_s", 1, 0),
     ("CPU us per command", "cpu_us", 1, 0),
     (P99, "p99_ms", 1, 1),
+    (FLUSHES, "flushes", 1, 2),
     ("peak MiB", "peak_bytes", MIB, 0),
     ("CPUs left to busy processes", "busy_cpus", 1, 1),
 )

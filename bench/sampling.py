@@ -21,6 +21,7 @@ class Sample:
     peak_bytes: int
     p99_ms: float = 0  # the 99th percentile latency, if the client reports it
     busy_cpus: float = 0  # how many CPUs the busy processes got, if there are any
+    flushes: float = 0  # of the drive, per operation, if it is emulated
 
 
 def measure(target: TargetUnderTest, client: Client, load: Load, disk: int = 0) -> Sample:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 RESULTS = Path(__file__).parents[1] / "bench" / "RESULTS.md"
 NOT_MEASURED, SYSTEM = "Not measured", "Test system"
-P99, PLAIN_TCP = "99th percentile ms", "plain TCP"  # columns
+P99, PLAIN_TCP, FLUSHES = "99th percentile ms", "plain TCP", "flushes per command"  # columns
 
 Row = dict[str, str]  # the cells that are not empty, by column
 Tables = dict[str, list[Row]]  # by section
@@ -19,6 +19,8 @@ CONDITIONS = {
     "cluster": "{disk} file",
     "gigabit": "{disk} file, emulated gigabit link",
     "threads": "{disk} file, thread route",
+    "ssd": "{disk} file, emulated SSD with 2 ms flushes",
+    "ssd-threads": "{disk} file, emulated SSD with 2 ms flushes, thread route",
     "xfs": "{disk} file with a new snapshot, XFS",
     "btrfs": "{disk} file with a new snapshot, btrfs",
     "ceph": "Ceph",
@@ -30,6 +32,8 @@ HEADLINES = (
     ("log", "VHDX"),
     ("gigabit-oltp", "VHDX"),
     ("threads-oltp", "VHDX"),
+    ("ssd-zeroed-log", "VHDX"),
+    ("ssd-oltp", "VHDX"),
 )
 _BAR_UNIT = 0.2
 

@@ -193,7 +193,9 @@ class ClusterBenchmark:
             busy = stack.enter_context(_busy_cpus(workload.route)) if workload.busy_cpus else []
             busy_meters = [stack.enter_context(Meter(pid)) for pid in busy]
             began_s = time.monotonic()
-            sample = self._generator.run(disk, workload.arguments, seconds)
+            sample = self._generator.run(
+                disk, workload.arguments, seconds, counts_flushes=bool(workload.storage.flush_s)
+            )
             elapsed_s = time.monotonic() - began_s
         if disk.restore:
             disk.restore()

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from bench.clients import MARGIN_S
+from bench.cluster.slow_ssd import count_flushes
 from bench.cluster.storage import ORIGINAL, set_cached
 from bench.cluster.workloads import LARGE, LOG_BYTES, Disk, Route, Storage
 from bench.sampling import Sample
@@ -59,15 +60,21 @@ class LoadGenerator:
         if reserves:
             self._command.append("-p")
 
-    def run(self, disk: ServedDisk, arguments: str, seconds: float) -> Sample:
+    def run(
+        self, disk: ServedDisk, arguments: str, seconds: float, *, counts_flushes: bool = False
+    ) -> Sample:
         command = [*self._command, *arguments.split(), "-t", str(seconds)]
         host, port = disk.server.address
         command += ["-a", host, str(port), TARGET, str(disk.lun)]
+        earlier_flushes = count_flushes(disk.image) if counts_flushes else 0
         with Meter(disk.server.process.pid) as meter:
             output = run_tool(command, timeout_s=seconds + MARGIN_S).stdout
         iops, commands, _, p99_us = map(float, output.split())
         cpu_us = meter.cost.cpu_s * 1e6 / commands
-        return Sample(iops, cpu_us, meter.cost.peak_bytes, p99_us / 1000)
+        flushes = count_flushes(disk.image) - earlier_flushes if counts_flushes else 0
+        return Sample(
+            iops, cpu_us, meter.cost.peak_bytes, p99_us / 1000, flushes=flushes / commands
+        )
 
 
 @contextmanager

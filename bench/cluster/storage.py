@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.cluster.slow_ssd import slow_ssd
 from bench.cluster.workloads import RAW, RBD, SHARES_BLOCKS, VHDX, Storage
 from bench.targets import disk_command, filled_image
 from pyiscsi_target.storage.base import ImageKind
@@ -20,7 +21,6 @@ from tests.support.ceph.cluster import running_ceph
 from tests.support.servers.server import ROOT
 from tests.support.storage.images import GIB, KIB, MIB
 from tests.support.system.process import run_tool, tool
-from tests.support.system.slow_flush import slow_flush_file_system
 
 SUFFIXES = {RAW: ".img", VHDX: ".vhdx", RBD: ".rbd"}
 ORIGINAL = "original.img"  # the content of all images, and on XFS and btrfs tgtd's snapshot
@@ -54,30 +54,38 @@ def settle(directory: Path, storage: Storage) -> None:
     run_tool(["sync", "--file-system", directory], timeout_s=600)
 
 
-@contextmanager
-def _loop_file_system(directory: Path, kind: str, size_bytes: int) -> Iterator[Path]:
-    """Mount a new file system on a loop device that adds no cache and allocates no blocks."""
-    if os.geteuid():
-        pytest.skip(f"needs root to mount {kind}")
-    tool(_MAKE[kind][0])
-    if shutil.disk_usage(directory).free < size_bytes + GIB:
+def _write_zeroes(device_file: Path, size_bytes: int) -> None:
+    if shutil.disk_usage(device_file.parent).free < size_bytes + GIB:
         pytest.skip(f"needs {size_bytes // GIB + 1} GiB of free space")
-    device_file, mounted = directory / f"{kind}.fs", directory / kind
     size = [f"bs={8 * MIB}", f"count={size_bytes // (8 * MIB)}"]
     zeroes = ["dd", "if=/dev/zero", f"of={device_file}", *size, "oflag=direct", "conv=fsync"]
     run_tool(zeroes, timeout_s=600)
-    run_tool([*_MAKE[kind], device_file])
-    mounted.mkdir()
-    if run_tool(
-        ["mount", "-o", _MOUNT_OPTIONS[kind], device_file, mounted], check=False
-    ).returncode:
-        pytest.skip(f"needs loop devices and a kernel with {kind}")
-    try:
-        device = run_tool(["findmnt", "--noheadings", "--output=SOURCE", mounted]).stdout.strip()
-        run_tool(["losetup", "--direct-io=on", device])
+
+
+@contextmanager
+def _loop_file_system(directory: Path, storage: Storage) -> Iterator[Path]:
+    """Mount a new file system on a loop device that adds no cache and allocates no blocks."""
+    kind = storage.kind
+    if os.geteuid():
+        pytest.skip(f"needs root to mount {kind}")
+    tool(_MAKE[kind][0])
+    size_bytes = 3 * storage.image_bytes + GIB  # for three images, or two and what a run writes
+    device_file, mounted = directory / f"{kind}.fs", directory / kind
+    with ExitStack() as stack:
+        if storage.flush_s:
+            stack.enter_context(slow_ssd(device_file, size_bytes, storage.flush_s))
+        else:
+            _write_zeroes(device_file, size_bytes)
+        run_tool([*_MAKE[kind], device_file])
+        mounted.mkdir()
+        options = f"{_MOUNT_OPTIONS[kind]},{storage.mount_options}"
+        if run_tool(["mount", "-o", options, device_file, mounted], check=False).returncode:
+            pytest.skip(f"needs loop devices and a kernel with {kind}")
+        stack.callback(run_tool, ["umount", "--lazy", mounted])  # also detaches the loop device
+        if not storage.flush_s:  # the emulated drive is never cached
+            device = run_tool(["findmnt", "--noheadings", "--output=SOURCE", mounted]).stdout
+            run_tool(["losetup", "--direct-io=on", device.strip()])
         yield mounted
-    finally:
-        run_tool(["umount", "--lazy", mounted])  # which also detaches the loop device
 
 
 async def _write_a_little_everywhere(image: Path, size_bytes: int) -> None:
@@ -119,21 +127,8 @@ def filled_images(parent: Path, storage: Storage, names: Sequence[str]) -> Itera
             original = filled_image(directory / ORIGINAL, storage.image_bytes)
             for name in names:
                 cluster.rbd("import", str(original), name)
-        elif storage.flush_s:
-            directory = stack.enter_context(
-                slow_flush_file_system(
-                    directory,
-                    flush_s=storage.flush_s,
-                    size_bytes=8 * storage.image_bytes,
-                    populate=lambda mounted: _fill(mounted, storage, names),
-                    mount_options=storage.mount_options,
-                )
-            )
         else:
-            if storage.kind:  # for three images, or two and what a run writes
-                size_bytes = 3 * storage.image_bytes + GIB
-                directory = stack.enter_context(
-                    _loop_file_system(directory, storage.kind, size_bytes)
-                )
+            if storage.kind:
+                directory = stack.enter_context(_loop_file_system(directory, storage))
             _fill(directory, storage, names)
         yield directory

@@ -39,7 +39,7 @@ class Storage:
     kind: str = ""  # a file system on a loop device, "ceph", or else the benchmark's directory
     snapshots: int = 0  # each run starts from the newest one
     is_sparse: bool = False  # whether there is only a little data in each block of a VHDX child
-    flush_s: float = 0  # if not 0, the images are on ext4 on a device with this flush time
+    flush_s: float = 0  # if not 0, the file system is on an emulated drive with this flush time
     mount_options: str = "defaults"
     # For the estimate: how long it takes to make the images, and to prepare one run.
     setup_s: float = 45
@@ -53,11 +53,13 @@ class Storage:
 
 LARGE = Storage(3 * GIB)  # so large that a run rarely uses a block twice
 SMALL = Storage(512 * MIB, setup_s=6, reset_s=0.8)
-SLOW_FLUSH = Storage(256 * MIB, flush_s=0.06)
-DATA_JOURNAL = Storage(256 * MIB, flush_s=0.03, mount_options="data=journal")
+SLOW_FLUSH = Storage(256 * MIB, "ext4", flush_s=0.06)
+DATA_JOURNAL = Storage(256 * MIB, "ext4", flush_s=0.03, mount_options="data=journal")
 XFS = Storage(2 * GIB, "xfs", snapshots=1, setup_s=58, reset_s=1.2)
 BTRFS = replace(XFS, kind="btrfs", reset_s=0.5)
 EXT4 = replace(XFS, kind="ext4", reset_s=1.4)
+SSD = Storage(GIB, "ext4", flush_s=0.002, setup_s=25, reset_s=0.2)
+SSD_XFS = replace(SSD, kind="xfs", snapshots=1, reset_s=0.5)
 CEPH = Storage(256 * MIB, "ceph", setup_s=8, reset_s=0.2)
 
 
@@ -82,7 +84,9 @@ class Workload:
             return "gigabit"
         if self.storage.shows_snapshot_cost:
             return "snapshot-cost"
-        if self.storage.kind:
+        if self.storage.flush_s == SSD.flush_s:
+            return "ssd-threads" if self.route is Route.THREADS else "ssd"
+        if self.storage.kind and not self.storage.flush_s:
             return self.storage.kind
         return "threads" if self.route is Route.THREADS else "cluster"
 
@@ -94,6 +98,14 @@ class Workload:
 
 _OLTP_MIX = "-b 8192 -w 30 -f"
 _LOG = Workload("log", "Log: sequential 4 KiB FUA, QD 1", "-w 100 -f -s")
+_NEW_LOG = _LOG.variant("new", "empty disk", disk=Disk.EMPTY, storage=SMALL)
+_ZEROED_LOG = _LOG.variant(
+    "zeroed",
+    "zeroed first",
+    arguments=f"{_LOG.arguments} -r {LOG_BYTES}",
+    disk=Disk.ZEROED,
+    storage=SMALL,
+)
 _FUA_Q1 = Workload("fua-q1", "Random 8 KiB FUA, QD 1", "-b 8192 -w 100 -f")
 _FUA_Q4 = Workload("fua-q4", "Random 4 KiB FUA, QD 4", "-w 100 -f -d 4")
 _CHECKPOINT = Workload(
@@ -133,17 +145,8 @@ _CLUSTER = (
     ),
     _COPY,
     _CHECKPOINT.variant("cached", "cached disk", disk=Disk.CACHED, storage=SMALL),
-    _LOG.variant(
-        "zeroed",
-        "zeroed first",
-        arguments=f"{_LOG.arguments} -r {LOG_BYTES}",
-        disk=Disk.ZEROED,
-        storage=SMALL,
-    ),
-    *(
-        load.variant("new", "empty disk", disk=Disk.EMPTY, storage=SMALL)
-        for load in (_LOG, _CHECKPOINT)
-    ),
+    *(_ZEROED_LOG, _NEW_LOG),
+    _CHECKPOINT.variant("new", "empty disk", disk=Disk.EMPTY, storage=SMALL),
     *(
         load.variant("two-drives", "two drives", route=Route.TWO_DRIVES)
         for load in (_LOG, _OLTP, _WRITE)
@@ -177,6 +180,14 @@ _THREADS = (
         load.variant("threads", route=Route.THREADS, formats=(VHDX,))
         for load in (_LOG, _FUA_Q4, _CHECKPOINT, _OLTP, _MISS)
     ),
+)
+_SLOW_SSD = tuple(
+    load.variant(prefix, formats=(VHDX,), route=route)
+    for prefix, route in (("ssd", Route.ANY), ("ssd-threads", Route.THREADS))
+    for load in (
+        *(replace(load, storage=SSD) for load in (_NEW_LOG, _ZEROED_LOG, _LOG, _CHECKPOINT, _OLTP)),
+        _OLTP.variant("xfs", "new snapshot on XFS", storage=SSD_XFS),
+    )
 )
 _BOTH_HAVE_SNAPSHOTS = (
     *(load.variant("xfs", storage=XFS) for load in _AFTER_SNAPSHOT),
@@ -240,4 +251,12 @@ _CEPH = tuple(
         Workload("write-1m", "Sequential 1 MiB write, QD 8", f"-b {MIB} -w 100 -s -d 8"),
     )
 )
-WORKLOADS = (*_CLUSTER, *_GIGABIT, *_THREADS, *_BOTH_HAVE_SNAPSHOTS, *_SNAPSHOT_COST, *_CEPH)
+WORKLOADS = (
+    *_CLUSTER,
+    *_GIGABIT,
+    *_THREADS,
+    *_SLOW_SSD,
+    *_BOTH_HAVE_SNAPSHOTS,
+    *_SNAPSHOT_COST,
+    *_CEPH,
+)

@@ -4,6 +4,7 @@ import os
 import re
 import signal
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -125,10 +126,30 @@ def test_link_limits_plain_tcp_and_both_servers_to_its_rate(tmp_path, monkeypatc
 
 
 @pytest.mark.exhaustive
-def test_ctrl_c_leaves_no_mount_loop_device_or_server(tmp_path):
-    command = [sys.executable, "-m", "bench", *SHORT, f"--directory={tmp_path}", "--only", "xfs"]
+def test_log_needs_one_flush_per_commit_on_the_emulated_ssd(tmp_path, monkeypatch, capsys):
+    """The run has a fixed number of commits, so that the machine's speed does not matter."""
+    output = tmp_path / "RESULTS.md"
+    (log,) = (load for load in workloads.WORKLOADS if load.name == "ssd-new-log")
+    monkeypatch.setattr(Child, "alive", set())
+    monkeypatch.setattr(workloads, "SMALL", workloads.Storage(8 * MIB))
+    monkeypatch.setattr(
+        workloads, "WORKLOADS", [replace(log, arguments=f"{log.arguments} -c 1000")]
+    )
+    options = ["--quick", "--seconds=120", f"--directory={tmp_path}", f"--output={output}"]
+    status = bench.main([*options, "--only", log.name])
+    skip_if_left_out(capsys.readouterr().err)
+    assert status == 0
+    (row,) = benchmark_results.read_tables(output)["ssd"]
+    assert 1 <= float(row[benchmark_results.FLUSHES].split("/")[0]) <= 1.15
+    assert int(row["IOPS"].split("/")[0]) <= 1 / log.storage.flush_s
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("section", ["xfs", "ssd"])
+def test_ctrl_c_leaves_no_mount_loop_device_or_server(tmp_path, section):
+    command = [sys.executable, "-m", "bench", *SHORT, f"--directory={tmp_path}", "--only", section]
     with child(command, cwd=ROOT) as run:
-        outcome = run.wait_for_line("xfs-log: (.*)", timeout_s=300)[1]
+        outcome = run.wait_for_line("-log: (.*)", timeout_s=300)[1]
         if outcome.startswith("skipped"):
             pytest.skip(outcome.removeprefix("skipped: "))
         assert mount_points_in(tmp_path)
