@@ -1,6 +1,7 @@
 """Make the tables for the screen and for RESULTS.md, and update some rows of an earlier run."""
 
 from collections.abc import Mapping, Sequence
+from itertools import chain
 
 from bench.progress import Progress
 from bench.sampling import Comparison, RunOptions, ratio_text
@@ -82,7 +83,8 @@ def merged(earlier: Tables, new: Tables, order: Sequence[str]) -> Tables:
 def text_of(tables: Tables) -> str:
     parts = []
     for section, rows in tables.items():
-        head = list(max(rows, key=len))
+        widest = max(rows, key=len)
+        head = list(dict.fromkeys(chain(widest, *rows)))
         parts += [
             f"## {section}",
             table(head, [[row.get(key, "") for key in head] for row in rows]),

@@ -92,6 +92,10 @@ def test_calibration_of_the_link_reaches_the_manual(record, capsys):
     assert capsys.readouterr().out.endswith("| 0.9 (0.9 to 0.9) | 110 MiB/s, 0.30 ms |\n")
 
 
+def test_table_has_the_columns_of_all_its_rows():
+    assert "| busy | flushes |" in report.text_of({"cluster": [{"busy": "1"}, {"flushes": "2"}]})
+
+
 def test_table_columns_are_aligned():
     assert table(["a", "long"], [["wide cell", "b"]]).splitlines() == [
         "| a         | long |",
