@@ -1,6 +1,6 @@
-"""An ext4 file system on a device whose cache flushes or writes are slow. This needs root.
+"""An ext4 file system on a device whose writes are slow. This needs root.
 
-The device is a loop device whose backing file is on FUSE, where each fsync or write is delayed. As
+The device is a loop device whose backing file is on FUSE, where each write is delayed. As
 on a SATA disk, other requests wait meanwhile.
 """
 
@@ -17,11 +17,9 @@ from tests.support.system.small_file_system import small_file_system
 def slow_flush_file_system(
     directory: Path,
     *,
-    flush_s: float = 0,
-    write_s: float = 0,
+    write_s: float,
     size_bytes: int,
     populate: Callable[[Path], object],
-    mount_options: str = "defaults",
 ) -> Iterator[Path]:
     """Mount the file system below `directory`, or skip the test if that is not possible.
 
@@ -31,10 +29,9 @@ def slow_flush_file_system(
     backing.mkdir()
     with small_file_system(backing, size_bytes=size_bytes) as mounted:
         populate(mounted)
-    delays = {"fsync_delay_s": flush_s, "write_delay_s": write_s}
-    with fuse_mount(backing, writeback=False, **delays) as (slow, _):
+    with fuse_mount(backing, writeback=False, write_delay_s=write_s) as (slow, _):
         # Initializing the inode tables in the background would add flushes.
-        options = f"loop,noinit_itable,{mount_options}"
+        options = "loop,noinit_itable"
         subprocess.run(["mount", "-o", options, slow / "ext4.fs", mounted], check=True)
         try:
             yield mounted
