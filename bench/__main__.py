@@ -82,6 +82,7 @@ PUBLISHED = (
     *("xfs-flushed-scattered-q32", "xfs-threads-scattered-q32"),
     *("btrfs-log", "btrfs-checkpoint", "btrfs-oltp", "btrfs-scattered-q32", "btrfs-scattered-q1"),
     *("cost-checkpoint", "cost-oltp", "cost-scattered-q32"),
+    *("cost-ssd-oltp", "cost-ssd-threads-oltp"),
     *("ceph-log", "ceph-oltp", "ceph-read-1m"),
     *("read-4k-q32", "write-4k-q32"),
 )

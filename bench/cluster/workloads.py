@@ -228,6 +228,10 @@ _SNAPSHOT_COST = (
             _SCATTERED.variant("threads", "thread route", route=Route.THREADS),
         )
     ),
+    *(
+        load.variant("cost-ssd", "emulated SSD", storage=replace(SSD, snapshots=1), formats=(VHDX,))
+        for load in (_OLTP, _OLTP.variant("threads", "thread route", route=Route.THREADS))
+    ),
     _SCATTERED.variant(
         "cost-large",
         "128 GiB disk",
