@@ -25,8 +25,8 @@ _MAX_WRITE = 128 * 1024
 class Passthrough:
     """The request handlers. A node's ID is its descriptor plus one; 1 is the root."""
 
-    def __init__(self, source, writeback, fsync_delay_s, write_delay_s):
-        self.source, self.writeback, self.fsync_delay_s = source, writeback, fsync_delay_s
+    def __init__(self, source, writeback, write_delay_s):
+        self.source, self.writeback = source, writeback
         self.write_delay_s = write_delay_s
         self.files = {}
 
@@ -78,17 +78,16 @@ class Passthrough:
     access = flush  # optional on Linux, but not on gVisor
 
     def fsync(self, fd, body):
-        time.sleep(self.fsync_delay_s)
         return b""
 
 
-def _serve(source, mounted, log_path, writeback, *delays_s):
+def _serve(source, mounted, log_path, writeback, write_delay_s):
     device = os.open("/dev/fuse", os.O_RDWR)
     options = f"fd={device},rootmode=40000,user_id=0,group_id=0".encode()
     if ctypes.CDLL(None).mount(b"test", os.fsencode(mounted), b"fuse", 0, options):
         return
     print("mounted", flush=True)
-    handlers = Passthrough(source, writeback == "True", *map(float, delays_s))
+    handlers = Passthrough(source, writeback == "True", float(write_delay_s))
     with open(log_path, "a", buffering=1) as log:
         while True:
             request = os.read(device, 2 * _MAX_WRITE)
@@ -106,7 +105,7 @@ def _serve(source, mounted, log_path, writeback, *delays_s):
 
 
 @contextmanager
-def fuse_mount(source, *, writeback, fsync_delay_s=0, write_delay_s=0):
+def fuse_mount(source, *, writeback, write_delay_s=0):
     """Mount the directory next to itself. Yields the mount point and `requests`.
 
     `requests(thread)` returns the names of all requests from this native thread ID so far.
@@ -130,7 +129,6 @@ def fuse_mount(source, *, writeback, fsync_delay_s=0, write_delay_s=0):
         mounted,
         log,
         str(writeback),
-        str(fsync_delay_s),
         str(write_delay_s),
     ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as daemon:
