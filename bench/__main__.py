@@ -40,6 +40,7 @@ from bench.targets import TargetUnderTest, checked_out, tgtd_server, this_server
 from docs.benchmark_results import RESULTS, Tables, read_tables, system_of
 from scripts.deletion import mount_points_in, temporary_directory
 from tests.support.servers.server import ROOT
+from tests.support.system.capabilities import MOUNTS
 from tests.support.system.machine import machine, python_warning
 from tests.support.system.process import Child, run_tool, tool
 
@@ -209,7 +210,7 @@ def choose_reference(options: argparse.Namespace) -> str:
     if reason is None:
         return options.against or "tgtd"
     log(f"{reason}, so only this server will be measured, and {RESULTS} will not be updated.")
-    if os.geteuid():
+    if not MOUNTS.is_available:
         log("Workloads that mount a file system or emulate a link need root, and will be skipped.")
     if options.output and options.output.resolve() == RESULTS.resolve():
         options.output = None

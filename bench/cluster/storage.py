@@ -20,6 +20,7 @@ from scripts.deletion import temporary_directory
 from tests.support.ceph.cluster import running_ceph
 from tests.support.servers.server import ROOT
 from tests.support.storage.images import GIB, KIB, MIB
+from tests.support.system.capabilities import LOOP_DEVICES, MOUNTS
 from tests.support.system.process import run_tool, tool
 
 SUFFIXES = {RAW: ".img", VHDX: ".vhdx", RBD: ".rbd"}
@@ -66,8 +67,8 @@ def _write_zeroes(device_file: Path, size_bytes: int) -> None:
 def _loop_file_system(directory: Path, storage: Storage) -> Iterator[Path]:
     """Mount a new file system on a loop device that adds no cache and allocates no blocks."""
     kind = storage.kind
-    if os.geteuid():
-        pytest.skip(f"needs root to mount {kind}")
+    MOUNTS.require()
+    LOOP_DEVICES.require()
     tool(_MAKE[kind][0])
     size_bytes = 3 * storage.image_bytes + GIB  # for three images, or two and what a run writes
     device_file, mounted = directory / f"{kind}.fs", directory / kind
