@@ -18,6 +18,7 @@ IMPORT = re.compile(
 )
 NOT_ON_PYPI = {"_typeshed", "bench", "docs", "pyiscsi_target", "pyvhdi", "scripts", "tests"}
 NOT_ON_PYPI |= {"fixed_machine"}  # in tests/support/surroundings
+NOT_ON_PYPI |= {"stories"}  # in tests/kernel/shares
 
 
 def third_party_imports(directory):

@@ -154,15 +154,15 @@ async def test_image_that_root_creates_belongs_to_the_servers_user(tmp_path):
 async def test_interrupt_after_the_server_has_opened_the_image_leaves_nothing(
     tmp_path, monkeypatch
 ):
-    file, image, reload = tmp_path / "config.toml", tmp_path / "new/d.vhdx", ActionContext.reload
+    file, image = tmp_path / "config.toml", tmp_path / "new/d.vhdx"
 
-    def interrupted(context, config, **options):
+    def interrupted(context, *arguments):
         monkeypatch.undo()
-        reload(context, config, **options)
+        context.apply_to_server(*arguments)
         raise KeyboardInterrupt
 
     async with serving(config_of(tmp_path, disks={}), tmp_path) as live:
-        monkeypatch.setattr(ActionContext, "reload", interrupted)
+        monkeypatch.setattr(ActionContext, "apply_to_server", interrupted)
         assert await error_kind(file, *CREATE, image, "--size=8M") == "failed"
         assert live.app.running.config.disks == load_config(file).disks == {}
         assert not image.parent.exists()
