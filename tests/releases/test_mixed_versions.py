@@ -15,7 +15,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "c82e0c0e"
+PREVIOUS = "f119708f"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -92,7 +92,8 @@ COMMANDS = {
     "9e989069": ["disk restore four vhdx raw --config config.toml"],
     "e453a927": ["disk snapshots --config config.toml"],
     "8172b354": ["reservations config.toml --json"],
-    PREVIOUS: ["disk rescue config.toml"],
+    "c82e0c0e": ["disk rescue config.toml"],
+    PREVIOUS: ["disk rescue --config config.toml"],
 }
 NEWEST_FIRST = [*reversed(COMMANDS)]  # CI runs only the previous release
 # One process runs them all, because starting each release's program takes seconds.
