@@ -17,7 +17,7 @@ from pathlib import Path
 
 from playwright.sync_api import Locator, Page, Route, expect, sync_playwright
 
-from pyiscsi_target.config.create import create_appliance_config
+from pyiscsi_target.config.editing.create import create_appliance_config
 
 SERVER = "192.0.2.10"
 DIRECTORY = Path("/srv")

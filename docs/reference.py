@@ -23,7 +23,6 @@ from pyiscsi_target.admin.actions.action import fields_of
 from pyiscsi_target.admin.actions.all import ACTIONS
 from pyiscsi_target.admin.control.schema import StatusReport
 from pyiscsi_target.admin.monitoring.metrics import METRICS
-from pyiscsi_target.config.fields import DiskSize, Effect, Size, SpaceWarning, Throughput
 from pyiscsi_target.config.model import (
     BackupJobConfig,
     ChapConfig,
@@ -36,6 +35,7 @@ from pyiscsi_target.config.model import (
     TargetConfig,
     TargetLimits,
 )
+from pyiscsi_target.config.tables.fields import DiskSize, Effect, Size, SpaceWarning, Throughput
 from pyiscsi_target.config.values import Endpoint, Secret, format_size
 from pyiscsi_target.validate import CHECKS
 

@@ -49,7 +49,7 @@ from ..admin.monitoring.recorder import History
 from ..admin.monitoring.server_status import ServerStatus
 from ..admin.monitoring.traces import Traces
 from ..backup.offline_lock import preempting_offline_backup
-from ..config.edit import wait_for_edit
+from ..config.editing.edit import wait_for_edit
 from ..config.iscsi_names import normalise
 from ..config.load import ConfigError, check_restart, is_outdated
 from ..config.model import Config

@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 import tomlkit
 from pydantic import BaseModel
 
-from ..config.create import numbers
-from ..config.edit import set_portals
-from ..config.fields import Reach, Trait, keys_with
+from ..config.editing.create import numbers
+from ..config.editing.edit import set_portals
+from ..config.editing.toml_layout import dump_toml, parse_toml
 from ..config.model import Config, DiskConfig, ServerConfig
 from ..config.pipe import base_dir_of
-from ..config.toml_layout import dump_toml, parse_toml
+from ..config.tables.fields import Reach, Trait, keys_with
 from ..disks.identity.document import document_of, records_in
 from ..disks.identity.records import DiskRecord
 from ..state.store import Document

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
-from ..config.ceph_iscsi import MAX_BYTES, Gateways, parse_gateways, read_gateways
-from ..config.ceph_iscsi_import import take_over
-from ..config.create import require_unused
+from ..config.editing.ceph_iscsi import MAX_BYTES, Gateways, parse_gateways, read_gateways
+from ..config.editing.ceph_iscsi_import import take_over
+from ..config.editing.create import require_unused
 from ..config.values import MIN_SECRET_BYTES
 from ..util import shell
 from .common.output import echo, inform, on_terminal

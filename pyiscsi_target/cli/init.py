@@ -9,7 +9,7 @@ from typing import TypeVar
 import click
 
 from ..admin.actions.disks.new_disk import new_disk, unused_name
-from ..config.create import (
+from ..config.editing.create import (
     NewDisk,
     create_config,
     create_empty_config,

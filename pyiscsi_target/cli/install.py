@@ -9,8 +9,8 @@ import click
 from .. import __version__
 from ..admin.hosting.web_secrets.files import secrets_directory
 from ..admin.hosting.web_secrets.password import PasswordStore
-from ..config.fields import WEB_PORT
 from ..config.model import ServerConfig
+from ..config.tables.fields import WEB_PORT
 from ..service.firewall import blocked_link
 from ..service.installer import Installation, Request
 from ..service.program import PRODUCT, Package

@@ -9,8 +9,8 @@ import click
 from ..admin.actions.inventory import current_status
 from ..admin.control import Json
 from ..admin.control.command_line import command_line
+from ..config.editing.notification_settings import stored_settings
 from ..config.load import load_config
-from ..config.notification_settings import stored_settings
 from .common.config_file import config_argument
 from .common.group import Group
 from .common.output import echo, echo_json, json_option, local_time, print_table

@@ -8,8 +8,8 @@ from ..admin.actions.inventory import current_status
 from ..admin.control.command_line import command_line
 from ..admin.control.schema import BackupJobReport, SnapshotJobReport
 from ..admin.jobs.history import server_time_zone, stored_reports, stored_snapshot_reports
-from ..config.backup_jobs import SnapshotJobConfig, describe_schedule, job_kind
 from ..config.load import load_config
+from ..config.tables.backup_jobs import SnapshotJobConfig, describe_schedule, job_kind
 from .common.config_file import config_argument
 from .common.group import Group
 from .common.output import echo, echo_json, json_option, local_time, print_table

@@ -1,14 +1,14 @@
 """The configuration file: its model, validation, error messages, warnings and editing.
 
-`model`, `server`, `disk` and `target` define the keys with the types in `fields`, `load` validates
-a file, `advice` warns about a valid one, and `edit` changes one.
+`tables` defines the keys, `model` combines them, `load` validates a file, and `advice` warns about
+a valid one. `access` interprets the access rules, and `editing` creates and changes files.
 
 Each key declares its properties on its field. To add a disk setting:
 
-1. Add a field to `disk.DiskConfig`, with a `fields.Reach` and, if needed, an `Effect` and `Trait`s.
+1. Add a field to `tables.disk.DiskConfig`, with a `Reach` and, if needed, an `Effect` and `Trait`s.
    Reloads, backups, restores, clones and `hello` derive their lists of keys from these. Every new
    key needs `Trait.ANNOUNCED`, so that commands ask for a restart if the running server is too old.
-2. Give it a `display.Display`, with its label, group, unit and help. `settings` then makes it
+2. Give it a `Display`, with its label, group, unit and help. `editing.settings` then makes it
    available to `disk change` and its form.
 3. If SCSI commands need the value, add it to `scsi.settings.DiskSettings`, which
    `disks.disk.settings_of` fills in. A backend reads it from its `config`.

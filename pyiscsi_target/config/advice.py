@@ -10,7 +10,7 @@ from ..storage.formats import VHD_DYNAMIC_MAX_BYTES, ImageFormat
 from ..util import shell
 from ..util.times import time_zone_problem
 from . import iscsi_names
-from .acl_advice import advise_acl
+from .access.acl_advice import advise_acl
 from .advertising import unused_advertised_addresses
 from .messages import KeyPath, Message, Unfinished
 from .model import Authentication, ChapConfig, Config, TargetConfig

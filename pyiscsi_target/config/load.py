@@ -25,12 +25,12 @@ from ..util.regular_file import open_regular
 from ..util.user_text import TextFileError, decode_text
 from . import iscsi_names
 from .advice import advise, advise_values
-from .fields import BACKSLASH_HINT, LoadContext, normalise_eui64, normalise_naa
 from .gateways import as_gateway, gateway_errors
 from .messages import KeyLines, KeyPath, Message, explain, invisible_hint, shorten, spell, toml_hint
 from .model import Config
 from .pipe import base_dir_of, is_pipe, read_pipe
 from .secret_uses import secret_uses, unusable_secrets
+from .tables.fields import BACKSLASH_HINT, LoadContext, normalise_eui64, normalise_naa
 from .values import SecretFileError, format_size, read_secret
 
 MAX_CONFIG_BYTES = MAX_TEXT_BYTES

@@ -10,20 +10,29 @@ from typing import Annotated
 
 from pydantic import Field, PrivateAttr, ValidationInfo, field_validator
 
-from .authentication import Authentication as Authentication
-from .authentication import ChapConfig as ChapConfig
-from .backup_jobs import BackupJobConfig as BackupJobConfig
-from .backup_jobs import JobConfig, SnapshotJobConfig, require_distinct_destinations
-from .disk import DiskConfig as DiskConfig
-from .fields import Local, Rebuilt, Restored, Saved, SectionName, SpecificPortal, TargetName, Trait
-from .notifications import NotificationConfig as NotificationConfig
-from .section import Section
-from .server import MIN_MEMORY_LIMIT_BYTES as MIN_MEMORY_LIMIT_BYTES
-from .server import ServerConfig as ServerConfig
-from .target import InitiatorRule as InitiatorRule
-from .target import TargetConfig as TargetConfig
-from .target import is_pattern as is_pattern
-from .target_limits import TargetLimits as TargetLimits
+from .tables.authentication import Authentication as Authentication
+from .tables.authentication import ChapConfig as ChapConfig
+from .tables.backup_jobs import BackupJobConfig as BackupJobConfig
+from .tables.backup_jobs import JobConfig, SnapshotJobConfig, require_distinct_destinations
+from .tables.disk import DiskConfig as DiskConfig
+from .tables.fields import (
+    Local,
+    Rebuilt,
+    Restored,
+    Saved,
+    SectionName,
+    SpecificPortal,
+    TargetName,
+    Trait,
+)
+from .tables.notifications import NotificationConfig as NotificationConfig
+from .tables.section import Section
+from .tables.server import MIN_MEMORY_LIMIT_BYTES as MIN_MEMORY_LIMIT_BYTES
+from .tables.server import ServerConfig as ServerConfig
+from .tables.target import InitiatorRule as InitiatorRule
+from .tables.target import TargetConfig as TargetConfig
+from .tables.target import is_pattern as is_pattern
+from .tables.target_limits import TargetLimits as TargetLimits
 
 
 class GatewayConfig(Section):

@@ -7,9 +7,9 @@ part that needs the secret is off. See `values.Secret`.
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from .authentication import Authentication
 from .messages import KeyPath
 from .model import Config, InitiatorRule
+from .tables.authentication import Authentication
 from .values import Secret
 
 

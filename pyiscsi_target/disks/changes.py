@@ -14,8 +14,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
-from ..config.fields import Effect, Trait, keys_with
 from ..config.model import Config, DiskConfig
+from ..config.tables.fields import Effect, Trait, keys_with
 from ..scsi.identifiers import Identity
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.sense import Asc

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from ..config.edit import exact_size
+from ..config.editing.edit import exact_size
 from ..config.messages import Message
 from ..config.model import Config, DiskConfig
 from ..state.store import StateReader

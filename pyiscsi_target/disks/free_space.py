@@ -5,8 +5,8 @@ default threshold scales with the disk to leave time to react. By default there 
 free space is enough for the disk to be filled completely.
 """
 
-from ..config.fields import MAX_SPACE_WARNING_BYTES
 from ..config.model import DiskConfig
+from ..config.tables.fields import MAX_SPACE_WARNING_BYTES
 from ..scsi.logical_unit import LogicalUnit
 
 DEFAULT_SHARE = 10  # a tenth of the disk

@@ -7,7 +7,7 @@ the old name. Whenever the power fails, the name under which the disk is known h
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
-from ..config.create import numbers
+from ..config.editing.create import numbers
 from ..config.model import Config
 from ..state.store import StateReader, StateStore
 from ..storage.schemes import is_in_ceph

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from ..admin.monitoring.alerts.microsoft_target import SERVICE as MICROSOFT_TARGET
-from ..config.create import appliance_config_text, write_config
+from ..config.editing.create import appliance_config_text, write_config
 from ..config.load import config_from_text, load_config
 from ..config.model import Config
 from ..config.values import Endpoint, format_size, parse_endpoint

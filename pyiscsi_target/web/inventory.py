@@ -25,7 +25,7 @@ from ..admin.actions.settings import SettingInfo, list_settings
 from ..admin.control.applied_config import PendingEdits, PendingEditsCheck, running_config
 from ..admin.control.names import OperatingSystem, rescan_command
 from ..admin.jobs.backup_report import BackupReport, backup_report
-from ..config.display import Group
+from ..config.tables.display import Group
 from ..util.threads import run_in_thread
 from .actions.previews import read_timeout
 from .drives import DriveInfo, list_drives

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from pyiscsi_target.cli import ceph_iscsi_import, main
 from pyiscsi_target.client import Credentials, Initiator, Portal, Session
-from pyiscsi_target.config.ceph_iscsi import naa_of
+from pyiscsi_target.config.editing.ceph_iscsi import naa_of
 from pyiscsi_target.config.load import load_config
 from tests.support.ceph import ceph_iscsi
 from tests.support.ceph.ceph_iscsi import ENCRYPTED, HOST_1, HOST_2, TARGET, client, target

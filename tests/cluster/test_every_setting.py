@@ -30,8 +30,8 @@ from pyiscsi_target.client import (
     ReservationType,
     Session,
 )
+from pyiscsi_target.config.editing.settings import Setting, as_text, settings_of
 from pyiscsi_target.config.model import DiskConfig, InitiatorRule, ServerConfig, TargetConfig
-from pyiscsi_target.config.settings import Setting, as_text, settings_of
 from pyiscsi_target.config.values import Endpoint
 from tests.support.servers.live import run_on_server_loop
 from tests.support.servers.server import TARGET, serve_command, toml_document

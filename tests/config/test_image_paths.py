@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from pyiscsi_target.config.edit import edit_config
+from pyiscsi_target.config.editing.edit import edit_config
 from pyiscsi_target.config.load import ConfigError, load_config
 from tests.support.storage.backups import run
 

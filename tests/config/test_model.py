@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from pyiscsi_target.config.fields import LoadContext
 from pyiscsi_target.config.model import (
     DiskConfig,
     InitiatorRule,
@@ -13,6 +12,7 @@ from pyiscsi_target.config.model import (
     TargetConfig,
     TargetLimits,
 )
+from pyiscsi_target.config.tables.fields import LoadContext
 from pyiscsi_target.iscsi.keys import Limits as EngineLimits
 
 CONTEXT = LoadContext(Path("/base"), frozenset({"a", "b"}))

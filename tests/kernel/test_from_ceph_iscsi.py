@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyiscsi_target.config.ceph_iscsi import naa_of
+from pyiscsi_target.config.editing.ceph_iscsi import naa_of
 from tests.kernel.guest import TEST_TIMEOUT_S
 from tests.kernel.open_iscsi import disk, log_in, serving_to
 from tests.support.servers.server import Setup

@@ -27,7 +27,7 @@ from pathlib import Path
 import pyiscsi_target
 from pyiscsi_target import cli
 from pyiscsi_target.cli.systemd import packaged_unit
-from pyiscsi_target.config.create import create_empty_config
+from pyiscsi_target.config.editing.create import create_empty_config
 from pyiscsi_target.linux.debian_service import CONFIG, NAME, STATE_DIR, UNIT
 from scripts.deletion import delete_tree
 from tests.support.system.capabilities import NAMESPACES, SETUID

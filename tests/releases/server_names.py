@@ -70,7 +70,8 @@ def server_names(source):
 
 def _names_in(folder, source):
     config = folder / "config.toml"
-    models = [source / f"pyiscsi_target/config/{name}.py" for name in ("model", "server")]
+    modules = ("model", "server", "tables/server")
+    models = [source / f"pyiscsi_target/config/{name}.py" for name in modules]
     keys = "".join(model.read_text() for model in models if model.exists())
     keys = keys or " metrics: "  # 1aff784 had no `web`
     pages = [key for key in ("web", "metrics") if f" {key}: " in keys]

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyiscsi_target.config.edit import add_disk, edit_config
+from pyiscsi_target.config.editing.edit import add_disk, edit_config
 from pyiscsi_target.config.load import ConfigError
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.file.new_file import new_file

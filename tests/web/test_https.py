@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import pkcs12
 from pyiscsi_target.admin.hosting.web_secrets import certificate as certificates
 from pyiscsi_target.admin.hosting.web_secrets.certificate import Certificate
 from pyiscsi_target.cli.report import parts
-from pyiscsi_target.config.create import create_appliance_config
+from pyiscsi_target.config.editing.create import create_appliance_config
 from pyiscsi_target.web import https, listener
 from tests.support.frontends.commands import fails, succeeds
 from tests.support.frontends.https import PASSWORD, TIMEOUT_S, WebClient, web_url

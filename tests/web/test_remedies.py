@@ -38,7 +38,7 @@ PERMITTED = {
     "admin/monitoring/notifier.py": {"notify", "notification add"},  # for the on_problem program
     "backup/restore/server.py": {"backups restore-server"},  # an error of `restore`
     "backup/verification.py": {"backup"},  # no form has --full
-    "config/edit.py": {"reload"},  # the web UI cannot use a config that is a mount point
+    "config/editing/edit.py": {"reload"},  # the web UI cannot use a config that is a mount point
     "disks/changes.py": {"disk rescue", "reload"},  # the alert has the button that keeps the data
     "disks/disk.py": {"disk rescue", "reload"},  # for the log
     "disks/file_checks.py": {"disk attach", "disk resize"},  # they would destroy or shrink images
@@ -57,8 +57,8 @@ PERMITTED = {
 NEVER_SHOWN = (
     "admin/hosting/preflight.py",
     "config/advice.py",
-    "config/ceph_iscsi_import.py",
-    "config/settings.py",
+    "config/editing/ceph_iscsi_import.py",
+    "config/editing/settings.py",
 )
 
 

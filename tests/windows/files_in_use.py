@@ -21,7 +21,7 @@ from pyiscsi_target import serve
 from pyiscsi_target.backup.output_file import ScatteredReader
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import CommandFailed, Portal, Session
-from pyiscsi_target.config.edit import edit_config
+from pyiscsi_target.config.editing.edit import edit_config
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.base import Provisioning, StorageError, StorageFault
 from pyiscsi_target.storage.file.engine import blocking

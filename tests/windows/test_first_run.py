@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from pyiscsi_target.config.create import create_appliance_config
+from pyiscsi_target.config.editing.create import create_appliance_config
 from tests.support.system.process import run_tool
 from tests.windows.server import DIRECTORY, serving
 

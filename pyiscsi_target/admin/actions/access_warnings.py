@@ -10,9 +10,9 @@ from itertools import chain, islice
 from pathlib import Path
 from threading import Thread
 
-from ...config.access_edits import CHAP_KEYS, AccessKey, entries_of
-from ...config.acl_index import RuleIndex, covers
-from ...config.acl_order import describe_settings, is_exception, own_settings, why_hidden
+from ...config.access.acl_index import RuleIndex, covers
+from ...config.access.acl_order import describe_settings, is_exception, own_settings, why_hidden
+from ...config.editing.access_edits import CHAP_KEYS, AccessKey, entries_of
 from ...config.model import Config, InitiatorRule, TargetConfig
 from ...server.access.acl import parse_address
 from ...storage.base import StorageError, StorageFault

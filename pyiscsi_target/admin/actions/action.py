@@ -18,7 +18,7 @@ from typing import Annotated, ClassVar, Self, TypeVar
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo
 from pydantic.fields import FieldInfo
 
-from ...config.edit import EnteredSize, size_warning
+from ...config.editing.edit import EnteredSize, size_warning
 from ...config.model import Config
 from ...util.errors import UsageError
 from ..control.command_line import command_line

@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ...config.access_edits import AccessKey, changed_access, changes_only_access
-from ...config.edit import ConfigEdit, edit_config
+from ...config.editing.access_edits import AccessKey, changed_access, changes_only_access
+from ...config.editing.edit import ConfigEdit, edit_config
 from ...config.load import Problem, config_from_text, load_config
 from ...config.model import Config
 from ...config.pipe import base_dir_of

@@ -10,8 +10,8 @@ from typing import Literal, cast
 
 from typing_extensions import TypedDict
 
-from ...config.acl_index import RuleIndex
-from ...config.acl_order import hidden_settings, why_hidden
+from ...config.access.acl_index import RuleIndex
+from ...config.access.acl_order import hidden_settings, why_hidden
 from ...config.model import Config, InitiatorRule, TargetConfig, is_pattern
 from ...config.values import Endpoint, parse_endpoint, parse_host
 from ...server.access.acl import ConfiguredTargets, parse_address

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...config.acl_index import RuleIndex
+from ...config.access.acl_index import RuleIndex
 from ...config.model import Config, InitiatorRule, TargetConfig, is_pattern
 from ...util.errors import UsageError
 from ..control.names import expand_initiator

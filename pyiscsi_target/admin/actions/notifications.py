@@ -10,12 +10,18 @@ from typing import Annotated, Any, Literal, Self
 import tomlkit
 from pydantic import Field, SecretStr
 
-from ...config.create import name_in, new_secret_file
+from ...config.editing.create import name_in, new_secret_file
+from ...config.editing.notification_settings import (
+    FIELDS,
+    SettingError,
+    password_of,
+    settings_of,
+    url_of,
+)
+from ...config.editing.toml_layout import remove_table
 from ...config.load import config_error
 from ...config.model import Config
-from ...config.notification_settings import FIELDS, SettingError, password_of, settings_of, url_of
-from ...config.notifications import NotificationConfig, parse_url
-from ...config.toml_layout import remove_table
+from ...config.tables.notifications import NotificationConfig, parse_url
 from ...server.reload.change import Detail, Difference, Predicate, Subject
 from ...util.errors import ErrorKind, UsageError
 from ..control import ask, require_support

@@ -7,7 +7,7 @@ from typing import Literal
 
 import tomlkit
 
-from ...config.edit import ConfigEdit
+from ...config.editing.edit import ConfigEdit
 from ...config.values import parse_host
 from ...server.local_addresses import is_local, serves
 from ...util.errors import ErrorKind, UsageError

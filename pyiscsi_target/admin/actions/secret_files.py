@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
-from ...config.create import new_secret_file, secret_file
+from ...config.editing.create import new_secret_file, secret_file
 from ...config.model import Config
 from ...config.secret_uses import secret_uses
 from ...config.values import Secret

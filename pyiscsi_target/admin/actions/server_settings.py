@@ -8,9 +8,9 @@ from typing import Annotated, Literal
 import tomlkit
 from pydantic import Field, SecretStr
 
-from ...config.edit import set_nested_key
-from ...config.fields import Effect
+from ...config.editing.edit import set_nested_key
 from ...config.model import ServerConfig
+from ...config.tables.fields import Effect
 from ..hosting.grants.plan import directory_needs
 from .action import Action, Button, Force, FormField, FromStdin, Text
 from .context import ActionContext, Outcome

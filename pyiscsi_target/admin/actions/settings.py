@@ -11,13 +11,13 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BaseModel, Field
 from typing_extensions import TypedDict
 
-from ...config.disk import FIXED_FOR_DRIVES
-from ...config.edit import ConfigEdit, rule_table, set_nested_key, target_table
-from ...config.fields import Effect
+from ...config.editing.edit import ConfigEdit, rule_table, set_nested_key, target_table
+from ...config.editing.settings import NOT_IN_WEB_UI, Setting, as_text, find_setting, settings_of
 from ...config.gateways import PING_INTERVAL_S
 from ...config.load import config_error
 from ...config.model import Config, DiskConfig, InitiatorRule
-from ...config.settings import NOT_IN_WEB_UI, Setting, as_text, find_setting, settings_of
+from ...config.tables.disk import FIXED_FOR_DRIVES
+from ...config.tables.fields import Effect
 from ...server.reload.change import SECRET_KEYS
 from ...util.errors import ErrorKind, RequiresShell, UsageError
 from ..control import NotRunning, require_support

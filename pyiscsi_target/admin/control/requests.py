@@ -12,8 +12,8 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from ...config.disk import DiskConfig
-from ...config.fields import Trait, keys_with
+from ...config.tables.disk import DiskConfig
+from ...config.tables.fields import Trait, keys_with
 from ...disks.operation_locks import CONFIG, EVERYTHING, NOTHING, Scope
 
 FEATURES = (

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from ...config.access_edits import AccessKey, DependsOnPendingEdit, with_access_of
+from ...config.editing.access_edits import AccessKey, DependsOnPendingEdit, with_access_of
 from ...config.load import ConfigError, Problem, load_config, warnings_of
 from ...config.messages import Message
 from ...config.model import Config

@@ -21,8 +21,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Self
 from urllib.parse import urlsplit
 
-from ...config.fields import WEB_PORT
 from ...config.model import ServerConfig
+from ...config.tables.fields import WEB_PORT
 from ...config.values import Endpoint
 from ...log import LogFormat, log_event
 from ...server.local_addresses import address

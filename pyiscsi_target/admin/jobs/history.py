@@ -7,13 +7,13 @@ from contextlib import suppress
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 
-from ...config.backup_jobs import (
+from ...config.model import Config
+from ...config.tables.backup_jobs import (
     WEEKDAYS,
     BackupJobConfig,
     JobConfig,
     VerifyInterval,
 )
-from ...config.model import Config
 from ...log import iso_time
 from ...state.store import Document, StateError, StateReader
 from ...util.times import time_zone_name

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from ...config.backup_jobs import BackupJobConfig, JobConfig, SnapshotJobConfig, job_kind
 from ...config.model import Config
 from ...config.pipe import is_pipe
+from ...config.tables.backup_jobs import BackupJobConfig, JobConfig, SnapshotJobConfig, job_kind
 from ...log import log_event
 from ...state.store import StateError, StateStore
 from ...util.errors import ErrorKind

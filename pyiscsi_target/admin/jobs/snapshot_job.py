@@ -13,9 +13,9 @@ from math import ceil
 from pathlib import Path
 from threading import Event
 
-from ...config.backup_jobs import SnapshotJobConfig
 from ...config.model import Config
 from ...config.pipe import base_dir_of
+from ...config.tables.backup_jobs import SnapshotJobConfig
 from ...storage.base import StorageError
 from ...storage.images.snapshots import Snapshot, list_snapshots
 from ...storage.schemes import image_path

@@ -22,7 +22,7 @@ from hashlib import sha256
 from threading import Thread
 from typing import NamedTuple
 
-from ...config.notifications import Recipient
+from ...config.tables.notifications import Recipient
 from ...util.printable import one_line
 
 TIMEOUT_S = 60.0  # for a process

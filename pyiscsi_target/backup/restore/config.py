@@ -7,13 +7,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...config.edit import set_portals, set_web
-from ...config.fields import Trait, keys_with
+from ...config.editing.edit import set_portals, set_web
+from ...config.editing.toml_layout import dump_toml, parse_toml
 from ...config.load import load_config
 from ...config.messages import spell
 from ...config.model import Config, DiskConfig, ServerConfig
 from ...config.own_addresses import has_address
-from ...config.toml_layout import dump_toml, parse_toml
+from ...config.tables.fields import Trait, keys_with
 from ...config.values import Endpoint
 from ...disks.identity.document import DOCUMENT
 from ...disks.identity.records import DiskRecord

@@ -1,7 +1,7 @@
 """Reads the parts of a backup's config that may be added to an existing server's config.
 
 Anyone who can write to the backup drive can edit a backup, so its config is not trusted. Only the
-keys whose fields permit it are taken (see `config.fields.Reach`). All others are left out,
+keys whose fields permit it are taken (see `config.tables.fields.Reach`). All others are left out,
 including those of a later release.
 """
 
@@ -16,10 +16,10 @@ from typing import Any, get_args, get_origin
 import tomlkit
 from pydantic import BaseModel, Field, ValidationError
 
-from ...config.fields import Reach, Trait, keys_reaching, keys_with
 from ...config.load import ConfigError, config_from_text
 from ...config.messages import KeyPath
 from ...config.model import Config, DiskConfig
+from ...config.tables.fields import Reach, Trait, keys_reaching, keys_with
 from ...disks.identity.document import DOCUMENT, records_in
 from ...state.state_file import Document, decode
 from ...storage.formats import ImageFormat

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from ...config.create import numbers
+from ...config.editing.create import numbers
 from ...config.load import load_config
 from ...config.model import Config
 from ...state.store import StateError, is_in_use

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...config.settings import entries_of
+from ...config.editing.settings import entries_of
 from ...linux.accounts import Account
 from ...linux.walk import descriptor_path, opened
 from ...privileges.scopes import Scope, Use, resolve, scope_of

@@ -8,10 +8,10 @@ import click
 from click.shell_completion import CompletionItem
 
 from ...admin.control.names import expand_initiator, initiator_name
-from ...config.edit import EnteredSize, size_warning
-from ...config.fields import WEB_PORT
+from ...config.editing.edit import EnteredSize, size_warning
 from ...config.iscsi_names import copied_names
 from ...config.model import DEFAULT_PORTALS
+from ...config.tables.fields import WEB_PORT
 from ...config.values import parse_disk_size, parse_endpoint
 from ...iscsi.constants import ISCSI_PORT
 from ...storage.base import ImageKind

@@ -9,10 +9,10 @@ import click
 
 from ...admin.actions.configs import find_disk, no_such_disk
 from ...admin.monitoring.alerts.last_backups import LastBackups, destinations_of
-from ...config.fields import Trait, keys_with
 from ...config.load import load_config
 from ...config.model import Config, DiskConfig
 from ...config.pipe import base_dir_of
+from ...config.tables.fields import Trait, keys_with
 from ...disks.identity.detached import adopt_copied_images, recorded_images
 from ...disks.identity.document import changing_records
 from ...disks.identity.identities import regenerate_identities

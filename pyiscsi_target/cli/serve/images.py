@@ -24,14 +24,14 @@ from ...admin.control import ControlError, NotRunning, ask
 from ...admin.control.command_line import command_line
 from ...admin.control.config_detection import configs_with, disks_by_file, server_configs
 from ...admin.control.names import DEFAULT_AUTHORITY
-from ...config.create import (
+from ...config.editing.create import (
     NewDisk,
     create_appliance_config,
     create_config,
     create_empty_config,
     state_dir_for,
 )
-from ...config.edit import ConfigEdit, add_disk, add_lun, edit_config, set_portals, set_web
+from ...config.editing.edit import ConfigEdit, add_disk, add_lun, edit_config, set_portals, set_web
 from ...config.load import ConfigError, config_error, load_config
 from ...config.model import Config, InitiatorRule
 from ...config.values import parse_endpoint

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...config.fields import Trait, keys_with
 from ...config.model import DiskConfig
+from ...config.tables.fields import Trait, keys_with
 from ...state.store import StateError, StateReader
 from ...storage.file.file_mark import file_mark
 from ...storage.formats import ImageFormat, format_of

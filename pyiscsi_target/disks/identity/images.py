@@ -15,7 +15,7 @@ import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from ...config.edit import disk_name
+from ...config.editing.edit import disk_name
 from ...state.store import StateReader
 from ...storage.devices.device import device_at
 from ...storage.devices.identity import identity_of

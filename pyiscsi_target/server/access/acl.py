@@ -7,10 +7,10 @@ import ipaddress
 from collections.abc import Mapping
 
 from ...config import iscsi_names
-from ...config.acl_index import Address as Address
-from ...config.acl_index import RuleIndex
-from ...config.fields import Digest
+from ...config.access.acl_index import Address as Address
+from ...config.access.acl_index import RuleIndex
 from ...config.model import Authentication, Config, InitiatorRule, TargetConfig
+from ...config.tables.fields import Digest
 from ...iscsi.chap import Credentials
 from ...iscsi.keys import CRC32C, NONE
 from ...iscsi.keys import Limits as EngineLimits

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
-from ...config.authentication import Authentication, ChapConfig
-from ...config.display import Display, display_of
 from ...config.model import InitiatorRule
-from ...config.target_limits import TargetLimits
+from ...config.tables.authentication import Authentication, ChapConfig
+from ...config.tables.display import Display, display_of
+from ...config.tables.target_limits import TargetLimits
 from ...config.values import format_size
 
 SECRET_KEYS = {"on_problem"}  # a webhook URL is a credential

@@ -6,7 +6,7 @@ from ...admin.actions.context import ActionContext
 from ...admin.actions.disks.snapshots import images_with_snapshots
 from ...admin.actions.disks.web_images import DirectoryInfo, free_images, list_directories
 from ...admin.control import Json
-from ...config.notification_settings import FIELDS, stored_settings
+from ...config.editing.notification_settings import FIELDS, stored_settings
 from ...log import iso_time
 from ...storage.images.snapshots import list_snapshots
 

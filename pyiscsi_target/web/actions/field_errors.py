@@ -5,9 +5,9 @@ from collections.abc import Iterator
 
 from typing_extensions import TypedDict
 
+from ...config.editing.settings import settings_of
 from ...config.load import ConfigError
 from ...config.model import DiskConfig, ServerConfig, TargetConfig
-from ...config.settings import settings_of
 from ...util.errors import ErrorKind, ExpectedError
 
 # A key inside [server] or inside a named table. The name of a table is never taken for a key.

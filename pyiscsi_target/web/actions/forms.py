@@ -8,7 +8,7 @@ from pydantic.fields import FieldInfo
 from ...admin.actions.action import SIZE, Action, FormField, annotation_of, fields_of
 from ...admin.actions.all import ACTIONS
 from ...admin.control import Json
-from ...config.display import Unit
+from ...config.tables.display import Unit
 
 # The actions that can affect a session. Only their previews mention it if they affect none.
 MAY_AFFECT_SESSIONS = {

@@ -6,7 +6,7 @@ import sys
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.control.applied_config import running_config
 from pyiscsi_target.cli.install import print_web_address
-from pyiscsi_target.config.create import create_appliance_config
+from pyiscsi_target.config.editing.create import create_appliance_config
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.linux.accounts import Account
 from pyiscsi_target.linux.debian_service import CONFIG, NAME

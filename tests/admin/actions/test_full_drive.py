@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from pyiscsi_target.config.edit import edit_config
+from pyiscsi_target.config.editing.edit import edit_config
 from pyiscsi_target.storage import space
 from pyiscsi_target.util.spare_space import SPARE_BYTES, keep_spare_space
 from tests.support.frontends.commands import fails, succeeds

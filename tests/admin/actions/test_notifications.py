@@ -12,7 +12,7 @@ from pyiscsi_target.admin.monitoring.delivery import why_invalid
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report.secrets import Cleaner
 from pyiscsi_target.config.load import ConfigError, load_config
-from pyiscsi_target.config.notifications import parse_url
+from pyiscsi_target.config.tables.notifications import parse_url
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.recipients import RESPONSE, Http, Smtp, receiving
 

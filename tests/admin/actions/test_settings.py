@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from pydantic import BaseModel
 
 from pyiscsi_target.cli import main
+from pyiscsi_target.config.editing.settings import EXCLUDED, NOT_IN_WEB_UI, settings_of
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.config.model import (
     Config,
@@ -18,7 +19,6 @@ from pyiscsi_target.config.model import (
     ServerConfig,
     TargetConfig,
 )
-from pyiscsi_target.config.settings import EXCLUDED, NOT_IN_WEB_UI, settings_of
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB

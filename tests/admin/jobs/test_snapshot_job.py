@@ -9,8 +9,8 @@ import pytest
 
 from pyiscsi_target.admin.jobs.history import next_time_s
 from pyiscsi_target.config.advice import advise
-from pyiscsi_target.config.backup_jobs import SnapshotJobConfig
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.config.tables.backup_jobs import SnapshotJobConfig
 from pyiscsi_target.storage.file import new_file
 from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.children import create_child

@@ -9,8 +9,8 @@ import time
 import pytest
 
 from pyiscsi_target.admin.monitoring.delivery import ALL, TEST, Delivery, Entry, Severity, reason_of
-from pyiscsi_target.config.notification_settings import url_of
-from pyiscsi_target.config.notifications import parse_url
+from pyiscsi_target.config.editing.notification_settings import url_of
+from pyiscsi_target.config.tables.notifications import parse_url
 from tests.support.servers.recipients import Http, Smtp, receiving, self_signed
 
 pytestmark = pytest.mark.exhaustive

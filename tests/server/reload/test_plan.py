@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from pyiscsi_target.config.fields import Effect, keys_with
 from pyiscsi_target.config.model import Config, DiskConfig
+from pyiscsi_target.config.tables.fields import Effect, keys_with
 from pyiscsi_target.server.reload.plan import (
     DiskUse,
     OpenSession,

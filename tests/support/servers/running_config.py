@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from pyiscsi_target.config.fields import LoadContext
 from pyiscsi_target.config.model import Config
+from pyiscsi_target.config.tables.fields import LoadContext
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.server.portal import Portal
 from pyiscsi_target.server.running_config import RunningConfig

@@ -8,7 +8,7 @@ from playwright.async_api import expect
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.admin.jobs.destination import default_format
 from pyiscsi_target.backup.destination import backups_in, directories_in, locked
-from pyiscsi_target.config.edit import edit_config
+from pyiscsi_target.config.editing.edit import edit_config
 from pyiscsi_target.config.load import load_config
 from tests.support.frontends.browser import (
     accessibility_violations,

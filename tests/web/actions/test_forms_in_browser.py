@@ -4,8 +4,8 @@ import pytest
 from playwright.async_api import expect
 
 from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.config.editing.notification_settings import stored_settings
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.config.notification_settings import stored_settings
 from tests.support.frontends.browser import (
     accessibility_violations,
     complete,

@@ -20,13 +20,13 @@ from ....backup.restore.saved_config import SavedConfig, Table
 from ....backup.restore.staging import Staging
 from ....backup.restore.survivors import FormerImage
 from ....backup.verification import Progress, problems_of
-from ....config.create import numbers
-from ....config.edit import ConfigEdit, add_disk
-from ....config.fields import Trait, keys_with
+from ....config.editing.create import numbers
+from ....config.editing.edit import ConfigEdit, add_disk
 from ....config.load import disk_files
 from ....config.messages import KeyPath, spell
 from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of
+from ....config.tables.fields import Trait, keys_with
 from ....config.values import format_size
 from ....disks.identity.detached import announce_new_image, take_announcement
 from ....disks.reserves import least_reserves

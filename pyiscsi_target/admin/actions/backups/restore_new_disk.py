@@ -9,11 +9,11 @@ from ....backup.destination import Image
 from ....backup.restore.recovery import Inspector
 from ....backup.restore.saved_config import SavedConfig
 from ....backup.restore.survivors import FormerImage
-from ....config.edit_jobs import set_job_disks
-from ....config.fields import Reach, keys_reaching
+from ....config.editing.edit_jobs import set_job_disks
 from ....config.load import config_error
 from ....config.messages import spell
 from ....config.model import DiskConfig
+from ....config.tables.fields import Reach, keys_reaching
 from ....disks.adoption import owner_of
 from ....disks.identity.detached import recorded_images
 from ....disks.identity.document import seeds_of

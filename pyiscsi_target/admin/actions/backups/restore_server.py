@@ -19,8 +19,8 @@ from ....backup.manifest import STATE
 from ....backup.restore.decision import Use
 from ....backup.restore.saved_config import describe_missing_secret, small_file, state_document
 from ....backup.restore.survivors import SurvivingState
-from ....config.create import name_in, new_secret_file, secret_file, unused_secret_file
-from ....config.edit import add_disk, add_target, remove_luns
+from ....config.editing.create import name_in, new_secret_file, secret_file, unused_secret_file
+from ....config.editing.edit import add_disk, add_target, remove_luns
 from ....config.messages import spell
 from ....config.model import Config
 from ....disks.reservations import document_name

@@ -10,11 +10,11 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field
 
-from ....config.create import NewDisk
-from ....config.edit import ConfigEdit, add_disk, disk_name
-from ....config.fields import Trait, keys_with
+from ....config.editing.create import NewDisk
+from ....config.editing.edit import ConfigEdit, add_disk, disk_name
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
+from ....config.tables.fields import Trait, keys_with
 from ....config.values import format_size, parse_disk_size, parse_size
 from ....disks.file_checks import require_right_file, was_served
 from ....disks.identity.detached import recorded_images

@@ -10,10 +10,10 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from ....backup.verification import Progress
-from ....config.edit import ConfigEdit, add_disk
-from ....config.fields import Reach, keys_reaching
+from ....config.editing.edit import ConfigEdit, add_disk
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
+from ....config.tables.fields import Reach, keys_reaching
 from ....disks.file_checks import require_created
 from ....disks.identity.detached import announce_new_image, take_announcement
 from ....disks.reserves import least_reserves

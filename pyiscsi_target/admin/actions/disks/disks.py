@@ -7,7 +7,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field
 
-from ....config.edit import add_disk, remove_disk
+from ....config.editing.edit import add_disk, remove_disk
 from ....config.model import Config, DiskConfig
 from ....config.values import format_size
 from ....disks.identity.identities import record_image

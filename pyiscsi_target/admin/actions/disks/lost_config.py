@@ -5,8 +5,8 @@ from pathlib import Path
 
 import tomlkit
 
-from ....config.create import state_dir_for
-from ....config.edit import set_size
+from ....config.editing.create import state_dir_for
+from ....config.editing.edit import set_size
 from ....config.load import config_from_text
 from ....config.model import Config
 from ....state.store import is_in_use

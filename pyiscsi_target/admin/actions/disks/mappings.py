@@ -9,11 +9,11 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ....config.edit import ConfigEdit, add_lun, remove_luns
-from ....config.fields import MAX_LUN
+from ....config.editing.edit import ConfigEdit, add_lun, remove_luns
 from ....config.load import config_error
 from ....config.model import Config
 from ....config.pipe import base_dir_of
+from ....config.tables.fields import MAX_LUN
 from ....storage.base import StorageError
 from ....storage.images.snapshots import why_unschedulable
 from ....storage.schemes import image_path

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from ....config.create import NewDisk, numbers
-from ....config.edit import ConfigEdit, disk_name
+from ....config.editing.create import NewDisk, numbers
+from ....config.editing.edit import ConfigEdit, disk_name
 from ....config.load import config_error
 from ....config.model import Config
 from ....config.values import format_size

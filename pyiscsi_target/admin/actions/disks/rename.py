@@ -2,7 +2,7 @@
 
 from typing import Annotated, Literal
 
-from ....config.edit import rename_disk
+from ....config.editing.edit import rename_disk
 from ....config.load import config_error
 from ....config.model import Config
 from ....disks.renaming import renamed

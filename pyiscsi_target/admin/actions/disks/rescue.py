@@ -4,7 +4,7 @@ import logging
 import os
 from typing import Literal
 
-from ....config.create import state_dir_for
+from ....config.editing.create import state_dir_for
 from ....config.model import Config
 from ....server.reload.change import Subject
 from ....storage.base import StorageError

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
-from ....config.edit import ConfigEdit, EnteredSize, edit_config, exact_size, set_size
+from ....config.editing.edit import ConfigEdit, EnteredSize, edit_config, exact_size, set_size
 from ....config.load import ConfigError, config_error
 from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of

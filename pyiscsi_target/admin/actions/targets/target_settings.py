@@ -11,9 +11,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field, SecretStr
 
-from ....config.access_edits import AccessKey, changed_in_target, entries_of
-from ....config.acl_order import entry_to_pass, own_settings
-from ....config.edit import (
+from ....config.access.acl_order import entry_to_pass, own_settings
+from ....config.editing.access_edits import AccessKey, changed_in_target, entries_of
+from ....config.editing.edit import (
     ConfigEdit,
     add_initiator,
     keep_initiators,
@@ -25,10 +25,10 @@ from ....config.edit import (
     set_target_key,
     target_table,
 )
+from ....config.editing.settings import settings_of
 from ....config.iscsi_names import check_name, normalise
 from ....config.load import config_error
 from ....config.model import Config, InitiatorRule, TargetConfig
-from ....config.settings import settings_of
 from ....util.errors import ErrorKind, UsageError
 from ...control import NotRunning, require_support
 from ...control.names import display_name, microsoft_id

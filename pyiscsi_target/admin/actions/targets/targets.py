@@ -8,8 +8,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ....config.edit import add_target, remove_disk, remove_target, set_enabled
-from ....config.edit_jobs import set_job_disks
+from ....config.editing.edit import add_target, remove_disk, remove_target, set_enabled
+from ....config.editing.edit_jobs import set_job_disks
 from ....config.iscsi_names import normalise
 from ....config.load import config_error
 from ....config.model import Config

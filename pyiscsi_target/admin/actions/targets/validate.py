@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from ....client import ConnectionLost
-from ....config.fields import MAX_LUN
+from ....config.tables.fields import MAX_LUN
 from ....server.reload.change import Subject
 from ....util.errors import ExpectedError
 from ....validate import NODES_DEFAULT, Check, CheckResult, Conclusion, Options, Report, node_names

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ....backup.destination import directories_in
-from ....config.create import secret_file
+from ....config.editing.create import secret_file
 from ....config.model import Config
 from ....linux import debian_service
 from ....storage.schemes import image_path

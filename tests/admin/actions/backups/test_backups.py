@@ -12,7 +12,7 @@ from pyiscsi_target.admin.control import ask, asking
 from pyiscsi_target.admin.handlers.offline import ask_for_data
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import cdbs
-from pyiscsi_target.config.edit import edit_config
+from pyiscsi_target.config.editing.edit import edit_config
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks import restore_marker
 from pyiscsi_target.util.errors import ExpectedError

@@ -390,7 +390,7 @@ def test_dvd_drive_and_ram_disk_keep_their_identities(tmp_path, loses_state):
 KILLED_BEFORE_THE_CONFIG_IS_SAVED = """
 import os
 from pyiscsi_target.cli import main
-from pyiscsi_target.config.edit import ConfigEdit
+from pyiscsi_target.config.editing.edit import ConfigEdit
 ConfigEdit.write = lambda self: os._exit(9)
 main()
 """

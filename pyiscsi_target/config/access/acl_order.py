@@ -1,0 +1,114 @@
+"""Decides what the order of `initiators` means for entries that overlap.
+
+The first match wins, so an entry *hides* the settings of a later one from the initiators that match
+both. An entry without settings of its own is *plain*.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+
+from ..model import InitiatorRule
+from .acl_index import RuleIndex, covers
+
+SETTINGS = {
+    "luns": "LUN map",
+    "chap": "CHAP secret",
+    "mutual_chap": "mutual CHAP secret",
+    "max_iops": "IOPS limit",
+    "max_throughput": "throughput limit",
+}
+"""The keys of an entry that do not select initiators, and their names in messages."""
+
+
+def own_settings(rule: InitiatorRule) -> dict[str, object]:
+    """Return the settings that an entry has. Secrets are told apart by their users and files."""
+    settings = {key: getattr(rule, key) for key in SETTINGS}
+    settings["chap"] = [*map(str, rule.chap)] or None
+    settings["mutual_chap"] = rule.mutual_chap and str(rule.mutual_chap)
+    return {key: value for key, value in settings.items() if value is not None}
+
+
+def describe_settings(rule: InitiatorRule) -> str:
+    return " and ".join(SETTINGS[key] for key in own_settings(rule))
+
+
+def is_exception(rule: InitiatorRule, general: InitiatorRule) -> bool:
+    """Return whether `rule` is more specific than `general`, so that it belongs before it."""
+    if rule.has_exact_name != general.has_exact_name:
+        return rule.has_exact_name
+    return covers(general, rule) and not covers(rule, general)
+
+
+def hidden_settings(rules: Sequence[InitiatorRule]) -> Iterator[tuple[int, InitiatorRule]]:
+    """Yield the position of each entry whose settings can be hidden, and what first hides them."""
+    with_settings = [number for number, rule in enumerate(rules) if own_settings(rule)]
+    if not with_settings:
+        return
+    all_rules = RuleIndex(rules)
+    without_names = RuleIndex([rule for rule in rules if not rule.has_exact_name])
+    for number in with_settings:
+        rule = rules[number]
+        index = all_rules if rule.has_exact_name else without_names
+        for earlier, _ in index.deciding(rule):
+            if own_settings(earlier) != own_settings(rule) and not is_exception(earlier, rule):
+                yield number, earlier
+                break
+
+
+def why_hidden(rule: InitiatorRule, earlier: InitiatorRule) -> str:
+    """Return the warning about a hidden entry, which starts with the entry itself."""
+    logins = "" if covers(earlier, rule) else f" on logins that match '{earlier}'"
+    cause = "that entry" if logins else f"'{earlier}'"
+    text = f"'{rule}' has no effect{logins}, because {cause} comes before it"
+    if own_settings(rule):
+        text += f"; to apply its {describe_settings(rule)}, move it above that entry in the config"
+        text += " file, and reload"
+    if own_settings(earlier):
+        text += f"; ahead of '{earlier}', it would lose that entry's {describe_settings(earlier)}"
+    return text
+
+
+def entry_to_pass(
+    rules: Sequence[InitiatorRule], rule: InitiatorRule, keys: Collection[str]
+) -> InitiatorRule | None:
+    """Return the entry that `rule` must move ahead of, now that a command has set its `keys`.
+
+    Returns None if nothing hides it, or if the move would do more than apply those keys.
+    """
+    if not rule.has_exact_name or own_settings(rule).keys() - keys:
+        return None
+    first = None
+    for earlier, _ in RuleIndex(rules).overlapping(rule):
+        if earlier is rule:
+            break
+        if first is not None and own_settings(earlier):
+            return None
+        if first is None and not own_settings(earlier):
+            first = earlier
+        elif first is None and not is_exception(earlier, rule):
+            return None
+    return first
+
+
+def changes_precedence(before: Sequence[InitiatorRule], after: Sequence[InitiatorRule]) -> bool:
+    """Return whether an entry has come ahead of one that gave its initiators other settings."""
+    if not any(map(own_settings, after)):
+        return False
+    positions = _positions(after)
+    old_positions = _positions(before)
+    index = RuleIndex(before)
+    lowest_below = len(before)  # of the old positions of the entries that now follow
+    for number, rule in reversed([*enumerate(after)]):
+        old_position = old_positions.get(str(rule), len(before))
+        if old_position <= lowest_below:  # it has passed no entry
+            lowest_below = old_position
+            continue
+        for former, _ in index.deciding(rule):
+            is_passed = positions.get(str(former), number) > number
+            if is_passed and own_settings(former) != own_settings(rule):
+                return True
+    return False
+
+
+def _positions(rules: Sequence[InitiatorRule]) -> dict[str, int]:
+    """Return where each entry first appears."""
+    return {str(rule): number for number, rule in reversed([*enumerate(rules)])}

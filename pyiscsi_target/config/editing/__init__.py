@@ -1,0 +1,1 @@
+"""Creates, imports and edits config files."""

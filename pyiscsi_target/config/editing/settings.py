@@ -1,0 +1,221 @@
+"""The config keys that `disk change`, `target change` and `settings change` can set.
+
+Every key of their tables is a setting, with the type, limits and description of its field, unless
+`EXCLUDED` lists it. A new key therefore needs no code here, only a `Display`.
+"""
+
+import re
+import sys
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from difflib import get_close_matches
+from functools import cache
+from ipaddress import IPv6Address
+from pathlib import Path
+from types import UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+
+from pydantic import BaseModel
+from pydantic.fields import FieldInfo
+
+from ...util.errors import UsageError
+from ...util.sizes import format_number
+from ..model import Config, DiskConfig, InitiatorRule, ServerConfig, TargetConfig
+from ..tables.display import Display, display_of
+from ..values import Endpoint
+
+
+def _because(reason: str, keys: str) -> dict[str, str]:
+    return dict.fromkeys(keys.split(), reason)
+
+
+_CHAP = _because("use the options for CHAP, which take the secret itself", "chap mutual_chap")
+EXCLUDED: Mapping[type[BaseModel], Mapping[str, str]] = {
+    Config: {
+        **_because("use `schedule change`", "backup_jobs snapshot_jobs"),
+        "notifications": "use `notification add` and `notification remove`",
+        "gateways": "it determines which server owns the disks",
+    },
+    ServerConfig: {
+        "state_dir": "it holds the identities and reservations of the disks",
+        "moves": "it determines which server owns the disks",
+        **_because("it determines the Ceph disks' owner", "ceph_conf ceph_user ceph_object"),
+        "disabled_addresses": "use `portal disable` and `portal enable`",
+        "discovery": "use the options for discovery, which take the secret itself",
+    },
+    DiskConfig: {
+        **_because("it determines the disk's content", "path format block_size differencing_of"),
+        "cdrom": "use `disk attach --cdrom`",
+        **_because("it applies only when the disk is created", "kind data_pool"),
+        **_because(
+            "initiators identify the disk by it", "vendor product revision serial naa eui64 t10_id"
+        ),
+        "size": "use `disk resize`",
+        "discard_on_exit": "it determines whether the disk keeps its data",
+        "ignore_children": "it lets writes destroy other images",
+    },
+    TargetConfig: {
+        **_CHAP,
+        "enabled": "use `target enable` and `target disable`",
+        "luns": "use `disk map` and `disk unmap`",
+        "initiators": "use `allow` and `deny`",
+    },
+    InitiatorRule: {
+        **_CHAP,
+        **_because("use `allow` and `deny`", "name address"),
+        "luns": "it determines which disks the initiators may use",
+    },
+}
+"""The keys that are not settings, and why."""
+
+NOT_IN_WEB_UI: Mapping[str, str] = {
+    "on_problem": "it runs a program",
+    "backup_folder": "it determines which directories the web UI may use",
+    **_because(
+        "it determines who can reach the web UI and its metrics",
+        "web web_https web_certificate web_private_key metrics",
+    ),
+}
+"""The settings that only a command on the server may change, and why."""
+
+_BOOLEANS = {"true": True, "on": True, "yes": True, "false": False, "off": False, "no": False}
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """A key that can be changed. `path` is its location in the table, such as `limits`, KEY."""
+
+    path: tuple[str, ...]
+    field: FieldInfo
+
+    @property
+    def key(self) -> str:
+        return self.path[-1]
+
+    @property
+    def display(self) -> Display:
+        display = display_of(self.field)
+        assert display is not None, f"{self.key} needs a Display"
+        return display
+
+    @property
+    def types(self) -> list[Any]:
+        """The classes of its value or of its list's entries, or else the values it can have."""
+        return [*_leaves(self.field.annotation)]
+
+    @property
+    def is_list(self) -> bool:
+        return get_origin(self.field.annotation) is tuple
+
+    @property
+    def is_path(self) -> bool:
+        return Path in self.types
+
+    @property
+    def choices(self) -> list[str]:
+        """The values that it can have, if they are few."""
+        values = (True, False) if bool in self.types else self.types
+        return [as_text(one) for one in values if isinstance(one, str | int)]
+
+    def value_in(self, table: object) -> Any:
+        """Return its value in a validated table."""
+        for name in self.path:
+            table = getattr(table, name)
+        return table
+
+    def parse(self, texts: Sequence[str]) -> object:
+        """Return the TOML value for what a user typed. Loading the config then validates it."""
+        if self.is_list:
+            if _list_entries(texts[0]) is not None:  # otherwise brackets may be in an argument
+                texts = [entry for text in texts for entry in entries_of(text)]
+            if Endpoint in self.types:  # unlike a path, an address cannot contain a separator
+                texts = re.split(r"[\s,;]+", " ".join(texts))
+            return [self._parse(text) for text in texts if text]
+        if len(texts) > 1:
+            raise UsageError(f"{self.key} takes one value, but is set {len(texts)} times")
+        if self.is_path and _list_entries(texts[0]) is not None:
+            raise UsageError(f"{self.key} takes one path, not a list")
+        return self._parse(texts[0])
+
+    def _parse(self, text: str) -> object:
+        if bool in self.types or (Endpoint in self.types and not self.is_list):
+            return _BOOLEANS.get(text.lower(), text)
+        if any(one in (int, float) or isinstance(one, int) for one in self.types):
+            if re.fullmatch("-?[0-9]{1,18}", text):
+                return int(text)
+            if re.fullmatch(r"-?[0-9]{0,18}\.[0-9]+", text):
+                return float(text)
+        return text
+
+
+def entries_of(text: str) -> list[str]:
+    """Return the entries of a value that a user typed, which may be a TOML list."""
+    entries = _list_entries(text)
+    return [text] if entries is None else entries
+
+
+def _list_entries(text: str) -> list[str] | None:
+    """Return the entries of a TOML list, or None if the text is a single value.
+
+    The quotes around the entries are optional, because shells remove them.
+    """
+    if not (text.startswith("[") and text.endswith("]")):
+        return None
+    with suppress(ValueError):
+        IPv6Address(text[1:].partition("]")[0])
+        return None  # an address in brackets
+    with suppress(ValueError, RecursionError):
+        entries = tomllib.loads(f"entries = {text}")["entries"]
+        if all(isinstance(entry, str) for entry in entries):
+            return [*entries]
+    return [entry.strip().strip("\"'") for entry in text[1:-1].split(",")]
+
+
+def _leaves(hint: Any) -> Iterator[Any]:
+    origin, parts = get_origin(hint), get_args(hint)
+    if origin in (Annotated, tuple):
+        yield from _leaves(parts[0])
+    elif origin in (Union, UnionType, Literal):
+        for part in parts:
+            yield from _leaves(part)
+    else:
+        yield hint
+
+
+@cache
+def settings_of(model: type[BaseModel]) -> Mapping[str, Setting]:
+    """Return the settings of a table by key, including those in its subtables."""
+    found: dict[str, Setting] = {}
+    for name, field in model.model_fields.items():
+        kind = field.annotation
+        if (field.alias or name) in EXCLUDED.get(model, ()):
+            continue
+        if isinstance(kind, type) and issubclass(kind, BaseModel):
+            inner = settings_of(kind).items()
+            found |= {key: Setting((name, *one.path), one.field) for key, one in inner}
+        else:
+            found[name] = Setting((name,), field)
+    return found
+
+
+def find_setting(model: type[BaseModel], text: str) -> Setting:
+    """Return the setting that a user means. Raises UsageError."""
+    key, settings = text.strip().lower().replace("-", "_"), settings_of(model)
+    for setting in settings.values():
+        if key in (setting.key, ".".join(setting.path)):
+            return setting
+    if (reason := EXCLUDED[model].get(key.partition(".")[0])) is not None:
+        advice = reason if reason.startswith("use ") else f"{reason}, so edit the config file"
+        raise UsageError(f"{key} is not an ordinary setting; {advice}")
+    near = get_close_matches(key, settings, n=1)
+    hint = f"did you mean {near[0]}?" if near else f"use one of: {', '.join(settings)}"
+    raise UsageError(f"{text!r} is not a setting here; {hint}")
+
+
+def as_text(value: object) -> str:
+    """Return a value as a user would type it."""
+    if isinstance(value, float):
+        return format_number(value, sys.float_info.dig)
+    return str(value).lower() if isinstance(value, bool) else str(value)
