@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import signal
 
 import pytest
@@ -10,7 +9,7 @@ import pytest
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 from tests.container.base_image import TIMEOUT_S
 from tests.container.engines import IMAGE
-from tests.support.servers.server import ROOT
+from tests.support.servers.shipped_configs import shipped_config
 from tests.support.system.process import run_tool
 
 pytestmark = [
@@ -81,7 +80,7 @@ async def test_an_empty_volume_becomes_a_server_whose_data_survives_a_restart(en
 @pytest.mark.exhaustive
 def test_an_existing_volume_is_served_and_checked_whatever_its_config_is_called(engine, tmp_path):
     """This is what compose.yaml does, but with a state directory that is harder to find."""
-    lab = (ROOT / "configs/lab.toml").read_text(encoding="utf-8")
+    lab = shipped_config("lab.toml")
     (tmp_path / "lab.toml").write_text(lab.replace('"state"', '"var/lib/state"'), encoding="utf-8")
     (tmp_path / "config.toml").write_text("[server]\n", encoding="utf-8")  # not served
     tmp_path.chmod(0o777)  # without root, the test cannot give it to the container's user
@@ -115,7 +114,7 @@ def test_a_bind_mount_of_another_user_is_left_alone_and_the_remedy_is_printed(en
 
 @pytest.mark.exhaustive
 def test_a_derived_image_serves_its_own_config_without_a_volume(engine, tmp_path):
-    shutil.copy(ROOT / "configs/lab.toml", tmp_path / "config.toml")
+    (tmp_path / "config.toml").write_text(shipped_config("lab.toml"))
     dockerfile = f"FROM {IMAGE}\nCOPY config.toml /config/\n"
     (tmp_path / "Dockerfile").write_text(dockerfile, encoding="utf-8")
     engine.build(tmp_path, f"{IMAGE}-derived")

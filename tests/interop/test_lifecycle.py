@@ -9,6 +9,7 @@ import pytest
 from pyiscsi_target.client import Portal, Session
 from tests.support.protocol.peer import Peer
 from tests.support.servers.server import ROOT, TARGET, Setup, events, serve_command
+from tests.support.servers.shipped_configs import shipped_config
 from tests.support.storage.images import MIB
 from tests.support.system.process import child, run_tool, tool
 
@@ -35,7 +36,7 @@ def start_fails(setup, directory):
 def test_the_lab_config_serves_from_a_fresh_clone(tmp_path):
     """`make serve` uses a relative path, and there is no disk yet."""
     (tmp_path / "configs").mkdir()
-    text = (ROOT / "configs/lab.toml").read_text()
+    text = shipped_config("lab.toml")
     text = text.replace('["0.0.0.0:3260", "[::]:3260"]', '["127.0.0.1:0"]')
     (tmp_path / "configs/lab.toml").write_text(text)
     command = serve_command(Path("configs/lab.toml"))
