@@ -13,6 +13,7 @@ import shlex
 import shutil
 import socket
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -34,7 +35,7 @@ ELSEWHERE = re.compile("# On (a|the|each) ")
 FILE_NAME = re.compile(r"# ([\w-]+\.toml)\b")
 EXAMPLE_CONFIG_LINK = re.compile(r"\[the\s+example\s+config\]\((\.\./)?configuration\.md#example\)")
 EXAMPLE_CONFIG = next(text for language, text in PAGES["configuration.md"] if language == "toml")
-SERVE = re.compile(r"^(make serve(?: +#.*)?|\S*pyiscsi-target serve .*[^&\n])$", re.MULTILINE)
+SERVE = re.compile(r"^(make serve(?: +#.*)?|\S*pyiscsi-target serve(?: .*[^&\n])?)$", re.MULTILINE)
 EXISTING_IMAGES = {"migration.md": "data.img"}  # the reader brings these
 TIMEOUT_S = 300  # per block: each command starts a process, on a busy machine
 
@@ -75,6 +76,12 @@ class Reader:
         path.write_text(text, encoding="utf-8")
         path.chmod(0o600)
 
+    def create_lab(self):
+        """Write the example config, with free ports, and with access from the server itself."""
+        ports = f'portals = ["127.0.0.1:{self._port}"]\nweb = "127.0.0.1:0"'
+        text = re.sub("portals = .*", ports, EXAMPLE_CONFIG)
+        self.write("config.toml", text.replace("initiators = [", 'initiators = ["127.0.0.1", '))
+
     def run(self, commands):
         """Run a shell block. If it starts a server, wait until the server is ready."""
         host = re.compile(r"(?<=iscsi://)(127\.0\.0\.1|192\.0\.2\.10)")
@@ -92,7 +99,8 @@ class Reader:
         if serve:
             make = shlex.join(["make", f"--directory={ROOT}"])
             command = serve[0].partition("#")[0].strip().replace("make", make)
-            if "pyiscsi-target serve" in command and ".toml" not in command:
+            has_config = ".toml" in command or (self._folder / "config.toml").exists()
+            if "pyiscsi-target serve" in command and not has_config:
                 allow = "" if command.endswith("serve") else "--allow 127.0.0.1"  # needs images
                 command += f" {allow} {portal} --web 127.0.0.1:0"
             self._server = Child(
@@ -123,8 +131,8 @@ WITH_COMMANDS.sort(key=lambda name: name != "troubleshooting.md")  # a short pag
 def test_commands_of_each_page_succeed(reader, page):
     if page in EXISTING_IMAGES:
         reader.write(EXISTING_IMAGES[page], "x" * MIB)
-    if EXAMPLE_CONFIG_LINK.search(TEXTS[page]):
-        reader.write("config.toml", EXAMPLE_CONFIG)
+    if page == "configuration.md" or EXAMPLE_CONFIG_LINK.search(TEXTS[page]):
+        reader.create_lab()
     for language, text in PAGES[page]:
         if language == "toml" and (name := FILE_NAME.match(text)):
             reader.write(name[1], text)
@@ -134,8 +142,15 @@ def test_commands_of_each_page_succeed(reader, page):
 
 def test_the_quick_start_leaves_the_clone_before_it_creates_disks():
     """There, `git clean` would delete them."""
-    (block,) = (text for _, text in PAGES["README.md"] if "disk create" in text)
+    (block,) = (text for _, text in PAGES["README.md"] if "pyiscsi-target init" in text)
     assert "cd ~/" in block.partition("pyiscsi-target")[0]
+
+
+def test_the_example_config_is_that_of_the_quick_start(tmp_path):
+    (command,) = re.findall("^pyiscsi-target (init .*)", TEXTS["README.md"], re.MULTILINE)
+    config = tmp_path / "config.toml"
+    run_tool([sys.executable, "-m", "pyiscsi_target", *command.split(), config])
+    assert tomllib.loads(config.read_text(encoding="utf-8")) == tomllib.loads(EXAMPLE_CONFIG)
 
 
 def test_every_block_has_a_language():
