@@ -11,7 +11,8 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BaseModel, Field
 from typing_extensions import TypedDict
 
-from ...config.editing.edit import ConfigEdit, rule_table, set_nested_key, target_table
+from ...config.editing.edit import ConfigEdit, set_nested_key, target_table
+from ...config.editing.edit_lists import written_entries
 from ...config.editing.settings import NOT_IN_WEB_UI, Setting, as_text, find_setting, settings_of
 from ...config.gateways import PING_INTERVAL_S
 from ...config.load import config_error
@@ -205,7 +206,7 @@ def list_settings(
         table, written = config.targets[name], target_table(data, name)
         if initiator is not None:
             table = require_rule(config, file, name, initiator)
-            written = rule_table(written, table)
+            written = written_entries(data, name)[str(table)]
     else:
         table, written = config.server, data.get("server", {})
     fixed = FIXED_FOR_DRIVES if isinstance(table, DiskConfig) and table.cdrom else ()

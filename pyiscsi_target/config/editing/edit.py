@@ -6,7 +6,7 @@ The edited file replaces the original atomically, and only if it is a valid conf
 import os
 import re
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +14,7 @@ from typing import Any, Self
 
 import tomlkit
 from tomlkit import TOMLDocument
-from tomlkit.items import AoT, InlineTable
+from tomlkit.items import InlineTable
 
 from ...storage.file_names import why_unfit_for_backups, why_unusable
 from ...util.durability import sync_directory, synced_file
@@ -23,15 +23,24 @@ from ...util.os_errors import reason
 from ...util.permissions import copy_permissions
 from ...util.spare_space import using_spare_space
 from ...util.user_text import decode_text
-from ..iscsi_names import copied_names, normalise
+from ..iscsi_names import normalise
 from ..load import ConfigError, Problem, config_error, load_config, require_distinct_files
-from ..model import Config, InitiatorRule
+from ..messages import KeyPath
+from ..model import Config
 from ..values import decimal_size_note, disk_size_warning, parse_disk_size
 from .edit_jobs import rename_target_in_jobs, replace_disk_in_jobs
-from .toml_layout import dump_toml, move_up, parse_toml, remove_table, rename_table
+from .toml_layout import dump_toml, parse_toml, remove_table, rename_table
 
 MAX_DISK_NAME = 56  # leaves room for a numeric suffix within the limit of 64 characters
 _UNITS = ("TiB", "GiB", "MiB", "KiB")
+
+
+class LayoutError(Exception):
+    """The layout of a key prevents its edit. `edit_config` turns this into a ConfigError."""
+
+    def __init__(self, key: KeyPath, message: str) -> None:
+        super().__init__(message)
+        self.key = key
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +90,8 @@ def edit_config(path: Path) -> Iterator[ConfigEdit]:
             before, config = read_file(target), load_config(path)
             files.enter_context(using_spare_space(config.server.state_dir, target.parent))
             yield ConfigEdit(path, config, parse_toml(decode_text(before)), before, files)
+    except LayoutError as error:
+        raise config_error(path, error.key, str(error)) from None
     except OSError as error:
         why = why_unusable(error) or reason(error)
         raise config_error(path, (), f"cannot be changed: {why}") from error
@@ -333,23 +344,7 @@ def set_nested_key(table: Any, path: Sequence[str], value: object) -> None:
     if value is None or isinstance(value, Mapping):
         table.pop(key, None)
     if value is not None:
-        table[key] = tomlkit.value(_inline(value)) if isinstance(value, Mapping) else value
-
-
-def rule_table(target: Any, rule: InitiatorRule) -> Any:
-    """Return the table of a target's rule. If the rule is written as a string, it becomes one."""
-    rules = target["initiators"]
-    index = _index_of(str(rule), rules)
-    if isinstance(rules[index], str):
-        entries = _entries(rules[index])
-        position = entries.index(str(rule))
-        # An assignment keeps the line's comment.
-        rules[index] = tomlkit.value(_inline({"name" if rule.name else "address": str(rule)}))
-        for offset, entry in enumerate(entries):
-            if offset != position:
-                rules.insert(index + offset, entry)
-        index += position
-    return rules[index]
+        table[key] = tomlkit.value(inline_text(value)) if isinstance(value, Mapping) else value
 
 
 def rename_target(document: TOMLDocument, name: str, new: str) -> None:
@@ -377,61 +372,8 @@ def _tidy_luns(table: Any) -> None:
         table["luns"] = tomlkit.value(f"{{ {', '.join(luns)} }}" if luns else "{}")
 
 
-def add_initiator(document: TOMLDocument, target: str, initiator: str) -> None:
-    """Add a name, pattern, address or network to the `initiators` of an existing target."""
-    rules = target_table(document, target).setdefault("initiators", tomlkit.array())
-    key = "address" if InitiatorRule.model_validate(initiator).name is None else "name"
-    rules.append({key: initiator} if isinstance(rules, AoT) else initiator)
-
-
-def move_initiator(document: TOMLDocument, target: str, entry: str, ahead_of: str) -> None:
-    """Move an entry of `initiators` up. Both entries are the `str` of their rules."""
-    table = target_table(document, target)
-    rules = table["initiators"]
-    move_up(table, "initiators", _index_of(entry, rules), _index_of(ahead_of, rules))
-
-
-def _index_of(entry: str, rules: Any) -> int:
-    return next(index for index, rule in enumerate(rules) if entry in _entries(rule))
-
-
-def add_chap(document: TOMLDocument, target: str, user: str, secret_file: str) -> None:
-    """Add a CHAP user and secret to a target."""
-    table = target_table(document, target)
-    new = {"user": user, "secret_file": secret_file}
-    old = table.get("chap")
-    if isinstance(old, AoT):
-        old.append(tomlkit.item(new))
-    else:
-        _set_chap(table, [*_chaps(old), new])
-
-
-def keep_last_chap(document: TOMLDocument, target: str) -> None:
-    """Remove all of a target's CHAP credentials except the newest."""
-    table = target_table(document, target)
-    _set_chap(table, _chaps(table["chap"])[-1:])
-
-
-def remove_chap(document: TOMLDocument, target: str) -> None:
-    """Turn off CHAP and mutual CHAP for a target."""
-    table = target_table(document, target)
-    for key in ("chap", "mutual_chap"):
-        table.pop(key, None)
-
-
-def _chaps(chap: Any) -> list[dict[str, Any]]:
-    plain = [] if chap is None else chap.unwrap()
-    return plain if isinstance(plain, list) else [plain]
-
-
-def _set_chap(table: Any, chaps: Sequence[Mapping[str, Any]]) -> None:
-    entries = [*map(_inline, chaps)]
-    lines = "".join(f"    {entry},\n" for entry in entries)
-    table.pop("chap", None)
-    table["chap"] = tomlkit.value(entries[0] if len(entries) == 1 else f"[\n{lines}]")
-
-
-def _inline(table: Mapping[str, Any]) -> str:
+def inline_text(table: Mapping[str, Any]) -> str:
+    """Return a mapping as an evenly spaced inline table."""
     pairs = (f"{key} = {_inline_value(value)}" for key, value in table.items())
     return f"{{ {', '.join(pairs)} }}"
 
@@ -439,61 +381,7 @@ def _inline(table: Mapping[str, Any]) -> str:
 def _inline_value(value: object) -> str:
     if isinstance(value, list):
         return f"[{', '.join(map(_inline_value, value))}]"
-    return _inline(value) if isinstance(value, Mapping) else tomlkit.item(value).as_string()
-
-
-def keep_initiators(document: TOMLDocument, target: str, kept: Collection[str]) -> None:
-    """Remove all `initiators` except those in `kept`, which has the `str` of their rules."""
-    rules = target_table(document, target).get("initiators", [])
-    for index, rule in reversed(list(enumerate(rules))):
-        entries = _entries(rule)
-        remaining = [entry for entry in entries if entry in kept]
-        if not remaining:
-            del rules[index]
-        elif remaining != entries:
-            rules[index] = " ".join(remaining)
-
-
-def _entries(rule: Any) -> list[str]:
-    """Return the `str` of the rules in an element of `initiators`."""
-    if isinstance(rule, str):
-        return _canonical(rule)  # a string can have several patterns
-    keys = {key: str(rule[key]) for key in ("name", "address") if key in rule}
-    return [str(InitiatorRule.model_validate(keys))]
-
-
-def remove_initiator(document: TOMLDocument, target: str, initiator: str) -> bool:
-    """Remove a name, pattern, address or network from `initiators`. Return whether it was there.
-
-    An entry that has both a name and an address also matches "NAME at ADDRESS".
-    """
-    rules, wanted = target_table(document, target).get("initiators", []), _canonical(initiator)
-    found = False
-    for index, rule in reversed(list(enumerate(rules))):
-        if isinstance(rule, str):
-            forms = [_canonical(rule)]
-        else:
-            parts = [rule[key] for key in ("name", "address") if key in rule]
-            forms = [_canonical(parts[0]), _canonical(" at ".join(parts))]
-        if wanted in forms:
-            del rules[index]
-        elif isinstance(rule, str) and len(wanted) == 1 and wanted[0] in forms[0]:
-            rules[index] = " ".join(one for one in forms[0] if one != wanted[0])  # several patterns
-        else:
-            continue
-        found = True
-    return found
-
-
-def _canonical(text: str) -> list[str]:
-    """Split an `initiators` entry into words, spelled so that equal rules compare equal."""
-    words = []
-    for word in copied_names(text):
-        try:
-            words.append(str(InitiatorRule.model_validate(word)))
-        except ValueError:
-            words.append(normalise(word))
-    return words
+    return inline_text(value) if isinstance(value, Mapping) else tomlkit.item(value).as_string()
 
 
 def target_table(document: Mapping[str, Any], name: str) -> Any:

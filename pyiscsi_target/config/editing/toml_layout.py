@@ -8,11 +8,12 @@ table, and a table to be removed is only marked there. `dump_toml` then works on
 
 import re
 import secrets
+from itertools import pairwise
 from typing import Any
 
 import tomlkit
 from tomlkit import TOMLDocument
-from tomlkit.items import AoT, SingleKey, Table
+from tomlkit.items import AoT, Array, Null, SingleKey, Table, Whitespace
 
 _ABOVE = f"above-{secrets.token_hex(8)}-"  # random, so that no value in the file can imitate it
 _REMOVED = "\N{OBJECT REPLACEMENT CHARACTER}"
@@ -59,6 +60,28 @@ def dump_toml(document: TOMLDocument) -> str:
     text = tomlkit.dumps(document)
     text = _ENCODED.sub(lambda found: bytes.fromhex(found[2]).decode() + found[1], text)
     return _without_removed(text)
+
+
+def repair_separators(array: object) -> None:
+    """Add the line breaks and commas that tomlkit omits when it edits an array with comments."""
+    if not isinstance(array, Array):
+        return
+    groups = array._value  # each has an indent, a value, a comma and a comment
+    if groups and groups[-1].comment is not None:
+        array.add_line(indent="")  # for the closing bracket
+    for previous, group in pairwise(groups):
+        if previous.comment is not None and (group.indent is None or "\n" not in group.indent.s):
+            group.indent = Whitespace("\n    ")
+    unseparated = None
+    for group in groups:
+        if group.indent is not None and "," in group.indent.s:
+            unseparated = None
+        if group.value is not None and not isinstance(group.value, Null):
+            if unseparated is not None:
+                unseparated.comma = Whitespace(",")
+            unseparated = group
+        if group.comma is not None:
+            unseparated = None
 
 
 def move_up(table: Any, key: str, index: int, new_index: int) -> None:

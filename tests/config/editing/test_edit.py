@@ -8,18 +8,20 @@ import threading
 import pytest
 
 from pyiscsi_target.config.editing.edit import (
-    add_chap,
     add_disk,
-    add_initiator,
     add_lun,
     add_target,
     edit_config,
-    remove_chap,
     remove_disk,
-    remove_initiator,
     remove_target,
     set_enabled,
     set_web,
+)
+from pyiscsi_target.config.editing.edit_lists import (
+    add_chap,
+    add_initiators,
+    remove_chap,
+    remove_initiator,
 )
 from pyiscsi_target.config.load import ConfigError, load_config
 
@@ -40,7 +42,7 @@ def test_concurrent_edits_are_both_kept(tmp_path, monkeypatch):
     lock, is_waiting = fcntl.flock, threading.Event()
 
     def add_second():
-        change(path, add_initiator, TARGET, "iqn.2026-11.test:2")
+        change(path, add_initiators, TARGET, ["iqn.2026-11.test:2"])
 
     second = threading.Thread(target=add_second)
 
@@ -53,7 +55,7 @@ def test_concurrent_edits_are_both_kept(tmp_path, monkeypatch):
     with edit_config(path) as edit:
         second.start()
         assert is_waiting.wait(30)
-        add_initiator(edit.document, TARGET, "iqn.2026-11.test:1")
+        add_initiators(edit.document, TARGET, ["iqn.2026-11.test:1"])
         edit.write()
     second.join()
     rules = load_config(path).targets[TARGET].initiators
@@ -141,7 +143,7 @@ name = "*"
         (add_target, f"{TARGET}4", []),
         (add_chap, f"{TARGET}2", "other", "secret"),
         (remove_chap, f"{TARGET}2"),
-        (add_initiator, f"{TARGET}3", "192.0.2.1"),
+        (add_initiators, f"{TARGET}3", ["192.0.2.1"]),
         (remove_initiator, f"{TARGET}3", "*"),
     ],
     ids=lambda edit: edit[0].__name__,

@@ -14,7 +14,8 @@ from pydantic import Field, SecretStr
 
 from ....config.editing.access_edits import CHAP_KEYS, AccessKey
 from ....config.editing.create import name_in, new_secret_file, random_secret
-from ....config.editing.edit import add_chap, keep_last_chap, new_content, remove_chap
+from ....config.editing.edit import new_content
+from ....config.editing.edit_lists import add_chap, keep_last_chap, remove_chap
 from ....config.load import config_error, load_config
 from ....config.model import Authentication, ChapConfig, Config
 from ....config.secret_uses import secret_uses

@@ -11,19 +11,21 @@ from typing import Annotated, Literal
 
 from pydantic import Field, SecretStr
 
-from ....config.access.acl_order import entry_to_pass, own_settings
+from ....config.access.acl_order import SETTINGS, entry_to_pass
 from ....config.editing.access_edits import AccessKey, changed_in_target, entries_of
 from ....config.editing.edit import (
     ConfigEdit,
-    add_initiator,
-    keep_initiators,
-    move_initiator,
     rename_target,
-    rule_table,
     set_enabled,
     set_nested_key,
     set_target_key,
     target_table,
+)
+from ....config.editing.edit_lists import (
+    move_initiator,
+    replace_initiators,
+    rule_table,
+    written_entries,
 )
 from ....config.editing.settings import settings_of
 from ....config.iscsi_names import check_name, normalise
@@ -223,7 +225,8 @@ class ChangeTarget(Action):
         current = self._table_in(edit.config, context, target)
         table, owner = target_table(edit.document, target), f"target {target}"
         if isinstance(current, InitiatorRule):
-            table, owner = rule_table(table, current), str(current)
+            owner = str(current)
+            table = rule_table(edit.document, target, owner)
         changes = parse_changes(context, type(current), self.set, self.reset)
         write_changes(table, changes)
         chap = ChapChange(self.chap, self.chap_user, self.chap_secret, "chap_secret")
@@ -260,12 +263,13 @@ def _move_if_hidden(
     context: ActionContext, edit: ConfigEdit, target: str, entry: str, keys: Sequence[AccessKey]
 ) -> str:
     """Move an entry so that its new settings apply. Return a sentence to append to the result."""
-    changed = edit.draft()[1].targets[target]
-    rule = entries_of(changed).get(entry)
-    if rule is None or not own_settings(rule):
+    written = written_entries(edit.document, target)
+    if SETTINGS.keys().isdisjoint(written.get(entry, ())):
         return ""
+    before = edit.config.targets[target]
+    remaining = [rule for rule in before.initiators if str(rule) in written]
     settings = {key.key for key in keys if key.entry and key.key}
-    passed = entry_to_pass(changed.initiators, rule, settings)
+    passed = entry_to_pass(remaining, entries_of(before)[entry], settings)
     if passed is None:
         return ""
     move_initiator(edit.document, target, entry, str(passed))
@@ -285,9 +289,8 @@ def _replace_initiators(
     others = [text for text in texts if text.lower() not in exact]
     entries = initiator_entries(others, edit.config, context)
     wanted += (str(InitiatorRule.model_validate(entry)) for entry in entries)
-    kept = {str(rule) for rule in rules if str(rule) in wanted or rule.name in wanted}
-    keep_initiators(edit.document, target, kept)
-    present = kept | {rule.name for rule in rules if str(rule) in kept}
-    for entry in dict.fromkeys(wanted):
-        if entry not in present:
-            add_initiator(edit.document, target, entry)
+    staying = [rule for rule in rules if str(rule) in wanted or rule.name in wanted]
+    kept = dict.fromkeys(map(str, staying))
+    present = kept.keys() | {rule.name for rule in staying}
+    added = [entry for entry in dict.fromkeys(wanted) if entry not in present]
+    replace_initiators(edit.document, target, kept, added)
