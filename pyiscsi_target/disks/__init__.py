@@ -4,6 +4,7 @@
   disk            the life cycle of one disk and its logical unit
   backend         what a backend provides; `file`, `memory`, `ceph` and `drive` implement it
   changes         what a reload does to the disks
+  reopening       whether a disk could be opened again if it were closed
   watch           the periodic probe of files and free space
   identity        the stored identities, and how each disk was last served
   reservations    the stored reservations

@@ -29,6 +29,7 @@ from .failed_files import reopen_failed
 from .in_parallel import for_each
 from .lost_files import Fate
 from .offline_disks import is_released, release
+from .reopening import is_endangered, require_reopenable, would_lose_writes
 from .served import ServedDisks
 
 PREPARE_TIMEOUT_S = 30.0
@@ -121,7 +122,7 @@ class DiskChanges:
         """Raise StorageError, which names the edit to undo, if reopening could lose the disk."""
         config = self._config.disks[disk.name]
         try:
-            await run_in_thread(partial(disk.require_reopenable, config, self._config))
+            await run_in_thread(partial(require_reopenable, disk, config, self._config))
         except StorageError as error:
             keys = reopening_keys(disk.config, config)
             lost = await run_in_thread(disk.find_lost_files)
@@ -134,7 +135,9 @@ class DiskChanges:
             if "path" in keys:
                 message += f". Its new path cannot be opened: {error}"
             raise StorageError(error.fault, message) from error
-        if not self._accepts_loss and await run_in_thread(partial(disk.would_lose_writes, config)):
+        if self._accepts_loss:
+            return
+        if await run_in_thread(partial(would_lose_writes, disk, config)):
             undo = "undo the change of path, and " if config.path != disk.config.path else ""
             message = (
                 f'disk "{disk.name}" stays open, because its deleted image has newer writes than'
@@ -209,7 +212,7 @@ class DiskChanges:
         first, last = [], []
         for disk in closing:
             self._current = disk.name
-            if not await run_in_thread(disk.is_endangered):
+            if not await run_in_thread(partial(is_endangered, disk)):
                 first.append(disk)
             elif disk.name in config.disks:  # otherwise `close_removed` closes it
                 await self._require_reopenable(disk)

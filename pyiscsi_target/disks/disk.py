@@ -29,9 +29,8 @@ from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.chain import MissingParent
 from ..storage.file.drives import set_drive
 from ..storage.file.errors import open_error
-from ..storage.file.locks import IgnoredLock, Locks
-from ..storage.kept_layers import KeptLayers, children_in, image_chain, unchanging_layers
-from ..storage.schemes import image_path
+from ..storage.file.locks import Locks
+from ..storage.kept_layers import KeptLayers, image_chain, unchanging_layers
 from ..storage.unavailable import AbsentStore
 from ..util.errors import remedies_of
 from ..util.remedy import Remedy
@@ -39,9 +38,10 @@ from ..util.tasks import STOP, periodically, uninterrupted
 from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult, backend_of
 from .change_tracker import ChangeTracker
-from .file_checks import require_access, size_mismatch
+from .file_checks import size_mismatch
 from .free_space import FreeSpace, warning_bytes
 from .lost_files import Fate, LostFile
+from .reopening import exchangeable_image
 
 RETRY_INTERVAL_S = 2.0  # between attempts to open a disk
 START_TIMEOUT_S = 15.0  # per disk; slower disks start as not ready
@@ -247,87 +247,6 @@ class ServedDisk:
             return ()
         return self.backend.lost_files(store)
 
-    def require_known_files(self) -> tuple[LostFile, ...]:
-        """Like `find_lost_files`, but raise StorageError (GONE) if a file cannot be examined."""
-        lost_files = self.find_lost_files()
-        for lost in lost_files:
-            if lost.fate is Fate.UNKNOWN:
-                raise StorageError(StorageFault.GONE, f"{lost}. {lost.other_remedy}")
-        return lost_files
-
-    def image(self, *, keeps_content: bool = True) -> Path | None:
-        """Return the file to take snapshots of, if any. Blocking. Raises StorageError.
-
-        It is an error if the disk could not be reopened. Without `keeps_content`, the caller is
-        responsible for the parents that it needs.
-        """
-        image = self.backend.image()
-        if image is None:
-            return None
-        lost_files = self.require_known_files()
-        for lost in lost_files:
-            if not lost.is_parent:
-                message = (
-                    f"{self.path}: is not the file that is served: it was replaced or deleted; see"
-                    " the alert in `status`"
-                )
-                raise StorageError(StorageFault.GONE, message)
-            if keeps_content:
-                message = f"{lost}, and the disk needs it; `status` shows how to put it back"
-                raise StorageError(StorageFault.GONE, message)
-        require_access(self.unit.store, self.config, lost_files)
-        if keeps_content:
-            self._require_parents()
-        return image
-
-    def _require_parents(self) -> None:
-        if locators := [child.parent_paths for child in children_in(self.unit.store)]:
-            self.backend.require_parents(locators)
-
-    def is_endangered(self) -> bool:
-        """Return whether closing the disk now could not be undone. Blocking.
-
-        Closing a file on a disconnected drive loses nothing more, and may be the only way back.
-        """
-        if lost := self.find_lost_files():
-            harmless = {Fate.DISCONNECTED, Fate.UNKNOWN} if self.has_failed else {Fate.DISCONNECTED}
-            return any(file.fate not in harmless for file in lost)
-        try:
-            require_access(self.unit.store, self.config)
-            self._require_parents()
-        except StorageError:
-            return not self.has_failed
-        return self.is_replaced  # the disc of a DVD drive
-
-    def require_reopenable(self, config: DiskConfig, full_config: Config) -> None:
-        """Raise StorageError if the disk `is_endangered`, and `config` would not open. Blocking."""
-        store, old = self.store, self.backend
-        if store is None or not self.is_endangered():
-            return
-        lost_files = self.require_known_files()
-        keeps_image = config.path == self.config.path and not self.is_replaced
-        if keeps_image:
-            require_access(store, config, lost_files)
-        for lost in lost_files:
-            if lost.is_parent and lost.is_replaced and keeps_image:  # even a partial copy may open
-                raise StorageError(StorageFault.GONE, str(lost))
-        backend = backend_of(config)(self.name, old.records, old.base_dir, old.changed)
-        backend.configure(config, full_config)
-        try:
-            backend.require_usable(IgnoredLock(store.locked_fd))
-        except OSError as error:
-            raise open_error(error, str(error.filename or config.path)) from error
-
-    def would_lose_writes(self, config: DiskConfig) -> bool:
-        """Return whether `config` leads to an older copy of the deleted, open image. Blocking."""
-        path = image_path(config.path, self.backend.base_dir)
-        if path is None or config.image_format is not self.config.image_format:
-            return False
-        with suppress(OSError):  # opening the file reports that
-            lost = self.find_lost_files()
-            return any(self.backend.files.is_older_copy(path, file) for file in lost)
-        return False
-
     async def check_resize(self, size_bytes: int) -> None:
         """Raise StorageError if `resize` would be rejected. Changes nothing."""
         await self.backend.check_resize(self.unit.store, size_bytes)
@@ -454,7 +373,7 @@ class ServedDisk:
         reopening fails. With `keeps_content`, backups and change tracking continue afterwards.
         Raises StorageError and any exception from `change`.
         """
-        await run_in_thread(partial(self.image, keeps_content=keeps_content))  # it must open again
+        await run_in_thread(partial(exchangeable_image, self, keeps_content=keeps_content))
         self._is_exchanging = True
         try:
             async with Locks() as locks:  # otherwise a waiting server could take the lock

@@ -11,6 +11,7 @@ from functools import partial
 from ..storage.base import StorageError, StorageFault
 from ..util.threads import run_in_thread, shielded
 from .disk import ServedDisk
+from .reopening import require_reopenable
 from .served import ServedDisks
 
 TIMEOUT_S = 5.0  # for each step on the old file, which may hang
@@ -30,7 +31,7 @@ async def reopen_failed(disks: ServedDisks, disk: ServedDisk) -> None:
         raise StorageError(StorageFault.MISSING, message)
     with suppress(TimeoutError):
         async with asyncio.timeout(TIMEOUT_S):
-            await run_in_thread(partial(disk.require_reopenable, disk.config, disk.full_config))
+            await run_in_thread(partial(require_reopenable, disk, disk.config, disk.full_config))
     try:
         async with disk.unit.tasks.quiesce():
             disk.mark_not_ready(StorageError(StorageFault.GONE, f"{disk.path}: is being reopened"))

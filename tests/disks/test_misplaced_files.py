@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from pyiscsi_target.disks.reopening import is_endangered
 from pyiscsi_target.util import files
 from tests.disks.served_chain import (
     DATA,
@@ -121,7 +122,7 @@ async def test_check_of_access_opens_no_file_whose_lock_that_could_release(tmp_p
             patch.setattr(
                 files, "open_file", lambda path, flags: opened.append(path) or os.open(path, flags)
             )
-            assert not disk.is_endangered()
+            assert not is_endangered(disk)
         assert disk.path not in opened
 
 

@@ -20,6 +20,7 @@ from typing import Any
 
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
+from ...disks.reopening import exchangeable_image
 from ...scsi.scheduling.task_set import QUIESCE_TIMEOUT_S
 from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.blocks.image import BlockImage
@@ -146,7 +147,7 @@ class LiveDeletion:
 
     async def _switch(self, merge: Merge) -> None:
         """Replace the child with its parent, which now has the same content."""
-        await run_in_thread(self._disk.image)  # raises if the chain could not be reopened
+        await run_in_thread(partial(exchangeable_image, self._disk))  # the chain must open again
         try:
             await merge.parent.adopt(merge.child)
         except StorageError:

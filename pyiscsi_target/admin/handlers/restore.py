@@ -20,6 +20,7 @@ from ...backup.output_file import drop_cache
 from ...backup.restore.in_place import Estimate, Overwriter, Room
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
+from ...disks.reopening import exchangeable_image, require_known_files
 from ...disks.reserves import measure_reserves
 from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
@@ -83,7 +84,7 @@ class RestoreRequests:
 
 
 async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | None) -> Json:
-    lost = await run_in_thread(disk.require_known_files)
+    lost = await run_in_thread(partial(require_known_files, disk))
     if not request.file_is_missing:
         await _require_restorable(disk, request.size_bytes)
         if lost:  # the restored data would not survive a restart
@@ -116,7 +117,7 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | Non
 
 async def _replace_image(disk: ServedDisk, request: RestoreDiskRequest, name: str) -> Json:
     """Serve the standalone image with this name instead of the disk's chain."""
-    image = await run_in_thread(partial(disk.image, keeps_content=False))
+    image = await run_in_thread(partial(exchangeable_image, disk, keeps_content=False))
     if image is None or not name.startswith(TEMPORARY_PREFIX) or name != Path(name).name:
         raise ControlError(f'the image of disk "{disk.name}" cannot be replaced with {name}')
 

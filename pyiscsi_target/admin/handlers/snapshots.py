@@ -17,6 +17,7 @@ from typing import TypeVar
 from ...config.model import Config
 from ...disks.disk import ServedDisk
 from ...disks.in_parallel import for_each
+from ...disks.reopening import exchangeable_image
 from ...disks.reserves import measure_reserves
 from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
@@ -169,7 +170,7 @@ class _ServedImages:
     async def image(self, disk: str, change: SnapshotChange) -> Path:
         if (served := self._disks.by_name.get(disk)) is None:
             raise unknown_disk(disk, self._disks.by_name)
-        find_image = partial(served.image, keeps_content=change is not RESTORE)
+        find_image = partial(exchangeable_image, served, keeps_content=change is not RESTORE)
         if (image := await self.read(disk, find_image)) is None:
             raise ControlError(
                 f'disk "{disk}" cannot have snapshots because it is not stored in an image file'

@@ -1,0 +1,123 @@
+"""Decides whether a served disk could be opened again, before anything closes it.
+
+An open file keeps working after it was deleted, replaced or made inaccessible, so the server may
+have its only copy. These checks examine the files now, instead of trusting the last probe, and
+change nothing.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Protocol
+
+from ..config.model import Config, DiskConfig
+from ..scsi.logical_unit import LogicalUnit
+from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.file.errors import open_error
+from ..storage.file.locks import IgnoredLock
+from ..storage.kept_layers import children_in
+from ..storage.schemes import image_path
+from .backend import Backend, backend_of
+from .file_checks import require_access
+from .lost_files import Fate, LostFile
+
+
+class Disk(Protocol):
+    """The parts of a `ServedDisk` that the checks read."""
+
+    config: DiskConfig
+    backend: Backend
+    unit: LogicalUnit
+    store: BackingStore | None
+    is_replaced: bool
+
+    @property
+    def has_failed(self) -> bool: ...
+
+    def find_lost_files(self) -> tuple[LostFile, ...]: ...
+
+
+def require_known_files(disk: Disk) -> tuple[LostFile, ...]:
+    """Like `find_lost_files`, but raise StorageError (GONE) if a file cannot be examined."""
+    lost_files = disk.find_lost_files()
+    for lost in lost_files:
+        if lost.fate is Fate.UNKNOWN:
+            raise StorageError(StorageFault.GONE, f"{lost}. {lost.other_remedy}")
+    return lost_files
+
+
+def exchangeable_image(disk: Disk, *, keeps_content: bool = True) -> Path | None:
+    """Return the file to take snapshots of, if any. Blocking. Raises StorageError.
+
+    It is an error if the disk could not be reopened. Without `keeps_content`, the caller is
+    responsible for the parents that it needs.
+    """
+    image = disk.backend.image()
+    if image is None:
+        return None
+    lost_files = require_known_files(disk)
+    for lost in lost_files:
+        if not lost.is_parent:
+            message = (
+                f"{disk.backend.path}: is not the file that is served: it was replaced or deleted;"
+                " see the alert in `status`"
+            )
+            raise StorageError(StorageFault.GONE, message)
+        if keeps_content:
+            message = f"{lost}, and the disk needs it; `status` shows how to put it back"
+            raise StorageError(StorageFault.GONE, message)
+    require_access(disk.unit.store, disk.config, lost_files)
+    if keeps_content:
+        _require_parents(disk)
+    return image
+
+
+def _require_parents(disk: Disk) -> None:
+    if locators := [child.parent_paths for child in children_in(disk.unit.store)]:
+        disk.backend.require_parents(locators)
+
+
+def is_endangered(disk: Disk) -> bool:
+    """Return whether closing the disk now could not be undone. Blocking.
+
+    Closing a file on a disconnected drive loses nothing more, and may be the only way back.
+    """
+    if lost := disk.find_lost_files():
+        harmless = {Fate.DISCONNECTED, Fate.UNKNOWN} if disk.has_failed else {Fate.DISCONNECTED}
+        return any(file.fate not in harmless for file in lost)
+    try:
+        require_access(disk.unit.store, disk.config)
+        _require_parents(disk)
+    except StorageError:
+        return not disk.has_failed
+    return disk.is_replaced  # the disc of a DVD drive
+
+
+def require_reopenable(disk: Disk, config: DiskConfig, full_config: Config) -> None:
+    """Raise StorageError if the disk `is_endangered`, and `config` would not open. Blocking."""
+    store, old = disk.store, disk.backend
+    if store is None or not is_endangered(disk):
+        return
+    lost_files = require_known_files(disk)
+    keeps_image = config.path == disk.config.path and not disk.is_replaced
+    if keeps_image:
+        require_access(store, config, lost_files)
+    for lost in lost_files:
+        if lost.is_parent and lost.is_replaced and keeps_image:  # even a partial copy may open
+            raise StorageError(StorageFault.GONE, str(lost))
+    backend = backend_of(config)(old.name, old.records, old.base_dir, old.changed)
+    backend.configure(config, full_config)
+    try:
+        backend.require_usable(IgnoredLock(store.locked_fd))
+    except OSError as error:
+        raise open_error(error, str(error.filename or config.path)) from error
+
+
+def would_lose_writes(disk: Disk, config: DiskConfig) -> bool:
+    """Return whether `config` leads to an older copy of the deleted, open image. Blocking."""
+    path = image_path(config.path, disk.backend.base_dir)
+    if path is None or config.image_format is not disk.config.image_format:
+        return False
+    with suppress(OSError):  # opening the file reports that
+        lost = disk.find_lost_files()
+        return any(disk.backend.files.is_older_copy(path, file) for file in lost)
+    return False
