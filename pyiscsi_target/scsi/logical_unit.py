@@ -119,7 +119,10 @@ class LogicalUnit:
         if store is not self.store or settings != before:
             self.ranges.tokens.revoke_all()
         self._use_store(store, settings)
-        if returns:
+        loads = self._ejected and not settings.removable  # no initiator could load it any more
+        if loads:
+            self.ejected = False
+        if returns or (loads and store.is_ready):
             asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
             self.attentions.establish_for_others(asc)
         self._update_size()

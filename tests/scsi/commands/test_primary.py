@@ -171,6 +171,18 @@ def test_loading_a_medium_notifies_the_other_nexuses(removable):
     assert lu.attentions.take(mine) is None
 
 
+def test_ejected_medium_is_loaded_when_the_disk_is_no_longer_removable(removable):
+    lu, nexus = removable, make_nexus()
+    lu.attentions.attach(nexus)
+    start_stop(lu, nexus, EJECT)
+    lu.take_store(lu.store, lu.settings)
+    assert sense_of(run(lu, nexus, TEST_UNIT_READY)) == NO_MEDIUM
+    lu.take_store(lu.store, DiskSettings())
+    assert lu.attentions.take(nexus) is Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
+    assert lu.attentions.take(nexus) is Asc.INQUIRY_DATA_HAS_CHANGED
+    assert run(lu, nexus, TEST_UNIT_READY).status == Status.GOOD
+
+
 def test_any_nexus_can_prevent_medium_removal(removable):
     lu, one, other = removable, make_nexus(), make_nexus("iqn.2026-11.lab.example:node2")
     prevented = (SenseKey.ILLEGAL_REQUEST, Asc.MEDIUM_REMOVAL_PREVENTED)
