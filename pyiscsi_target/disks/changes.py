@@ -95,7 +95,7 @@ class DiskChanges:
         self._added: list[ServedDisk] = []
         self._in_use: list[ServedDisk] = []  # locked, perhaps by a removed disk that was renamed
         self._still_missing: list[ServedDisk] = []
-        self._closed: dict[ServedDisk, DiskConfig] = {}  # with the config to roll back to
+        self._closed: dict[ServedDisk, tuple[DiskConfig, Config]] = {}  # what to roll back to
         self._closed_bytes: dict[ServedDisk, int] = {}  # the sizes to roll back to
         self._identities: dict[str, Identity] = {}
         self._locks = Locks()  # for the disks in `_closed`
@@ -270,7 +270,7 @@ class DiskChanges:
             raise
 
     async def _close(self, disk: ServedDisk) -> None:
-        self._closed.setdefault(disk, disk.config)
+        self._closed.setdefault(disk, (disk.config, disk.full_config))
         await disk.stop_opening()
         if disk.store is not None and not disk.has_failed:
             await run_in_thread(partial(disk.backend.keep_locked, disk.store, self._locks))
@@ -283,8 +283,8 @@ class DiskChanges:
             await self._close(disk)
         for disk in self._released:
             release(disk)
-        for disk, config in self._closed.items():
-            disk.configure(config, disk.full_config)
+        for disk, (config, full_config) in self._closed.items():
+            disk.configure(config, full_config)
             if is_released(disk):
                 continue
             if disk.name in self.new_files:  # the old file cannot be opened again

@@ -102,3 +102,18 @@ async def test_ram_disk_is_not_emptied_under_its_sessions(tmp_path):
         await session.ready(0)
         await change(file, "disk", "change", "data", "--set", "read_only=true", "--force")
         await session.wait_closed()
+
+
+async def test_backup_after_a_failed_reload_has_the_running_config(tmp_path):
+    file = tmp_path / "config.toml"
+    disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("first", "second")}
+    config = config_of(tmp_path, disks=disks, targets={TARGET: {"initiators": [INITIATOR]}})
+    (tmp_path / "damaged.vhdx").write_bytes(BLOCK)
+    async with serving(config, tmp_path) as live:
+        live.allowed_error = "reload_failed"
+        config_of(tmp_path, disks={"first": {"path": "damaged.vhdx"}})
+        assert await error_kind(file, "reload")
+        file.write_text(config.source.text)
+        await succeeds("backup", file, tmp_path / "backups")
+    (saved,) = tmp_path.glob("backups/*/config.toml")
+    assert INITIATOR in saved.read_text()
