@@ -3,7 +3,7 @@
 import pytest
 
 from pyiscsi_target.client import CommandFailed, Initiator, Portal, Session
-from tests.support.frontends.commands import change, error_kind, succeeds
+from tests.support.frontends.commands import change, error_kind, fails, succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
@@ -112,7 +112,7 @@ async def test_backup_after_a_failed_reload_has_the_running_config(tmp_path):
     async with serving(config, tmp_path) as live:
         live.allowed_error = "reload_failed"
         config_of(tmp_path, disks={"first": {"path": "damaged.vhdx"}})
-        assert await error_kind(file, "reload")
+        await fails("reload", file, status=1)
         file.write_text(config.source.text)
         await succeeds("backup", file, tmp_path / "backups")
     (saved,) = tmp_path.glob("backups/*/config.toml")
