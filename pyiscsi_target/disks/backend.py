@@ -99,8 +99,11 @@ class Backend(ABC):
         """
 
     @abstractmethod
-    def require_usable(self, locks: Locks | None = None) -> None:
-        """Raise StorageError if the disk could not be opened now. Blocking. Changes nothing."""
+    def require_usable(self, locks: Locks | None = None) -> int | None:
+        """Raise StorageError if the disk could not be opened now. Blocking. Changes nothing.
+
+        Returns the size of a disk that is stored in an image file or a block device.
+        """
 
     def require_size(self, size_bytes: int) -> None:  # noqa: B027
         """Raise StorageError if a medium of this size would not be served. Blocking."""
