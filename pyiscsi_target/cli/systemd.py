@@ -35,9 +35,12 @@ Type=notify
 User={user}
 ExecStart=:{program} serve {config}
 ExecReload=:{program} reload {config}
+SyslogIdentifier=pyiscsi-target
 TimeoutStopSec={stop_s:.0f}
 Restart=on-failure
 RestartSec=5
+# The disks stay online if the kernel kills only the web UI or a job.
+OOMPolicy=continue
 # Exit status 2 means an invalid config, which a restart does not fix.
 RestartPreventExitStatus=2
 LimitNOFILE=65536
@@ -112,7 +115,7 @@ def unit_of(config: Config, path: Path) -> str:
         consumers=" ".join(_consumers([*required, *wanted])),
         needed=" ".join(map(_quote, dict.fromkeys(needed))),
         images=_mount_lines(sorted(mount.unit for mount in wanted)),
-        program=_quote(Path(sysconfig.get_path("scripts"), "pyiscsi-target")),
+        program=_launcher(Path(sysconfig.get_path("scripts"), "pyiscsi-target")),
         config=_quote(path),
         file_access=_LISTED_DIRECTORIES.format(user=user, writable=writable),
         user=user,
@@ -134,6 +137,13 @@ def packaged_unit() -> str:
         weight=CPU_WEIGHT,
         stop_s=ServerConfig.model_fields["drain_timeout_s"].default + requirements.FLUSH_S,
     )
+
+
+def _launcher(program: Path) -> str:
+    """Return a command that runs `program`, which SELinux may not let systemd execute directly."""
+    if "=" in str(program):  # env would take it for a variable
+        return f"""/usr/bin/env /bin/sh -c 'exec "$0" "$@"' {_quote(program)}"""
+    return f"/usr/bin/env {_quote(program)}"
 
 
 def _user_for(config: Path) -> int:

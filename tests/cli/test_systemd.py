@@ -1,6 +1,8 @@
 """`pyiscsi-target systemd`."""
 
 import os
+import shlex
+import sys
 
 import pytest
 from click.testing import CliRunner
@@ -51,6 +53,22 @@ def test_packaged_unit_has_the_hardening_of_a_generated_one(tmp_path):
         *("StateDirectory", "StateDirectoryMode", "ProtectSystem", "ReadWritePaths"),
     }
     assert "\nProtectSystem=full\n" in packaged_unit()
+    assert {"OOMPolicy=continue", "SyslogIdentifier=pyiscsi-target"} <= {*generated.splitlines()}
+
+
+@pytest.mark.parametrize("directory", ["my venv", "python=3.11"])
+def test_unit_starts_the_program_through_a_system_binary(tmp_path, monkeypatch, directory):
+    program = tmp_path / directory / "pyiscsi-target"
+    program.parent.mkdir()
+    program.symlink_to(sys.executable)
+    (tmp_path / "serve").write_text("import sys; print(sys.argv[1])")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sysconfig.get_path", lambda name: program.parent)
+    config = Setup({"data": {"path": "data.img"}}).write(tmp_path)
+    unit = CliRunner().invoke(main, ["systemd", str(config)]).stdout
+    command = shlex.split(unit.partition("ExecStart=:")[2].splitlines()[0])
+    assert command[0] == "/usr/bin/env"
+    assert run_tool(command).stdout == f"{config}\n"
 
 
 ISCSID = """\
