@@ -19,11 +19,14 @@ from pathlib import Path
 
 import click
 
+from ...admin.actions.configs import listed
 from ...admin.actions.disks.new_disk import new_disk, unused_name
+from ...admin.actions.inventory import named_initiators
 from ...admin.control import ControlError, NotRunning, ask
 from ...admin.control.command_line import command_line
 from ...admin.control.config_detection import configs_with, disks_by_file, server_configs
 from ...admin.control.names import DEFAULT_AUTHORITY
+from ...config.editing.access_edits import entries_of
 from ...config.editing.create import (
     NewDisk,
     create_appliance_config,
@@ -273,15 +276,34 @@ def _attach_command(path: Path, images: Sequence[Path]) -> str:
 
 
 def _check_allowed(path: Path, config: Config, allow: Sequence[str]) -> None:
-    """Raise ConfigError if an initiator given with --allow is not in the config."""
+    """Warn where the saved rules differ from --allow, which never changes them.
+
+    Raises ConfigError if --allow seems meant to replace a saved network or pattern.
+    """
+    if not allow:
+        return
+    asked = dict.fromkeys(str(InitiatorRule.model_validate(text)) for text in allow)
     for name, target in config.targets.items():
-        for initiator in allow:
-            rule = InitiatorRule.model_validate(initiator)
-            if rule not in target.initiators:
-                key = ("targets", name, "initiators")
-                command = shell.join(["pyiscsi-target", "allow", str(path), initiator])
-                message = (
-                    f"does not include {initiator}; omit --allow to keep the saved rules, or to add"
-                    f" it, run: {command}"
-                )
-                raise config_error(path, key, message)
+        saved = entries_of(target)
+        present = saved.keys() | named_initiators([target])  # a name may have gained an address
+        missing = [entry for entry in asked if entry not in present]
+        omitted = [entry for entry, rule in saved.items() if not (rule.is_node or entry in asked)]
+        for entry in omitted:
+            deny = command_line("deny", str(path), entry, "--target", name)
+            inform(
+                logging.WARNING,
+                f"{path} also allows '{entry}', which --allow omits. To remove it, run: {deny}",
+            )
+        if missing and omitted:
+            message = (
+                f"does not include {listed(missing)}, and --allow does not change saved rules; omit"
+                " --allow to keep them, or, unless you have denied that access on purpose, run:"
+                f" {command_line('allow', str(path), *missing, '--target', name)}"
+            )
+            raise config_error(path, ("targets", name, "initiators"), message)
+        if missing:
+            inform(
+                logging.WARNING,
+                f"Target {name} has no entry for {listed(missing)}. It keeps the rules that are"
+                f" saved in {path}; the `allow` command changes them, but --allow does not.",
+            )

@@ -103,6 +103,11 @@ class InitiatorRule(Authentication):
         return self.address is not None and self.address.num_addresses == 1
 
     @property
+    def is_node(self) -> bool:
+        """Whether the rule selects one host, as opposed to a network or a pattern."""
+        return self.has_exact_name or self.has_exact_address
+
+    @property
     def has_rate_limit(self) -> bool:
         return self.max_iops is not None or self.max_throughput is not None
 

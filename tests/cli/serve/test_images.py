@@ -111,8 +111,6 @@ def test_web_option_sets_or_disables_the_web_ui_address(tmp_path):
             Options(),
             "disks: also includes b; to serve all of them, run: pyiscsi-target serve",
         ),
-        (["a.img", "b.img"], Options(allow=["iqn.*"]), r"initiators: does not include iqn\.\*"),
-        (["a.img", "b.img"], Options(allow=["iqn.2026-11.x:y"]), r"allow \S+ iqn\.2026-11\.x:y"),
         (["a.img", "b.img", "c.img"], Options(), "c.img: no such file; to create it, use --size"),
         (["a.img", "b.img", "x.img"], Options(), "belong to a.toml and x.toml"),
     ],
@@ -124,6 +122,41 @@ def test_options_that_contradict_the_config_are_rejected(tmp_path, names, option
     with pytest.raises((ExpectedError, click.UsageError), match=message):
         config_for(images(tmp_path, *names), options)
     assert path.read_text() == text
+
+
+NETWORK = "10.1.2.0/24"
+
+
+@pytest.mark.parametrize(
+    ("saved", "allow", "warned"),
+    [
+        (f'{{ name = "{NODE}", max_iops = 5 }}', [NODE], []),
+        (f'{{ name = "{NODE}", address = "{NETWORK}" }}', [NODE], []),
+        (f'"{NODE}", "10.0.0.1", "{NETWORK}"', [NETWORK], []),
+        (f'"{NETWORK}"', [], []),
+        (f'"{NODE}"', [NETWORK], [f"no entry for {NETWORK}"]),
+        (f'"{NODE}", "{NETWORK}", "iqn.*"', [NODE], [f"toml {NETWORK} --", "toml 'iqn.*' --"]),
+    ],
+)
+def test_restart_keeps_the_saved_rules_and_warns_of_differences(
+    tmp_path, capsys, saved, allow, warned
+):
+    path = config_for(images(tmp_path, "a.img"), NEW)
+    text = path.read_text().replace(f'"{NODE}"', saved)
+    path.write_text(text)
+    capsys.readouterr()
+    config_for(images(tmp_path, "a.img"), Options(allow=allow))
+    for line, fact in zip(capsys.readouterr().err.splitlines(), warned, strict=True):
+        assert fact in line
+        assert "pyiscsi-target allow" not in line
+    assert path.read_text() == text
+
+
+def test_allow_that_would_replace_a_saved_network_is_rejected(tmp_path, capsys):
+    path = config_for(images(tmp_path, "a.img"), Options(size_bytes=MIB))
+    with pytest.raises(ConfigError, match=f"does not include {NODE}"):
+        config_for(images(tmp_path, "a.img"), Options(allow=[NODE]))
+    assert f"deny {path} {NETWORK}" in capsys.readouterr().err
 
 
 def test_invalid_existing_config_is_an_error(tmp_path):
