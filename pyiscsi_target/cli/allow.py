@@ -4,14 +4,16 @@ from pathlib import Path
 
 import click
 
-from ..admin.actions.configs import require_target
+from ..admin.actions.configs import listed, require_target
 from ..admin.actions.context import ActionContext
 from ..admin.actions.targets.access import Allow, AllowExactName
 from ..admin.control import ControlError, Json, ask
 from ..admin.control.command_line import command_line
+from ..config.iscsi_names import normalise
 from ..config.load import load_config
 from ..config.model import Config
 from ..iscsi.constants import LoginStatus
+from ..iscsi.target.login import NO_TARGET
 from ..server.access.acl import ConfiguredTargets
 from ..util.printable import one_line
 from .common import completion
@@ -64,21 +66,23 @@ def allow(
     context = ActionContext(config, dry_run=dry_run, inform=inform)
     with result_as_json(as_json, config, dry_run=dry_run):
         if last:
-            _allow_last(context, target, confirmed=yes or dry_run)
+            _allow_last(context, target, yes=yes)
         else:
             run_action(make(Allow, {"initiators": initiators, "target": target}), context)
 
 
-def _allow_last(context: ActionContext, target: str | None, *, confirmed: bool) -> None:
+def _allow_last(context: ActionContext, target: str | None, *, yes: bool) -> None:
     config = context.load()
-    login = _last_not_allowed(config, context.file)
+    if target is not None:
+        target = require_target(config, context.file, target)
+    login = _last_not_allowed(config, context.file, target, yes=yes)
     if target is None and login["target"] in config.targets:
         target = login["target"]
     target = require_target(config, context.file, target)
     # The initiator chose this name, so the web UI's restrictions apply here too.
     action = make(AllowExactName, {"initiator": login["initiator"], "target": target})
     action = action.for_web_ui(context)
-    if not confirmed:
+    if not (yes or context.dry_run):
         click.confirm(f"{_describe(login)}\nAllow it on {target}?", abort=True, err=True)
     run_action(action, context)
 
@@ -89,20 +93,57 @@ def _denied_logins(config: Config) -> list[Json]:
     logins: list[Json] = ask(config.server.state_dir, "refused_logins")["refused_logins"]
     for login in logins:
         allowing = targets.allowing_targets(login["initiator"], login["address"])
-        wanted = login["target"]
+        wanted = normalise(login["target"])
         login["admitted"] = wanted in allowing if wanted in config.targets else bool(allowing)
     return logins
 
 
-def _last_not_allowed(config: Config, path: Path) -> Json:
-    """Return the newest denied login that the config still does not allow. Raises ControlError."""
+def _last_not_allowed(config: Config, path: Path, target: str | None, *, yes: bool) -> Json:
+    """Return the newest denied login that still waits for access. Raises ControlError.
+
+    A node that only other targets allow also waits for `target`, if it was denied at discovery.
+    """
     logins = _denied_logins(config)
-    for login in reversed(logins):
-        if not login["admitted"]:
-            return login
     if not logins:
         raise ControlError(_NONE_DENIED)
-    login = logins[-1]
+    elsewhere = _allowed_only_elsewhere(config, logins, target)
+    reconsidered = [login for login in elsewhere if login["target"] == NO_TARGET]
+    waiting = [login for login in logins if login in reconsidered or not login["admitted"]]
+    newest = logins[-1]
+    if not waiting and target is not None and newest in elsewhere:
+        raise _name_required(f"{_describe(newest)}; it has not tried {target}", path, target)
+    if not waiting:
+        raise _already_allowed(config, path, newest)
+    chosen = waiting[-1]
+    rivals = waiting if reconsidered else []
+    if newest in elsewhere and chosen["target"] not in (target, NO_TARGET):
+        rivals = [*waiting, newest]  # neither has asked for this target
+    names = dict.fromkeys(one_line(login["initiator"]) for login in rivals)
+    if yes and target is not None and len(names) > 1:
+        why = f"nothing has changed, because --last could mean any of {listed(names)}"
+        raise _name_required(why, path, target)
+    return chosen
+
+
+def _allowed_only_elsewhere(config: Config, logins: list[Json], target: str | None) -> list[Json]:
+    """Return the denied logins that the config now allows, but not on `target`."""
+    if target is None:
+        return []
+    targets = ConfiguredTargets(config)
+    elsewhere = []
+    for login in logins:
+        allowing = targets.allowing_targets(login["initiator"], login["address"])
+        if login["admitted"] and target not in allowing:
+            elsewhere.append(login)
+    return elsewhere
+
+
+def _name_required(why: str, path: Path, target: str) -> ControlError:
+    command = command_line("allow", str(path), "INITIATOR", "--target", target)
+    return ControlError(f"{why}; to allow an initiator by name, run: {command}")
+
+
+def _already_allowed(config: Config, path: Path, login: Json) -> ControlError:
     required = ConfiguredTargets(config).authentication(
         login["target"], login["initiator"], login["address"]
     )
@@ -113,7 +154,7 @@ def _last_not_allowed(config: Config, path: Path) -> Json:
         hint = (
             f'; configure it with the CHAP user "{chap.user}" and the secret in {chap.secret.path}'
         )
-    raise ControlError(f"{_describe(login)}; {path} already allows it{hint}")
+    return ControlError(f"{_describe(login)}; {path} already allows it{hint}")
 
 
 def _describe(login: Json) -> str:

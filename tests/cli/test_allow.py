@@ -161,6 +161,48 @@ async def test_last_allows_the_most_recently_denied_initiator(tmp_path):
         assert NODE_3 not in (await command("allow", path)).stdout
 
 
+@pytest.mark.parametrize(
+    ("attempts", "is_allowed"),
+    [
+        ([(NODE_1, None)], True),
+        ([(NODE_3, None), (NODE_1, None)], False),
+        ([(NODE_1, TARGET)], False),
+        ([(NODE_3, TARGET), (NODE_1, TARGET)], False),
+    ],
+    ids=["discovery", "discovery and stranger", "first target", "first target and stranger"],
+)
+async def test_last_for_a_second_target_never_guesses(tmp_path, attempts, is_allowed):
+    path = tmp_path / "config.toml"
+    targets = {TARGET: {"initiators": []}, OTHER_TARGET: {"initiators": []}}
+    async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
+        for initiator, target in attempts:
+            if target is None:
+                await discover(live, initiator)
+                continue
+            with pytest.raises(LoginRefused):
+                await live.log_in(initiator=initiator)
+        await command("allow", path, "--last", "--yes", "--target", TARGET)
+        second = await command("allow", path, "--last", "--yes", "--target", "other")
+    assert allowed(path) == [NODE_1]
+    assert (second.exit_code, allowed(path, OTHER_TARGET)) == (
+        (0, [NODE_1]) if is_allowed else (1, [])
+    )
+    assert all(initiator in second.output for initiator, _ in attempts)
+    assert "already allows" not in second.output
+
+
+async def test_last_can_be_repeated_for_one_of_two_targets(tmp_path):
+    path = tmp_path / "config.toml"
+    targets = {TARGET: {"initiators": []}, OTHER_TARGET: {"initiators": []}}
+    async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
+        await discover(live, NODE_1)
+        await discover(live, NODE_2)
+        for status in (0, 0, 1):
+            done = await command("allow", path, "--last", "--yes", "--target", TARGET)
+            assert done.exit_code == status
+    assert allowed(path) == [NODE_2, NODE_1]
+
+
 async def test_last_reports_a_missing_chap_secret(tmp_path):
     """The node is already allowed, so `allow --last` must explain the real cause."""
     path, secret = tmp_path / "config.toml", tmp_path / "secret"
