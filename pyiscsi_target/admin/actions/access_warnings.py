@@ -4,11 +4,13 @@ Every front end gets these warnings through `ActionContext`. They come from the 
 use. If a node has sessions, their addresses decide; otherwise, a warning states its condition.
 """
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_network
 from itertools import chain, islice
 from pathlib import Path
 from threading import Thread
+from typing import TYPE_CHECKING, NamedTuple
 
 from ...config.access.acl_index import RuleIndex, covers
 from ...config.access.acl_order import describe_settings, is_exception, own_settings, why_hidden
@@ -18,9 +20,15 @@ from ...server.access.acl import parse_address
 from ...storage.base import StorageError, StorageFault
 from ...storage.file.locks import require_unused
 from ...storage.schemes import image_path
+from ...util.remedy import Remedy
+from ..control.names import Namesakes
 from ..control.schema import SessionReport
+from ..hosting.next_start import warning_text
 from .configs import listed
-from .inventory import address_of, host_sessions
+from .inventory import address_of, host_sessions, named_initiators
+
+if TYPE_CHECKING:
+    from .context import ActionContext
 
 _PROBE_TIMEOUT_S = 3.0  # a hung drive must not block a revocation
 _WARNINGS_MAXIMUM = 50  # for each target
@@ -34,7 +42,11 @@ _WITHOUT_CHAP = (
 
 
 def access_warnings(
-    before: Config, after: Config, keys: Sequence[AccessKey], sessions: Sequence[SessionReport]
+    context: "ActionContext",
+    before: Config,
+    after: Config,
+    keys: Sequence[AccessKey],
+    sessions: Sequence[SessionReport],
 ) -> Iterator[str]:
     """Yield the warnings for a command that has changed these keys, given the sessions before."""
     for name in dict.fromkeys(key.target for key in keys):
@@ -44,11 +56,22 @@ def access_warnings(
         if name not in before.targets:  # the command has renamed it
             (former_name,) = before.targets.keys() - after.targets.keys()
         connected = [one for one in host_sessions(sessions) if one["target"] == former_name]
-        change = _TargetChange(before.targets[former_name], after.targets[name], connected)
+        change = _TargetChange(
+            context, name, before.targets[former_name], after.targets[name], connected
+        )
         warnings = chain.from_iterable(change.warnings(key) for key in keys if key.target == name)
         yield from dict.fromkeys(islice(warnings, _WARNINGS_MAXIMUM))
         if next(warnings, None) is not None:
             yield f"More entries of target {name} overlap. Review its list of initiators."
+
+
+def namesake_warnings(entry: str, namesakes: Namesakes) -> Iterator[str]:
+    """Warn of the nodes that the short form of `entry` may have been meant for."""
+    for name in namesakes.of(entry):
+        yield (
+            f"The entry '{entry}' does not match {name}. If you meant that node, repeat this with"
+            " its full name."
+        )
 
 
 def unreached_server_warnings(config: Config, base_dir: Path) -> list[str]:
@@ -81,12 +104,26 @@ def _is_locked(image: Path) -> bool:
     return False
 
 
+class _Match(NamedTuple):
+    """An entry, and those of a command's initiators whose logins it decides."""
+
+    rule: InitiatorRule
+    initiators: InitiatorRule
+
+
 class _TargetChange:
     """A target before and after a command."""
 
     def __init__(
-        self, old: TargetConfig, new: TargetConfig, sessions: Sequence[SessionReport]
+        self,
+        context: "ActionContext",
+        name: str,
+        old: TargetConfig,
+        new: TargetConfig,
+        sessions: Sequence[SessionReport],
     ) -> None:
+        self._context = context
+        self._name = name
         self._old = old
         self._new = new
         self._old_index = RuleIndex(old.initiators)
@@ -94,68 +131,121 @@ class _TargetChange:
         self._old_entries = entries_of(old)
         self._new_entries = entries_of(new)
         self._logins = {str(login): login for login in map(_login_of, sessions)}.values()
+        nodes = named_initiators([old]) & named_initiators([new])
+        self._namesakes = Namesakes(nodes.union(session["initiator"] for session in sessions))
 
     def warnings(self, key: AccessKey) -> Iterator[str]:
         if key.entry is None:
             if key.key in CHAP_KEYS:
                 yield from self._of_target_secret()
-        elif key.entry not in self._new_entries:
+            if key.key == "mutual_chap":
+                for rule in self._new_entries.values():
+                    yield from self._of_missing_mutual_secret(rule)
+            return
+        if key.key != "luns":
+            yield from namesake_warnings(key.entry, self._namesakes)
+        if key.entry not in self._new_entries:
             removed = self._old_entries.get(key.entry) or InitiatorRule.from_str(key.entry)
             yield from self._of_removed(removed)
         elif key.key is None:
             yield from self._of_allowed(self._new_entries[key.entry])
         elif key.key != "luns":  # commands only rename or remove the disks in a map
             yield from self._of_setting(self._new_entries[key.entry])
+            if key.key == "chap":
+                yield from self._of_missing_mutual_secret(self._new_entries[key.entry])
 
     def _of_target_secret(self) -> Iterator[str]:
         if self._old.chap and not self._new.chap:
             yield _WITHOUT_CHAP
-        exempt = [f"'{rule}'" for rule in self._new.initiators if rule.chap]
+        exempt = [rule for rule in self._new.initiators if rule.chap]
         if exempt:
-            yield f"These entries still require their own CHAP secrets: {listed(exempt)}."
+            yield f"These entries still require their own CHAP secrets: {_quoted(exempt)}."
+
+    def _of_missing_mutual_secret(self, rule: InitiatorRule) -> Iterator[str]:
+        if self._new.mutual_chap is None or rule.mutual_chap is not None or not rule.chap:
+            return
+        arguments = {
+            "name": self._name,
+            "initiator": str(rule),
+            "mutual_user": self._new.mutual_chap.user,
+            "mutual_secret": None,
+        }
+        command = Remedy("Set secret", "change-target", arguments, str(self._context.file))
+        how = self._context.wording(cli=f"run: {command}", web="use the entry's Secret button.")
+        yield (
+            f"The entry '{rule}' has its own CHAP secret, so the target's mutual CHAP secret does"
+            " not apply to it, and logins that use mutual CHAP will be denied. To give it a mutual"
+            f" secret, {how}"
+        )
 
     def _of_allowed(self, rule: InitiatorRule) -> Iterator[str]:
         if not self._new.enabled:
             yield "The target is disabled, so no initiator can log in until you enable it."
+        hiding = []
+        by_settings: dict[str, list[_Match]] = defaultdict(list)
         for earlier, initiators in self._deciding(rule):
             if own_settings(earlier) == own_settings(rule) or _is_intended(earlier, rule):
                 continue
             if own_settings(rule):
-                yield f"The entry {why_hidden(rule, earlier)}."
+                hiding.append(earlier)
             else:
-                yield (
-                    f"{_who(initiators)} gets the {describe_settings(earlier)} of the entry"
-                    f" '{earlier}' when it logs in{_where(initiators)}, until that entry is"
-                    " removed."
-                )
+                by_settings[describe_settings(earlier)].append(_Match(earlier, initiators))
+        yield from self._of_hidden(rule, hiding)
+        for settings, matches in by_settings.items():
+            initiators = _matched(matches, rule)
+            yield (
+                f"{_who(initiators)} gets the {settings} of {_any_entry(matches)} when it logs"
+                f" in{_where(initiators)}, until that entry is removed."
+            )
 
     def _of_setting(self, rule: InitiatorRule) -> Iterator[str]:
         if self._old_entries.get(str(rule), rule).chap and not rule.chap:
             inherited = f"The entry '{rule}' now requires the target's CHAP secret."
             yield inherited if self._new.chap else _WITHOUT_CHAP
+        exceptions = []
+        hiding = []
         for earlier, _ in self._new_index.deciding(rule):
             if own_settings(earlier) == own_settings(rule):
                 continue
             if is_exception(earlier, rule):
-                yield f"The entry '{earlier}' comes first, so this change does not apply to it."
+                exceptions.append(earlier)
             else:
-                yield f"The entry {why_hidden(rule, earlier)}."
+                hiding.append(earlier)
+        if exceptions:
+            yield f"This change does not apply to these earlier entries: {_quoted(exceptions)}."
+        yield from self._of_hidden(rule, hiding)
+
+    def _of_hidden(self, rule: InitiatorRule, hiding: Sequence[InitiatorRule]) -> Iterator[str]:
+        if not hiding:
+            return
+        first = hiding[0]
+        yield warning_text(("targets", self._name, "initiators"), why_hidden(rule, first))
+        if others := [earlier for earlier in hiding if earlier is not first]:
+            yield f"These entries also take precedence over '{rule}': {_quoted(others)}."
 
     def _of_removed(self, removed: InitiatorRule) -> Iterator[str]:
         is_incomplete = False
+        by_effect: dict[str, list[_Match]] = defaultdict(list)
         for rule, initiators in self._deciding(removed):
             changes: dict[str, None] = {}
             for former, _ in self._old_index.deciding(initiators):
                 if str(former) not in self._new_entries:
                     changes |= dict.fromkeys(self._differences(former, rule))
-            if not _is_intended(rule, removed):
+            is_intended = _is_intended(rule, removed)
+            replaces_address = rule.has_exact_name and not removed.has_exact_name
+            if not (is_intended or replaces_address):
                 is_incomplete = True
-            elif not changes:
-                continue
+            if changes or not is_intended:
+                by_effect[", and ".join(changes)].append(_Match(rule, initiators))
+        for effect, matches in by_effect.items():
+            initiators = _matched(matches, removed)
             text = f"{_who(initiators)} can still log in{_where(initiators)}"
-            text += f", because the entry '{rule}' allows it."
-            if changes:
-                text += f" It now {', and '.join(changes)}."
+            if len(matches) == 1:
+                text += f", because {_any_entry(matches)} allows it."
+            else:
+                text += f" if it matches {_any_entry(matches)}."
+            if effect:
+                text += f" It now {effect}."
             yield text
         if is_incomplete:
             yield _HOW_TO_FINISH
@@ -177,7 +267,7 @@ class _TargetChange:
     def _deciding(self, rule: InitiatorRule) -> Iterator[tuple[InitiatorRule, InitiatorRule]]:
         """Like `RuleIndex.deciding`, but for the sessions of a node if it has any."""
         logins = []
-        if _is_node(rule):
+        if rule.is_node:
             logins = [login for login in self._logins if covers(rule, login)]
         for initiators in logins or [rule]:
             yield from self._new_index.deciding(initiators)
@@ -189,13 +279,25 @@ def _login_of(session: SessionReport) -> InitiatorRule:
     return InitiatorRule.model_construct(name=session["initiator"], address=network)
 
 
-def _is_node(rule: InitiatorRule) -> bool:
-    return rule.has_exact_name or rule.has_exact_address
-
-
 def _is_intended(rule: InitiatorRule, named: InitiatorRule) -> bool:
     """Return whether a command that names a group of initiators is meant to leave `rule` alone."""
-    return not _is_node(named) and is_exception(rule, named)
+    return not named.is_node and is_exception(rule, named)
+
+
+def _matched(matches: Sequence[_Match], named: InitiatorRule) -> InitiatorRule:
+    """Return the initiators that one sentence about these matches has as its subject."""
+    return matches[0].initiators if len(matches) == 1 else named
+
+
+def _any_entry(matches: Sequence[_Match]) -> str:
+    rules = [match.rule for match in matches]
+    if all(rule is rules[0] for rule in rules):
+        return f"the entry '{rules[0]}'"
+    return f"one of the entries {_quoted(rules)}"
+
+
+def _quoted(rules: Iterable[InitiatorRule]) -> str:
+    return listed(dict.fromkeys(f"'{rule}'" for rule in rules))
 
 
 def _who(initiators: InitiatorRule) -> str:

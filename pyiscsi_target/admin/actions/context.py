@@ -22,6 +22,7 @@ from ..control.applied_config import running_config
 from ..control.dispatcher import NOTICE_DELAY_S
 from ..control.messages import without_override
 from ..control.responses import ReloadResponse
+from ..control.schema import SessionReport
 from ..handlers.offline import MAX_WAIT_S, change_disks
 from ..handlers.reload import why_force
 from ..hosting.grants.grantable import resolved
@@ -111,8 +112,7 @@ class EditResult(NamedTuple):
 
     def with_access_warnings(self, warnings: Iterable[str]) -> list[str]:
         """Add them to the warnings about the next start, which can repeat a hidden entry."""
-        own = tuple(text.removeprefix("The entry ") for text in self.access_warnings)
-        return [*self.access_warnings, *(text for text in warnings if not text.endswith(own))]
+        return [*dict.fromkeys((*self.access_warnings, *warnings))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +140,15 @@ class ActionContext:
     """The disks that a reload may reopen although their config is the same, or None for all."""
     access_keys: tuple[AccessKey, ...] = ()
     """The access settings that the command names, even if the file already has their values."""
+    known_sessions: Sequence[SessionReport] | None = None
+    """The result of `sessions`, if the action has already needed it."""
+
+    def sessions(self, config: Config) -> Sequence[SessionReport]:
+        """Return the sessions of the server, if it is running. Raises ControlError."""
+        if self.known_sessions is not None:
+            return self.known_sessions
+        status = current_status(config)
+        return status["sessions"] if status else ()
 
     def naming(self, *keys: AccessKey) -> "ActionContext":
         """Return a copy with these `access_keys`."""
@@ -326,7 +335,7 @@ class ActionContext:
         """Request a reload. If earlier edits of the file prevent a revocation, leave them out."""
         request = partial(self._request_reload, before, force, **options)
         keys = [*dict.fromkeys((*self.access_keys, *changed_access(before, after)))]
-        status = current_status(before) if any(key.entry for key in keys) else None
+        sessions = self.sessions(before) if any(key.entry for key in keys) else ()
         running = before
         if self._is_revocation(before, after, keys):
             running = running_config(self.file, before.server.state_dir, before)
@@ -341,7 +350,7 @@ class ActionContext:
             after = config_from_text(self.file, response.text)
             # Which entries have been removed can differ from the file.
             keys += (key for key in changed_access(before, after) if key.key is None)
-        warnings = [*access_warnings(before, after, keys, status["sessions"] if status else ())]
+        warnings = [*access_warnings(self, before, after, keys, sessions)]
         if response is None and keys:
             warnings += unreached_server_warnings(after, base_dir_of(self.file))
         return EditResult(response, after, warnings)

@@ -103,6 +103,30 @@ def expand_name(
     return None
 
 
+class Namesakes:
+    """Finds the nodes whose short name `expand_name` gives to another initiator.
+
+    `node1` expands to a name that ends with `:node1`, even if the real node has since appeared as
+    `node1.corp.example`, or under another naming authority than the assumed one of Windows.
+    """
+
+    def __init__(self, names: Collection[str]) -> None:
+        self._by_label: dict[str, list[str]] = {}
+        for name in sorted(names):
+            self._by_label.setdefault(_first_label(name), []).append(name)
+
+    def of(self, entry: str) -> list[str]:
+        """Return the other names that the short form of an `initiators` entry also abbreviates."""
+        name = entry.partition(" at ")[0]
+        label = _suffix(name)
+        if not label:
+            return []
+        others = [other for other in self._by_label.get(label, ()) if other != name]
+        if operating_system(name) == "windows":
+            return others
+        return [other for other in others if _suffix(other) != label]
+
+
 def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
     """Return the network or the single address that `text` specifies, or None."""
     try:

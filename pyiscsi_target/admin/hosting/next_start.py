@@ -159,6 +159,11 @@ def _disk(config: Config, name: str, base_dir: Path) -> Iterator[Finding]:
 
 def _warnings(messages: Iterable[Message]) -> Iterator[Finding]:
     for key, why in messages:
-        # Without its index, a warning stays the same when other entries are removed.
-        name = spell(tuple(part for part in key if isinstance(part, str))) or "config"
-        yield Finding(key, f"Warning for {name}: {why}.")
+        yield Finding(key, warning_text(key, why))
+
+
+def warning_text(key: KeyPath, why: str) -> str:
+    """Return a warning about a config key as a sentence."""
+    # Without its index, a warning stays the same when other entries are removed.
+    name = spell(tuple(part for part in key if isinstance(part, str))) or "config"
+    return f"Warning for {name}: {why}."
