@@ -12,7 +12,8 @@ from pathlib import Path
 import click
 from rich.console import Console
 
-from ..admin.actions.targets.own_target import find_access, only_validation, validate_with
+from ..admin.actions.targets.own_target import find_access
+from ..admin.actions.targets.validation_run import only_validation, validate_with
 from ..client import ConnectionLost, TargetUrl
 from ..config.load import load_config
 from ..validate import (

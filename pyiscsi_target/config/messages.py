@@ -21,6 +21,7 @@ from tomlkit.items import AoT, Item, Table
 
 from ..util.sizes import format_number
 from .model import Config
+from .tables.authentication import CHAP_KEYS
 
 KeyPath = tuple[str | int, ...]  # such as ("targets", "iqn...", "initiators", 0)
 Message = tuple[KeyPath, str]  # about one key
@@ -63,7 +64,7 @@ _BOOLEANS = {"1": "true", "0": "false"}
 _THOUSANDS = re.compile(r"[0-9]{1,3}(,[0-9]{3})+")
 
 # The values of these keys are never shown, because a secret may have been entered there.
-_SECRET_KEYS = frozenset({"chap", "mutual_chap"})
+_SECRET_KEYS = frozenset(CHAP_KEYS)
 
 
 def explain(detail: ErrorDetails, data: object) -> Message:

@@ -153,7 +153,7 @@ def test_every_local_address_is_tried(tmp_path, monkeypatch):
     monkeypatch.setattr(local_addresses, "_interfaces", lambda: interfaces)
     monkeypatch.setattr(own_target, "address", lambda wildcard: "192.0.2.1")
     monkeypatch.setattr(own_target, "is_usable", lambda host: True)
-    monkeypatch.setattr(own_target, "_source_address", lambda portal: portal.host)
+    monkeypatch.setattr(own_target, "source_address_for", lambda portal: portal.host)
     monkeypatch.setattr(own_target, "current_status", lambda config: status)
     config_of(tmp_path, targets={TARGET: {"initiators": ["198.51.100.0/24"]}})
     access = own_target.find_access(tmp_path / "config.toml", None, NODES, may_rename=True)

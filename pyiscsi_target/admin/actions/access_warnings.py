@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ...config.access.acl_index import RuleIndex, covers
 from ...config.access.acl_order import describe_settings, is_exception, own_settings, why_hidden
-from ...config.editing.access_edits import CHAP_KEYS, AccessKey, entries_of
+from ...config.editing.access_edits import AccessKey, entries_of
 from ...config.model import Config, InitiatorRule, TargetConfig
+from ...config.tables.authentication import CHAP_KEYS
 from ...server.access.acl import parse_address
 from ...storage.base import StorageError, StorageFault
 from ...storage.file.locks import require_unused

@@ -147,8 +147,8 @@ def denied_logins(config: Config) -> list[Json]:
 
 def named_initiators(targets: Iterable[TargetConfig]) -> set[str]:
     """Return the initiators that these targets allow by name."""
-    names = (rule.name for target in targets for rule in target.initiators)
-    return {name for name in names if name is not None and not is_pattern(name)}
+    rules = (rule for target in targets for rule in target.initiators)
+    return {str(rule.name) for rule in rules if rule.has_exact_name}
 
 
 def address_of(session: SessionReport) -> str:
@@ -240,7 +240,7 @@ def _rules(
         rule = index.first(session["initiator"], parse_address(address_of(session)))
         connected[id(rule)].add(session["initiator"])
     warnings = {}
-    for number, earlier in hidden_settings(target.initiators):
+    for number, earlier in hidden_settings(RuleIndex(target.initiators)):
         hidden = target.initiators[number]
         warnings[number] = f"The entry {why_hidden(hidden, earlier)}."
     return [

@@ -28,8 +28,8 @@ def advise_acl(
     """Yield warnings about the ACL of the target at key `path`."""
     if not target.initiators:
         yield path, Unfinished("allows no initiators; add initiators = ['iqn...']")
-    hidden = dict(hidden_settings(target.initiators))
     rules = RuleIndex(target.initiators)
+    hidden = dict(hidden_settings(rules))
     # By default, `serve IMAGE` allows the private networks of both IP versions, so that the list
     # still works after a change of --portal. Such a list has both loopback networks.
     is_dual_stack = _LOOPBACK.issubset(rule.address for rule in target.initiators)

@@ -25,13 +25,13 @@ class RuleIndex:
     """The rules of one target. Lookups respect their order in the file."""
 
     def __init__(self, rules: Sequence[InitiatorRule]) -> None:
-        self._rules = rules
+        self.rules = rules
         self._names: dict[str, list[int]] = {}
         self._beginnings: dict[str, list[int]] = {}
         self._ends: dict[str, list[int]] = {}
         self._networks: dict[_Prefix, list[int]] = {}
         for number, rule in enumerate(rules):
-            if rule.name is not None and not is_pattern(rule.name):
+            if rule.name and rule.has_exact_name:
                 self._names.setdefault(rule.name, []).append(number)
             elif rule.address is not None:
                 prefix = _prefix(rule.address.network_address, rule.address.prefixlen)
@@ -54,13 +54,13 @@ class RuleIndex:
     def first(self, name: str, address: Address | None) -> InitiatorRule | None:
         """Return the first rule that matches a normalized name and an address."""
         numbers = sorted(chain(*self._by_name(name), *self._by_address(address)))
-        rules = (self._rules[number] for number in numbers)
+        rules = (self.rules[number] for number in numbers)
         return next((rule for rule in rules if _matches(rule, name, address)), None)
 
     def of_name(self, name: str) -> Iterator[InitiatorRule]:
         """Yield all rules that match a normalized name, regardless of address."""
         for number in chain(*self._by_name(name), self._addressed):
-            rule = self._rules[number]
+            rule = self.rules[number]
             if rule.name is None or _name_matches(rule.name, name):
                 yield rule
 
@@ -68,7 +68,7 @@ class RuleIndex:
         """Return the first rule that matches all of these initiators."""
         address = None if initiators.address is None else initiators.address.network_address
         numbers = sorted(chain(*self._by_name(initiators.name or "*"), *self._by_address(address)))
-        rules = (self._rules[number] for number in numbers)
+        rules = (self.rules[number] for number in numbers)
         return next((rule for rule in rules if covers(rule, initiators)), None)
 
     def overlapping(
@@ -82,7 +82,7 @@ class RuleIndex:
         if initiators.address and initiators.has_exact_address:
             addressed = self._by_address(initiators.address.network_address)
         for number in heapq.merge(*named, *addressed):
-            rule = self._rules[number]
+            rule = self.rules[number]
             if (common := _intersection(rule, initiators)) is not None:
                 yield rule, common
 

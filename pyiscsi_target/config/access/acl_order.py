@@ -1,7 +1,20 @@
 """Decides what the order of `initiators` means for entries that overlap.
 
 The first match wins, so an entry *hides* the settings of a later one from the initiators that match
-both. An entry without settings of its own is *plain*.
+both. An entry without settings of its own is *plain*. For example:
+
+    initiators = [
+        { name = "iqn.2026-11.lab:web", max_iops = 500 },
+        "192.0.2.0/24",
+        { name = "iqn.2026-11.lab:sql", chap = ... },
+    ]
+
+The first entry is an *exception* to the network: it is more specific, so it belongs above it. The
+network is plain, and hides the secret of `sql`, which can log in from there without CHAP.
+`hidden_settings` reports that. If a command has just set the secret, `entry_to_pass` returns the
+network, and the command moves `sql` above it. If the network had a LUN map, `sql` would lose that
+by moving, so the command would only warn. After a move, `changes_precedence` is true, and the
+server treats the reload as a revocation.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -38,16 +51,19 @@ def is_exception(rule: InitiatorRule, general: InitiatorRule) -> bool:
     return covers(general, rule) and not covers(rule, general)
 
 
-def hidden_settings(rules: Sequence[InitiatorRule]) -> Iterator[tuple[int, InitiatorRule]]:
+def hidden_settings(all_rules: RuleIndex) -> Iterator[tuple[int, InitiatorRule]]:
     """Yield the position of each entry whose settings can be hidden, and what first hides them."""
-    with_settings = [number for number, rule in enumerate(rules) if own_settings(rule)]
-    if not with_settings:
-        return
-    all_rules = RuleIndex(rules)
-    without_names = RuleIndex([rule for rule in rules if not rule.has_exact_name])
-    for number in with_settings:
-        rule = rules[number]
-        index = all_rules if rule.has_exact_name else without_names
+    without_names = None  # so that a network is not compared with thousands of names
+    for number, rule in enumerate(all_rules.rules):
+        if not own_settings(rule):
+            continue
+        index = all_rules
+        if not rule.has_exact_name:
+            if without_names is None:
+                without_names = RuleIndex(
+                    [other for other in index.rules if not other.has_exact_name]
+                )
+            index = without_names
         for earlier, _ in index.deciding(rule):
             if own_settings(earlier) != own_settings(rule) and not is_exception(earlier, rule):
                 yield number, earlier

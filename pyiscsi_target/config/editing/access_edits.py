@@ -14,9 +14,9 @@ import tomlkit
 from ..access.acl_index import RuleIndex
 from ..access.acl_order import SETTINGS, entry_to_pass
 from ..model import Authentication, Config, InitiatorRule, TargetConfig
+from ..tables.authentication import CHAP_KEYS
 from .edit import target_table
 
-CHAP_KEYS = ("chap", "mutual_chap")
 _TARGET_KEYS = ("enabled", *CHAP_KEYS)
 
 _Table = dict[str, Any]

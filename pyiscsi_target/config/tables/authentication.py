@@ -7,6 +7,8 @@ from pydantic import BeforeValidator, Field, ValidationInfo, field_validator
 from .fields import Restored, SecretFile, context_of
 from .section import Section
 
+CHAP_KEYS = ("chap", "mutual_chap")
+
 
 class ChapConfig(Section):
     """`chap` and `mutual_chap`: one side's user name and secret (RFC 7143 section 12.1.3)."""

@@ -12,13 +12,14 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field, SecretStr
 
-from ....config.editing.access_edits import CHAP_KEYS, AccessKey
+from ....config.editing.access_edits import AccessKey
 from ....config.editing.create import name_in, new_secret_file, random_secret
 from ....config.editing.edit import new_content
 from ....config.editing.edit_lists import add_chap, keep_last_chap, remove_chap
 from ....config.load import config_error, load_config
 from ....config.model import Authentication, ChapConfig, Config
 from ....config.secret_uses import secret_uses
+from ....config.tables.authentication import CHAP_KEYS
 from ....config.values import MAX_WINDOWS_SECRET_BYTES, MIN_SECRET_BYTES, likely_typo
 from ....server.access.acl import ConfiguredTargets
 from ....server.reload.change import Difference, Subject

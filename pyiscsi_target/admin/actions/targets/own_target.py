@@ -3,13 +3,11 @@
 import itertools
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
-from functools import partial
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
-from ....backup.offline_lock import holding, is_locked
 from ....client import Credentials, Portal, TargetUrl
 from ....config.iscsi_names import check_name
 from ....config.load import load_config
@@ -20,15 +18,11 @@ from ....config.values import Endpoint, parse_endpoint
 from ....linux import debian_service
 from ....server.access.acl import ConfiguredTargets, credentials
 from ....server.local_addresses import address, enabled_portals, source_address, specific_endpoints
-from ....server.validations import LOCK_FILE
 from ....util.errors import UsageError
 from ....util.remedy import Remedy
-from ....validate import Options, Report
-from ...control import ControlError, ask
 from ...control.command_line import command_line
 from ..configs import require_target
 from ..inventory import current_status
-from .validation_events import announced
 
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 _ONE_TIME_SECRET = "the real nodes' access rules and CHAP secrets were not tested"
@@ -87,7 +81,7 @@ def find_access(
     choices = [names, *(_allowed_names(config.targets[target], len(names)) if may_rename else ())]
     for choice in choices:
         for portal in portals:
-            source = _source_address(portal)
+            source = source_address_for(portal)
             group = _largest_group(targets, target, choice, source)
             if group and (may_rename or len(group) == len(set(names))):
                 required = targets.authentication(target, group[0], source)
@@ -110,7 +104,7 @@ def find_access(
         return TargetAccess(url, tuple(names), None, needs_rule=True, caveats=caveats)
     if may_add_rule and not config.targets[target].initiators:
         raise UsageError(f"target {target} allows no initiators yet; add the nodes first")
-    arguments = {"initiators": _source_address(portals[0]), "target": target}
+    arguments = {"initiators": source_address_for(portals[0]), "target": target}
     allow = Remedy("Allow the server", "allow", arguments, str(file))
     raise UsageError(
         f"{why}; run this command on an initiator with the target's URL, or to allow the server,"
@@ -127,59 +121,11 @@ def _caveats(config: Config, name: str) -> Iterator[str]:
         yield "no disk is in the LUN maps of all nodes"
 
 
-@contextmanager
-def only_validation(state_dir: Path) -> Iterator[None]:
-    """Raise ControlError during another such block.
-
-    Two runs would use the same initiator ports, and remove each other's rules.
-    """
-    if is_locked(state_dir / LOCK_FILE):
-        raise ControlError("another validation is running; wait until it has finished")
-    with holding(state_dir / LOCK_FILE):
-        yield
-
-
-def validate_with(
-    access: TargetAccess, state_dir: Path, options: Options, run: Callable[[Options], Report]
-) -> Report:
-    """Call `run`, announce it to the server, and add the caveats to its report.
-
-    If the access `needs_rule`, call this inside `only_validation`. Raises ExpectedError.
-    """
-    with announced(state_dir, access.url.target) as finish:
-        report = _with_rule(access, state_dir, options, run) if access.needs_rule else run(options)
-        report = replace(report, caveats=access.caveats)
-        finish(report.headline)
-    return report
-
-
-def _with_rule(
-    access: TargetAccess, state_dir: Path, options: Options, run: Callable[[Options], Report]
-) -> Report:
-    request = partial(ask, state_dir, "allow_validator", target=access.url.target)
-    granted = request(host=_source_address(access.url.portal), names=[*access.names])
-    was_lost = False
-    try:
-        if granted.get("lacks_secrets"):
-            raise UsageError(
-                f"target {access.url.target} denies every login, because the server could not read"
-                " its CHAP secret; restore the secret file and reload, or set a new secret"
-            )
-        one_time_secret = Credentials(granted["user"], granted["secret"].encode())
-        report = run(replace(options, credentials=one_time_secret))
-    finally:
-        with suppress(ControlError):  # the rule is useless without its secret
-            was_lost = request().get("was_lost", False)
-    if was_lost:
-        return replace(report, config_changed=True, refused="")
-    return report
-
-
 def _has_several_lun_maps(target: TargetConfig) -> bool:
     return any(rule.luns not in (None, target.luns) for rule in target.initiators)
 
 
-def _source_address(portal: Portal) -> str:
+def source_address_for(portal: Portal) -> str:
     """Return where a local connection comes from: for a secondary address, the primary one."""
     with suppress(OSError):
         family, destination = resolve(portal.host, portal.port)

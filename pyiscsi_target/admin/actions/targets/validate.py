@@ -18,7 +18,8 @@ from ....validate.reports.json import as_json
 from ...control import ControlError
 from ..action import Action, Button, FormField, Target
 from ..context import ActionContext, Outcome, change
-from .own_target import find_access, only_validation, validate_with
+from .own_target import find_access
+from .validation_run import only_validation, validate_with
 
 
 class Validate(Action):
