@@ -5,6 +5,7 @@
   backend         what a backend provides; `file`, `memory`, `ceph` and `drive` implement it
   changes         what a reload does to the disks
   reopening       whether a disk could be opened again if it were closed
+  fixed_space     keeps a fixed raw or VHD image allocated
   watch           the periodic probe of files and free space
   identity        the stored identities, and how each disk was last served
   reservations    the stored reservations

@@ -361,7 +361,7 @@ class DiskChanges:
         errors = []
         for disk in [one for one in self._disks.by_name.values() if one.name in self.names]:
             try:
-                await disk.grow()
+                await disk.grow(is_requested=disk.config.size_bytes is not None)
             except StorageError as error:
                 errors.append(f'disk "{disk.name}" cannot be expanded: {error}')
         return errors

@@ -31,6 +31,7 @@ from ..storage.file.drives import set_drive
 from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers, image_chain, unchanging_layers
+from ..storage.space import Reserves
 from ..storage.unavailable import AbsentStore
 from ..util.errors import remedies_of
 from ..util.remedy import Remedy
@@ -39,6 +40,7 @@ from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult, backend_of
 from .change_tracker import ChangeTracker
 from .file_checks import size_mismatch
+from .fixed_space import FixedSpace
 from .free_space import FreeSpace, warning_bytes
 from .lost_files import Fate, LostFile
 from .reopening import exchangeable_image
@@ -252,12 +254,7 @@ class ServedDisk:
         await self.backend.check_resize(self.unit.store, size_bytes)
 
     async def resize(self, size_bytes: int) -> None:
-        """Change the size of the disk. Raises StorageError.
-
-        A disk that is not ready because its file was truncated to this size comes back online.
-        """
-        if not self.unit.store.is_ready:
-            await self._accept(size_bytes)
+        """Change the size of the open disk. Raises StorageError."""
         before_bytes = self.unit.store.size_bytes
         if size_bytes != before_bytes:
             # Record the smaller size first, in case the server is killed during the resize.
@@ -267,6 +264,21 @@ class ServedDisk:
             finally:
                 await self.backend.remember_size(self.unit.store.size_bytes)
         self._note_size()
+
+    async def resize_on_request(self, size_bytes: int) -> None:
+        """Like `resize`, but fail unless a fixed image can allocate the space that it gains.
+
+        A disk that is not ready because its file was truncated to this size comes back online.
+        """
+        if not self.unit.store.is_ready:
+            await self._accept(size_bytes)
+        space = await self.fixed_space()
+        async with space.expanding(self.unit.store, size_bytes):
+            await self.resize(size_bytes)
+
+    async def fixed_space(self, reserves: Reserves | None = None) -> FixedSpace:
+        """Return what keeps a fixed image allocated. Call this before the image is changed."""
+        return await FixedSpace.of(self.backend, self.unit.store, reserves)
 
     def _note_size(self) -> None:
         """Update the configured size in memory. The resize command updates the config file."""
@@ -306,12 +318,17 @@ class ServedDisk:
         wants_all = self.config.size_bytes is None and size_bytes != self._refused_bytes
         return wants_all and store.is_ready and size_bytes > store.size_bytes
 
-    async def grow(self) -> None:
+    async def grow(self, *, is_requested: bool = False) -> None:
         """Expand the disk to its configured size, or else to its medium. Raises StorageError."""
         wanted_bytes = self._accepted_bytes or self.config.size_bytes or self._medium_bytes
         if self.unit.store.is_ready and self.unit.store.size_bytes < wanted_bytes:
             self._refused_bytes = wanted_bytes
-            await self.resize(wanted_bytes)
+            if is_requested:
+                await self.resize_on_request(wanted_bytes)
+            else:
+                space = await self.fixed_space()
+                await self.resize(wanted_bytes)
+                await space.allocate(self.unit.store)
             self._refused_bytes = 0
             log_event(_log, logging.INFO, "resized", disk=self.name, size_bytes=wanted_bytes)
 

@@ -33,7 +33,10 @@ class FreeSpace:
     ) -> None:
         """Handle a probe result. `allocated_bytes` is the space used by the writable image."""
         unit = self._unit
+        is_sparse = allocated_bytes is not None and allocated_bytes < unit.store.size_bytes
         can_grow = unit.thin or unit.store.capabilities.stays_thick
+        if is_sparse and not (config.thin or unit.read_only):  # such as a fixed VHD with a snapshot
+            can_grow = True
         threshold_bytes = unit.settings.space_warning_bytes if can_grow else 0
         if available_bytes is not None and config.space_warning is None:
             missing_bytes = unit.store.size_bytes - (allocated_bytes or 0)

@@ -78,3 +78,11 @@ def test_fixed_disk_with_a_snapshot_warns_the_operator_but_not_the_hosts(unit):
     FreeSpace(unit).found(config(), 7 * MIB, 0)
     assert unit.space_is_low
     assert LOW[0] not in unit.attentions.pending[ONE]
+
+
+@pytest.mark.parametrize(("allocated_mib", "is_low"), [(1, True), (64, False)])
+def test_thick_disk_warns_the_operator_unless_it_is_fully_allocated(unit, allocated_mib, is_low):
+    unit.take_store(unit.store, replace(unit.settings, thin=False))
+    configured = DiskConfig.model_construct(space_warning=8 * MIB, thin=False)
+    FreeSpace(unit).found(configured, 7 * MIB, allocated_mib * MIB)
+    assert unit.space_is_low == is_low

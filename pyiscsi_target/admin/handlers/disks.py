@@ -205,11 +205,13 @@ class DiskRequests:
         if request.dry_run:
             try:
                 await disk.check_resize(size_bytes)
+                space = await disk.fixed_space()
+                await space.check_expansion(unit.store, size_bytes)
             except StorageError as error:
                 raise ControlError(f'disk "{unit.name}" cannot be resized: {error}') from error
             return {**response, "initiators": initiators_of(unit)}
         try:
-            await disk.resize(size_bytes)
+            await disk.resize_on_request(size_bytes)
         except StorageError as error:
             kept = unit.store.size_bytes == before_bytes
             what = "cannot be resized" if kept else "was resized, but a crash may undo that"

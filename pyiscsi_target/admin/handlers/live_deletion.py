@@ -103,9 +103,11 @@ class LiveDeletion:
                 raise StorageError(StorageFault.GONE, f"{deletion.child}: has been replaced")
             disk.tracker.take_unmerged()
         merge = Merge(child, deletion.space)
+        fixed_space = await disk.fixed_space(deletion.space.reserves if deletion.space else None)
         await merge.begin()  # expanding a fixed image may write all of the new space
         deletion.was_intact = False
         await merge.copy_all(self._yielding(merge))
+        await fixed_space.allocate(merge.parent)
 
         async def report() -> None:
             self._report(merge)

@@ -20,6 +20,7 @@ from ...backup.output_file import drop_cache
 from ...backup.restore.in_place import Estimate, Overwriter, Room
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
+from ...disks.fixed_space import FixedSpace
 from ...disks.reopening import exchangeable_image, require_known_files
 from ...disks.reserves import measure_reserves
 from ...disks.restore_marker import RestoreMarker
@@ -104,6 +105,7 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | Non
         return response.report()
     if request.estimate:
         return _Transfer(response, disk, disk.unit.store, request.size_bytes, room)
+    fixed_space = await disk.fixed_space(room.plan.reserves if room else None)
     try:
         async with disk.unit.tasks.quiesce():
             if reason := _why_not_restorable(disk, request):
@@ -112,7 +114,7 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | Non
     except TimeoutError:
         raise ControlError(f'disk "{disk.name}" is not responding, and was not changed') from None
     response.size_bytes = store.size_bytes
-    return _Restore(response, disk, store, store.size_bytes, room)
+    return _Restore(response, disk, store, room, fixed_space)
 
 
 async def _replace_image(disk: ServedDisk, request: RestoreDiskRequest, name: str) -> Json:
@@ -263,6 +265,17 @@ class _Transfer(StreamingResponse):
 class _Restore(_Transfer):
     """Writes the pieces to a disk that is offline, and zeroes the rest."""
 
+    def __init__(
+        self,
+        response: RestoreDiskResponse,
+        disk: ServedDisk,
+        store: BackingStore,
+        room: Room | None,
+        fixed_space: FixedSpace,
+    ) -> None:
+        super().__init__(response, disk, store, store.size_bytes, room)
+        self._fixed_space = fixed_space
+
     async def _run(self, reader: asyncio.StreamReader) -> None:
         disk, store = self._disk, self._store
         if self._room is not None:
@@ -271,6 +284,7 @@ class _Restore(_Transfer):
             await run_in_thread(partial(_drop_caches, store))
             await self._receive(reader, Overwriter(disk, store, self._room))
             await store.flush()
+            await self._fixed_space.allocate(store)
             await run_in_thread(RestoreMarker(disk.backend).clear)
         except Exception as error:  # whatever it is, the disk must be closed and retried
             disk.tracker.is_restoring = False

@@ -163,9 +163,12 @@ class _ServedImages:
         self._disks = disks
         self._others = others or {}
         self._replaced: list[str] = []  # even if they failed to reopen
+        self._reserves: Reserves | None = None
 
     async def reserves(self) -> Reserves:
-        return (await measure_reserves(self._disks))[0]
+        if self._reserves is None:
+            self._reserves, _ = await measure_reserves(self._disks)
+        return self._reserves
 
     async def image(self, disk: str, change: SnapshotChange) -> Path:
         if (served := self._disks.by_name.get(disk)) is None:
@@ -258,12 +261,27 @@ class _ServedImages:
                 for disk, image in images.items():
                     served, snapshot = self._disks.by_name[disk], snapshot_path(image, name)
                     await self.read(disk, partial(_require_intact, served, snapshot))
+                await stack.enter_async_context(self._keeping_space(images))
             await stack.enter_async_context(quiesced(self._disks, [*images], flushed))
             try:
                 yield children
             finally:  # last, so that it covers every write that arrived during the pause
                 for disk in self._replaced:
                     units[disk].content_replaced()
+
+    @asynccontextmanager
+    async def _keeping_space(self, images: Mapping[str, Path]) -> AsyncIterator[None]:
+        """Allocate the fixed images that the block has replaced with sparse copies.
+
+        This comes after all of them, so that one disk never takes the space for restoring the next.
+        """
+        reserves = await self.reserves()
+        spaces = {disk: await self._disks.by_name[disk].fixed_space(reserves) for disk in images}
+        try:
+            yield
+        finally:
+            for disk in self._replaced:
+                await spaces[disk].allocate(self.unit(disk).store, is_replaced=True)
 
     @asynccontextmanager
     async def _prepared(

@@ -108,7 +108,7 @@ class ImageFile(Protocol):
         """Make the range read as zeroes, and keep or allocate its space."""
 
     async def reserve(self, offset_bytes: int, length_bytes: int) -> None:
-        """Allocate space for all of the range and keep its content. Called only with `anchors`."""
+        """Allocate space for the range, if that is supported. Keeps the content and the size."""
 
     async def extents(self, ranges: Sequence[tuple[int, int]], limit: int) -> list[Extent]:
         """Return the first `limit` extents of the ranges (start, end), one range after the other.

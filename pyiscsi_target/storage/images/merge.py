@@ -133,7 +133,7 @@ class Merge:
                 need_bytes += await self._unallocated_bytes(units)
                 counted_end = units[-1][1]
             on_batch()
-        if isinstance(self.parent, FixedVhd) or not self._frees_bytes:  # expanding allocates it
+        if not self._frees_bytes:  # expanding allocates it
             need_bytes = max(need_bytes, self.child.size_bytes - self.parent.size_bytes)
         if self._space is not None:
             await asyncio.to_thread(self._space.require, need_bytes)

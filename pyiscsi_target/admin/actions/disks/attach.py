@@ -53,6 +53,7 @@ from .mappings import (
 from .new_disk import (
     expecting_empty_disk,
     fresh_name,
+    keys_for_kind,
     new_disk,
     require_creatable,
     require_unused_name,
@@ -192,7 +193,7 @@ class Attach(Action):
             raise UsageError("--parent cannot be combined with --kind or --sector-size")
         size = requested_size(self.size, context) if self.size else 0
         image = NewImage(
-            FORMATS[self.format] if self.format else format_of(path),
+            self._image_format,
             ImageKind.DIFFERENCING if parent else ImageKind(self.kind or "dynamic"),
             size and parse_disk_size(self.size, self.sector_size or SECTOR_BYTES),
             parse_size(self.block_size) if self.block_size else 0,
@@ -297,7 +298,7 @@ class Attach(Action):
         if self.name and not is_volatile(self.disk):
             warn_of_known_name(name, image, known, context.inform)
         block_size = keys.pop("block_size", new.block_size)
-        is_raw = (FORMATS[self.format] if self.format else format_of(image)) is ImageFormat.RAW
+        is_raw = self._image_format is ImageFormat.RAW
         if block_size != new.block_size and not is_raw and image.exists():
             raise UsageError(f"{image}: has {new.block_size}-byte sectors; omit --sector-size")
         written: str | None = self.format
@@ -324,6 +325,8 @@ class Attach(Action):
             "block_size": self.sector_size,
             "physical_block_size": self.physical_sector_size,
         }
+        if self._creates_file:
+            keys |= keys_for_kind(self.kind, self._image_format)
         for key in (*keys_with(Trait.UNIQUE, DiskConfig), "vendor", "product"):
             keys[key] = getattr(self, key)
         return {key: value for key, value in keys.items() if value is not None}
@@ -351,6 +354,10 @@ class Attach(Action):
     def _is_former_ram_disk(self, config: Config, disk: str) -> bool:
         """Return whether this is a RAM disk whose name no persistent disk was served under."""
         return is_volatile(self.disk) and not was_served(disk, config)
+
+    @property
+    def _image_format(self) -> ImageFormat:
+        return FORMATS[self.format] if self.format else format_of(Path(self.disk))
 
     @property
     def _is_new(self) -> bool:

@@ -33,6 +33,7 @@ from .mappings import (
 )
 from .new_disk import (
     expecting_empty_disk,
+    keys_for_kind,
     new_image_path,
     require_creatable,
     take_name,
@@ -93,7 +94,10 @@ class CreateDisk(Action):
             image = new_image_path(config, context.file, name, FORMATS[self.format], directory)
             size = requested_size(self.size, context)
             path = relative_path(image, context.file)
-            add_disk(edit.document, name, path, 512, size_bytes=size, kind=self.kind)
+            keys = keys_for_kind(self.kind, FORMATS[self.format])
+            add_disk(
+                edit.document, name, path, 512, size_bytes=size, kind=self.kind, other_keys=keys
+            )
             lun = (
                 None
                 if target is None

@@ -169,6 +169,13 @@ def _reject_misspelled_name(image: Path) -> None:
             raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
 
 
+def keys_for_kind(kind: str | None, image_format: ImageFormat) -> dict[str, bool]:
+    """Return the keys that keep a trim from freeing a new fixed image. A VHDX needs none."""
+    if kind == "fixed" and image_format is not ImageFormat.VHDX:
+        return {"thin": False}
+    return {}
+
+
 def require_creatable(context: ActionContext, edit: ConfigEdit, name: str, named: Needs) -> None:
     """Raise ExpectedError if the server would fail to create the disk's missing image file.
 

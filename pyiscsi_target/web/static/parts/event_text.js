@@ -40,6 +40,7 @@ const SENTENCES = {
   disk_file_back: ({ disk }) => `The image file of disk "${disk}" is available again`,
   disk_file_lost: ({ disk }) => `The image file of disk "${disk}" was moved, replaced or deleted, or its drive was disconnected`,
   disk_hangs: ({ disk, waited_s: waited }) => `Disk "${disk}" has not responded for ${wait(waited)}`,
+  disk_not_allocated: ({ disk }) => `The space of fixed disk "${disk}" could not be allocated`,
   disk_not_grown: ({ disk }) => `Disk "${disk}" could not be expanded`,
   disk_not_ready: ({ disk }) => `Disk "${disk}" is not ready`,
   disk_size_outdated: ({ disk }) => `Disk "${disk}" is larger than its size in the config`,

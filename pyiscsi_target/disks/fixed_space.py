@@ -1,0 +1,129 @@
+"""Keeps the space of a fixed raw or VHD image allocated when it is expanded or restored.
+
+A fixed VHDX does that itself. A raw file or a fixed VHD may just as well be sparse, so the config
+decides: it has `kind = "fixed"`, or `thin = false` for an image that is fully allocated.
+
+A requested expansion allocates first, and fails if it cannot. A start, a merge or a restore must
+work on a full drive, so it allocates last, and only if there is room. Where the file system cannot
+preallocate, only the free space is checked, because writing zeroes could take hours.
+"""
+
+import logging
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from ..log import log_event
+from ..storage.base import BackingStore, StorageError
+from ..storage.file.allocation import space_used
+from ..storage.file.errors import open_error
+from ..storage.raw import RawStore
+from ..storage.space import Reserves, SpacePlan
+from ..util.threads import run_in_thread
+from .backend import Backend
+from .change_tracker import layers
+
+_log = logging.getLogger(__name__)
+
+
+class FixedSpace:
+    """The space of one disk during one operation. Does nothing unless the disk is fixed."""
+
+    def __init__(self, name: str, plan: SpacePlan | None, start_bytes: int) -> None:
+        self._name = name
+        self._plan = plan  # None if the disk is not fixed
+        self._start_bytes = start_bytes  # its size before the operation
+
+    @classmethod
+    async def of(
+        cls, backend: Backend, store: BackingStore, reserves: Reserves | None = None
+    ) -> "FixedSpace":
+        """Examine a disk before an operation changes its image."""
+        image = _flat_image(store)
+        plan = None
+        if backend.config.kind == "fixed" or not backend.config.thin:
+            with suppress(StorageError):  # the operation reports a drive that has failed
+                plan = await run_in_thread(partial(_plan_if_fixed, backend, image, reserves or {}))
+        return cls(backend.name, plan, image.size_bytes if image else 0)
+
+    async def check_expansion(self, store: BackingStore, size_bytes: int) -> None:
+        """Raise StorageError if the drive has no room for an expansion to this size."""
+        if image := self._image(store):
+            await self._require_room(image, self._start_bytes, size_bytes)
+
+    @asynccontextmanager
+    async def expanding(self, store: BackingStore, size_bytes: int) -> AsyncIterator[None]:
+        """Allocate the space that the block will add to the disk. Raises StorageError."""
+        image = self._image(store)
+        if image is None or size_bytes <= self._start_bytes:
+            yield
+            return
+        await self.check_expansion(store, size_bytes)
+        try:
+            await image.file.reserve(self._start_bytes, size_bytes - self._start_bytes)
+            yield
+        except StorageError:
+            with suppress(StorageError):  # truncating frees what lies beyond the end of the file
+                await image.file.set_size(await run_in_thread(image.file.measure_blocking))
+            raise
+
+    async def allocate(self, store: BackingStore, *, is_replaced: bool = False) -> None:
+        """Allocate what the operation has added, or all of a replaced image. Logs a failure."""
+        image = self._image(store)
+        start_bytes = 0 if is_replaced else self._start_bytes
+        if image is None or image.size_bytes <= start_bytes:
+            return
+        try:
+            await self._require_room(image, start_bytes, image.size_bytes)
+            await image.file.reserve(start_bytes, image.size_bytes - start_bytes)
+            await image.flush()
+        except StorageError as error:
+            hint = "the disk works, but its writes will fail if the drive fills up"
+            log_event(
+                _log,
+                logging.WARNING,
+                "disk_not_allocated",
+                disk=self._name,
+                reason=error,
+                hint=hint,
+            )
+
+    def _image(self, store: BackingStore) -> RawStore | None:
+        return None if self._plan is None else _flat_image(store)
+
+    async def _require_room(self, image: RawStore, start_bytes: int, end_bytes: int) -> None:
+        assert self._plan is not None
+        used_bytes = await run_in_thread(partial(_used_bytes, image))
+        need_bytes = end_bytes - max(start_bytes, used_bytes)
+        await run_in_thread(partial(self._plan.require, need_bytes, is_data=False))
+
+
+def _flat_image(store: BackingStore) -> RawStore | None:
+    """Return the writable raw image or fixed VHD behind a store, which is a parent in a merge."""
+    *_, root = layers(store)
+    if isinstance(root, RawStore) and not root.capabilities.read_only:
+        return root
+    return None
+
+
+def _plan_if_fixed(
+    backend: Backend, image: RawStore | None, reserves: Reserves
+) -> SpacePlan | None:
+    path = backend.path
+    if path is None or (os.path.exists(path) and not os.path.isfile(path)):
+        return None
+    is_allocated = image is not None and _used_bytes(image) >= image.size_bytes
+    if backend.config.kind != "fixed" and not is_allocated:
+        return None
+    # Not the whole reserve, or a restore on a full drive could not take back what it has freed.
+    return SpacePlan(path, "a fixed image", reserves, advice="free some space").temporary()
+
+
+def _used_bytes(image: RawStore) -> int:
+    path = Path(image.file.name)
+    try:
+        return space_used(path, os.stat(image.locked_fd or path))
+    except OSError as error:
+        raise open_error(error, str(path)) from error
