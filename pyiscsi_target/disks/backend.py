@@ -6,11 +6,13 @@ rest: it retries opening the disk, presents it to initiators, and acts on the re
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 
 from ..config.model import Config, DiskConfig
+from ..state.store import StateError
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.chain import ParentPaths
 from ..storage.blocks.content import require_no_data
@@ -19,6 +21,8 @@ from ..storage.file.drives import Drive
 from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers
 from ..storage.schemes import DRIVE, FILE, KINDS, Kind, kind_of
+from .identity.detached import detachment_of
+from .identity.document import IdentityRecord
 from .identity.records import DiskRecords
 from .lost_files import LostFile, OpenFiles
 
@@ -124,8 +128,17 @@ class Backend(ABC):
     def accept_device(self) -> None:  # noqa: B027
         """Record the device that is now at the path as the disk's own. Blocking."""
 
-    def record_detachment(self) -> None:  # noqa: B027
+    def record_detachment(self, *, was_available: bool) -> None:
         """Record that the closed disk was removed from the config. Blocking."""
+        if not self.config.is_backed_up:  # a RAM disk or a DVD drive has no image of its own
+            return
+        with suppress(StateError):  # the disk has already been removed
+            if was_available:
+                detached = detachment_of(self.path, self.config, None)
+            else:  # its file system may hang
+                record = self.records.of(self.name) or IdentityRecord()
+                detached = detachment_of(None, self.config, record.detached)
+            self.records.change(self.name, IdentityRecord(detached=detached))
 
     async def remember_size(self, size_bytes: int) -> None:  # noqa: B027
         """Record the disk's new size. Raises StorageError."""

@@ -16,7 +16,7 @@ from ..storage.schemes import split, without_filters
 from ..util.threads import run_in_thread
 from .backend import Backend, OpenOptions, ProbeResult
 from .file_checks import require_configured_size, require_not_truncated
-from .identity.document import ImageRecord
+from .identity.document import IdentityRecord, ImageRecord
 from .identity.records import DiskRecord, last_served, state_errors
 
 _log = logging.getLogger(__name__)
@@ -174,4 +174,4 @@ class Ceph(Backend):
             self.config.image_format, size_bytes, ImageRecord(path=self.config.path)
         )
         with state_errors():
-            self.records.change(self.name, served.entry)
+            self.records.change(self.name, served.entry | IdentityRecord(detached=None))

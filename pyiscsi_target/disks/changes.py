@@ -325,18 +325,18 @@ class DiskChanges:
 
     async def close_removed(self) -> None:
         """Close the removed disks once their outstanding commands have finished."""
-        detached: dict[str, ServedDisk] = {}
+        recorders = {}
         for disk in self._removed:
             await disk.unit.tasks.ended(list(disk.unit.tasks.unfinished))
             await disk.stop_opening()
-            # The file system of a disk that could not be opened may hang.
             was_available = disk.store is not None or disk in self._closed or is_released(disk)
             await disk.close()
-            if was_available:
-                detached[disk.name] = disk
-        async with self._disks.changing_together(detached):
-            for disk in detached.values():
-                await run_in_thread(disk.backend.record_detachment)
+            recorders[disk.name] = partial(
+                disk.backend.record_detachment, was_available=was_available
+            )
+        async with self._disks.changing_together(recorders):
+            for record in recorders.values():
+                await run_in_thread(record)
         for disk in self._removed:
             self._disks.removed.remove(disk)
 

@@ -19,6 +19,7 @@ import pytest
 from pyiscsi_target.client import CommandFailed, ConnectionLost
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.client.session import Portal, Session
+from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks import served
 from pyiscsi_target.disks import watch as disk_watch
 from pyiscsi_target.disks.backend import OpenOptions
@@ -33,6 +34,7 @@ from pyiscsi_target.storage.ceph.image_name import ImageName
 from pyiscsi_target.storage.ceph.objects import SharedObject
 from pyiscsi_target.storage.ceph.pool_space import PoolSpace
 from tests.support.ceph.cluster import running_ceph
+from tests.support.frontends.commands import change
 from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.live import MIB, Live, config_of, serving
 from tests.support.servers.server import PROGRAM, ROOT, TARGET, Setup
@@ -83,6 +85,15 @@ def fill_at(cluster, ratio):
     """Make the cluster report that it is full at this usage ratio."""
     for name, factor in (("nearfull", 0.8), ("backfillfull", 0.9), ("full", 1)):
         cluster.ceph("osd", f"set-{name}-ratio", str(ratio * factor))
+
+
+async def test_attached_image_gets_its_settings_back(start, tmp_path):
+    file = tmp_path / "config.toml"
+    async with start(block_size=4096, max_iops=5000):
+        await change(file, "disk", "detach", "disk", "--force")
+        await change(file, "disk", "attach", IMAGE["path"])
+    disk = load_config(file).disks["disk"]
+    assert (disk.block_size, disk.max_iops) == (4096, 5000)
 
 
 async def test_new_image_keeps_its_data_across_restarts(start):

@@ -383,6 +383,18 @@ def test_address_is_disabled_and_enabled_on_a_server_that_listens_on_all(powersh
 
 
 @pytest.mark.exhaustive
+def test_fixed_vhd_keeps_its_space_after_it_is_imported_again(powershell, config, tmp_path):
+    powershell.run(
+        "$null = New-IscsiVirtualDisk T:/thick.vhd 8MB -UseFixed\n"
+        "Remove-IscsiVirtualDisk T:/thick.vhd\n"
+        "Import-IscsiVirtualDisk T:/thick.vhd\n"
+        "Resize-IscsiVirtualDisk T:/thick.vhd 16MB"
+    )
+    assert not load_config(config).disks["thick"].thin
+    assert (tmp_path / "thick.vhd").stat().st_blocks * 512 >= 16 * MIB
+
+
+@pytest.mark.exhaustive
 def test_sizes_are_rounded_up_to_whole_sectors(powershell):
     sizes = powershell.run(
         "(New-IscsiVirtualDisk T:/4k.vhdx 1.1GB -LogicalSectorSizeBytes 4096).Size\n"

@@ -284,7 +284,7 @@ class Reach(IntEnum):
     COPIED = auto()
     """A disk that is restored as a copy gets it too."""
     INHERITED = auto()
-    """A clone gets it too."""
+    """A clone gets it too, and a detached disk gets it back."""
 
 
 class Trait(Enum):

@@ -9,14 +9,15 @@ images that were copied along with it.
 
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ...config.editing.edit import exact_size
 from ...config.model import DiskConfig
-from ...config.tables.fields import Trait, keys_with
+from ...config.tables.fields import Reach, Trait, keys_with
 from ...state.store import StateError, StateReader
 from ...storage.file.file_mark import file_mark
 from ...storage.formats import ImageFormat, format_of
@@ -38,21 +39,39 @@ class DetachedImage:
     is_created: bool
     is_modified: bool
     """Whether something has written to it since it was detached."""
-    was_read_only: bool
-    settings: Mapping[str, Any]
-    """The config keys that determined its identity and layout."""
 
 
-def detachment_of(image: Path, disk: DiskConfig) -> Detachment | None:
-    """Describe the detachment of a closed image, or None if it is missing. Blocking."""
-    if (modified_ns := _modified_ns(image)) is None:
-        return None
-    record = Detachment(time_s=time.time(), modified_ns=modified_ns, read_only=disk.read_only)
-    kept = set(keys_with(Trait.REATTACHED, DiskConfig))
-    settings = disk.model_dump(mode="json", include=kept, exclude_defaults=True)
+def detachment_of(image: Path | None, disk: DiskConfig, earlier: Detachment | None) -> Detachment:
+    """Describe the detachment of a closed disk. Blocking.
+
+    `image` is None if it must not be examined. An `earlier` detachment is still recorded if the
+    disk has not been served since.
+    """
+    layout = set(keys_with(Trait.REATTACHED, DiskConfig))
+    settings = disk.model_dump(mode="json", include=layout, exclude_defaults=True)
     if disk.image_format is ImageFormat.RAW:  # or it would be guessed from the disk's data
         settings["block_size"] = disk.block_size
-    return record | Detachment(settings=settings) if settings else record
+    others = {*keys_with(Reach.INHERITED, DiskConfig), "space_limit"} - layout
+    record = (earlier or Detachment()) | Detachment(
+        read_only=disk.read_only,
+        discard_on_exit=disk.discard_on_exit,
+        settings=settings,
+        other_settings=_as_in_config(disk, others),
+    )
+    if image is not None and (modified_ns := _modified_ns(image)) is not None:
+        record |= Detachment(time_s=time.time(), modified_ns=modified_ns)
+    return record
+
+
+def _as_in_config(disk: DiskConfig, keys: set[str]) -> dict[str, Any]:
+    """Return those of the keys that are set, spelled so that a config accepts them."""
+    values = disk.model_dump(mode="json", include=keys, exclude_unset=True)
+    for key in values.keys() & {"space_limit", "space_warning"}:
+        values[key] = exact_size(values[key])
+    if disk.max_throughput is not None:
+        amount = exact_size(disk.max_throughput)
+        values["max_throughput"] = f"{amount} B/s" if isinstance(amount, int) else f"{amount}/s"
+    return values
 
 
 def _modified_ns(image: Path) -> int | None:
@@ -98,7 +117,7 @@ def adopt_copied_images(records: Records, state_dir: Path) -> None:
             records[name] = record.without("created") | IdentityRecord(image=image.without("file"))
             continue
         records[name] |= IdentityRecord(image=copy)
-        if record.detached is not None:  # most ways of copying change the time
+        if record.detached and record.detached.time_s:  # most ways of copying change the time
             modified = Detachment(modified_ns=_modified_ns(Path(copy.path)))
             records[name] |= IdentityRecord(detached=record.detached | modified)
 
@@ -122,8 +141,6 @@ def recorded_images(state_dir: Path) -> Iterator[DetachedImage]:
             detached.time_s,
             is_created=record.created is True and image.state in (None, state_mark),
             is_modified=detached.modified_ns != _modified_ns(path),
-            was_read_only=detached.read_only,
-            settings=detached.settings,
         )
 
 
@@ -160,7 +177,7 @@ def known_raw_image(image: Path, state_dir: Path) -> KnownRawImage | None:
         for record in KnownDisks(state_dir).records_of(image):
             if record.format != "raw":
                 continue
-            if record.detached is None:
+            if record.detached is None or record.detached.time_s is None:
                 return KnownRawImage()
             # Writing to a device does not reliably change its modification time.
             if record.detached.modified_ns == modified_ns and image.is_file():

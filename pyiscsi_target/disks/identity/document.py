@@ -64,10 +64,12 @@ class ImageRecord(_Stored):
 class Detachment(_Stored):
     """The moment at which a disk was removed from the config. See `detached`."""
 
-    time_s: float | None = None
+    time_s: float | None = None  # None if the image could not be examined
     modified_ns: int | None = None  # of the image
     read_only: bool = False
+    discard_on_exit: bool = False
     settings: dict[str, Any] = {}  # the config keys that determined its identity and layout
+    other_settings: dict[str, Any] = {}  # separate, because older versions apply all `settings`
 
 
 class RestoreRecord(_Stored):

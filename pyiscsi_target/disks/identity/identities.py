@@ -89,6 +89,10 @@ def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
         if name not in records:
             return
         image, recorded = mark_image(disk.path, directory), records[name].last_image
+        if disk.is_backed_up:
+            file = Path(image.path) if image.file and image.path else None
+            detached = detachment_of(file, disk, records[name].detached)
+            records[name] |= IdentityRecord(detached=detached)
         if recorded.device and recorded.path == image.path:
             return  # the path may lead to another device by now
         if recorded != image:
@@ -98,8 +102,6 @@ def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
             if not is_same_file(recorded, image):
                 records[name] = records[name].without("created")
             assign_images(records, {name: image})
-        if image.file and image.path:
-            records[name] |= IdentityRecord(detached=detachment_of(Path(image.path), disk))
 
 
 async def store_cache_off_by(store: StateStore, name: str, initiators: frozenset[str]) -> None:

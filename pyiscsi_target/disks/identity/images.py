@@ -23,7 +23,7 @@ from ...storage.file.file_mark import file_mark
 from ...storage.formats import format_of
 from ...storage.schemes import image_path, resolve_path
 from ...util.files import open_file
-from .document import IdentityRecord, ImageRecord, Records, load_records
+from .document import Detachment, IdentityRecord, ImageRecord, Records, load_records
 
 
 def describe_image(path: str, state_dir: Path) -> ImageRecord:
@@ -93,6 +93,10 @@ class KnownDisks:
     def format_of(self, name: str) -> str | None:
         """Return the format that a disk was last served in, if that is recorded."""
         return self._disks[name].format if name in self._disks else None
+
+    def detachment_of(self, name: str) -> Detachment:
+        """Return what was recorded when a disk was detached, or an empty record."""
+        return self._disks.get(name, IdentityRecord()).detached or Detachment()
 
     def names_of(self, image: Path) -> list[str]:
         """Return the names of the disks that were served from this image. Blocking."""

@@ -12,12 +12,12 @@ from pydantic import Field
 
 from ....config.editing.create import NewDisk
 from ....config.editing.edit import ConfigEdit, add_disk, disk_name
+from ....config.editing.settings import as_text
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
 from ....config.tables.fields import Trait, keys_with
 from ....config.values import format_size, parse_disk_size, parse_size
 from ....disks.file_checks import require_right_file, was_served
-from ....disks.identity.detached import recorded_images
 from ....disks.identity.images import KnownDisks
 from ....disks.identity.records import DiskRecord
 from ....state.store import is_in_use
@@ -28,7 +28,6 @@ from ....storage.create import SECTOR_BYTES, NewImage
 from ....storage.directories import folders_of
 from ....storage.formats import FORMATS, ImageFormat, format_of
 from ....storage.images.neighbors import Neighbors
-from ....storage.images.orphans import identity, parents_of
 from ....storage.images.snapshots import list_snapshots
 from ....storage.schemes import NO_DISC, is_volatile, split
 from ....util.errors import ErrorKind, UsageError
@@ -62,6 +61,7 @@ from .new_disk import (
     warn_of_known_name,
 )
 from .new_image import PlannedImage
+from .previous_settings import previous_settings, rejected_keys
 from .web_images import usable_image
 
 _NOT_FOR_DRIVES = "size format create kind parent block_size sector_size physical_sector_size"
@@ -72,8 +72,9 @@ class Attach(Action):
     """Add DISK, an image file or a device, to the config, and map it to a target.
 
     A running server starts serving the disk immediately. An image that was detached gets its
-    previous serial number and WWN again. To keep those of a disk from another iSCSI target, use
-    --serial, --naa and the related options. A RAM disk loses its reservations.
+    previous serial number, WWN and settings again, but is writable. To keep the identity of a disk
+    from another iSCSI target, use --serial, --naa and the related options. A RAM disk loses its
+    reservations.
     """
 
     command = "disk attach"
@@ -209,11 +210,12 @@ class Attach(Action):
             )
             image, parent = Path(self.disk), Path(self.parent) if self.parent else None
             disk, named = find_disk(config, self.disk), image_needs(image, parent)
+            restored = ""
             if self.cdrom:  # several drives may have the same disc
                 disk, named = self._add_drive(context, edit)
             elif disk is None:
                 with self._offering_parent(context):
-                    disk = self._add_image(context, edit)
+                    disk, restored = self._add_image(context, edit)
             elif target is None or self._describes_new_disk():
                 message = "is already in the config"
                 if target is not None:
@@ -235,6 +237,9 @@ class Attach(Action):
                 take_name(context, config, disk, keeps_identity=is_returning)
             noun = "DVD drive" if self.cdrom else "disk"
             result = f'Attached {noun} "{disk}" {describe_mapping(target, lun)}.'
+            if restored:
+                context.explain(f"Its previous settings will be restored: {restored}.")
+                result += f" Restored its previous settings: {restored}."
             is_empty = self.size is not None and not (split(self.disk)[0] or image.exists())
             with expecting_empty_disk(context, config, disk) if is_empty else nullcontext():
                 outcome = context.apply(edit, result, named={} if disk in config.disks else named)
@@ -278,8 +283,8 @@ class Attach(Action):
         add_disk(edit.document, name, path, SECTOR_BYTES, other_keys=keys)
         return name, needs
 
-    def _add_image(self, context: ActionContext, edit: ConfigEdit) -> str:
-        """Add an image that is not in the config yet, and return the name of its disk."""
+    def _add_image(self, context: ActionContext, edit: ConfigEdit) -> tuple[str, str]:
+        """Add an image to the config. Return its disk's name and the settings that it got back."""
         image, name, config = Path(self.disk), self.name, edit.config
         if name in config.disks:
             message = "already exists; use a different " + context.wording(cli="--name", web="name")
@@ -291,7 +296,9 @@ class Attach(Action):
         if self._is_new:
             name = name or fresh_name(disk_name(image), config.disks)
         name = name or unused_name(image, config.disks, known, rename, context.inform)
-        keys = _previous_settings(name, image, config, context) | self._config_keys(context)
+        previous = {} if self._is_new else previous_settings(name, image, config, known, context)
+        options = self._config_keys(context)
+        keys = previous | options
         if self.close_when_unmapped and _can_close(config, context):
             keys["close_when_unmapped"] = True
         new = self._inspect(context, config, keys.get("differencing_of"))
@@ -304,6 +311,12 @@ class Attach(Action):
         written: str | None = self.format
         if self.name and not written and "format" not in keys:
             written = _converted_format(name, image, known)
+        table = {"path": new.path, "format": written, "block_size": block_size, **keys}
+        restored = {key: value for key, value in previous.items() if key not in options}
+        for key in sorted(rejected_keys(table, context.file) & restored.keys()):
+            context.inform(logging.WARNING, f"{image}: its previous {key} no longer applies")
+            keys.pop(key, None)
+            del restored[key]
         add_disk(
             edit.document, name, new.path, block_size, written, new.size_bytes, other_keys=keys
         )
@@ -314,7 +327,7 @@ class Attach(Action):
                 if self.name and was and not (self.create or split(self.disk)[0]):
                     require_right_file(image, disk, DiskRecord(FORMATS[was]))
             context.explain(f"A {format_size(new.size_bytes)} image will be created: {image}")
-        return name
+        return name, ", ".join(f"{key} = {as_text(value)}" for key, value in restored.items())
 
     def _config_keys(self, context: ActionContext) -> dict[str, Any]:
         parent = self.parent and relative_path(Path(os.path.abspath(self.parent)), context.file)
@@ -417,30 +430,3 @@ def _converted_format(name: str, image: Path, known: KnownDisks) -> str | None:
             f" otherwise --format {was}",
         )
     return now
-
-
-def _previous_settings(
-    name: str, image: Path, config: Config, context: ActionContext
-) -> dict[str, Any]:
-    """Return the config keys that the image had as disk `name`, before it was detached."""
-    settings: dict[str, Any] = {}
-    for one in recorded_images(config.server.state_dir):
-        if identity(one.path) != identity(image):
-            continue
-        if one.was_read_only:
-            context.inform(
-                logging.WARNING,
-                f'{image}: disk "{one.name}" was read-only, but is attached as writable; to protect'
-                " it, set read_only = true in the config",
-            )
-        if one.name == name:
-            settings = dict(one.settings)
-            if settings.get("block_size") == SECTOR_BYTES:  # `new_disk` knows if that still holds
-                del settings["block_size"]
-    for key in keys_with(Trait.UNIQUE, DiskConfig):  # a copy of the image may have taken it over
-        if any(getattr(disk, key) == settings.get(key, "") for disk in config.disks.values()):
-            del settings[key]
-    parent = settings.pop("differencing_of", None)
-    if parent and identity(Path(parent)) in map(identity, parents_of(image)):
-        settings["differencing_of"] = relative_path(Path(parent), context.file)
-    return settings

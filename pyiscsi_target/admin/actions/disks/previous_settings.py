@@ -1,0 +1,71 @@
+"""Finds the settings that a detached disk gets back, along with its identity, when it is attached.
+
+Initiators see the same disk again, so they would not notice that its write cache is now on, for
+example. Write protection does not return, because such an image is often attached to patch it.
+"""
+
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+
+from ....config.model import Config, DiskConfig
+from ....config.tables.fields import LoadContext, Trait, keys_with
+from ....disks.identity.detached import recorded_images
+from ....disks.identity.images import KnownDisks
+from ....storage.create import SECTOR_BYTES
+from ....storage.images.orphans import identity, parents_of
+from ..configs import relative_path
+from ..context import ActionContext
+
+
+def previous_settings(
+    name: str, image: Path, config: Config, known: KnownDisks, context: ActionContext
+) -> dict[str, Any]:
+    """Return the keys that disk `name` had when it was detached, and warn if it was protected."""
+    former_names = known.names_of(image)
+    for recorded in recorded_images(config.server.state_dir):  # also if `image` is a link
+        if identity(recorded.path) == identity(image):
+            former_names.append(recorded.name)
+    _warn_if_protected([name, *former_names], image, known, context)
+    detachment = known.detachment_of(name)
+    settings = detachment.settings | detachment.other_settings
+    if name not in former_names or settings.get("block_size") == SECTOR_BYTES:
+        settings.pop("block_size", None)  # `new_disk` knows if that still holds
+    for key in keys_with(Trait.UNIQUE, DiskConfig):  # a copy of the image may have taken it over
+        if any(getattr(disk, key) == settings.get(key, "") for disk in config.disks.values()):
+            del settings[key]
+    parent = settings.pop("differencing_of", None)
+    if parent and identity(Path(parent)) in map(identity, parents_of(image)):
+        settings["differencing_of"] = relative_path(Path(parent), context.file)
+    return settings
+
+
+def _warn_if_protected(
+    names: list[str], image: Path, known: KnownDisks, context: ActionContext
+) -> None:
+    for name in names:
+        detachment = known.detachment_of(name)
+        if detachment.read_only:
+            was, key = "was read-only", "read_only"
+        elif detachment.discard_on_exit:
+            was, key = "discarded its writes", "discard_on_exit"
+        else:
+            continue
+        context.inform(
+            logging.WARNING,
+            f'{image}: disk "{name}" {was}, but is attached as writable; to protect it, set'
+            f" {key} = true in the config",
+        )
+        return
+
+
+def rejected_keys(table: Mapping[str, Any], file: Path) -> set[str]:
+    """Return the keys that a disk cannot have, such as `space_limit` after a conversion to raw."""
+    try:
+        DiskConfig.model_validate(table, context=LoadContext(file.absolute().parent))
+    except ValidationError as error:
+        return {str(detail["loc"][0]) for detail in error.errors() if detail["loc"]}
+    return set()
