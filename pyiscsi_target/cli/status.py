@@ -10,9 +10,10 @@ from pathlib import Path
 import click
 from rich.console import Console
 
-from ..admin.control import Json, ask
+from ..admin.control import Json, NotRunning, ask
 from ..admin.control.names import short_names
 from ..config.load import load_config
+from ..config.model import ServerConfig
 from ..config.values import format_size
 from ..log import Field, KeyValueFormatter
 from .common.config_file import config_argument
@@ -52,14 +53,11 @@ def status(config: Path, watch: bool, dismiss: str | None, dry_run: bool, as_jso
         return
     if dry_run:
         raise click.UsageError("--dry-run can only be used with --dismiss")
-    directory = load_config(config).server.state_dir
+    server = load_config(config).server
     console = Console()
     with contextlib.suppress(KeyboardInterrupt):
         while True:
-            if watch:  # unlike "status", this makes the server ping the owners of the disks
-                report = ask(directory, "live", after=time.time())["status"]
-            else:
-                report = ask(directory, "status")
+            report = _ask_for_status(server, watch=watch)
             if as_json:
                 echo_json(report)
             else:
@@ -70,6 +68,20 @@ def status(config: Path, watch: bool, dismiss: str | None, dry_run: bool, as_jso
             if not watch:
                 return
             time.sleep(WATCH_INTERVAL_S)
+
+
+def _ask_for_status(server: ServerConfig, *, watch: bool) -> Json:
+    try:
+        if watch:  # unlike "status", this makes the server ping the owners of the disks
+            report: Json = ask(server.state_dir, "live", after=time.time())["status"]
+            return report
+        return ask(server.state_dir, "status")
+    except NotRunning as error:
+        from ..admin.hosting.state_advice import unreachable_server_warning  # slow to import
+
+        if warning := unreachable_server_warning(server):
+            raise NotRunning(warning) from error
+        raise
 
 
 def _dismiss(config: Path, alert: str, *, dry_run: bool, as_json: bool) -> None:

@@ -30,6 +30,12 @@ _BIND_OPTION: int = getattr(socket, "SO_EXCLUSIVEADDRUSE", socket.SO_REUSEADDR)
 # Linux's IP_FREEBIND and IPV6_FREEBIND, which the `socket` module lacks
 _FREEBIND = {socket.AF_INET: (socket.IPPROTO_IP, 15), socket.AF_INET6: (socket.IPPROTO_IPV6, 78)}
 
+# A server whose state directory was deleted cannot be reached, so its port is the only sign of it.
+ONLY_COPY_WARNING = (
+    "If this lab's files were deleted, the program on that port may have the only copy of its"
+    ' disks, so first read "The state directory was lost" under Emergencies in the manual'
+)
+
 _LIST_LISTENERS = {"linux": "ss -ltnp", "win32": "netstat -ano"}.get(sys.platform, "lsof -iTCP -P")
 _HINTS = {
     errno.EMFILE: shell.advice(
@@ -39,12 +45,13 @@ _HINTS = {
     errno.EACCES: shell.advice(
         posix="",
         windows="; another program has the port, such as Microsoft's iSCSI Target Server, or"
-        " Windows has reserved it: see `netsh interface ipv4 show excludedportrange tcp`",
+        " Windows has reserved it: see `netsh interface ipv4 show excludedportrange tcp`."
+        f" {ONLY_COPY_WARNING}",
     ),
     errno.EADDRINUSE: f"; stop the program that uses it (see `{_LIST_LISTENERS}`), which may be an"
     " earlier server for this config if the drive with its state directory was mounted after it"
     " started; or choose another port: `portals` in the config (--portal is only for"
-    " `serve IMAGE`)",
+    f" `serve IMAGE`). {ONLY_COPY_WARNING}",
 }
 _MISSING_HINT = "; use a local address, or 0.0.0.0 for all of them"
 _LATER = "; the server will listen on it as soon as it appears"
@@ -143,6 +150,13 @@ def bind(
     return listening
 
 
+def is_port_conflict(error: OSError) -> bool:
+    """Return whether `bind` has failed because another program has the port."""
+    if sys.platform == "win32" and error.errno == errno.EACCES:  # it has exclusive use
+        return True
+    return error.errno == errno.EADDRINUSE
+
+
 @contextmanager
 def _sharing_port(sockets: Sequence[socket.socket]) -> Iterator[None]:
     """Let sockets overlap during the block, such as 0.0.0.0:3260 and 192.0.2.1:3260."""
@@ -206,8 +220,7 @@ class Portals:
         if refused or (missing and not is_reached):
             self.discard()
             wrong |= refused
-            reasons = (f"portal {endpoint}: {why}" for endpoint, why in wrong.items())
-            raise PortalError("; ".join(reasons), wrong)
+            raise PortalError(_describe_refusals(wrong), wrong)
         return {endpoint: why for endpoint, why in wrong.items() if endpoint.host != "::"}
 
     def planned(self, endpoints: Sequence[Endpoint]) -> list[Portal]:
@@ -303,6 +316,14 @@ class Portals:
     def _require_open(self) -> None:
         if self._closed:
             raise PortalError("the server is stopping")
+
+
+def _describe_refusals(reasons: Mapping[Endpoint, str]) -> str:
+    """State each reason once, because the IPv4 and IPv6 portals usually fail together."""
+    portals: dict[str, list[str]] = {}
+    for endpoint, why in reasons.items():
+        portals.setdefault(why, []).append(f"portal {endpoint}")
+    return "; ".join(f"{' and '.join(names)}: {why}" for why, names in portals.items())
 
 
 def _reason(endpoint: Endpoint, error: OSError) -> str:

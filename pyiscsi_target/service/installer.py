@@ -15,7 +15,7 @@ from ..config.editing.create import appliance_config_text, write_config
 from ..config.load import config_from_text, load_config
 from ..config.model import Config
 from ..config.values import Endpoint, format_size, parse_endpoint
-from ..server.portal import bind
+from ..server.portal import ONLY_COPY_WARNING, bind
 from ..state.store import is_in_use
 from ..util.errors import ExpectedError, UsageError
 from ..windows.service_command import InstalledService, State
@@ -350,7 +350,8 @@ def _require_free_ports(system: System, config: Config, file: Path) -> None:
                     "Microsoft's iSCSI Target Server, probably; stop and disable its service"
                     f" ({MICROSOFT_TARGET})"
                 )
-            raise ExpectedError(f"{endpoint} is in use by {user}, or {remedy}") from error
+            message = f"{endpoint} is in use by {user}, or {remedy}. {ONLY_COPY_WARNING}"
+            raise ExpectedError(message) from error
 
 
 def _is_running(system: System, name: str) -> bool:

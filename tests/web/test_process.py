@@ -282,6 +282,7 @@ def test_disks_are_served_if_the_web_port_is_in_use(tmp_path):
         with serving(Setup(DISKS, server={"web": address}), tmp_path) as server:
             line = server.process.wait_for_line("event=no_web").string
             assert f'address={address} reason="Address already in use"' in line
+            assert "only copy" in line
             assert ask(tmp_path / "state", "status")["server"]["web"] is None
 
 

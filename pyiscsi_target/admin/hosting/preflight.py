@@ -25,7 +25,14 @@ from ...disks.state_router import StateRouter, state_to_read
 from ...server.identity.lun_history import remember_luns
 from ...server.identity.port_numbers import number_ports, portal_tags
 from ...server.limits.descriptors import descriptor_shortage
-from ...server.portal import PortalError, Portals, bind, overlaps
+from ...server.portal import (
+    ONLY_COPY_WARNING,
+    PortalError,
+    Portals,
+    bind,
+    is_port_conflict,
+    overlaps,
+)
 from ...server.reload.deferred_targets import without_pool
 from ...state.owned_object import OwnedByOther
 from ...state.pools import NoPool
@@ -148,6 +155,8 @@ def web_problems(server: ServerConfig, own: Sequence[Endpoint]) -> Iterator[Mess
             bind(Endpoint(endpoint.host, 0) if is_own else endpoint, listens=False).close()
         except OSError as error:
             why = "this machine does not have the address" if is_missing(error) else error.strerror
+            if is_port_conflict(error):
+                why = f"{why}. {ONLY_COPY_WARNING}"
             yield ("server", key), f"{endpoint}: {why or error}"
 
 

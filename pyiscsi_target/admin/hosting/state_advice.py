@@ -9,14 +9,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from ...config.messages import Message
-from ...config.model import Config, DiskConfig
+from ...config.model import Config, DiskConfig, ServerConfig
 from ...disks.identity.detached import is_announced
 from ...disks.identity.document import load_records
 from ...disks.identity.images import KnownDisks, describe_image, has_same_path
 from ...disks.reservations import KnownReservations, read_boot_id
 from ...disks.state_router import state_to_read
 from ...server.identity.port_numbers import last_target_ports, number_ports, portal_tags
-from ...server.portal import Portal
+from ...server.portal import ONLY_COPY_WARNING, Portal, bind, is_port_conflict
 from ...server.reload.next_login import Layout
 from ...server.reload.plan import Finding
 from ...server.reload.registrations import Registrations, name_disks
@@ -125,3 +125,26 @@ def unknown_images(config: Config, base_dir: Path) -> Iterator[Message]:
 
 def _has_configured_wwn(disk: DiskConfig) -> bool:
     return bool(disk.naa or disk.eui64 or disk.t10_id)
+
+
+def unreachable_server_warning(server: ServerConfig) -> str | None:
+    """Return a warning if the state is missing and a portal's port is taken.
+
+    A server may then be running without its control socket. Starting another would create empty
+    images in place of deleted ones.
+    """
+    with suppress(StateError):
+        if load_records(StateReader(server.state_dir)):
+            return None
+    for portal in server.portals:
+        try:
+            bind(portal, listens=False).close()
+        except OSError as error:
+            if is_port_conflict(error):
+                return (
+                    f"no server can be reached: state_dir {server.state_dir} is missing or has no"
+                    f" disks, but {portal} is in use. Do not start or stop a server yet."
+                    f" {ONLY_COPY_WARNING}. If the drive with state_dir has dropped out, read"
+                    ' "A drive was disconnected" instead'
+                )
+    return None

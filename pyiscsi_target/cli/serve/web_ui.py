@@ -14,6 +14,7 @@ from ...config.model import Config
 from ...config.pipe import is_pipe
 from ...config.values import Endpoint
 from ...log import LogFormat, log_event
+from ...server.portal import ONLY_COPY_WARNING, is_port_conflict
 from ...util import shell
 from ...util.errors import ExpectedError
 from ...util.os_errors import reason
@@ -63,6 +64,8 @@ def _log_failure(error: OSError | ExpectedError, *endpoints: Endpoint | None) ->
     if isinstance(error, OSError):  # from the address or from the token file
         file, why = error.filename, reason(error)
         hint = None if file else "set `web` in the config to another address, or to `false`"
+        if hint and is_port_conflict(error):
+            hint += f". {ONLY_COPY_WARNING}"
     else:
         file, why, hint = None, str(error), "correct the certificate, and restart the server"
     address = ", ".join(dict.fromkeys(str(it) for it in endpoints if it))
