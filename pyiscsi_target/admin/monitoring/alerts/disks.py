@@ -114,6 +114,10 @@ class DiskAlerts:
         text = f'The drive of disk "{disk.name}" was disconnected or unmounted.'
         if not disk.unit.read_only:
             text += " Writes that were not flushed may be lost."
+        text += (  # a notification is then the only advice that the operator gets
+            " If state_dir was on that drive too, commands cannot reach the server, so follow"
+            ' "A drive was disconnected" under Emergencies in the manual.'
+        )
         remedy = f"It is available again. {_REOPEN}"
         if not all(file.is_replaced for file in disk.lost_files):
             remedy = f"Mount it again (XFS only after the disk has been reopened). {_REOPEN}"
