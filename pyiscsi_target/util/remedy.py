@@ -34,6 +34,7 @@ COMMANDS: Mapping[str, str] = {
     "free": "reservations CONFIG --purge {initiator}",
     "reload": "reload CONFIG",
     "rescue": "disk rescue {disk} --config CONFIG",
+    "restore": "disk restore {snapshot} {disk} --config CONFIG",
     "restore-disk": "backups restore CONFIG {folder} {disk}",
     "restore-identity": "backups restore-identity CONFIG",
     "run-backup-job": "schedule run CONFIG {name}",

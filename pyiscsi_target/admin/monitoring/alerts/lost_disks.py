@@ -53,7 +53,7 @@ class _Loss:
 
     image: Path
     copy: Image | None
-    snapshot: Snapshot | None  # the newest one, if it is newer than the copy
+    snapshot: Snapshot | None  # the newest usable one, unless the copy is newer
     is_parent: bool
 
 
@@ -177,7 +177,7 @@ class LostDisks:
         if disk not in self._found.not_ready:
             return replace(alert, settles_s=TRANSIENT_S)
         if disk is not None and disk in self._found.images:
-            return _with_backup(alert, self._found.images[disk], self._found.absent, config_file)
+            return _with_copies(alert, self._found.images[disk], self._found.absent, config_file)
         return alert
 
     def alerts(self, config_file: str) -> Iterator[Alert]:
@@ -240,36 +240,42 @@ def _recreated(disk: str, earlier: EarlierDisk, absent: Absent, config_file: str
     )
 
 
-def _with_backup(alert: Alert, loss: _Loss, absent: Absent, config_file: str) -> Alert:
+def _with_copies(alert: Alert, loss: _Loss, absent: Absent, config_file: str) -> Alert:
+    """Offer the snapshot and the backup that can replace a lost image, the newest first."""
     warnings = [*absent_warnings(absent, loss.copy)]
-    if loss.copy is None:
+    copies, restores = [], []
+    if loss.snapshot is not None:
+        taken = time_in_message(loss.snapshot.taken_s)
+        copies.append(f'Its newest usable snapshot is "{loss.snapshot.name}", from {taken}.')
+        arguments = {"snapshot": loss.snapshot.name, "disk": alert.disk}
+        restores.append(Remedy("Restore the snapshot", "restore", arguments, config_file))
+    if loss.copy is not None:
+        backup = loss.copy.backup.path
+        newest = "newest available" if warnings else "newest"
+        taken = time_in_message(loss.copy.manifest.time_s)
+        copies.append(f"Its {newest} backup is {backup}, from {taken}.")
+        arguments = {"folder": str(backup.parent), "disk": alert.disk}
+        label = "Restore the older backup" if restores else "Restore"
+        restores.append(Remedy(label, "restore-disk", arguments, config_file))
+    if not restores:
         return replace(alert, text=" ".join([alert.text, *warnings]))
-    backup = loss.copy.backup.path
-    arguments = {"folder": str(backup.parent), "disk": alert.disk}
-    others = [other for other in (alert.command, *alert.others) if isinstance(other, Remedy)]
-    newest = "newest available" if warnings else "newest"
+
     problem = f'Disk "{alert.disk}" is not ready: {loss.image}: no such file.'
-    text = (
-        f"{alert.text if loss.is_parent else problem} Its {newest} backup is {backup}, from"
-        f" {time_in_message(loss.copy.manifest.time_s)}."
-    )
     remedy = (
         "If the file was moved or its drive is disconnected, bring it back, or correct `path` and"
         " reload the config, because that file has the newest data."
     )
     if loss.is_parent:
+        problem = alert.text
         remedy = f"{alert.remedy} That brings back the newest data."
-    if loss.snapshot is not None:
-        remedy += (
-            f' If it is lost, you can revert the disk to snapshot "{loss.snapshot.name}", from'
-            f" {time_in_message(loss.snapshot.taken_s)}, which is newer than the backup."
-        )
+    source = "backup" if loss.snapshot is None else "snapshot"
+    others = [other for other in (alert.command, *alert.others) if isinstance(other, Remedy)]
     return replace(
         alert,
-        text=" ".join([text, *warnings]),
-        remedy=f"{remedy} Otherwise, restore the disk:",
-        command=Remedy("Restore", "restore-disk", arguments, config_file),
-        others=others,
+        text=" ".join([problem, *copies, *warnings]),
+        remedy=f"{remedy} Otherwise, restore the {source}, which loses all later writes:",
+        command=restores[0],
+        others=[*restores[1:], *others],
         extent=alert.extent + 1,  # in case a slow search has let the plain alert be reported
     )
 
@@ -313,7 +319,7 @@ def _find(
     for disk, image in missing.items():
         copy = _copy_to_restore(disk, config, available)
         snapshot = None
-        if copy is not None:
+        if not config.disks[disk].is_volatile:  # the server would refuse to revert it
             snapshot = _newer_snapshot(image, copy)
         images[disk] = _Loss(image, copy, snapshot, is_parent=disk in orphaned)
 
@@ -383,12 +389,13 @@ def _copy_to_restore(disk: str, config: Config, catalog: Catalog) -> Image | Non
     return first_good(copies.own) or first_good(accepted)
 
 
-def _newer_snapshot(image: Path, copy: Image) -> Snapshot | None:
+def _newer_snapshot(image: Path, copy: Image | None) -> Snapshot | None:
+    """Return the newest snapshot that can be restored, unless `copy` is newer."""
     with suppress(StorageError):  # its directory may be lost too
-        snapshots = list_snapshots(image)
+        snapshots = list_snapshots(Path(os.path.realpath(image)))  # next to a link's target
         restorable = snapshot_sizes(snapshots)  # the others have lost a parent
         for snapshot in reversed(snapshots):
             is_usable = snapshot.is_intact and snapshot.name in restorable
-            if is_usable and snapshot.taken_s > copy.manifest.time_s:
+            if is_usable and (copy is None or snapshot.taken_s > copy.manifest.time_s):
                 return snapshot
     return None

@@ -8,6 +8,7 @@ import sys
 from contextlib import asynccontextmanager, nullcontext
 
 import pytest
+import tomlkit
 
 from pyiscsi_target.admin.monitoring.alerts import lost_disks
 from pyiscsi_target.config.load import load_config
@@ -113,21 +114,43 @@ async def test_child_of_a_golden_image_is_restored_without_a_parent(tmp_path, lo
     assert seed(lab) == before
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_newer", [True, False])
-async def test_alert_mentions_a_snapshot_only_if_it_is_newer_than_the_backup(tmp_path, is_newer):
+@pytest.mark.slow(after=2)
+@pytest.mark.parametrize(
+    ("copies", "actions", "settings"),
+    [
+        (["backup", "monday"], ["restore", "restore-disk"], []),
+        (["monday", "tuesday"], ["restore"], []),
+        (["monday", "backup"], ["restore-disk"], []),
+        (["backup", "monday"], ["restore", "restore-disk"], ["read_only"]),
+        (["backup", "monday"], ["restore-disk"], ["discard_on_exit"]),
+    ],
+)
+async def test_command_of_the_alert_restores_the_newest_copy(tmp_path, copies, actions, settings):
     lab = Lab(tmp_path)
-    snapshot = ("disk", "snapshot", "monday", "a", "--config", lab.config)
+    image = lab.directory / "a.img"
     async with running(lab):
-        if not is_newer:
-            await command(*snapshot)
-        await asyncio.to_thread(lab.back_up)
-        if is_newer:
-            await command(*snapshot)
-    (lab.directory / "a.img").unlink()
+        pass
+    for index, copy in enumerate(copies):
+        if "discard_on_exit" not in settings:  # the image of such a disk does not change
+            lab.disks["a"][0] = index
+        image.write_bytes(lab.disks["a"])
+        if copy == "backup":
+            await asyncio.to_thread(lab.back_up)
+        else:
+            await command("disk", "snapshot", copy, "a", "--config", lab.config)
+    for setting in settings:
+        document = tomlkit.parse(lab.config.read_text())
+        document["disks"]["a"][setting] = True
+        lab.config.write_text(tomlkit.dumps(document))
+    image.unlink()
     async with running(lab) as live:
-        await live.until(lambda: "Its newest backup" in str(live.app.alerts.find()))
-        assert ('snapshot "monday"' in str(live.app.alerts.find())) == is_newer
+        await live.until(lambda: "Its newest" in str(live.app.alerts.find()))
+        (alert,) = [alert.report() for alert in live.app.alerts.find() if alert.disk == "a"]
+        assert [remedy["action"] for remedy in alert["actions"]] == [*actions, "reload"]
+        assert alert["text"].count(", from ") == len(actions)
+        await command(*shlex.split(alert["command"])[1:])
+        await live.until(lambda: live.app._units["a"].store.is_ready)
+    assert image.read_bytes() == lab.disks["a"]
 
 
 def test_image_whose_name_is_only_misspelled_needs_no_restore(tmp_path):
