@@ -37,6 +37,7 @@ _VERSION_MINIMUM = 4  # SPC-2
 _ISCSI_VERSION_DESCRIPTOR = 0x0960
 _BLOCK_LIMITS_MINIMUM = 0x24  # Windows ignores the UNMAP limits in a shorter page
 _CHARACTERISTICS_LENGTH = 0x3C
+_SQL_SERVER_SECTOR_BYTES_MAX = 4096
 _BLOCK_SIZES = (512, 4096)
 _RATE_MINIMUM_MBIT_S = 50
 _RATE_ROUNDS = 3  # the first also measures TCP's slow start and the round trip
@@ -240,7 +241,8 @@ async def queueing(cluster: Cluster) -> str:
 async def capacity(cluster: Cluster) -> str:
     """All nodes see the same capacity.
 
-    Both READ CAPACITY commands report the same size to every node.
+    Both READ CAPACITY commands report the same size to every node. Physical sectors above 4 KiB
+    cause a warning, because SQL Server rejects them.
     """
     short = (await cluster.first.good(requests.READ_CAPACITY_10)).data
     if len(short) != 8:
@@ -259,6 +261,10 @@ async def capacity(cluster: Cluster) -> str:
             raise Failed(f"{nexus} sees {other.block_count} blocks", f"{long.block_count}")
     if long.block_size not in _BLOCK_SIZES:
         raise Failed(f"blocks of {long.block_size} bytes", "512 or 4096", warns=True)
+    physical_bytes = long.block_size << long.physical_exponent
+    if physical_bytes > _SQL_SERVER_SECTOR_BYTES_MAX:
+        expected = f"at most {_SQL_SERVER_SECTOR_BYTES_MAX}, because SQL Server rejects larger ones"
+        raise Failed(f"physical sectors of {physical_bytes} bytes", expected, warns=True)
     return f"{long.block_count} blocks of {long.block_size} bytes"
 
 

@@ -201,6 +201,12 @@ async def test_unusual_block_size_is_a_warning(live, breaker):
     assert (result.verdict, result.seen) == (Verdict.WARN, "blocks of 1024 bytes")
 
 
+@pytest.mark.parametrize(("exponent", "verdict"), [(3, Verdict.PASS), (4, Verdict.WARN)])
+async def test_physical_sectors_above_4_kib_are_a_warning(live, breaker, exponent, verdict):
+    breaker.answer(0x9E, lambda _, result: with_bytes(result, _13=exponent))
+    assert (await judge(live, "capacity")).verdict is verdict
+
+
 async def test_unlisted_page_check_is_skipped_if_every_page_is_listed(live, breaker):
     breaker.page(0x00, lambda *_: bytes(range(256)))
     assert (await judge(live, "vpd-unlisted")).verdict is Verdict.SKIP
