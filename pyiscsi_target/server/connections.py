@@ -172,14 +172,16 @@ class Connections:
         host_bytes = available_bytes()
         needed_bytes = needed_host_bytes(self._running.config.server.memory_limit)
         if host_bytes < needed_bytes:
-            needed_mib = math.ceil(needed_bytes / MIB)
+            # The kernel keeps some RAM, so the total could be what the machine already has.
+            missing_mib = math.ceil((needed_bytes - host_bytes) / MIB)
             log_event(
                 _log,
                 logging.WARNING,
                 "memory_low",
                 available_bytes=host_bytes,
                 needed_bytes=needed_bytes,
-                hint=f"the server can be killed under load; give it {needed_mib} MiB or more (RAM,"
+                hint="the server can be killed under load, because it can use only"
+                f" {host_bytes // MIB} MiB; add at least {missing_mib} MiB (RAM,"
                 " docker run --memory, or MemoryMax= in the systemd unit)",
             )
 

@@ -167,6 +167,8 @@ async def test_the_server_warns_if_it_starts_with_too_little_memory(
     monkeypatch.setattr(connections, "available_bytes", lambda: host_mib * MIB)
     async with serving(config_of(tmp_path, server=settings), tmp_path) as live:
         assert [event["needed_bytes"] // MIB for event in live.events("memory_low")] == needed_mib
+        for event in live.events("memory_low"):
+            assert f"at least {needed_mib[0] - host_mib} MiB" in event["hint"]
 
 
 def test_a_peak_is_reported_once():
