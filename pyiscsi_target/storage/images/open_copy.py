@@ -21,6 +21,7 @@ from ..file.allocation import (
     overwrite_in_place,
     overwrites_in_place,
     set_length,
+    space_used,
 )
 from ..file.file_system import reports_holes_reliably
 from ..file.new_file import COPY_BYTES, data_bytes
@@ -71,7 +72,7 @@ def copy_open_file(
         has_fitted = _reserve(fd, status.st_size, _ranges_to_reserve(source), space, later_bytes)
         # Reading ahead makes reserved ranges look like data, so they would be written after all.
         skips_zeroes = not (has_fitted and reports_holes_reliably(source.fd))
-        _copy_data(source, fd, space, progress, skips_zeroes=skips_zeroes)
+        _copy_data(source, target, fd, space, progress, skips_zeroes=skips_zeroes)
         fill_ntfs_holes(target, space.require, name=name)
         _copy_attributes(source.fd, fd, status)
         with suppress(PermissionError):  # not every file system lets its users set these
@@ -82,15 +83,13 @@ def copy_open_file(
     return has_fitted
 
 
-def _allocated_bytes(fd: int) -> int:
-    blocks: int = getattr(os.fstat(fd), "st_blocks", 0)
-    return 512 * blocks
-
-
 def _ranges_to_reserve(source: OpenFile) -> list[tuple[int, int]]:
     """Return (offset, length) of a file's allocated ranges, unless its data alone needs them."""
-    size_bytes = os.fstat(source.fd).st_size
-    allocated_bytes = _allocated_bytes(source.fd)
+    if sys.platform == "win32":  # it cannot reserve ranges, or measure a file without a name
+        return []
+    status = os.fstat(source.fd)
+    size_bytes = status.st_size
+    allocated_bytes = space_used(Path(source.name), status)
     if allocated_bytes >= size_bytes:
         return [(0, size_bytes)]
     if not has_fiemap(source.fd):  # reserved ranges look like holes, but a VHDX has few real ones
@@ -127,14 +126,16 @@ def _reserve(
 
 def _copy_data(
     source: OpenFile,
+    target: Path,
     fd: int,
     space: SpacePlan,
     progress: Callable[[int, int], None],
     *,
     skips_zeroes: bool,
 ) -> None:
-    size_bytes = os.fstat(fd).st_size
-    is_reserved = _allocated_bytes(fd) >= data_bytes(source.fd)
+    status = os.fstat(fd)
+    size_bytes = status.st_size
+    is_reserved = space_used(target, status) >= data_bytes(source.fd)
     unsynced_bytes = 0
     for offset, end in data_runs(source.fd, 0, size_bytes):
         while offset < end:
