@@ -305,3 +305,25 @@ def test_images_that_root_creates_belong_to_the_user_of_the_server(lab):
     images = [*lab.directory.rglob("*.img")]
     assert len(images) == 3
     assert {(path.stat().st_uid, path.stat().st_gid) for path in images} == {(1234, 1235)}
+
+
+@pytest.mark.parametrize("options", [["--as-copy"], []])
+def test_dry_run_counts_whole_blocks_on_a_drive_without_sparse_files(tmp_path, options):
+    data = random.Random(1).randbytes(2 * MIB)
+    with small_file_system(tmp_path, "exfat", size_bytes=100 * MIB) as mounted:
+        image, filler = mounted / "a.vhdx", mounted / "filler"
+        lab = Lab(tmp_path, {"a": {"path": str(image)}}, server={"disk_folders": [str(mounted)]})
+        (tmp_path / "a.img").write_bytes(data)
+        run("disk", "convert", tmp_path / "a.img", image)
+        with lab.serving():
+            lab.back_up()
+        image.unlink()
+        usage = shutil.disk_usage(mounted)
+        spare_bytes = usage.free - usage.total // 10
+        filler.touch()
+        os.truncate(filler, spare_bytes - 12 * MIB)
+        assert "it needs 32 MiB" in restore(lab, *options, "--dry-run", status=1)
+        os.truncate(filler, spare_bytes - 38 * MIB)
+        assert restore(lab, *options).count("may need up to") == 1
+        (restored,) = mounted.glob("*.vhdx")
+        assert read_image(restored) == data

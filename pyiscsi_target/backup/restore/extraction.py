@@ -17,7 +17,11 @@ from ...storage.formats import ImageFormat
 from ...storage.images.convert import open_writer
 from ...storage.open import open_image
 from ...storage.space import SpacePlan
+from ...storage.vhd.format import DEFAULT_BLOCK_BYTES as VHD_BLOCK_BYTES
+from ...storage.vhd.space import LARGEST_BATCH_BYTES
+from ...storage.vhdx.create import DEFAULT_BLOCK_BYTES as VHDX_BLOCK_BYTES
 from ...storage.vhdx.format import DISK_BYTES_MAX
+from ...storage.vhdx.space import GROWTH_BYTES_MAX
 from ...util.errors import ExpectedError
 from ..checksums import ZERO, read_records
 from ..destination import Image
@@ -25,6 +29,9 @@ from ..output_file import FileSystem, unreliable
 from ..reading import drop_caches
 from ..verification import Inform, Progress, record
 from .recovery import Content
+
+_TABLES_BYTES = 5 << 20  # the headers, log and tables of a VHDX of up to 8 TiB
+_AHEAD_BYTES_MAX = {ImageFormat.VHD: LARGEST_BATCH_BYTES, ImageFormat.VHDX: GROWTH_BYTES_MAX}
 
 
 def usual_format(image: Image, original_format: bool) -> ImageFormat:
@@ -69,16 +76,55 @@ def _explain_vhdx(image: Image, into: Path) -> str:
     return f"{problem}, so it becomes a dynamic VHDX image"
 
 
-def require_space(space: SpacePlan, copies: Sequence[tuple[Image, NewImage]]) -> None:
-    """Raise StorageError if these images cannot all be extracted. Blocking."""
-    fixed_bytes = sum(new.fixed_bytes for _, new in copies if new.kind is ImageKind.FIXED)
-    thin = [image for image, new in copies if new.kind is not ImageKind.FIXED]
-    space.require(fixed_bytes, is_data=False)
-    # Counting takes a while for large disks, and is needless if even whole blocks fit.
-    if fixed_bytes + sum(one.entry.records for one in thin) * BLOCK_BYTES > space.spare_bytes():
-        records = (each for one in thin for each in read_records(one.path, one.entry.size_bytes))
-        data_bytes = sum(BLOCK_BYTES - digests.count(ZERO) * CHUNK_BYTES for _, digests in records)
-        space.require(fixed_bytes + data_bytes)
+def require_space(
+    space: SpacePlan,
+    copies: Sequence[tuple[Image, NewImage]],
+    file_system: FileSystem,
+    inform: Inform,
+) -> None:
+    """Raise StorageError if these images cannot all fit, and warn if they may not. Blocking."""
+    need_bytes = sum(new.fixed_bytes for _, new in copies if new.kind is ImageKind.FIXED)
+    space.require(need_bytes, is_data=False)
+    ahead_bytes = 0  # a VHD or VHDX file grows ahead of its blocks, until it is closed
+    sparse = []
+    for image, new in copies:
+        if new.kind is ImageKind.FIXED:
+            continue
+        if _is_sparse(new, file_system):
+            sparse.append(image)
+        elif new.format is ImageFormat.RAW:
+            need_bytes += new.size_bytes
+        else:
+            blocks_bytes = _whole_blocks_bytes(image, new)
+            need_bytes += blocks_bytes
+            ahead_bytes = max(ahead_bytes, min(blocks_bytes, _AHEAD_BYTES_MAX[new.format]))
+    overhead_bytes = len(copies) * _TABLES_BYTES + ahead_bytes
+    # Counting takes a while for large disks, and is needless if even whole records fit.
+    records_bytes = sum(image.entry.records for image in sparse) * BLOCK_BYTES
+    if need_bytes + records_bytes + overhead_bytes <= space.spare_bytes():
+        return
+    for image in sparse:
+        for _, digests in read_records(image.path, image.entry.size_bytes):
+            need_bytes += BLOCK_BYTES - digests.count(ZERO) * CHUNK_BYTES
+    space.require(need_bytes)  # it lets a share pass, which may have holes that it does not report
+    if warning := space.warning(need_bytes + overhead_bytes):
+        inform(logging.WARNING, warning)
+
+
+def _is_sparse(new: NewImage, file_system: FileSystem) -> bool:
+    if new.format is ImageFormat.RAW:
+        return file_system.has_holes
+    return file_system.allows_sparse_vhdx
+
+
+def _whole_blocks_bytes(image: Image, new: NewImage) -> int:
+    """Return the size of all blocks of a new VHD or VHDX that will hold some of a copy's data."""
+    block_bytes = VHD_BLOCK_BYTES if new.format is ImageFormat.VHD else VHDX_BLOCK_BYTES[new.kind]
+    blocks = set()
+    for index, digests in read_records(image.path, image.entry.size_bytes):
+        if digests.count(ZERO) * CHUNK_BYTES < BLOCK_BYTES:
+            blocks.add(index * BLOCK_BYTES // block_bytes)
+    return len(blocks) * block_bytes
 
 
 @contextmanager

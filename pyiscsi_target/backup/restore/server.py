@@ -243,7 +243,8 @@ class _ImageRestore:
         images, original = candidate.images, options.original_format
         new = new_images(images, self._file_system, self._space, note, original_format=original)
         wanted = {image.disk: one for image, one in zip(images, new, strict=True)}
-        require_space(self._space, [(it, wanted[it.disk]) for it in images if self._is_wanted(it)])
+        copies = [(it, wanted[it.disk]) for it in images if self._is_wanted(it)]
+        require_space(self._space, copies, self._file_system, note)
         formats = {name: usual_format(one, original) for name, one in backup.images.items()}
         formats |= {name: one.format for name, one in wanted.items()}
         config = _write_small_files(self._new, options, backup, formats, note)

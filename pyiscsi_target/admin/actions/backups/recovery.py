@@ -175,8 +175,8 @@ class Additions:
                 entry.size_bytes, entry.records * BLOCK_BYTES if is_sparse else 1 << 63
             )
             self.sources[name] = (
-                f"the backup of {local_time(staged.copy.manifest.time_s)}, which needs up to"
-                f" {format_size(most_bytes)}"
+                f"the backup of {local_time(staged.copy.manifest.time_s)}, which has up to"
+                f" {format_size(most_bytes)} of data"
             )
         for key in keys_with(Trait.NOT_FOR_RAW, DiskConfig):
             if key in keys and image_format is ImageFormat.RAW:
@@ -331,7 +331,7 @@ class Recovery:
                 space.advice = unused
             file_system = FileSystem.probe(nearest_existing(first))
             images = [*new_images(copies, file_system, space, context.inform, original_format=True)]
-            require_space(space, [*zip(copies, images, strict=True)])
+            require_space(space, [*zip(copies, images, strict=True)], file_system, context.inform)
             for (disk, directory), copy, image in zip(disks.items(), copies, images, strict=True):
                 block_size = copy.entry.block_size or plan.saved.config.disks[disk].block_size
                 file = self._staging(directory).unfinished / f"{disk}{image.format.value}"

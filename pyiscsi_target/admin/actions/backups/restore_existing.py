@@ -46,7 +46,8 @@ def restore_existing(disk: RestoredDisk, copies: list[Image], *, damaged: bool) 
     if context.dry_run and context.from_web_ui:
         return _preview_unread(disk, unread, seed)
     disk.match(newest).require_accepted(seed)  # fail before reading for hours
-    early_state = _check(disk, way, newest)
+    quiet = replace(context, inform=lambda level, text: None)  # the second check warns
+    early_state = _check(replace(disk, context=quiet), way, newest)
 
     content = _choose(disk, copies, damaged=damaged)
     copy = content.image
@@ -98,7 +99,7 @@ def _check(disk: RestoredDisk, way: Way, copy: Image) -> RestoreDiskResponse:
 
 
 def _check_new_image(disk: RestoredDisk, copy: Image) -> RestoreDiskResponse:
-    require_room(disk.config, disk.context.file, disk.name, copy, disk.file)
+    require_room(disk.context, disk.config, disk.name, copy, disk.file)
     state_dir = disk.config.server.state_dir
     state = RestoreDiskResponse(users=[], harmful=None, size_bytes=0, is_open=False)
     with suppress(NotRunning):

@@ -22,20 +22,22 @@ from ...jobs.backup_client import server_reserves
 from ..context import ActionContext
 
 
-def require_room(config: Config, config_file: Path, name: str, image: Image, file: Path) -> None:
+def require_room(
+    context: ActionContext, config: Config, name: str, image: Image, file: Path
+) -> None:
     """Raise ExpectedError unless a copy of the disk `name` can be written to `file`."""
     disk, size_bytes = config.disks[name], image.entry.size_bytes
-    require_creatable(file, base_dir_of(config_file))
+    require_creatable(file, base_dir_of(context.file))
     require_possible(file, wanted := _new_image(disk, image, size_bytes))
     space = _restore_space(config, file)
-    if disk.image_format is ImageFormat.RAW:
-        drive = FileSystem.probe(next(one for one in file.parents if one.is_dir()))
-        if not drive.fits_raw(size_bytes, space.reserves.get(drive.device, 0)):
-            raise ExpectedError(
-                f"{file}: a raw image of {format_size(size_bytes)} does not fit"
-                ' there; in the config, give the disk a .vhdx path and format = "vhdx"'
-            )
-    require_space(space, [(image, wanted)])
+    drive = FileSystem.probe(next(one for one in file.parents if one.is_dir()))
+    reserve_bytes = space.reserves.get(drive.device, 0)
+    if disk.image_format is ImageFormat.RAW and not drive.fits_raw(size_bytes, reserve_bytes):
+        raise ExpectedError(
+            f"{file}: a raw image of {format_size(size_bytes)} does not fit"
+            ' there; in the config, give the disk a .vhdx path and format = "vhdx"'
+        )
+    require_space(space, [(image, wanted)], drive, context.inform)
 
 
 @contextmanager
