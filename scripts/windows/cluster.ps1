@@ -64,6 +64,7 @@ $clusterSteps = @(
         Needs = 'Let local administrators manage the cluster', 'Format the witness'
         Do = {
             param($lab)
+            Assert-English 'Run Test-Cluster manually, and read its report.'  # its categories and warnings are translated
             $name = Join-Path $lab.Folder 'validation'
             $test = @{ Node = $env:COMPUTERNAME; Disk = Find-OwnDisk $lab 'witness'; Include = 'Storage', 'Inventory' }
             $report = Test-Cluster @test -ReportName $name -Force -WarningVariable warnings -WarningAction SilentlyContinue

@@ -80,6 +80,7 @@ $diskSteps = @(
             try { Format-OwnDisk $lab 'ReFS' }
             catch {
                 if ($_.Exception.Message -match 'not supported') { Stop-Step 'this edition of Windows cannot format ReFS' }
+                Assert-English "Formatting failed, perhaps because this edition lacks ReFS: $($_.Exception.Message)"
                 throw
             }
             $hash = Write-Data $lab 'refs.bin'

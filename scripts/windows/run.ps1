@@ -30,6 +30,14 @@ function Stop-Step([string] $Why) {
     throw ($impossible + $Why)
 }
 
+function Assert-English([string] $Consequence) {
+    # Skip a step whose result depends on text that Windows translates.
+    $language = Get-UICulture
+    if ($language.TwoLetterISOLanguageName -ne 'en') {
+        Stop-Step "not checked, because the display language is $($language.Name) instead of English. $Consequence"
+    }
+}
+
 function Invoke-Step($Lab, $Step) {
     Write-Host "$($Step.Name) ... " -NoNewline
     $started = Get-Date

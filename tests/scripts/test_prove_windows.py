@@ -183,7 +183,7 @@ class Proof:
 def test_all_powershell_parses(tmp_path):
     """This covers the scripts and the code blocks in the manual."""
     files = [*ROOT.glob("scripts/**/*.ps1"), *ROOT.glob("tests/scripts/*.ps*1")]
-    for page in (*ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")):
+    for page in (*ROOT.glob("docs/*.md"), *ROOT.glob("docs/[!_]*/*.md")):
         for number, block in enumerate(BLOCKS.findall(page.read_text(encoding="utf-8"))):
             files.append(tmp_path / f"{page.parent.name}-{page.name}-{number}.ps1")
             files[-1].write_text(block, encoding="utf-8")
@@ -237,6 +237,15 @@ def test_failed_step_is_reported_and_its_dependents_are_skipped(tmp_path, broken
     if step == "Serve disks" or proof.outcomes["Serve disks"] == "pass":
         assert "bundle-1.zip" in proof.files
     assert proof.left == ("a session" if broken == "Disconnect-IscsiTarget" else "")
+
+
+def test_steps_that_match_english_text_are_not_checked_in_another_language(tmp_path):
+    proof = Proof(tmp_path, f"English,Format-Volume ReFS,{NO_INSTALLATION}")
+    for step in ("Validate the storage (Test-Cluster)", "Format with ReFS"):
+        assert proof.outcomes[step] == "not possible here"
+        assert proof.remarks[step].startswith("not checked")
+    assert "Format-Volume ReFS is broken" in proof.remarks["Format with ReFS"]
+    assert proof.outcomes["Configure the disk witness"] == "pass"
 
 
 @pytest.mark.exhaustive

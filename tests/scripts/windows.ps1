@@ -34,6 +34,7 @@ function Remove-CimInstance {
     param([Parameter(ValueFromPipeline)] $Instance)
     process { $global:shadows = @($global:shadows | Where-Object ID -NE $Instance.ID) }
 }
+function Get-UICulture { if (Test-Broken 'English') { @{ Name = 'de-DE'; TwoLetterISOLanguageName = 'de' } } else { @{ Name = 'en-GB'; TwoLetterISOLanguageName = 'en' } } }
 function Get-StorageSetting { @{ NewDiskPolicy = 'OfflineShared' } }
 function Get-Service {
     param($Name, $ErrorAction)
