@@ -9,7 +9,6 @@ from pathlib import Path
 
 import click
 
-from ..admin.actions.disk_inventory import list_disks
 from ..admin.hosting.certificate_check import inspect_certificate
 from ..admin.hosting.container_files import stale_files
 from ..admin.hosting.file_advice import host_warnings
@@ -66,7 +65,8 @@ def check(config: Path, config_only: bool) -> None:
     if config_only:
         echo(f"{config}: OK: {_summary(loaded)}")
         return
-    problems = _host_problems(loaded, config)
+    sizes_bytes: dict[str, int] = {}
+    problems = _host_problems(loaded, config, sizes_bytes)
     if not any(problem.key.endswith("web_certificate") for problem in problems):
         problems += warnings_of(loaded, config, partial(_certificate, is_usable=False))
     base_dir = base_dir_of(config)
@@ -75,7 +75,7 @@ def check(config: Path, config_only: bool) -> None:
     incomplete = partial(_incomplete, base_dir=base_dir)
     unsuitable = partial(host_warnings, base_dir=base_dir)
     unknown = partial(unknown_images, base_dir=base_dir)
-    outdated = partial(_outdated_sizes, file=config)
+    outdated = partial(_outdated_sizes, sizes_bytes=sizes_bytes)
     of_state = (_copies, changed_identities, unknown, _registrations, outdated)
     of_servable = () if problems else (*of_state, changing, incomplete, expiring, unsuitable)
     boot_order = partial(boot_order_warnings, file=config)
@@ -99,10 +99,13 @@ def check_host(config: Config, path: Path) -> None:
         raise HostError(path, problems)
 
 
-def _host_problems(config: Config, path: Path) -> list[Problem]:
+def _host_problems(
+    config: Config, path: Path, sizes_bytes: dict[str, int] | None = None
+) -> list[Problem]:
     # Without a handler, Python would print the log to stderr and duplicate the reported problems.
     logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
-    return warnings_of(config, path, partial(host_problems, base_dir=base_dir_of(path)))
+    find = partial(host_problems, base_dir=base_dir_of(path), sizes_bytes=sizes_bytes)
+    return warnings_of(config, path, find)
 
 
 def _certificate(config: Config, *, is_usable: bool) -> Iterator[Message]:
@@ -147,11 +150,10 @@ def _new_images(config: Config, base_dir: Path) -> Iterator[Message]:
             yield ("disks", name), f"does not exist yet; {kind}{size} will be created: '{image}'"
 
 
-def _outdated_sizes(config: Config, file: Path) -> Iterator[Message]:
+def _outdated_sizes(config: Config, sizes_bytes: dict[str, int]) -> Iterator[Message]:
     """Warn of disks that are served whole although their `size` is smaller."""
-    for disk in list_disks(config, file, None):
-        name = disk["name"]
-        if mismatch := size_mismatch(config.disks[name], disk["size_bytes"] or 0):
+    for name, size_bytes in sizes_bytes.items():
+        if mismatch := size_mismatch(config.disks[name], size_bytes):
             yield ("disks", name, "size"), mismatch
 
 

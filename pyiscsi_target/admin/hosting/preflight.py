@@ -48,11 +48,16 @@ from .web_process import Https, web_listeners
 _STATE_DIR = ("server", "state_dir")
 
 
-def host_problems(config: Config, base_dir: Path) -> Iterator[Message]:
+def host_problems(
+    config: Config, base_dir: Path, sizes_bytes: dict[str, int] | None = None
+) -> Iterator[Message]:
     """Yield the reasons why the server could not start or a disk would not be ready. Blocking.
 
-    `base_dir` is the directory of the config file.
+    `base_dir` is the directory of the config file. `sizes_bytes` receives the size of each usable
+    image or device, by disk.
     """
+    if sizes_bytes is None:
+        sizes_bytes = {}
     state = DryRunStore(config.server.state_dir)
     running: Json = {"server": {"portals": []}, "disks": []}
     state_problem = None
@@ -91,7 +96,7 @@ def host_problems(config: Config, base_dir: Path) -> Iterator[Message]:
             if state_problem is None:
                 yield _STATE_DIR, str(error)
             return
-        yield from _disks(opened, disks, running)
+        yield from _disks(opened, disks, running, sizes_bytes)
 
 
 def _without_missing_pools(config: Config) -> Generator[Message, None, Config]:
@@ -107,12 +112,14 @@ def _without_missing_pools(config: Config) -> Generator[Message, None, Config]:
             config = smaller
 
 
-def _disks(opened: ServedDisks, disks: list[ServedDisk], running: Json) -> Iterator[Message]:
+def _disks(
+    opened: ServedDisks, disks: list[ServedDisk], running: Json, sizes_bytes: dict[str, int]
+) -> Iterator[Message]:
     served = {disk["name"]: disk for disk in running["disks"]}
     own_files = frozenset(os.path.realpath(disk.path) for disk in disks if disk.path is not None)
     with opened.together():
         for disk in disks:
-            if problem := _problem(disk, served, own_files):
+            if problem := _problem(disk, served, own_files, sizes_bytes):
                 yield ("disks", disk.name), problem
 
 
@@ -199,13 +206,16 @@ def _make(disks: ServedDisks, config: Config, state: StateRouter) -> list[Served
     return [disks.make(name, config, identities[name]) for name in config.disks]
 
 
-def _problem(disk: ServedDisk, served: Mapping[str, Json], own_files: Set[str]) -> str | None:
+def _problem(
+    disk: ServedDisk, served: Mapping[str, Json], own_files: Set[str], sizes_bytes: dict[str, int]
+) -> str | None:
     """Return why the disk would not work, or None.
 
     `served` has the running server's disks by name, and `own_files` the files of all disks.
     """
     try:
-        _require_usable(disk, served)
+        if size_bytes := _require_usable(disk, served):
+            sizes_bytes[disk.name] = size_bytes
     except SimilarFile as error:
         if os.path.realpath(error.found) not in own_files:
             return str(error)
@@ -227,17 +237,22 @@ def _problem(disk: ServedDisk, served: Mapping[str, Json], own_files: Set[str]) 
     return f"the running server reports: {running['problem']}"
 
 
-def _require_usable(disk: ServedDisk, served: Mapping[str, Json]) -> None:
-    """Raise StorageError if the disk cannot be opened, unless the running server has it open."""
+def _require_usable(disk: ServedDisk, served: Mapping[str, Json]) -> int | None:
+    """Raise StorageError if the disk cannot be opened, unless the running server has it open.
+
+    Returns the size of its image or device.
+    """
     try:
-        disk.backend.require_usable()
+        return disk.backend.require_usable()
     except StorageError as error:
         files = {os.path.realpath(one["path"]): one for one in served.values()}
         own = files.get(os.path.realpath(disk.path or disk.config.path))
         if error.fault is not StorageFault.BUSY or own is None:
             raise
-        disk.backend.require_size(own["size_bytes"])
+        size_bytes: int = own["size_bytes"]
+        disk.backend.require_size(size_bytes)
         _require_allowed_parents(disk.backend)
+        return size_bytes
 
 
 def why_disk_unusable(config: Config, name: str, base_dir: Path) -> str | None:
