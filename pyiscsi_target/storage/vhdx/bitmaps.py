@@ -8,9 +8,11 @@ from ..blocks.image_file import ImageFile
 from .bat import Geometry
 from .format import LOG_SECTOR_BYTES
 
-_SECTORS_MAX = 4096  # 16 MiB in memory, besides the pinned ones
+_SECTORS_MAX = 4096  # up to 16 MiB in memory, besides the pinned ones
 _PINNED_MAX = 1024
 _READ_BYTES = 8 * LOG_SECTOR_BYTES  # takes hardly longer than one sector
+# Shared by all caches, because each snapshot has one, and most of its sectors are often empty.
+_EMPTY_SECTOR = bytes(LOG_SECTOR_BYTES)
 
 
 class SectorBitmaps:
@@ -70,7 +72,10 @@ class SectorBitmaps:
     def _add(self, offset: int, data: memoryview) -> None:
         for at in range(0, len(data), LOG_SECTOR_BYTES):
             if offset + at not in self._sectors:
-                self._sectors[offset + at] = bytes(data[at : at + LOG_SECTOR_BYTES])
+                sector = bytes(data[at : at + LOG_SECTOR_BYTES])
+                if sector == _EMPTY_SECTOR:
+                    sector = _EMPTY_SECTOR
+                self._sectors[offset + at] = sector
 
     def _evict(self) -> None:
         while len(self._sectors) > _SECTORS_MAX + len(self._pinned):

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from pyiscsi_target.storage.vhdx.bat import Geometry
 from pyiscsi_target.storage.vhdx.bitmaps import SectorBitmaps, runs
-from pyiscsi_target.storage.vhdx.format import GIB, MIB
+from pyiscsi_target.storage.vhdx.format import GIB, LOG_SECTOR_BYTES, MIB
 from tests.support.storage.recording_file import RecordingFile
 
 
@@ -54,6 +54,27 @@ async def test_bits_have_the_specified_positions_in_the_file(block_bytes):
             assert bitmaps.bits(block, 0, count) == in_file(block, 0, count) == bits
 
 
+@pytest.mark.parametrize("is_slow", [False, True])
+async def test_empty_sectors_of_all_files_share_one_buffer(is_slow):
+    geometry = Geometry(GIB, 16 * MIB, 512, has_parent=True)  # one log sector for each block
+    last_bit = 1 << geometry.block_sectors - 1
+    chain = []
+    for written_block in range(3):
+        file = RecordingFile(bytes(2 * MIB))
+        file.write_blocking(MIB + (written_block + 1) * LOG_SECTOR_BYTES - 1, b"\x80")
+        file.slow = is_slow
+        bitmaps = SectorBitmaps(file, geometry, array("Q", [MIB]))
+        chain.append(bitmaps)
+        for block in range(geometry.block_count):
+            await bitmaps.load(block)
+            expected = last_bit if block == written_block else 0
+            assert bitmaps.bits(block, 0, geometry.block_sectors) == expected
+
+    cached = [sector for bitmaps in chain for sector in bitmaps._sectors.values()]
+    assert len(cached) == len(chain) * geometry.block_count
+    assert len({id(sector) for sector in cached}) == len(chain) + 1
+
+
 @pytest.fixture
 def small_cache(monkeypatch):
     """A file and its bitmaps, with one log sector for each block, and a cache of one read."""
@@ -72,6 +93,12 @@ def log_first_bit(bitmaps, block=0):
     bitmaps.store(sectors)
     (sector,) = sectors.values()
     return sector
+
+
+def test_change_to_an_empty_sector_leaves_the_others_empty(small_cache):
+    _, bitmaps = small_cache
+    log_first_bit(bitmaps, block=1)
+    assert [bitmaps.bits(block, 0, 1) for block in range(3)] == [0, 1, 0]
 
 
 async def test_the_oldest_sectors_are_evicted(small_cache, monkeypatch):
