@@ -17,6 +17,7 @@ Tables = dict[str, list[Row]]  # by section
 CONDITIONS = {
     "cached": "cached {disk} file",
     "cluster": "{disk} file",
+    "commits": "two {disk} files",
     "gigabit": "{disk} file, emulated gigabit link",
     "threads": "{disk} file, thread route",
     "ssd": "{disk} file, emulated SSD with 2 ms flushes",
@@ -30,10 +31,7 @@ HEADLINES = (
     ("read-4k-q32", "raw"),
     ("oltp", "VHDX"),
     ("log", "VHDX"),
-    ("gigabit-oltp", "VHDX"),
     ("threads-oltp", "VHDX"),
-    ("ssd-zeroed-log", "VHDX"),
-    ("ssd-oltp", "VHDX"),
 )
 _BAR_UNIT = 0.2
 

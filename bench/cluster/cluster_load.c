@@ -9,9 +9,12 @@
  *   -r BYTES  use only the start of the disk                                   -c N  stop after N commands
  *   -F N      SYNCHRONIZE CACHE after every N writes, which is not counted as a command
  *   -a ADDRESS  the target's IPv4 address (127.0.0.1)
+ *   -l LUN    the last node also commits to a log on this other LUN (sequential 4 KiB FUA, QD 1)
+ *   -L LUN    the same, and that node does nothing else
  *
  * It offers the login keys of Microsoft's initiator, so writes above 64 KiB need R2Ts.
  * Prints: IOPS, the number of commands, and the median and 99th percentile latency in microseconds.
+ * With a log, a second line has the same figures for its commits.
  */
 #include <arpa/inet.h>
 #include <endian.h>
@@ -27,23 +30,26 @@
 #include <unistd.h>
 
 enum { BHS = 48, MAX_NODES = 16, MAX_DEPTH = 256, QUEUE = 8192, MAX_SAMPLES = 1 << 22 };
+enum { COMMIT_TAG = MAX_DEPTH, COMMIT_BYTES = 4096 };
 
 struct node {
     int fd, in_flight, header_length, sent, queued;
     uint32_t cmd_sn, max_cmd_sn, exp_stat_sn, first_burst, segment, skip;
     int immediate_data;
     uint64_t next_lba;
-    double started[MAX_DEPTH];
+    double started[COMMIT_TAG + 1];
     uint8_t is_flush[MAX_DEPTH], header[BHS], headers[QUEUE][BHS];
     struct iovec out[QUEUE];
 };
 
-static struct node nodes[MAX_NODES];
+static struct node nodes[MAX_NODES], *log_node;
 static uint8_t payload[4 << 20], input[1 << 20];
-static float samples[MAX_SAMPLES];
+static float samples[MAX_SAMPLES], commit_samples[MAX_SAMPLES];
 static const char *host = "127.0.0.1";
 static int lun, size = 4096, depth = 1, write_percent, fua, sequential, node_count = 1, reserve;
 static uint64_t blocks, block_size, completed, seed, range, flush_every, unflushed, limit = UINT64_MAX;
+static int log_lun = -1, only_commits;
+static uint64_t log_blocks, log_block_size, commits;
 
 static void die(const char *why) { fprintf(stderr, "cluster_load: %s\n", why); exit(1); }
 static void put32(uint8_t *p, uint32_t v) { v = htobe32(v); memcpy(p, &v, 4); }
@@ -105,9 +111,9 @@ static void log_in(struct node *n, int port, const char *target) {
 }
 
 /* Runs a command with at most 32 bytes of data, and retries after unit attentions. */
-static void run(struct node *n, const uint8_t cdb[16], uint8_t *data, uint32_t length, int writes) {
+static void run(struct node *n, int unit, const uint8_t cdb[16], uint8_t *data, uint32_t length, int writes) {
     for (int attempt = 0; attempt < 8; attempt++) {
-        uint8_t h[BHS] = {0x01, 0x81 | (writes ? 0x20 : 0x40), [9] = lun};
+        uint8_t h[BHS] = {0x01, 0x81 | (writes ? 0x20 : 0x40), [9] = unit};
         put32(h + 20, length), memcpy(h + 32, cdb, 16);
         uint32_t got = exchange(n, h, data, writes ? length : 0);
         n->cmd_sn++;
@@ -118,14 +124,32 @@ static void run(struct node *n, const uint8_t cdb[16], uint8_t *data, uint32_t l
     die("a command of the setup keeps failing");
 }
 
+static void read_capacity(struct node *n, int unit, uint64_t *count, uint64_t *bytes) {
+    uint8_t data[32] = {0};
+    run(n, unit, (uint8_t[16]){0x9E, 0x10, [13] = 32}, data, 32, 0);
+    *count = ((uint64_t)get32(data) << 32 | get32(data + 4)) + 1, *bytes = get32(data + 8);
+}
+
+static uint8_t key_of(const struct node *n) { return 1 + (n - nodes); }
+
+static void register_key(struct node *n, int unit, int is_holder) {
+    run(n, unit, (uint8_t[16]){0x5F, 6, [8] = 24}, (uint8_t[24]){[15] = key_of(n)}, 24, 1);
+    if (is_holder) run(n, unit, (uint8_t[16]){0x5F, 1, 5, [8] = 24}, (uint8_t[24]){[7] = key_of(n)}, 24, 1);
+}
+
+static void clear_keys(struct node *n, int unit) {
+    run(n, unit, (uint8_t[16]){0x5F, 3, [8] = 24}, (uint8_t[24]){[7] = key_of(n)}, 24, 1);
+}
+
 static void prepare(struct node *n) {
-    uint8_t data[32] = {0}, key = 1 + (n - nodes);
-    run(n, (uint8_t[16]){0x9E, 0x10, [13] = 32}, data, 32, 0);
-    blocks = ((uint64_t)get32(data) << 32 | get32(data + 4)) + 1, block_size = get32(data + 8);
+    read_capacity(n, lun, &blocks, &block_size);
     if (range && range / block_size < blocks) blocks = range / block_size;
     n->next_lba = blocks / node_count * (n - nodes) / 2048 * 2048;
-    if (reserve) run(n, (uint8_t[16]){0x5F, 6, [8] = 24}, (uint8_t[24]){[15] = key}, 24, 1);
-    if (reserve && n == nodes) run(n, (uint8_t[16]){0x5F, 1, 5, [8] = 24}, (uint8_t[24]){[7] = key}, 24, 1);
+    if (reserve) register_key(n, lun, n == nodes);
+    if (n != log_node) return;
+    read_capacity(n, log_lun, &log_blocks, &log_block_size);
+    if (!n->immediate_data) die("a log needs immediate data");
+    if (reserve) register_key(n, log_lun, 1);
 }
 
 /* The load: non-blocking. */
@@ -161,13 +185,32 @@ static void queue_command(struct node *n, int tag) {
     n->started[tag] = now(), n->in_flight++;
 }
 
+static void queue_commit(struct node *n) {
+    uint32_t count = COMMIT_BYTES / log_block_size;
+    uint8_t *h = queue_pdu(n, 0x01, 0xA1, COMMIT_TAG, 0, COMMIT_BYTES);
+    put32(h + 20, COMMIT_BYTES), put32(h + 24, n->cmd_sn++);
+    h[9] = log_lun, h[32] = 0x8A, h[33] = 8;
+    put64(h + 34, commits % (log_blocks / count) * count), put32(h + 42, count);
+    n->started[COMMIT_TAG] = now(), n->in_flight++;
+}
+
+static int can_start(const struct node *n, int tag) { return !n->started[tag] && (int32_t)(n->max_cmd_sn - n->cmd_sn) >= 0; }
+
+static void fill_queue(struct node *n) {
+    if (n == log_node && can_start(n, COMMIT_TAG)) queue_commit(n);
+    if (n == log_node && only_commits) return;
+    for (int tag = 0; tag < depth && n->queued < QUEUE / 4; tag++)
+        if (can_start(n, tag)) queue_command(n, tag);
+}
+
 static void handle(struct node *n, const uint8_t *h) {
     uint32_t tag = get32(h + 16);
     int has_status = h[0] == 0x21 || (h[0] == 0x25 && h[1] & 1);
     note_numbers(n, h, has_status);
     if (has_status) {
-        if (h[2] || h[3] || tag >= MAX_DEPTH) die("a command failed");
-        if (!n->is_flush[tag]) samples[completed++ % MAX_SAMPLES] = now() - n->started[tag];
+        if (h[2] || h[3] || tag > COMMIT_TAG) die("a command failed");
+        if (tag == COMMIT_TAG) commit_samples[commits++ % MAX_SAMPLES] = now() - n->started[tag];
+        else if (!n->is_flush[tag]) samples[completed++ % MAX_SAMPLES] = now() - n->started[tag];
         n->started[tag] = 0, n->in_flight--;
     } else if (h[0] == 0x31) {  /* R2T */
         for (uint32_t at = get32(h + 40), end = at + get32(h + 44), sn = 0, part; at < end; at += part) {
@@ -206,9 +249,15 @@ static void transmit(struct node *n) {
 
 static int by_value(const void *a, const void *b) { return (*(float *)a > *(float *)b) - (*(float *)a < *(float *)b); }
 
+static void report(float *latencies, uint64_t count, double seconds) {
+    size_t kept = smaller(count, MAX_SAMPLES);
+    qsort(latencies, kept, sizeof *latencies, by_value);
+    printf("%.0f %.0f %.0f %.0f\n", count / seconds, (double)count, latencies[kept / 2] * 1e6, latencies[kept * 99 / 100] * 1e6);
+}
+
 int main(int argc, char **argv) {
     double seconds = 2;
-    for (int option; (option = getopt(argc, argv, "a:b:d:t:w:n:r:c:F:fsp")) != -1;) switch (option) {
+    for (int option; (option = getopt(argc, argv, "a:b:d:t:w:n:r:c:F:l:L:fsp")) != -1;) switch (option) {
         case 'a': host = optarg; break;
         case 'b': size = atoi(optarg); break;
         case 'd': depth = atoi(optarg); break;
@@ -218,6 +267,7 @@ int main(int argc, char **argv) {
         case 'r': range = atoll(optarg); break;
         case 'c': limit = atoll(optarg); break;
         case 'F': flush_every = atoll(optarg); break;
+        case 'l': case 'L': log_lun = atoi(optarg), only_commits = option == 'L'; break;
         case 'f': fua = 1; break;
         case 's': sequential = 1; break;
         case 'p': reserve = 1; break;
@@ -226,6 +276,7 @@ int main(int argc, char **argv) {
     if (argc - optind != 3 || depth < 1 || depth > MAX_DEPTH || node_count < 1 || node_count > MAX_NODES
         || size < 512 || size > (int)sizeof payload) die("see the top of cluster_load.c");
     lun = atoi(argv[optind + 2]), seed = (uint64_t)(now() * 1e9) | 1;
+    if (log_lun >= 0) log_node = nodes + node_count - 1;
     for (size_t i = 0; i < sizeof payload; i++) payload[i] = next_random();
     for (struct node *n = nodes; n < nodes + node_count; n++) log_in(n, atoi(argv[optind]), argv[optind + 1]), prepare(n);
 
@@ -235,8 +286,7 @@ int main(int argc, char **argv) {
         int running = now() - began < seconds && completed < limit;
         busy = 0;
         for (struct node *n = nodes; n < nodes + node_count; n++) {
-            for (int tag = 0; running && tag < depth && n->queued < QUEUE / 4; tag++)
-                if (!n->started[tag] && (int32_t)(n->max_cmd_sn - n->cmd_sn) >= 0) queue_command(n, tag);
+            if (running) fill_queue(n);
             transmit(n);
             waits[n - nodes] = (struct pollfd){n->fd, POLLIN | (n->queued ? POLLOUT : 0), 0};
             busy |= n->in_flight || running;
@@ -245,10 +295,10 @@ int main(int argc, char **argv) {
         for (int i = 0; busy && i < node_count; i++)
             if (waits[i].revents & ~POLLOUT) receive(nodes + i);
     }
-    double rate = completed / (now() - began);
-    size_t kept = smaller(completed, MAX_SAMPLES);
-    qsort(samples, kept, sizeof *samples, by_value);
-    if (reserve) run(nodes, (uint8_t[16]){0x5F, 3, [8] = 24}, (uint8_t[24]){[7] = 1}, 24, 1);  /* CLEAR */
-    printf("%.0f %.0f %.0f %.0f\n", rate, (double)completed, samples[kept / 2] * 1e6, samples[kept * 99 / 100] * 1e6);
+    double elapsed = now() - began;
+    if (reserve) clear_keys(nodes, lun);
+    if (reserve && log_node) clear_keys(log_node, log_lun);
+    report(samples, completed, elapsed);
+    if (log_node) report(commit_samples, commits, elapsed);
     return 0;
 }

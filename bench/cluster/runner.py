@@ -20,7 +20,7 @@ from bench.cluster.servers import (
 )
 from bench.cluster.slices import DEFAULT_WEIGHT, top_level_group
 from bench.cluster.storage import SUFFIXES, filled_images, settle
-from bench.cluster.workloads import RAW, RBD, Disk, Route, Storage, Workload
+from bench.cluster.workloads import LOG_BYTES, RAW, RBD, Disk, Route, Storage, Workload
 from bench.progress import Progress
 from bench.sampling import Comparison, RunOptions, Sample
 from bench.targets import pinned
@@ -62,6 +62,12 @@ def _busy_cpus(route: Route) -> Iterator[list[int]]:
         for process in processes:
             process.wait_for_line("running")
         yield [process.pid for process in processes]
+
+
+def _with_logs(disks: Sequence[ServedDisk]) -> list[ServedDisk]:
+    """Return the first half of a server's disks, with the second half as their logs."""
+    count = len(disks) // 2
+    return [replace(disk, log=log) for disk, log in zip(disks[:count], disks[count:], strict=True)]
 
 
 @dataclass(frozen=True)
@@ -139,9 +145,12 @@ class ClusterBenchmark:
                 endings = [str(number) for number in range(self.options.rounds)]
 
             def paths(stem: str, formats: Sequence[str]) -> list[Path]:
-                return [
-                    images / f"{stem}{end}{SUFFIXES[name]}" for name in formats for end in endings
-                ]
+                names = [f"{stem}{end}{SUFFIXES[name]}" for name in formats for end in endings]
+                directories = [images]
+                if workload.commits_title:
+                    logs = filled_images(images, Storage(LOG_BYTES), names)
+                    directories.append(stack.enter_context(logs))
+                return [directory / name for directory in directories for name in names]
 
             prefix = stack.enter_context(_scheduling_group(route, is_service=True)) + pin
             our_images = paths("this", workload.formats)
@@ -161,7 +170,10 @@ class ClusterBenchmark:
                 theirs = serve_images(
                     their_images, storage, self.directory, prefix, source, route, host
                 )
-            disks = [*stack.enter_context(ours), *stack.enter_context(theirs)]
+            disks = []
+            for server in (ours, theirs):
+                served = stack.enter_context(server)
+                disks += _with_logs(served) if workload.commits_title else served
             step = len(endings)
             yield [disks[number % step :: step] for number in range(self.options.rounds)]
 
@@ -182,12 +194,17 @@ class ClusterBenchmark:
         sides = 2 if self._their_formats(workload) else 1
         pairs = [r[:sides] for r in rounds], [r[::-1][:sides] for r in rounds]
         for name, paired in zip(workload.formats, pairs, strict=False):
+            if workload.commits_title:
+                commits = [[sample.commits for sample in pair] for pair in paired]
+                yield Comparison(workload.section, workload.commits_title, name, commits)
             yield Comparison(workload.section, workload.title, name, paired, plain_tcp)
 
     def _run_once(self, workload: Workload, disk: ServedDisk) -> Sample:
         if workload.preparation:
             self._generator.run(disk, workload.preparation, MARGIN_S)
         disk.prepare(workload.disk)
+        if disk.log:
+            disk.log.prepare(Disk.UNCACHED)
         seconds = self.options.duration_s * workload.duration_factor
         with ExitStack() as stack:
             busy = stack.enter_context(_busy_cpus(workload.route)) if workload.busy_cpus else []

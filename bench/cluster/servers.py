@@ -39,6 +39,7 @@ class ServedDisk:
     image: Path
     restore: Callable[[], object] | None = None  # returns to the newest snapshot, if there is one
     take_snapshot: Callable[[int], object] | None = None
+    log: "ServedDisk | None" = None  # another disk of the server, for commits during the load
 
     def prepare(self, state: Disk) -> None:
         """Bring the disk and its snapshots into this state."""
@@ -63,17 +64,30 @@ class LoadGenerator:
     def run(
         self, disk: ServedDisk, arguments: str, seconds: float, *, counts_flushes: bool = False
     ) -> Sample:
+        if disk.log:
+            arguments = arguments.format(log_lun=disk.log.lun)
         command = [*self._command, *arguments.split(), "-t", str(seconds)]
         host, port = disk.server.address
         command += ["-a", host, str(port), TARGET, str(disk.lun)]
         earlier_flushes = count_flushes(disk.image) if counts_flushes else 0
         with Meter(disk.server.process.pid) as meter:
             output = run_tool(command, timeout_s=seconds + MARGIN_S).stdout
-        iops, commands, _, p99_us = map(float, output.split())
+        load_line, *log_lines = output.splitlines()
+        iops, commands, _, p99_us = map(float, load_line.split())
+        commits = None
+        if log_lines:
+            commits_per_s, commit_count, _, commit_p99_us = map(float, log_lines[0].split())
+            commits = Sample(commits_per_s, cpu_us=0, peak_bytes=0, p99_ms=commit_p99_us / 1000)
+            commands += commit_count  # the server's costs cannot be attributed to one load
         cpu_us = meter.cost.cpu_s * 1e6 / commands
         flushes = count_flushes(disk.image) - earlier_flushes if counts_flushes else 0
         return Sample(
-            iops, cpu_us, meter.cost.peak_bytes, p99_us / 1000, flushes=flushes / commands
+            iops,
+            cpu_us,
+            meter.cost.peak_bytes,
+            p99_us / 1000,
+            flushes=flushes / commands,
+            commits=commits,
         )
 
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from tests.support.storage.images import GIB, MIB
+from tests.support.storage.images import GIB, KIB, MIB
 
 WORKING_SET_BYTES = 256 * MIB
 LOG_BYTES = 64 * MIB
@@ -76,10 +76,15 @@ class Workload:
     duration_factor: int = 1
     preparation: str = ""  # the arguments of a run that precedes each run, and is not measured
     uses_link: bool = False  # whether the client is behind an emulated gigabit link
+    # If set, a node commits to another disk, which is `{log_lun}` in the arguments. The commits
+    # have a separate row with this title.
+    commits_title: str = ""
 
     @property
     def section(self) -> str:
         """The part of the results that this workload belongs to."""
+        if self.commits_title:
+            return "commits"
         if self.uses_link:
             return "gigabit"
         if self.storage.shows_snapshot_cost:
@@ -165,6 +170,25 @@ _CLUSTER = (
         storage=DATA_JOURNAL,
         duration_factor=2,
     ),
+)
+_SCAN_BYTES = 512 * KIB
+_SCAN_DEPTH = 8
+# A scan stops at the end of the disk, because a second pass would be cached.
+_SCAN_COMMANDS = LARGE.image_bytes // _SCAN_BYTES - _SCAN_DEPTH
+_SCAN_ARGUMENTS = f"-b {_SCAN_BYTES} -s -d {_SCAN_DEPTH} -c {_SCAN_COMMANDS}"
+_COMMITS = tuple(
+    Workload(
+        f"commits-{name}-{node_count}",
+        f"{load.capitalize()} during {whose} commits",
+        f"{arguments} -n {node_count} {log_option} {{log_lun}}",
+        formats=(VHDX,),
+        commits_title=f"Commits during {whose} {load}",
+    )
+    for name, load, arguments in (
+        ("checkpoint", "checkpoint", _CHECKPOINT.arguments),
+        ("scan", "uncached scan", _SCAN_ARGUMENTS),
+    )
+    for node_count, log_option, whose in ((1, "-l", "the same node's"), (2, "-L", "another node's"))
 )
 _GIGABIT = tuple(
     load.variant("gigabit", formats=(VHDX,), uses_link=True)
@@ -257,6 +281,7 @@ _CEPH = tuple(
 )
 WORKLOADS = (
     *_CLUSTER,
+    *_COMMITS,
     *_GIGABIT,
     *_THREADS,
     *_SLOW_SSD,

@@ -67,6 +67,16 @@ def test_without_tgtd_this_server_is_measured_alone_and_nothing_is_published(unp
     assert not bench.RESULTS.exists()
 
 
+@pytest.mark.slow
+def test_commits_and_the_other_load_have_separate_rows(unprivileged, capsys):
+    status = bench.main([*unprivileged, "--only", "commits-scan-2"])
+    tables, log = capsys.readouterr()
+    skip_if_left_out(log)
+    assert status == 0
+    titles = re.findall(r"\| ([\w ]+) during .*\| VHDX +\| \d+ +\|", tables)
+    assert titles == ["Commits", "Uncached scan"]
+
+
 def test_run_that_measures_nothing_fails(unprivileged):
     assert bench.main([*unprivileged, "--minutes=0"]) == 1
 

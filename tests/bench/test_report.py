@@ -63,6 +63,18 @@ def test_readme_ends_with_the_weakest_comparison_with_tgtd(record, capsys, weake
     assert "| 26 | 0.3 (0.3 to 0.3)" in last
 
 
+@pytest.mark.parametrize("weakest", ["commits-scan-2", "log"])
+def test_readme_has_five_rows_even_if_a_typical_one_is_the_weakest(record, capsys, weakest):
+    results = tables(**{name: [90] for name in bench.PUBLISHED} | {weakest: [20]})
+    for row in results["cached"]:
+        row["disk"] = "raw"
+    record(results)
+    benchmark_results.headlines()
+    rows = capsys.readouterr().out.splitlines()[2:]
+    assert len(rows) == 5
+    assert WORKLOADS[weakest].title in rows[-1]
+
+
 def test_every_published_comparison_with_tgtd_can_reach_the_readme():
     sections = {WORKLOADS[name].section for name in bench.PUBLISHED}
     assert sections - {"snapshot-cost"} == set(benchmark_results.CONDITIONS)

@@ -1,0 +1,29 @@
+"""The client of the cluster workloads does the work that the results report."""
+
+import pytest
+
+from bench.cluster.servers import LoadGenerator, ServedDisk
+from bench.cluster.workloads import WORKLOADS
+from tests.support.servers.server import Setup, serving
+from tests.support.storage.images import KIB, MIB, sparse_image
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["commits-checkpoint-1", "commits-checkpoint-2"])
+def test_commits_fill_the_log_disk_while_one_node_loads_the_other(tmp_path, name):
+    (workload,) = (load for load in WORKLOADS if load.name == name)
+    data, log = tmp_path / "data.img", tmp_path / "log.img"
+    sparse_image(data, 8 * MIB)
+    sparse_image(log, 32 * MIB)
+    with serving(Setup({"data": {"path": data}, "log": {"path": log}}), tmp_path) as server:
+        disk = ServedDisk(server, 0, data, log=ServedDisk(server, 1, log))
+        # With `-s`, a second node would start in the middle of the disk.
+        sample = LoadGenerator(tmp_path, "").run(disk, f"{workload.arguments} -s -c 100", 60)
+
+    writes = round(len(data.read_bytes().rstrip(b"\0")) / (8 * KIB))
+    commits = round(len(log.read_bytes().rstrip(b"\0")) / (4 * KIB))
+    assert 100 <= writes < 100 + 32
+    assert commits > 0
+    expected_per_s = sample.operations_per_s * commits / writes
+    rounding = 1 + commits / writes
+    assert sample.commits.operations_per_s == pytest.approx(expected_per_s, abs=rounding)
