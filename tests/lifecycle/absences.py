@@ -97,11 +97,20 @@ async def unplug_data(life: Simulation, restores: bool) -> None:
     with _without_data(life.lab):
         blank = await _use_blank_disk(life, name, restores)
     life.log("# the drives return")
+    _forget_origins_on_exfat(life)
     life.view = await life.lab.view()
     await events.start(life)
     await events.heed_alerts(life)
     if blank is not None:  # the other steps expect the newest backup to be of this lab's disks
         await life.succeed("delete-backup", folder=str(blank))
+
+
+def _forget_origins_on_exfat(life: Simulation) -> None:
+    """exFAT assigns new inode numbers at each mount, so the server cannot recognize its files."""
+    for drive in (life.lab.drives["data"], life.lab.drives["extra"]):
+        for path, image in life.model.images.items():
+            if drive.kind == "exfat" and path.is_relative_to(drive.path):
+                image.is_foreign = True
 
 
 @contextmanager
