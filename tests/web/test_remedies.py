@@ -147,3 +147,18 @@ def test_arguments_that_the_user_chooses_are_placeholders():
     remedy = Remedy("Raise it", "change-target", {"initiator": None, "set": ["max_iops"]})
     assert remedy.report()["arguments"] == {"set": ["max_iops"]}
     assert str(remedy).endswith(" CONFIG NAME --initiator INITIATOR --set max_iops=VALUE")
+
+
+@pytest.mark.slow
+async def test_button_of_a_lost_image_restores_its_snapshot(tmp_path):
+    disks = {"data": {"path": "data.vhdx", "size": "1 MiB"}}
+    async with serving_web_api(tmp_path, disks=disks) as page:
+        await page.do(await page.preview("snapshot", snapshot="monday", disk="data"))
+    (tmp_path / "data.vhdx").unlink()
+    async with serving_web_api(tmp_path, disks=disks) as page:
+        page.live.allowed_error = "disk_not_ready"
+        alerts = page.live.app.alerts
+        await page.live.until(lambda: "monday" in str(alerts.find()))
+        button = alerts.find()[0].report()["actions"][0]
+        await page.do(await page.preview(button["action"], **button["arguments"]))
+        assert not alerts.find()
