@@ -305,7 +305,7 @@ def _who(initiators: InitiatorRule) -> str:
     if initiators.has_exact_name:
         return f"Initiator {initiators.name}"
     if initiators.name in (None, "*"):
-        return "Any initiator"
+        return "An initiator"
     return f"An initiator that matches '{initiators.name}'"
 
 

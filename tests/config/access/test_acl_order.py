@@ -66,7 +66,7 @@ async def test_list_points_out_a_hidden_setting_until_it_is_set_again(tmp_path):
 async def test_deny_uses_the_address_of_a_session(tmp_path):
     file = tmp_path / "config.toml"
     async with serving(config_with(tmp_path, NODE, NETWORK, "127.0.0.0/8"), tmp_path) as live:
-        assert f"from {NETWORK}" in str(await change(file, "deny", NODE, "--dry-run"))
+        assert NETWORK in str((await change(file, "deny", NODE, "--dry-run"))["warnings"])
         await live.log_in()
         warnings = str((await change(file, "deny", NODE))["warnings"])
         assert "from 127.0.0.1" in warnings
