@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -14,6 +14,7 @@ from ...config.editing.edit import ConfigEdit, edit_config
 from ...config.load import Problem, config_from_text, load_config
 from ...config.model import Config
 from ...config.pipe import base_dir_of
+from ...config.tables.authentication import CHAP_KEYS
 from ...server.reload.change import Change, Detail, Subject
 from ...server.reload.plan import DiskUse, make_plan, revokes_access, snapshot_job_changes
 from ...util.errors import ErrorKind
@@ -31,6 +32,7 @@ from ..hosting.next_start import next_start_findings
 from .access_warnings import access_warnings, unreached_server_warnings
 from .inventory import current_status
 from .locks import Lock, holding_locks
+from .pending_force import EditedKey, why_not_forced
 from .result_lines import NextStep, Routine
 from .secret_files import release_unused
 
@@ -216,17 +218,21 @@ class ActionContext:
         force: bool | None = None,
         delete_secrets: bool = False,
         named: Needs | None = _NO_PATHS,
+        forced_keys: Collection[EditedKey] | None = (),
     ) -> Outcome:
         """Save the edited config and reload the server, or preview this in a dry run.
 
         `result` is the sentence that reports success. `force` permits removing disks that are in
         use, and is None if the action has no such option. `delete_secrets` deletes generated secret
         files that are no longer needed. A service is given access only to the paths that the user
-        has `named`; see `for_change`.
+        has `named`; see `for_change`. `force` extends to a pending edit only if it is one of the
+        `forced_keys`, which the command sets too, or if those are None.
 
         Raises ConfigError, or ControlError if the server rejects the change. In both cases the file
         is left unchanged.
         """
+        if force and forced_keys is not None:
+            force = self._may_force(edit, forced_keys)
         if self.dry_run:
             return self._preview(edit, named, force=force)
         config = edit.write()
@@ -246,6 +252,29 @@ class ActionContext:
         lines += release_unused(self.file, edit.config, config, served, delete=delete_secrets)
         outcome = Outcome(tuple(lines), tuple(errors or ()), config=config, served=served)
         return outcome.with_grants(grants)
+
+    def _may_force(self, edit: ConfigEdit, forced_keys: Collection[EditedKey]) -> bool:
+        """Raise ControlError if `force` would also apply to a pending edit.
+
+        Returns False instead for a new secret, which needs no force and must not wait.
+        """
+        saved = edit.config
+        running = running_config(self.file, saved.server.state_dir, saved)
+        if running is saved:
+            return True
+        objections = self._request_reload(saved, force=False, dry_run=True).harmful
+        if not objections:
+            return True
+        edited = edit.draft()[1]
+        error = why_not_forced(
+            self.file, objections, running=running, saved=saved, edited=edited, named=forced_keys
+        )
+        if error is None:
+            return True
+        keys = [*self.access_keys, *changed_access(saved, edited)]
+        if any(key.key in CHAP_KEYS for key in keys) and self._is_revocation(saved, edited, keys):
+            return False
+        raise error
 
     def grants_for(self, saved: Config, new: Config, named: Needs | None) -> list[Grant]:
         """Return the access that an installed service needs for `new`. See `for_change`."""

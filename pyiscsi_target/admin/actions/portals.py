@@ -16,6 +16,7 @@ from ..control.command_line import command_line
 from .action import Action, Button, Force, Text
 from .context import ActionContext, Outcome
 from .inventory import list_addresses
+from .pending_force import EditedKey
 
 
 class DisablePortal(Action):
@@ -50,7 +51,10 @@ class DisablePortal(Action):
             with suppress(NotRunning):
                 require_support(server.state_dir, "disabled addresses")
             _set_disabled(edit, [*dict.fromkeys((*server.disabled_addresses, host))])
-            outcome = context.apply(edit, f"Disabled iSCSI on {host}.", force=self.force)
+            key = EditedKey(("server", "disabled_addresses"), host)
+            outcome = context.apply(
+                edit, f"Disabled iSCSI on {host}.", force=self.force, forced_keys=[key]
+            )
         assert outcome.config is not None
         addresses = list_addresses(outcome.config, None)
         if not any(one["enabled"] and not one["wildcard"] for one in addresses):

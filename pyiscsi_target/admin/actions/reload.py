@@ -23,7 +23,7 @@ class Reload(Action):
         context = replace(context, reopened_disks=None)
         with context.edit() as edit:
             if context.dry_run:
-                return context.apply(edit, "", force=self.force, named=None)
+                return context.apply(edit, "", force=self.force, named=None, forced_keys=None)
             grants = context.grants_for(edit.config, edit.config, None)
             with granted(grants):
                 errors = context.reload(edit.config, force=self.force)

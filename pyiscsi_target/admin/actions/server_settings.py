@@ -14,6 +14,7 @@ from ...config.tables.fields import Effect
 from ..hosting.grants.plan import directory_needs
 from .action import Action, Button, Force, FormField, FromStdin, Text
 from .context import ActionContext, Outcome
+from .pending_force import EditedKey
 from .settings import (
     Reset,
     Set,
@@ -112,6 +113,12 @@ class ChangeServer(Action):
                 text = "Initiators will need this secret for discovery. Logins are not affected."
                 context.inform(logging.WARNING, text)
             named = {one: need for path in paths for one, need in directory_needs(path).items()}
-            return replace(context, deferred_keys=deferred).apply(
-                edit, "Changed the settings.", force=self.force, delete_secrets=True, named=named
+            context = replace(context, deferred_keys=deferred)
+            return context.apply(
+                edit,
+                "Changed the settings.",
+                force=self.force,
+                delete_secrets=True,
+                named=named,
+                forced_keys=[EditedKey(("server", setting.key)) for setting in changes],
             )

@@ -28,6 +28,7 @@ from .configs import full_initiator_name, listed, require_disk, require_target
 from .context import ActionContext, Outcome
 from .disks.web_images import require_permitted_directories
 from .disks.write_cache import CacheOverride, cache_off_by
+from .pending_force import EditedKey
 
 Changes = Mapping[Setting, object]
 """The new TOML value of each setting, or None to reset it."""
@@ -131,7 +132,10 @@ class ChangeDisk(Action):
             elif cache is None and (hosts := cache_off_by(new, name)):
                 text = f"The write cache stays off, because {listed(hosts)} turned it off."
                 context.inform(logging.WARNING, text)
-            outcome = context.apply(edit, f'Changed disk "{name}".', force=self.force)
+            keys = [EditedKey(("disks", name, setting.key)) for setting in changes]
+            outcome = context.apply(
+                edit, f'Changed disk "{name}".', force=self.force, forced_keys=keys
+            )
             was_off = not edit.config.disks[name].write_cache
             if was_off and new.disks[name].write_cache and not context.dry_run:
                 context.inform(
