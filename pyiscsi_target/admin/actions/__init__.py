@@ -14,7 +14,7 @@ error.
 
 An action makes its change in one or both of these ways:
 
-- It locks and edits the config with `config.editing`. `ActionContext.apply` then replaces the file,
+- It locks and edits the config with `config.editing`. `apply_edit` then replaces the file,
   asks the server to reload it, and restores the old file if the server rejects the change. In a dry
   run, the server only reports its plan. An elevated or root command also grants the installed
   service the paths that the action passes to `apply`.

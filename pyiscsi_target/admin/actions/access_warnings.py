@@ -1,6 +1,6 @@
 """Explains where the next logins will differ from what an access command has reported.
 
-Every front end gets these warnings through `ActionContext`. They come from the index that logins
+Every front end gets these warnings through `apply_edit`. They come from the index that logins
 use. If a node has sessions, their addresses decide; otherwise, a warning states its condition.
 """
 
@@ -10,7 +10,7 @@ from ipaddress import ip_network
 from itertools import chain, islice
 from pathlib import Path
 from threading import Thread
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from ...config.access.acl_index import RuleIndex, covers
 from ...config.access.acl_order import describe_settings, is_exception, own_settings, why_hidden
@@ -26,10 +26,8 @@ from ..control.names import Namesakes
 from ..control.schema import SessionReport
 from ..hosting.next_start import warning_text
 from .configs import listed
+from .context import ActionContext
 from .inventory import address_of, host_sessions, named_initiators
-
-if TYPE_CHECKING:
-    from .context import ActionContext
 
 _PROBE_TIMEOUT_S = 3.0  # a hung drive must not block a revocation
 _WARNINGS_MAXIMUM = 50  # for each target
@@ -43,7 +41,7 @@ _WITHOUT_CHAP = (
 
 
 def access_warnings(
-    context: "ActionContext",
+    context: ActionContext,
     before: Config,
     after: Config,
     keys: Sequence[AccessKey],
@@ -117,7 +115,7 @@ class _TargetChange:
 
     def __init__(
         self,
-        context: "ActionContext",
+        context: ActionContext,
         name: str,
         old: TargetConfig,
         new: TargetConfig,

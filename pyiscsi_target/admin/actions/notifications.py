@@ -27,6 +27,7 @@ from ...util.errors import ErrorKind, UsageError
 from ..control import ask, require_support
 from ..monitoring.delivery import ALL, TEST, Delivery, digest_of, reason_of, why_invalid
 from .action import MAX_TEXT, Action, Button, FormField, FromStdin, Text, annotation_of, option_of
+from .applying import apply_edit
 from .context import ActionContext, Outcome, change
 
 _TABLE = "notifications"
@@ -178,7 +179,7 @@ class _NotificationFields(Action):
             else:
                 tables[self.name]["secret_file"] = name_in(context.file, file)
             result = f'{"Changed" if stored else "Added"} notification "{self.name}" ({service}).'
-            outcome = context.apply(edit, result, delete_secrets=True)
+            outcome = apply_edit(context, edit, result, delete_secrets=True)
         if context.dry_run:
             outcome = self._with_values(outcome, url, stored)
         return outcome.with_result(notification=self.name, service=service)
@@ -388,5 +389,5 @@ class RemoveNotification(Action):
                 if not edit.config.server.on_problem:
                     context.explain("Alerts will no longer be sent to anyone.")
             result = f'Removed notification "{self.name}".'
-            outcome = context.apply(edit, result, delete_secrets=True)
+            outcome = apply_edit(context, edit, result, delete_secrets=True)
         return outcome.with_result(notification=self.name)

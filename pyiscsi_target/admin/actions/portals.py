@@ -14,6 +14,7 @@ from ...util.errors import ErrorKind, UsageError
 from ..control import NotRunning, require_support
 from ..control.command_line import command_line
 from .action import Action, Button, Force, Text
+from .applying import apply_edit
 from .context import ActionContext, Outcome
 from .inventory import list_addresses
 from .pending_force import EditedKey
@@ -52,8 +53,8 @@ class DisablePortal(Action):
                 require_support(server.state_dir, "disabled addresses")
             _set_disabled(edit, [*dict.fromkeys((*server.disabled_addresses, host))])
             key = EditedKey(("server", "disabled_addresses"), host)
-            outcome = context.apply(
-                edit, f"Disabled iSCSI on {host}.", force=self.force, forced_keys=[key]
+            outcome = apply_edit(
+                context, edit, f"Disabled iSCSI on {host}.", force=self.force, forced_keys=[key]
             )
         assert outcome.config is not None
         addresses = list_addresses(outcome.config, None)
@@ -85,7 +86,7 @@ class EnablePortal(Action):
                 result = f"{host} is no longer disabled."
                 context.inform(logging.WARNING, f"The server does not listen on {host}.")
             _set_disabled(edit, [one for one in server.disabled_addresses if one != host])
-            return context.apply(edit, result).with_result(address=host)
+            return apply_edit(context, edit, result).with_result(address=host)
 
 
 def _host(address: str) -> str:

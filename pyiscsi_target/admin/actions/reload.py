@@ -6,6 +6,7 @@ from typing import Literal
 from ..control import ControlError
 from ..hosting.grants.plan import granted
 from .action import Action, Button, Force
+from .applying import apply_edit, reload_server
 from .context import ActionContext, Outcome
 
 
@@ -23,10 +24,10 @@ class Reload(Action):
         context = replace(context, reopened_disks=None)
         with context.edit() as edit:
             if context.dry_run:
-                return context.apply(edit, "", force=self.force, named=None, forced_keys=None)
+                return apply_edit(context, edit, "", force=self.force, named=None, forced_keys=None)
             grants = context.grants_for(edit.config, edit.config, None)
             with granted(grants):
-                errors = context.reload(edit.config, force=self.force)
+                errors = reload_server(context, edit.config, force=self.force)
         if errors is None:
             raise ControlError("the server is not running; it will read the file when it starts")
         outcome = Outcome((f"The server has applied {context.file}.",), tuple(errors))

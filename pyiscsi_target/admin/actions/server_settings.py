@@ -13,6 +13,7 @@ from ...config.model import ServerConfig
 from ...config.tables.fields import Effect
 from ..hosting.grants.plan import directory_needs
 from .action import Action, Button, Force, FormField, FromStdin, Text
+from .applying import apply_edit
 from .context import ActionContext, Outcome
 from .pending_force import EditedKey
 from .settings import (
@@ -114,7 +115,8 @@ class ChangeServer(Action):
                 context.inform(logging.WARNING, text)
             named = {one: need for path in paths for one, need in directory_needs(path).items()}
             context = replace(context, deferred_keys=deferred)
-            return context.apply(
+            return apply_edit(
+                context,
                 edit,
                 "Changed the settings.",
                 force=self.force,

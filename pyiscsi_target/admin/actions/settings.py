@@ -24,6 +24,7 @@ from ...util.errors import ErrorKind, RequiresShell, UsageError
 from ..control import NotRunning, require_support
 from ..control.requests import FEATURES
 from .action import Action, Button, Disk, Force, FormField, Value, check_storable
+from .applying import apply_edit
 from .configs import full_initiator_name, listed, require_disk, require_target
 from .context import ActionContext, Outcome
 from .disks.web_images import require_permitted_directories
@@ -133,8 +134,8 @@ class ChangeDisk(Action):
                 text = f"The write cache stays off, because {listed(hosts)} turned it off."
                 context.inform(logging.WARNING, text)
             keys = [EditedKey(("disks", name, setting.key)) for setting in changes]
-            outcome = context.apply(
-                edit, f'Changed disk "{name}".', force=self.force, forced_keys=keys
+            outcome = apply_edit(
+                context, edit, f'Changed disk "{name}".', force=self.force, forced_keys=keys
             )
             was_off = not edit.config.disks[name].write_cache
             if was_off and new.disks[name].write_cache and not context.dry_run:

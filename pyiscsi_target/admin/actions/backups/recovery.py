@@ -48,6 +48,7 @@ from ...control import Json
 from ...hosting.file_advice import space_limit_warnings
 from ...hosting.grants.plan import Needs
 from ...jobs.backup_client import server_reserves
+from ..applying import apply_edit
 from ..configs import listed, relative_path
 from ..context import ActionContext, Outcome
 from ..disks.new_disk import DEFAULT_DIRECTORY, directories_for_new_images, take_name
@@ -249,7 +250,7 @@ def source_lock(folder: str) -> Lock:
 class Recovery:
     """Carries out a plan, and makes a new one whenever a copy turns out to be damaged.
 
-    `add` edits the config, and describes the result. `named` is as in `ActionContext.apply`.
+    `add` edits the config, and describes the result. `named` is as in `apply_edit`.
     """
 
     def __init__(
@@ -416,10 +417,10 @@ class Recovery:
             for note in plan.notes:
                 context.inform(logging.WARNING, note)
             if not context.dry_run:  # a detached disk must not lose its identity for nothing
-                replace(context, dry_run=True).apply(edit, "", named=self._named)
+                apply_edit(replace(context, dry_run=True), edit, "", named=self._named)
             additions.commit(undo)
             try:
-                outcome = context.apply(edit, result.lines[0], named=self._named)
+                outcome = apply_edit(context, edit, result.lines[0], named=self._named)
             except KeyboardInterrupt:  # the server may be serving the images already
                 undo.pop_all()
                 raise

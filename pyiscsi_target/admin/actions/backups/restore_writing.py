@@ -36,6 +36,7 @@ from ...control.applied_config import running_config
 from ...control.responses import RestoreDiskResponse
 from ...handlers.offline import ask_for_data
 from ...handlers.restore import PIECE
+from ..applying import reload_server
 from ..context import ActionContext
 from ..disks.resize import sizes_in_config
 from .identity_match import Adoption, IdentityMatch
@@ -221,7 +222,9 @@ def _replace(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes
 
 def _reopen(disk: RestoredDisk, *, force: bool) -> None:
     try:
-        errors = replace(disk.context, reopened_disks=(disk.name,)).reload(disk.config, force=force)
+        errors = reload_server(
+            replace(disk.context, reopened_disks=(disk.name,)), disk.config, force=force
+        )
     except ControlError as error:
         raise ControlError(f"{disk.file} was restored, but is not being served: {error}") from error
     for text in errors or ():  # about other disks

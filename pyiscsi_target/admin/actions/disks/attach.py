@@ -36,6 +36,7 @@ from ...control import ControlError, NotRunning, require_support
 from ...control.messages import OutdatedServer
 from ...hosting.grants.plan import Needs, image_needs
 from ..action import SIZE, Action, Button, Description, FormField, Text, Value, requested_size
+from ..applying import apply_edit
 from ..configs import disk_path, find_disk, listed, relative_path
 from ..context import ActionContext, Outcome
 from ..locks import Lock, disk_lock
@@ -242,7 +243,9 @@ class Attach(Action):
                 result += f" Restored its previous settings: {restored}."
             is_empty = self.size is not None and not (split(self.disk)[0] or image.exists())
             with expecting_empty_disk(context, config, disk) if is_empty else nullcontext():
-                outcome = context.apply(edit, result, named={} if disk in config.disks else named)
+                outcome = apply_edit(
+                    context, edit, result, named={} if disk in config.disks else named
+                )
         explain_rescan(outcome, context)
         assert outcome.config is not None
         if disk not in config.disks:

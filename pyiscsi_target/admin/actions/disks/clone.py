@@ -33,6 +33,7 @@ from ....util.permissions import make_directories_for
 from ...control import ControlError, require_support
 from ...jobs.backup_client import point_in_time_of, server_reserves
 from ..action import Action, Button, Disk, FormField, Text
+from ..applying import apply_edit
 from ..configs import reject_drive, relative_path, require_disk
 from ..context import ActionContext, Outcome
 from ..disk_inventory import list_disks
@@ -88,7 +89,7 @@ class CloneDisk(Action):
             take_name(
                 context if context.dry_run else replace(quiet, dry_run=True), config, self.name
             )
-            preview = replace(context, dry_run=True).apply(edit, "")
+            preview = apply_edit(replace(context, dry_run=True), edit, "")
         reserves = {**least_reserves(image), **server_reserves(config, image)}
         space = SpacePlan(image, "the clone", reserves)
         remove_leftovers(image.parent)
@@ -118,7 +119,9 @@ class CloneDisk(Action):
                 take_name(context, edit.config, self.name)
                 mapping = f"LUN {lun} of target {target}" if target else "without a target"
                 message = f'Cloned {self._describe(source)} to disk "{self.name}", {mapping}.'
-                return context.apply(edit, message).with_result(**facts, target=target, lun=lun)
+                return apply_edit(context, edit, message).with_result(
+                    **facts, target=target, lun=lun
+                )
         except Exception:
             take_announcement(image, config.server.state_dir)
             discard(image)

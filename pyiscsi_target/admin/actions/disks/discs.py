@@ -20,6 +20,7 @@ from ....util.files import open_file
 from ...control import NotRunning, require_support
 from ...hosting.grants.plan import Needs, disc_needs
 from ..action import Action, Button, Disk, FormField, Text
+from ..applying import apply_edit
 from ..configs import find_disk, listed, relative_path, require_disk
 from ..context import ActionContext, Outcome, change
 from ..inventory import current_status
@@ -114,4 +115,4 @@ class ChangeDisc(Action):
 def _set_path(context: ActionContext, name: str, path: str, result: str, needs: Needs) -> Outcome:
     with context.edit() as edit:
         edit.document["disks"][require_disk(edit.config, context.file, name)]["path"] = path
-        return context.apply(edit, result, named=needs)
+        return apply_edit(context, edit, result, named=needs)

@@ -17,6 +17,7 @@ from ....storage.formats import FORMATS
 from ....storage.schemes import is_volatile
 from ...hosting.grants.plan import image_needs
 from ..action import SIZE, Action, Button, Description, Disk, Force, FormField, Text, requested_size
+from ..applying import apply_edit
 from ..configs import disk_path, no_such_disk, relative_path, require_disk
 from ..context import ActionContext, Outcome, change
 from ..locks import Lock, disk_lock
@@ -113,7 +114,7 @@ class CreateDisk(Action):
                 result += f" The server will create {image} when it starts."
             take_name(context, config, name)
             with expecting_empty_disk(context, config, name):
-                outcome = context.apply(edit, result, named=named)
+                outcome = apply_edit(context, edit, result, named=named)
         explain_rescan(outcome, context)
         return outcome.with_result(
             disk=name, path=str(image.absolute()), size_bytes=int(size), target=target, lun=lun
@@ -140,7 +141,7 @@ class DescribeDisk(Action):
                 table["description"] = self.description
             else:
                 table.pop("description", None)
-            outcome = context.apply(edit, f'Changed the description of disk "{name}".')
+            outcome = apply_edit(context, edit, f'Changed the description of disk "{name}".')
         return outcome.with_result(disk=name)
 
 
@@ -171,7 +172,7 @@ class Detach(Action):
                 record_image(name, disk, edit.config.server.state_dir)
             remove_disk(edit.document, name)
             result = f'Detached disk "{name}" ({disk.path}).'
-            outcome = context.apply(edit, result, force=self.force)
+            outcome = apply_edit(context, edit, result, force=self.force)
         return outcome.with_result(disk=name, path=disk_path(disk, context.file))
 
 

@@ -22,6 +22,7 @@ from ...control import OR_FORCE, ControlError
 from ...control.names import operating_system, rescan_command
 from ...control.schema import DiskReport
 from ..action import Action, Button, Disk, Force, FormField, Target
+from ..applying import apply_edit
 from ..configs import listed, require_disk, require_target
 from ..context import ActionContext, Outcome
 from ..inventory import current_status, disk_users
@@ -126,7 +127,9 @@ class MapDisk(Action):
             disk = require_disk(edit.config, context.file, self.disk)
             target = require_target(edit.config, context.file, self.target)
             lun = map_disk(context, edit, target, disk, self.lun)
-            outcome = context.apply(edit, f'Mapped disk "{disk}" to target {target} as LUN {lun}.')
+            outcome = apply_edit(
+                context, edit, f'Mapped disk "{disk}" to target {target} as LUN {lun}.'
+            )
         explain_rescan(outcome, context)
         return outcome.with_result(disk=disk, target=target, lun=lun)
 
@@ -167,7 +170,7 @@ class UnmapDisk(Action):
             remove_luns(edit.document, target, disk)
             context.explain(f'Disk "{disk}" will keep its data, identity and reservations.')
             result = f'Unmapped disk "{disk}" from target {target}.'
-            outcome = context.apply(edit, result, force=self.force)
+            outcome = apply_edit(context, edit, result, force=self.force)
         outcome = replace(outcome, harmful=(*harmful, *outcome.harmful))
         return outcome.with_result(disk=disk, target=target)
 

@@ -179,7 +179,7 @@ def keys_for_kind(kind: str | None, image_format: ImageFormat) -> dict[str, bool
 def require_creatable(context: ActionContext, edit: ConfigEdit, name: str, named: Needs) -> None:
     """Raise ExpectedError if the server would fail to create the disk's missing image file.
 
-    `named` is as for `ActionContext.apply`, whose grants create a missing directory.
+    `named` is as for `apply_edit`, whose grants create a missing directory.
     """
     new = edit.draft()[1]
     disk, base = new.disks[name], context.file.absolute().parent

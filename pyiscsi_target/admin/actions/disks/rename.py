@@ -13,8 +13,9 @@ from ....state.store import is_in_use
 from ....util.errors import ErrorKind
 from ...control import ControlError
 from ..action import Action, Disk, FormField, Text
+from ..applying import effects_on_jobs
 from ..configs import require_disk
-from ..context import ActionContext, Outcome, change, effects_on_jobs
+from ..context import ActionContext, Outcome, change
 from ..locks import Lock, disk_lock
 from .new_disk import warn_of_former_disk
 

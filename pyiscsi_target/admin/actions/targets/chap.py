@@ -27,6 +27,7 @@ from ....util.errors import UsageError
 from ....util.os_errors import reason
 from ....util.shell import quote, quote_for_cmdlet
 from ..action import Action, Button, Flags, FormField, FromStdin, Target, Text
+from ..applying import apply_edit, apply_to_server
 from ..configs import listed, relative_path, require_target
 from ..context import ActionContext, Outcome, Password, change
 from ..inventory import address_of, current_status, host_sessions
@@ -147,7 +148,7 @@ class SetChapSecret(Action):
                 keep_last_chap(edit.document, target)
             elif users:
                 result += f" Also valid: {', '.join(users)}."
-            outcome = context.apply(edit, result)
+            outcome = apply_edit(context, edit, result)
         if context.dry_run:
             return outcome
         return replace(outcome, password=Password(user, file))
@@ -293,7 +294,7 @@ def _overwrite_secret(
         with new_content(file, secret.encode(), dry_run=context.dry_run):
             config = load_config(context.file)
             context = context.naming(AccessKey(target, key="chap"))
-            edited = context.apply_to_server(config, config)
+            edited = apply_to_server(context, config, config)
         if edited.response is None:
             for warning in edited.access_warnings:
                 context.inform(logging.WARNING, warning)
@@ -324,7 +325,9 @@ def _drop_old(context: ActionContext, config: Config, target: str) -> Outcome:
     user = chaps[-1].user
     with context.edit() as edit:
         keep_last_chap(edit.document, target)
-        return context.apply(edit, f'Target {target} now accepts only the CHAP user "{user}".')
+        return apply_edit(
+            context, edit, f'Target {target} now accepts only the CHAP user "{user}".'
+        )
 
 
 def _turn_off(context: ActionContext, target: str) -> Outcome:
@@ -334,7 +337,9 @@ def _turn_off(context: ActionContext, target: str) -> Outcome:
             raise config_error(context.file, ("targets", target, "chap"), "CHAP is already off")
         remove_chap(edit.document, target)
         context = context.naming(*(AccessKey(target, key=key) for key in CHAP_KEYS))
-        return context.apply(edit, f"Turned off CHAP on target {target}.", delete_secrets=True)
+        return apply_edit(
+            context, edit, f"Turned off CHAP on target {target}.", delete_secrets=True
+        )
 
 
 def _warn_of_lockout(context: ActionContext, config: Config, target: str) -> None:

@@ -45,6 +45,7 @@ from ..action import (
     Text,
     Value,
 )
+from ..applying import apply_edit
 from ..configs import require_target
 from ..context import ActionContext, Outcome
 from ..disks.mappings import require_unused
@@ -167,7 +168,7 @@ class ChangeTarget(Action):
                 renamed = edit.draft()[1].targets[name]
                 keys += changed_in_target(name, config.targets[target], renamed)
             context = context.naming(*keys)
-            outcome = context.apply(edit, result, force=self.force, delete_secrets=True)
+            outcome = apply_edit(context, edit, result, force=self.force, delete_secrets=True)
         if outcome.served is not None and (self.deny_all or self.allow is not None):
             warn_of_reservations(context, outcome.served)
         return replace(outcome, harmful=(*harmful, *outcome.harmful)).with_result(target=name)

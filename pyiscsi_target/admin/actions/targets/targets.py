@@ -18,6 +18,7 @@ from ....util.errors import ErrorKind
 from ...control import NotRunning, require_support
 from ...control.names import display_name, new_target_name
 from ..action import Action, Button, Description, Force, FormField, Text, Value
+from ..applying import apply_edit
 from ..configs import find_target, listed, require_target, targets_called
 from ..context import ActionContext, Outcome
 from ..disks.disks import explain_removal
@@ -76,7 +77,7 @@ class AddTarget(Action):
             add_target(edit.document, name, allow, alias=alias, description=self.description)
             access = f"Allowed initiators: {', '.join(allow) or 'none'}."
             context.explain(access)
-            outcome = context.apply(edit, f"Created target {name}. {access}")
+            outcome = apply_edit(context, edit, f"Created target {name}. {access}")
         return outcome.with_result(target=name, initiators=allow)
 
 
@@ -112,7 +113,7 @@ class DisableTarget(Action):
                 require_support(edit.config.server.state_dir, "disabled targets")
             harmful = require_unused(context, sessions_on(edit.config, target), force=self.force)
             set_enabled(edit.document, target, False)
-            outcome = context.apply(edit, f"Disabled target {target}.", force=self.force)
+            outcome = apply_edit(context, edit, f"Disabled target {target}.", force=self.force)
         return replace(outcome, harmful=harmful or outcome.harmful).with_result(target=target)
 
 
@@ -139,7 +140,7 @@ class EnableTarget(Action):
         with context.edit() as edit:
             target = require_target(edit.config, context.file, self.name)
             set_enabled(edit.document, target, True)
-            return context.apply(edit, f"Enabled target {target}.").with_result(target=target)
+            return apply_edit(context, edit, f"Enabled target {target}.").with_result(target=target)
 
 
 class RemoveTarget(Action):
@@ -192,6 +193,6 @@ class RemoveTarget(Action):
                     record_image(disk, config.disks[disk], config.server.state_dir)
                 remove_disk(edit.document, disk)
             result = f"Removed target {target}. Detached disks: {listed(disks)}."
-            outcome = context.apply(edit, result, force=self.force)
+            outcome = apply_edit(context, edit, result, force=self.force)
         outcome = replace(outcome, harmful=(*harmful, *outcome.harmful))
         return outcome.with_result(target=target, disks=disks)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.admin.actions.context import ActionContext
+from pyiscsi_target.admin.actions.applying import apply_to_server
 from pyiscsi_target.admin.actions.disks import new_disk
 from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.config.load import load_config
@@ -158,11 +158,11 @@ async def test_interrupt_after_the_server_has_opened_the_image_leaves_nothing(
 
     def interrupted(context, *arguments):
         monkeypatch.undo()
-        context.apply_to_server(*arguments)
+        apply_to_server(context, *arguments)
         raise KeyboardInterrupt
 
     async with serving(config_of(tmp_path, disks={}), tmp_path) as live:
-        monkeypatch.setattr(ActionContext, "apply_to_server", interrupted)
+        monkeypatch.setattr("pyiscsi_target.admin.actions.applying.apply_to_server", interrupted)
         assert await error_kind(file, *CREATE, image, "--size=8M") == "failed"
         assert live.app.running.config.disks == load_config(file).disks == {}
         assert not image.parent.exists()
