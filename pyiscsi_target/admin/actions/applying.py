@@ -79,10 +79,7 @@ def apply_edit(
     grants = context.grants_for(edit.config, config, named)
     with granted(grants):
         edited = apply_to_server(context, edit.config, config, force)
-        errors, served = edited.errors, edited.served
-        if errors is None and (harmful := _check_next_start(context, edit.config, edited, force)):
-            message = f"{context.file}: not changed: {'; '.join(harmful)}"
-            raise ControlError(message).of_kind(ErrorKind.IN_USE)
+    errors, served = edited.errors, edited.served
     server = "no server is running" if errors is None else "the server has applied the change"
     saved: str = Routine(f"Saved {context.file}; {server}.")
     if errors is not None and context.deferred_keys:
@@ -141,6 +138,9 @@ def apply_to_server(
         raise ControlError(message) from error
     response = edited.response
     if response is None:
+        if harmful := _check_next_start(context, before, edited, force):
+            message = f"{context.file}: not changed: {'; '.join(harmful)}"
+            raise ControlError(message).of_kind(ErrorKind.IN_USE)
         return edited
     problems = [*response.problems, *response.harmful]
     if not response.applied and (problems or not context.dry_run):

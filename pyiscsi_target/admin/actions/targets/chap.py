@@ -295,9 +295,6 @@ def _overwrite_secret(
             config = load_config(context.file)
             context = context.naming(AccessKey(target, key="chap"))
             edited = apply_to_server(context, config, config)
-        if edited.response is None:
-            for warning in edited.access_warnings:
-                context.inform(logging.WARNING, warning)
         _warn_of_shared_file(context, edited.served, target, file)
         if context.dry_run:
             changes = (change("changed", Subject("target", target), [Difference("chap")]),)
