@@ -189,3 +189,21 @@ def test_config_that_root_wrote_before_the_installation_is_served(machine, packa
         machine.run("systemctl enable --now pyiscsi-target")
     assert state(machine) == ("enabled", "active")
     machine.run("pyiscsi-target health")
+
+
+def test_generated_unit_serves_from_a_path_with_an_equals_sign(machine, packages):
+    machine.install(packages[0])
+    assert machine.service("OOMPolicy") == "continue"
+    machine.run("systemctl stop pyiscsi-target; mkdir /srv/lab /opt/a=b")
+    machine.run("ln -s /usr/bin/pyiscsi-target /opt/a=b/")
+    machine.run("pyiscsi-target init /srv/lab/config.toml --allow 127.0.0.1")
+    generate = (
+        "import sysconfig; from pyiscsi_target.cli import main;"
+        " sysconfig.get_path = lambda name: '/opt/a=b'; main()"
+    )
+    python = "/usr/lib/pyiscsi-target/bin/python"
+    machine.run(f'{python} -c "{generate}" systemd /srv/lab/config.toml >{OWN_UNIT}')
+    machine.run("systemctl daemon-reload && systemctl start pyiscsi-target")
+    assert "/opt/a=b" in machine.service("ExecStart")
+    machine.run("systemctl reload pyiscsi-target && journalctl --sync")
+    assert "reloaded" in machine.run("journalctl --identifier pyiscsi-target")

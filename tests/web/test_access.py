@@ -55,3 +55,25 @@ async def test_network_is_replaced_by_a_node_with_a_secret(tmp_path, browser, wi
             await press(allowed.get_by_role("row").filter(has_text=NODE), "Clear secret")
             await complete(page)
             assert await logs_in(server, NODE)
+
+
+@pytest.mark.exhaustive
+async def test_node_with_its_own_secret_is_given_a_mutual_one(tmp_path, browser):
+    target = {"initiators": [NODE]}
+    for key in ("chap", "mutual_chap"):
+        (tmp_path / key).write_text(key.ljust(12, "!"))
+        target[key] = {"user": key, "secret_file": key}
+    credentials = Credentials("initiator", SECRET.encode(), "mutual_chap", b"mutual_chap!")
+    disks = {"data": {"path": "data.img", "size": "8 MiB"}}
+    with serving(Setup(disks, target=target, server={"web": "127.0.0.1:0"}), tmp_path) as server:
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        async with open_page(browser, url) as page:
+            await go_to(page, "Targets", "disks")
+            allowed = page.get_by_role("region", name="Allowed initiators")
+            await press(allowed, "Secret")
+            await complete(page, {"New CHAP secret": SECRET})
+            assert not await logs_in(server, NODE, credentials)
+            await press(allowed, "Mutual secret")
+            await complete(page, {"Mutual CHAP secret": "mutual_chap!"})
+            assert await logs_in(server, NODE, credentials)
+            assert await accessibility_violations(page) == []

@@ -170,7 +170,7 @@ class _TargetChange:
             "mutual_secret": None,
         }
         command = Remedy("Set secret", "change-target", arguments, str(self._context.file))
-        how = self._context.wording(cli=f"run: {command}", web="use the entry's Secret button.")
+        how = self._context.wording(cli=f"run: {command}", web="choose Mutual secret in its row.")
         yield (
             f"The entry '{rule}' has its own CHAP secret, so the target's mutual CHAP secret does"
             " not apply to it, and logins that use mutual CHAP will be denied. To give it a mutual"

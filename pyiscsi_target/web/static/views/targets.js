@@ -96,8 +96,13 @@ function accessPanel(target) {
       INITIATOR.address,
       { title: "CHAP user", style: "wider", cell: (row) => (row.chap_users.length ? row.chap_users : target.chap_users).join(", ") || none() },
       actionsColumn(({ rule, chap_users: users }) => [
-        actionButton("change-target", { name: target.name, initiator: rule, chap_secret: "", ...(target.mutual_chap && { mutual_user: "", mutual_secret: "" }) }, { label: "Secret", title: `Set the CHAP secret of ${nameOf(rule)}` }),
+        actionButton("change-target", { name: target.name, initiator: rule, chap_secret: "" }, { label: "Secret", title: `Set the CHAP secret of ${nameOf(rule)}` }),
         actionButton("change-target", { name: target.name, initiator: rule, set: [] }, { label: "Limits", title: `Change the limits of ${nameOf(rule)}` }),
+        users.length > 0 && target.mutual_chap && actionButton(
+          "change-target",
+          { name: target.name, initiator: rule, mutual_user: target.mutual_chap_user, mutual_secret: "" },
+          { label: "Mutual secret", title: `Set the mutual CHAP secret of ${nameOf(rule)}` },
+        ),
         users.length > 0 && actionButton("change-target", { name: target.name, initiator: rule, chap: "off" }, { label: "Clear secret", title: `Clear the CHAP secret of ${nameOf(rule)}` }),
         actionsFor({ kind: "rule", target: target.name, initiator: rule }),
       ]),
