@@ -1,4 +1,4 @@
-# Serves /config/config.toml, which is created if the volume is empty. How to run it: docs/install-docker.md
+# Serves /config/config.toml, which is created if the volume is empty. How to run it: docs/how-to/install-docker.md
 
 # The version comes from Git. Restore the files that .dockerignore omits, or it would be marked as
 # modified.

@@ -4,7 +4,7 @@ CONFIG ?= configs/lab.toml
 ARGS ?=
 BIN := .venv/bin
 
-.PHONY: serve demo-cluster test test-all test-hosts test-lifecycle check bench tools docs deb windows-zip dev clean
+.PHONY: record-guide serve demo-cluster test test-all test-hosts test-lifecycle check bench tools docs deb windows-zip dev clean
 
 serve: .venv/runtime
 	$(BIN)/pyiscsi-target serve $(CONFIG)
@@ -53,6 +53,10 @@ docs: .venv/docs
 	mkdir -p docs/_build/man
 	$(BIN)/python docs/man_page.py >docs/_build/man/pyiscsi-target.1
 	@echo docs/_build/index.html docs/_build/man/pyiscsi-target.1
+
+# Replaces the outdated command output in the guide's chapters.
+record-guide: .venv/test
+	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m tests.docs.guide --record
 
 deb: .venv/test
 	$(BIN)/python -m scripts.deb $(ARGS)

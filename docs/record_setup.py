@@ -1,4 +1,4 @@
-"""Record the screenshots of the Windows cluster guide: the web UI's checklist on a new server.
+"""Record the screenshots of the guide: the web UI's checklist on a new server.
 
     .venv/bin/python docs/record_setup.py
 
@@ -19,7 +19,7 @@ from playwright.sync_api import Locator, Page, Route, expect, sync_playwright
 
 from pyiscsi_target.config.editing.create import create_appliance_config
 
-SERVER = "192.0.2.10"
+SERVER = "192.168.1.10"
 DIRECTORY = Path("/srv")
 TARGET = "iqn.2026-11.lab.example:cluster"
 PASSWORD, SECRET = "example password", "EXAMPLE.SECRET.1"
@@ -82,7 +82,7 @@ def record(page: Page) -> None:
         submit(page, "Create disk", {"Name": name, "Size": size})
         expect(page.get_by_label("Size")).to_be_empty()
         expect(steps.get_by_role("link", name=name)).to_be_visible()
-    page.get_by_label("IQN").fill("node1.lab.example\nnode2.lab.example")
+    page.get_by_label("IQN").fill("192.168.1.0/24")
     save(page, "disks")
 
     submit(page, "Allow nodes", {})

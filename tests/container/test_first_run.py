@@ -81,7 +81,8 @@ async def test_a_cluster_is_set_up_backed_up_and_recovered_in_a_remote_browser(
 def test_the_manuals_prometheus_job_scrapes_from_another_computer(
     engine, host_network, workstation, tmp_path
 ):
-    manual = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+    manual = (ROOT / "docs/how-to/prometheus.md").read_text(encoding="utf-8")
+    manual = manual.replace("192.168.1.10", SERVER)
     (job,) = re.findall(r"```yaml\n(rule_files:.*?)```", manual, re.DOTALL)
     config = tmp_path / "prometheus.yml"
     config.write_text("global: {scrape_interval: 2s}\n" + job.replace("/etc/prometheus/", ""))

@@ -504,7 +504,7 @@ async def test_writes_resume_after_the_cluster_fails_over_from_an_osd(tmp_path):
 @pytest.mark.slow  # needs a dedicated cluster
 @pytest.mark.external
 async def test_documented_ceph_capabilities_are_sufficient(tmp_path):
-    page = (ROOT / "docs" / "ceph.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/how-to/ceph.md").read_text(encoding="utf-8")
     command = re.search(r"ceph auth get-or-create client\.iscsi mon '(.+?)' osd '(.+?)'", page)
     assert command is not None
     (tmp_path / "ceph").mkdir()

@@ -1,4 +1,4 @@
-"""Run the commands in the manual's section "Serving RBD images" against a real cluster.
+"""Run the commands in the manual's page "Serving Ceph RBD images" against a real cluster.
 
 `python -m tests.docs.ceph_page`, as root, needs `unshare --mount --net`: the page uses `/etc/ceph`
 and the default port.
@@ -8,12 +8,11 @@ import shutil
 from pathlib import Path
 
 from scripts.deletion import temporary_directory
-from tests.docs.test_examples import BLOCK, FILE_NAME, TEXTS, Reader
+from tests.docs.test_examples import FILE_NAME, PAGES, Reader
 from tests.support.ceph.cluster import running_ceph
 from tests.support.system.process import run_tool
 
-_SECTION = TEXTS["ceph.md"].split("\n## Serving RBD images\n")[1].split("\n## ")[0]
-BLOCKS = BLOCK.findall(_SECTION)
+BLOCKS = PAGES["how-to/ceph.md"]
 
 
 def _main():

@@ -18,7 +18,7 @@ def installation_commands():
 
 
 def upgrade_commands():
-    page = (ROOT / "docs/upgrading.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/how-to/upgrading.md").read_text(encoding="utf-8")
     (row,) = re.findall(r"^\| A clone \|.*", page, re.MULTILINE)
     return re.findall("`(.*?)`", row)
 

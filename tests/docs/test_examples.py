@@ -1,8 +1,9 @@
 """The shell commands in the documentation work.
 
 The `sh` blocks of a page run in order, in a temporary directory. A TOML block that starts with a
-file name (`# config.toml`) is written to that file. Pages that link to the example config get a
-copy of it. A server runs in the background, on a free port, until the next one starts.
+file name (`# config.toml`) is written to that file. A server runs in the background, on a free
+port, until the next one starts. A page that starts none gets the quick start's lab. The chapters of
+the guide share one lab, so `guide/` tests them.
 
 A block that cannot run here says where to run it in its first line: `# On the ESXi host`.
 """
@@ -18,25 +19,29 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.guide.chapters import CHAPTERS, ELSEWHERE
 from tests.support.servers.server import ROOT
+from tests.support.servers.shipped_configs import shipped_config
 from tests.support.storage.images import MIB
 from tests.support.system.process import Child, run_tool
 
 BLOCK = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TEXTS = {
     path.relative_to(ROOT).as_posix().removeprefix("docs/"): path.read_text(encoding="utf-8")
-    for pattern in ("*.md", "docs/*.md", "docs/reference/*.md", "docs/development/*.md")
+    for pattern in ("*.md", "docs/*.md", "docs/*/*.md")
     for path in sorted(ROOT.glob(pattern))
 }
 PAGES = {name: BLOCK.findall(text) for name, text in TEXTS.items()}
 OTHER_LANGUAGES = {"nginx", "dockerfile", "powershell", "python", "text", "toml", "yaml"}
-OTHER_LANGUAGES |= {"{eval-rst}", "{toctree}"}
-ELSEWHERE = re.compile("# On (a|the|each) ")
+OTHER_LANGUAGES |= {"{eval-rst}"}
 FILE_NAME = re.compile(r"# ([\w-]+\.toml)\b")
-EXAMPLE_CONFIG_LINK = re.compile(r"\[the\s+example\s+config\]\((\.\./)?configuration\.md#example\)")
 EXAMPLE_CONFIG = next(text for language, text in PAGES["configuration.md"] if language == "toml")
 SERVE = re.compile(r"^(make serve(?: +#.*)?|\S*pyiscsi-target serve(?: .*[^&\n])?)$", re.MULTILINE)
 EXISTING_IMAGES = {"migration.md": "data.img"}  # the reader brings these
+EARLIER_STEPS = {
+    "how-to/recover-files.md": "pyiscsi-target disk snapshot start; pyiscsi-target backup backups",
+    "reference/backup.md": "pyiscsi-target backup backups",
+}
 TIMEOUT_S = 300  # per block: each command starts a process, on a busy machine
 
 
@@ -56,7 +61,7 @@ class Reader:
         # The folder looks like a clone after `make serve`.
         (folder / ".venv").symlink_to(sys.prefix)
         shutil.copytree(ROOT / "examples", folder / "examples")
-        lab = (ROOT / "configs" / "lab.toml").read_text(encoding="utf-8")
+        lab = shipped_config("lab.toml")
         config = folder / "configs" / "lab.toml"
         config.parent.mkdir()
         config.write_text(lab.replace(":3260", f":{self._port}"), encoding="utf-8")
@@ -84,7 +89,7 @@ class Reader:
 
     def run(self, commands):
         """Run a shell block. If it starts a server, wait until the server is ready."""
-        host = re.compile(r"(?<=iscsi://)(127\.0\.0\.1|192\.0\.2\.10)")
+        host = re.compile(r"(?<=iscsi://)(127\.0\.0\.1|192\.168\.1\.10)")
         commands = host.sub(f"127.0.0.1:{self._port}", commands)
         portal = f"--portal 127.0.0.1:{self._port}"
         commands = commands.replace("pyiscsi-target init ", f"pyiscsi-target init {portal} ")
@@ -121,8 +126,14 @@ def reader(tmp_path):
     reader.stop_server()
 
 
-WITH_COMMANDS = [name for name, blocks in PAGES.items() if "sh" in dict(blocks)]
-WITH_COMMANDS.sort(key=lambda name: name != "troubleshooting.md")  # a short page for `make test`
+def commands_of(page):
+    """Return the page's shell blocks that can run here, joined."""
+    blocks = [text for language, text in PAGES[page] if language == "sh"]
+    return "".join(text for text in blocks if not ELSEWHERE.match(text))
+
+
+WITH_COMMANDS = [page for page in PAGES if page not in CHAPTERS and commands_of(page)]
+WITH_COMMANDS.sort(key=lambda name: name != "how-to/rate-limits.md")  # short, for `make test`
 
 
 @pytest.mark.exhaustive(after=2)
@@ -131,13 +142,25 @@ WITH_COMMANDS.sort(key=lambda name: name != "troubleshooting.md")  # a short pag
 def test_commands_of_each_page_succeed(reader, page):
     if page in EXISTING_IMAGES:
         reader.write(EXISTING_IMAGES[page], "x" * MIB)
-    if page == "configuration.md" or EXAMPLE_CONFIG_LINK.search(TEXTS[page]):
+    if not SERVE.search(commands_of(page)):
         reader.create_lab()
+        reader.run("pyiscsi-target serve")
+    if page in EARLIER_STEPS:
+        reader.run(EARLIER_STEPS[page])
     for language, text in PAGES[page]:
         if language == "toml" and (name := FILE_NAME.match(text)):
             reader.write(name[1], text)
         if language == "sh" and not ELSEWHERE.match(text):
             reader.run(text)
+
+
+@pytest.mark.slow
+def test_the_guide_builds_the_same_target_on_an_empty_server(reader, tmp_path):
+    (block,) = (text for _, text in PAGES["first-lab.md"] if "target add" in text)
+    reader.run("pyiscsi-target serve")
+    reader.run(block)
+    config = tomllib.loads((tmp_path / "config.toml").read_text(encoding="utf-8"))
+    assert config["targets"] == tomllib.loads(EXAMPLE_CONFIG)["targets"]
 
 
 def test_the_quick_start_leaves_the_clone_before_it_creates_disks():

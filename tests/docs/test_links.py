@@ -10,7 +10,7 @@ from tests.support.servers.server import ROOT
 DOCS = ROOT / "docs"
 MANUAL = [
     page
-    for pattern in ("*.md", "reference/*.md", "development/*.md")
+    for pattern in ("*.md", "how-to/*.md", "reference/*.md", "development/*.md")
     for page in sorted(DOCS.glob(pattern))
 ]
 PAGES = MANUAL + [
@@ -22,10 +22,12 @@ PAGES = MANUAL + [
 # that its reader is looking for. Never remove an entry: leave a pointer if the text moves.
 RELEASED_LINKS = {
     "backup.md#scheduling-backups": "schedule add",
+    "ceph.md#two-ceph-gateways": "standby",
     "configuration.md": "reference/configuration.md",
     "high-availability.md": "ceph.md#two-ceph-gateways",
     "metrics.md": "reference/metrics.md",
     "migration.md": "uppercase",
+    "snapshots.md#scheduling-snapshots": "schedule add-snapshots",
     "troubleshooting.md#io-routes": "reference/io.md#io-routes",
     "two-gateways.md": "ceph.md#two-ceph-gateways",
     "web.md": "Prometheus",
@@ -35,7 +37,8 @@ SOURCES = [
     file
     for pattern in (
         *(f"pyiscsi_target/**/*.{suffix}" for suffix in ("py", "js", "html")),
-        *("bench/*.py", "configs/*.*", "examples/**/*", "scripts/**/*", ".github/**/*"),
+        *("bench/*.py", "examples/**/*", "scripts/**/*", ".github/**/*"),
+        *(f"configs/*.{suffix}" for suffix in ("toml", "yml", "json")),
         *("Dockerfile", "Makefile", "compose.yaml"),
     )
     for file in sorted(ROOT.glob(pattern))
@@ -114,11 +117,12 @@ def linked_pages(page):
     return {(page.parent / link.partition("#")[0]).resolve() for link in links_in(page)}
 
 
-def test_the_readme_and_the_indexes_list_every_page():
-    pages = {page for page in MANUAL if page != DOCS / "index.md" and POINTER not in read(page)}
-    guides = {page for page in pages if page.parent == DOCS}
-    reference = DOCS / "reference" / "index.md"
-    assert {*guides, reference} - linked_pages(ROOT / "README.md") == set()
-    assert pages - guides - linked_pages(reference) == {reference}
-    names = {page.relative_to(DOCS).with_suffix("").as_posix() for page in pages}
-    assert names <= set(read(DOCS / "index.md").splitlines())
+def test_the_table_of_contents_lists_every_page():
+    index = DOCS / "index.md"
+    pages = {page for page in MANUAL if POINTER not in read(page)}
+    assert pages - linked_pages(index) == {index}
+
+
+def test_the_readme_and_troubleshooting_lead_directly_to_the_emergencies():
+    for page in (ROOT / "README.md", DOCS / "troubleshooting.md"):
+        assert DOCS / "how-to/emergencies.md" in linked_pages(page)

@@ -3,16 +3,14 @@
 import re
 from pathlib import Path
 
-import pytest
-
 from pyiscsi_target.version import NEXT
 
 ROOT = Path(__file__).parents[2]
 ROW_OF_THREE_CELLS = re.compile(r"^\| (\S+) \| .+ \| .+ \|$", re.MULTILINE)
 
 
-@pytest.mark.parametrize("page", ["docs/upgrading.md", "docs/reference/compatibility.md"])
-def test_no_step_names_the_version_that_every_build_precedes(page):
+def test_no_step_names_the_version_that_every_build_precedes():
+    page = "docs/reference/compatibility.md"
     versions = ROW_OF_THREE_CELLS.findall((ROOT / page).read_text(encoding="utf-8"))
     assert "dev1771" in versions
     assert NEXT not in versions

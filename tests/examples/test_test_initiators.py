@@ -1,4 +1,4 @@
-"""The example of docs/python-api.md works, and with it the fixture `iscsi_target`."""
+"""The example of docs/how-to/python-api.md works, and with it the fixture `iscsi_target`."""
 
 import sys
 

@@ -5,7 +5,7 @@ import re
 from tests.support.servers.server import ROOT
 
 FOLDER = ROOT / "examples" / "two-machines"
-PAGE = (ROOT / "docs" / "drbd.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/how-to/drbd.md").read_text(encoding="utf-8")
 
 
 def found(pattern, file):

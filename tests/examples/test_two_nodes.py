@@ -1,4 +1,4 @@
-"""The example in docs/python-api.md works as described."""
+"""The example in docs/how-to/python-api.md works as described."""
 
 import runpy
 

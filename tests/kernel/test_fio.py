@@ -1,4 +1,4 @@
-"""The fio command in docs/performance.md measures a disk through the Linux initiator."""
+"""The fio command in docs/how-to/performance.md measures a disk through the Linux initiator."""
 
 import re
 
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 @pytest.mark.exhaustive
 def test_the_job_file_measures_its_four_loads(linux, tmp_path):
-    page = (ROOT / "docs" / "performance.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/how-to/performance.md").read_text(encoding="utf-8")
     command = re.search(r"^fio .*/dev/sdX.*$", page, re.MULTILINE)
     assert command
     jobs = (ROOT / "examples" / "disk.fio").read_text(encoding="utf-8")

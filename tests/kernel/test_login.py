@@ -106,7 +106,7 @@ def test_the_printed_commands_for_a_second_target_keep_the_settings_of_the_first
     ("headings", "cards"),
     [
         (["Linux multipath"], [0, 1]),
-        (["Linux", "Disconnecting", "Changing the server address"], [1]),
+        (["Linux", "Entering the secret on the nodes", "Disconnecting a node", "Changing the server address"], [1]),
     ],
 )
 def test_the_manuals_commands_connect_disks_that_return_after_a_reboot(
@@ -114,11 +114,12 @@ def test_the_manuals_commands_connect_disks_that_return_after_a_reboot(
 ):
     portals = [PORTAL.format(card=card) for card in (0, 1)]
     values = {
-        "192.0.2.10": portals[0],
-        "192.0.2.99": portals[1],
+        "192.168.1.10": portals[0],
+        "192.168.1.99": portals[1],
         "iqn.2026-11.lab.example:cluster": TARGET,
     }
-    manual = (ROOT / "docs/connecting.md").read_text(encoding="utf-8")
+    pages = ("connecting.md", "access-control.md", "how-to/multipath.md", "how-to/disconnect.md")
+    manual = "".join((ROOT / "docs" / page).read_text(encoding="utf-8") for page in pages)
     for example, value in values.items():
         manual = manual.replace(example, value)
     with serving_to(linux, Setup(DISK, server={"advertise": portals}), tmp_path) as server:

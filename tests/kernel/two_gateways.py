@@ -92,7 +92,7 @@ def connect(linux, pair):
 
 def configure_multipath(linux):
     """Configure multipath as the manual describes, with a reservation key."""
-    page = (ROOT / "docs/connecting.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/how-to/multipath.md").read_text(encoding="utf-8")
     found = re.search(r"# /etc/multipath.conf\n(.+?)```", page, re.DOTALL)
     assert found is not None
     key = f"defaults {{\n    reservation_key {KEY}\n}}"

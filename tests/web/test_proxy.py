@@ -15,7 +15,7 @@ from tests.support.system.process import child, tool
 
 pytestmark = pytest.mark.slow
 
-MANUAL = (ROOT / "docs" / "web.md").read_text(encoding="utf-8")
+MANUAL = (ROOT / "docs/how-to/reverse-proxy.md").read_text(encoding="utf-8")
 (DOCUMENTED,) = re.findall(r"```nginx\n(.*?)```", MANUAL, re.DOTALL)
 MINIMAL = re.sub(r" *proxy_set_header (Host|X-Forwarded-Proto) .*\n", "", DOCUMENTED)
 SETUP = Setup({"data": {"path": "ram:", "size": "1 MiB"}}, server={"web": "127.0.0.1:0"})

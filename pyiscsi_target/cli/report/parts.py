@@ -29,7 +29,7 @@ from ...storage.open import open_image
 from ...storage.schemes import image_path
 from ..check import HostError, check_host
 
-_UNIT = "pyiscsi-target"  # the service name in docs/install-linux.md
+_UNIT = "pyiscsi-target"  # the service name in docs/how-to/install-linux.md
 LOG_LINES = 2000
 
 

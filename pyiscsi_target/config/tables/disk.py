@@ -72,7 +72,7 @@ class DiskConfig(Section):
     path: Saved[Reopens[DiskPath]] = Field(
         examples=["disks/data.img"],
         description="A file, a block device, `rbd:POOL/IMAGE` for a [Ceph image]"
-        "(ceph.md), or `ram:` for a RAM disk that is lost when the server stops. A"
+        "(how-to/ceph.md), or `ram:` for a RAM disk that is lost when the server stops. A"
         " file is a raw image unless its name ends in `.vhd` or `.vhdx`.",
     )
     description: Annotated[
@@ -81,7 +81,7 @@ class DiskConfig(Section):
     cdrom: Annotated[Copied[Reopens[bool]], Trait.ANNOUNCED] = Field(
         default=False,
         validate_default=True,
-        description="Serve the ISO file at `path` as a read-only [DVD drive](disks.md#dvd-drives)."
+        description="Serve the ISO file at `path` as a read-only [DVD drive](how-to/dvd-drives.md)."
         " The path `empty:` is a drive without a disc.",
     )
     format: Annotated[
@@ -189,7 +189,7 @@ class DiskConfig(Section):
         default=True,
         description="Enable write-back caching. If the server loses power, writes that were not"
         " flushed are lost. An initiator that stays up does not notice this, but the server"
-        " [raises an alert](troubleshooting.md). `false` selects write-through: each write reaches"
+        " [raises an alert](how-to/emergencies.md). `false` selects write-through: each write reaches"
         " stable storage before it is acknowledged, which is slower. Use that if initiators keep"
         " running while the server is down. With `moves`, the default is `false`.",
     )

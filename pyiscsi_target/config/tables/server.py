@@ -64,7 +64,7 @@ class ServerConfig(Section):
         default=(),
         examples=[["192.0.2.1:3260"]],
         description="Addresses that discovery returns instead of `portals`. Set this for"
-        " [multipath](connecting.md) over two networks, or if the server is behind NAT, as in a"
+        " [multipath](how-to/multipath.md) over two networks, or if the server is behind NAT, as in a"
         " Docker network.",
     )
     disabled_addresses: Saved[tuple[Annotated[str, AfterValidator(parse_host)], ...]] = Field(
@@ -83,13 +83,13 @@ class ServerConfig(Section):
     moves: Saved[bool] = Field(
         default=False,
         description="Set this if the directory fails over between two servers, as with"
-        " [DRBD](drbd.md). `write_cache` then defaults to `false`, so that a failover"
+        " [DRBD](how-to/drbd.md). `write_cache` then defaults to `false`, so that a failover"
         " loses no acknowledged write. Reservations also survive the failover.",
     )
     ceph_conf: Local[Restarts[ConfigPath | None]] = Field(
         default=None,
         examples=["/etc/ceph/ceph.conf"],
-        description="The Ceph configuration file for [`rbd:` disks](ceph.md). Default:"
+        description="The Ceph configuration file for [`rbd:` disks](how-to/ceph.md). Default:"
         " the file that the `rbd` command uses.",
     )
     ceph_user: Local[Restarts[CephUser]] = Field(
