@@ -23,6 +23,7 @@ from pyiscsi_target.admin.actions.action import fields_of
 from pyiscsi_target.admin.actions.all import ACTIONS
 from pyiscsi_target.admin.control.schema import StatusReport
 from pyiscsi_target.admin.monitoring.metrics import METRICS
+from pyiscsi_target.cli import main
 from pyiscsi_target.config.model import (
     BackupJobConfig,
     ChapConfig,
@@ -78,6 +79,10 @@ COMMON_OPTIONS = {
     "--config FILE": ("The same as CONFIG.",),
     "--dry-run": ("Show the changes and affected sessions, but change nothing.",),
     "--json": ("Print the output as JSON.", "Print the result as JSON."),
+    "--parent-folder DIR": ("Also allow parent images in this directory. Can be repeated.",),
+    "--target TEXT": (
+        "Full name, short name or alias of the target. Optional if there is only one.",
+    ),
 }
 SIZE_PARSERS = {get_args(size)[1].func for size in (Size, DiskSize, SpaceWarning)}
 
@@ -146,14 +151,25 @@ def _toml(value: Any) -> str:
 def commands() -> None:
     """Print an index of the commands, followed by the help for each."""
     print("\n| Command | Description |\n| --- | --- |")
-    for name, command in all_commands():
+    context = click.Context(main)
+    names = [name for name, _ in all_commands()]
+    for first, group in groupby(names, lambda name: name.split()[0]):
+        _, command, _ = main.resolve_command(context, [first])
         summary = _markdown(command.get_short_help_str(limit=200))
-        print(f"| [`{name}`](#{name.replace(' ', '-')}) | {summary} |")
+        if isinstance(command, click.Group):
+            links = [_command_link(name, name.partition(" ")[2]) for name in group]
+            print(f"| `{first}` | {summary} Subcommands: {', '.join(links)} |")
+        else:
+            print(f"| {_command_link(first, first)} | {summary} |")
     print("\n## Common options\n")
     for option, descriptions in COMMON_OPTIONS.items():
         print(f"- `{option}`: {descriptions[0]}")
     for name, command in all_commands():
         _print_command(name, command)
+
+
+def _command_link(name: str, label: str, page: str = "") -> str:
+    return f"[`{label}`]({page}#{name.replace(' ', '-')})"
 
 
 def _print_command(name: str, command: click.Command) -> None:
@@ -245,11 +261,14 @@ def metrics() -> None:
 
 def actions() -> None:
     """Print the actions of the HTTP API, with optional arguments in brackets."""
-    print("\n| Action | Arguments | Command | Description |\n| --- | --- | --- | --- |")
+    print("\n| Action | Arguments | Equivalent command |\n| --- | --- | --- |")
     for action in ACTIONS:
         arguments = ", ".join(_argument(name, field) for name, field in fields_of(action))
         name = action.model_fields["action"].default
-        print(f"| `{name}` | {arguments} | `{action.command}` | {action.summary} |")
+        command = _command_link(action.command, action.command, "commands.md")
+        if " " not in action.command:  # a top-level command may do more than this action
+            command += f": {action.summary}"
+        print(f"| `{name}` | {arguments} | {command} |")
 
 
 def _argument(name: str, field: FieldInfo) -> str:

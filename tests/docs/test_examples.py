@@ -39,6 +39,8 @@ EXAMPLE_CONFIG = next(text for language, text in PAGES["configuration.md"] if la
 SERVE = re.compile(r"^(make serve(?: +#.*)?|\S*pyiscsi-target serve(?: .*[^&\n])?)$", re.MULTILINE)
 EXISTING_IMAGES = {"migration.md": "data.img"}  # the reader brings these
 EARLIER_STEPS = {
+    "how-to/emergencies.md": "echo YOUR.CHAP.SECRET |"
+    " pyiscsi-target target change cluster --allow node1.lab.example --chap-stdin",
     "how-to/recover-files.md": "pyiscsi-target disk snapshot start; pyiscsi-target backup backups",
     "reference/backup.md": "pyiscsi-target backup backups",
 }
@@ -89,7 +91,7 @@ class Reader:
 
     def run(self, commands):
         """Run a shell block. If it starts a server, wait until the server is ready."""
-        host = re.compile(r"(?<=iscsi://)(127\.0\.0\.1|192\.168\.1\.10)")
+        host = re.compile(r"(?:(?<=iscsi://)|(?<=portal=))(127\.0\.0\.1|192\.168\.1\.10)")
         commands = host.sub(f"127.0.0.1:{self._port}", commands)
         portal = f"--portal 127.0.0.1:{self._port}"
         commands = commands.replace("pyiscsi-target init ", f"pyiscsi-target init {portal} ")
