@@ -1,7 +1,7 @@
 """Run fio in a Linux guest, whose kernel is the initiator, and compare with tgtd.
 
-The job file is that of docs/how-to/performance.md. Both targets serve the same image to the same guest
-alternately.
+The job file is that of docs/how-to/performance.md. Both targets serve the same image to the same
+guest alternately.
 """
 
 import json

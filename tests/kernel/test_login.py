@@ -106,7 +106,15 @@ def test_the_printed_commands_for_a_second_target_keep_the_settings_of_the_first
     ("headings", "cards"),
     [
         (["Linux multipath"], [0, 1]),
-        (["Linux", "Entering the secret on the nodes", "Disconnecting a node", "Changing the server address"], [1]),
+        (
+            [
+                "Linux",
+                "Entering the secret on the nodes",
+                "Disconnecting a node",
+                "Changing the server address",
+            ],
+            [1],
+        ),
     ],
 )
 def test_the_manuals_commands_connect_disks_that_return_after_a_reboot(

@@ -64,8 +64,8 @@ class ServerConfig(Section):
         default=(),
         examples=[["192.0.2.1:3260"]],
         description="Addresses that discovery returns instead of `portals`. Set this for"
-        " [multipath](how-to/multipath.md) over two networks, or if the server is behind NAT, as in a"
-        " Docker network.",
+        " [multipath](how-to/multipath.md) over two networks, or if the server is behind NAT, as"
+        " in a Docker network.",
     )
     disabled_addresses: Saved[tuple[Annotated[str, AfterValidator(parse_host)], ...]] = Field(
         default=(),
