@@ -9,6 +9,7 @@ from typing import TypeVar
 import click
 
 from ..admin.actions.disks.new_disk import new_disk, unused_name
+from ..admin.actions.disks.previous_settings import warn_of_lost_settings
 from ..config.editing.create import (
     NewDisk,
     create_config,
@@ -174,6 +175,7 @@ def _entries(disks: Sequence[tuple[Path, int | None]], config: Path) -> dict[str
     entries: dict[str, NewDisk] = {}
     for image, size_bytes in disks:
         name = unused_name(image, entries, known, f"rename it to {{}} in {config}", inform)
+        warn_of_lost_settings(name, image, known, inform)
         entries[name] = new_disk(
             image, size_bytes, config, "--disk PATH=SIZE", inform, state_dir=state_dir
         )

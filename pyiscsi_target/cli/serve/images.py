@@ -21,6 +21,7 @@ import click
 
 from ...admin.actions.configs import listed
 from ...admin.actions.disks.new_disk import new_disk, unused_name
+from ...admin.actions.disks.previous_settings import warn_of_lost_settings
 from ...admin.actions.inventory import named_initiators
 from ...admin.control import ControlError, NotRunning, ask
 from ...admin.control.command_line import command_line
@@ -198,6 +199,7 @@ def _new_disks(
     for image in images:
         rename = f"stop the server and rename it to {{}} in {path}"
         name = unused_name(image, {*taken, *disks}, known, rename, inform)
+        warn_of_lost_settings(name, image, known, inform)
         disks[name] = new_disk(
             image, options.size_bytes, path, "--size", inform, state_dir=state_dir
         )

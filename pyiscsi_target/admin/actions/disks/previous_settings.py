@@ -11,6 +11,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from ....config.editing.edit import inline_text
 from ....config.model import Config, DiskConfig
 from ....config.tables.fields import LoadContext, Trait, keys_with
 from ....disks.identity.detached import recorded_images
@@ -18,7 +19,7 @@ from ....disks.identity.images import KnownDisks
 from ....storage.create import SECTOR_BYTES
 from ....storage.images.orphans import identity, parents_of
 from ..configs import relative_path
-from ..context import ActionContext
+from ..context import ActionContext, Inform
 
 
 def previous_settings(
@@ -29,7 +30,7 @@ def previous_settings(
     for recorded in recorded_images(config.server.state_dir):  # also if `image` is a link
         if identity(recorded.path) == identity(image):
             former_names.append(recorded.name)
-    _warn_if_protected([name, *former_names], image, known, context)
+    _warn_if_protected([name, *former_names], image, known, context.inform)
     detachment = known.detachment_of(name)
     settings = detachment.settings | detachment.other_settings
     if name not in former_names or settings.get("block_size") == SECTOR_BYTES:
@@ -43,9 +44,18 @@ def previous_settings(
     return settings
 
 
-def _warn_if_protected(
-    names: list[str], image: Path, known: KnownDisks, context: ActionContext
-) -> None:
+def warn_of_lost_settings(name: str, image: Path, known: KnownDisks, inform: Inform) -> None:
+    """Warn if `serve` or `init` adds a detached disk again, because they restore no settings."""
+    _warn_if_protected([name], image, known, inform)
+    if settings := known.detachment_of(name).other_settings:
+        inform(
+            logging.WARNING,
+            f'{image}: disk "{name}" was detached, and is added without its previous settings; to'
+            f" keep them, add these to its table in the config: {inline_text(settings)}",
+        )
+
+
+def _warn_if_protected(names: list[str], image: Path, known: KnownDisks, inform: Inform) -> None:
     for name in names:
         detachment = known.detachment_of(name)
         if detachment.read_only:
@@ -54,7 +64,7 @@ def _warn_if_protected(
             was, key = "discarded its writes", "discard_on_exit"
         else:
             continue
-        context.inform(
+        inform(
             logging.WARNING,
             f'{image}: disk "{name}" {was}, but is attached as writable; to protect it, set'
             f" {key} = true in the config",
