@@ -65,7 +65,10 @@ class RestoreIdentity(Action):
         )
         for name in lost:
             if records[name].began_empty and not self.keep_current:
-                text = f'Disk "{name}" was created empty, so it lacks the data of that identity.'
+                text = (
+                    f'Disk "{name}" was created empty, so it lacks the data of that identity,'
+                    " unless you have since replaced its image."
+                )
                 context.inform(logging.WARNING, text)
         action, which = ("kept", "current") if self.keep_current else ("changed", "former")
         lines, changes = [], []

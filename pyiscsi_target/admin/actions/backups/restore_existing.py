@@ -200,7 +200,7 @@ def _preview(disk: RestoredDisk, plan: RestorePlan, state: RestoreDiskResponse) 
     details: list[Detail] = [Predicate(f"will be restored from {plan.copy.backup.path}")]
     if old_bytes not in (0, new_bytes):
         details.append(Difference("size", format_size(old_bytes), format_size(new_bytes)))
-    sessions = [f"{user} must rescan the disk afterwards" for user in state.users]
+    sessions = [f"{user} must discard its cached data and rescan the disk" for user in state.users]
     return Outcome(
         changes=(change("changed", f'disk "{disk.name}"', details, sessions),),
         harmful=(state.harmful,) if state.harmful else (),

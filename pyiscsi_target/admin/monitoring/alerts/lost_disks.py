@@ -206,13 +206,18 @@ def _lost_identity(disk: str, lost: LostIdentity, config_file: str) -> Alert:
 def _recreated(disk: str, earlier: EarlierDisk, absent: Absent, config_file: str) -> Alert:
     copy = earlier.copy
     arguments = {"folder": str(copy.backup.path), "disk": disk}
+    dismiss = {"alert": f"disk_recreated:{disk}"}
+    others = [Remedy("Dismiss", "dismiss-alert", dismiss, config_file)]
     if earlier.is_certain:
         which = "an earlier disk"
         advice = (
-            "If the disk was lost, restore its data and WWN, which overwrites whatever hosts have"
-            " written to the new disk:"
+            "If you have since put a copy of the old image in its place, restore only its identity."
+            " If the disk was lost, restore its data and WWN, which overwrites whatever is now on"
+            " the disk:"
         )
         restore = Remedy("Restore", "restore-disk", arguments, config_file)
+        label = "Restore only the identity"
+        others.append(Remedy(label, "restore-identity", {"disk": [disk]}, config_file))
     else:
         which = "another disk"
         advice = (
@@ -228,14 +233,13 @@ def _recreated(disk: str, earlier: EarlierDisk, absent: Absent, config_file: str
     sentences = [text, *absent_warnings(absent, copy)]
     if copy.backup.path.parent in absent:
         sentences.append("That backup may be on a drive that is not connected.")
-    dismiss = {"alert": f"disk_recreated:{disk}"}
     return Alert(
         "disk_recreated",
         " ".join(sentences),
         "If you have deliberately rebuilt the lab, dismiss this warning. If a drive was not"
         f" mounted, stop the server and mount it. {advice}",
         restore,
-        others=[Remedy("Dismiss", "dismiss-alert", dismiss, config_file)],
+        others=others,
         disk=disk,
     )
 

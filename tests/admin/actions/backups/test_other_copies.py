@@ -170,6 +170,10 @@ async def test_recreated_disk_has_a_warning_until_its_remedy_restores_data_and_w
         assert (alert["kind"], alert["level"]) == ("disk_recreated", "warning")
         assert str(backup) in alert["text"]
         await lab.run("backups", "restore-identity", status=2)
+        only_identity = shlex.split(alert["actions"][-1]["command"])[1:]
+        assert "data will not be changed" in await asyncio.to_thread(
+            run, *only_identity, "--dry-run"
+        )
         output = await lab.run("backups", "restore", lab.destination, "a")
         assert f"{EARLIER} and path has the backup {backup}" in output
         assert lab.seed != seed
