@@ -141,7 +141,7 @@ def packaged_unit() -> str:
 
 def _launcher(program: Path) -> str:
     """Return a command that runs `program`, which SELinux may not let systemd execute directly."""
-    if "=" in str(program):  # env would take it for a variable
+    if "=" in str(program):  # env would mistake it for a variable
         return f"""/usr/bin/env /bin/sh -c 'exec "$0" "$@"' {_quote(program)}"""
     return f"/usr/bin/env {_quote(program)}"
 

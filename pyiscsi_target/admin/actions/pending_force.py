@@ -1,8 +1,8 @@
 """Keeps a command's --force from also forcing the pending edits of the config file.
 
-The server applies the whole file, and has one `force` for all of it. So before a forced command, it
-is asked what it objects to in the unchanged file. An objection stands unless the command overrides
-or repeats each edit that can be its cause.
+The server applies the whole file, and has one `force` for all of it. Before a forced command, it is
+therefore asked what it objects to in the unchanged file. An objection stands unless the command
+overrides or repeats each edit that can be its cause.
 """
 
 from collections.abc import Collection, Iterator, Sequence

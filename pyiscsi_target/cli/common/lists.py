@@ -182,7 +182,8 @@ def initiator_list(file: Path, as_json: bool) -> None:
     targets = short_names(config.targets)
     titles = ("Initiator", "Short name", "State", "Addresses", "Targets")
     rows = [_initiator_row(initiator, targets) for initiator in initiators]
-    hint = f"No initiators. To allow one, run: {command_line('allow', str(file), 'INITIATOR')}"
+    allow = command_line("allow", str(file), "INITIATOR")
+    hint = f"No initiators are connected or allowed by name. To allow one, run: {allow}"
     print_list(titles, rows, hint, running=status is not None)
     if status is not None and any(one.get("validator") for one in status["sessions"]):
         echo(f"The server also has {VALIDATOR}.")

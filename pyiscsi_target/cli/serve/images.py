@@ -299,7 +299,7 @@ def _check_allowed(path: Path, config: Config, allow: Sequence[str]) -> None:
         if missing and omitted:
             message = (
                 f"does not include {listed(missing)}, and --allow does not change saved rules; omit"
-                " --allow to keep them, or, unless you have denied that access on purpose, run:"
+                " --allow to keep them, or, unless you have deliberately denied that access, run:"
                 f" {command_line('allow', str(path), *missing, '--target', name)}"
             )
             raise config_error(path, ("targets", name, "initiators"), message)

@@ -167,6 +167,8 @@ export function signInForm({ heading, config, isForChange, needsAdmin, onDone, o
       ? "No administrator password is set yet. A new server prints a setup link in its log, and so does this command. Open the link, or paste it here."
       : "Run this command on the server. Then open the URL that it prints, or paste it here."),
     webCommand(config, needsSetup ? "--setup" : needsAdmin && "--admin"),
+    isForChange && account?.is_secure && !account.has_password &&
+      h("p", { key: "setup" }, "To sign in with a password instead, run the web command with --setup."),
     passwordField("token", needsSetup ? "Setup link or token" : "Token", 0, {}),
     account && !account.is_secure && insecureNote(),
   ], "Continue", buttons);

@@ -23,7 +23,7 @@ export function initiatorsView(context, name) {
   const actions = targets.size > 0 && addInitiatorButton(null, true);
   if (!initiators.size && context.isIncomplete) return viewTitle("Initiators", { actions });
   if (!initiators.size) {
-    const text = "Initiators appear here when you allow them on a target, or when they try to connect.";
+    const text = "Initiators appear here when you allow them by name, while they are connected, and after a denied login.";
     return [viewTitle("Initiators"), emptyState("initiators", "No initiators", text, actions || h("a.button", { href: href("targets") }, "Go to Targets"))];
   }
   const search = (one) => [one.name, nameOf(one.name), ...one.sessions.flatMap(addressesOf), ...one.targets];
