@@ -93,7 +93,8 @@ COMMANDS = {
     "e453a927": ["disk snapshots --config config.toml"],
     "8172b354": ["reservations config.toml --json"],
     "c82e0c0e": ["disk rescue config.toml"],
-    PREVIOUS: ["disk rescue --config config.toml"],
+    "f119708f": ["disk rescue --config config.toml"],
+    PREVIOUS: ["disk delete-snapshot four vhdx --dry-run --config config.toml"],
 }
 NEWEST_FIRST = [*reversed(COMMANDS)]  # CI runs only the previous release
 # One process runs them all, because starting each release's program takes seconds.
