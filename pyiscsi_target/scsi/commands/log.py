@@ -83,7 +83,7 @@ class Parameter:
 
 
 Parameters = list[Parameter]
-Source = Callable[[LogicalUnit], Parameters | Coroutine[Any, Any, Parameters]]
+Source = Callable[[LogicalUnit, Task], Parameters | Coroutine[Any, Any, Parameters]]
 
 
 def _counter(code: int, count: int) -> Parameter:
@@ -97,41 +97,45 @@ def _error_counters(total_bytes: int, uncorrected_errors: int) -> Parameters:
     ]
 
 
-def _write_errors(lu: LogicalUnit) -> Parameters:
+def _write_errors(lu: LogicalUnit, task: Task) -> Parameters:
     """Write Error Counters (SPC-5)."""
     return _error_counters(lu.statistics.write_bytes, lu.statistics.write_errors)
 
 
-def _read_errors(lu: LogicalUnit) -> Parameters:
+def _read_errors(lu: LogicalUnit, task: Task) -> Parameters:
     """Read Error Counters (SPC-5)."""
     return _error_counters(lu.statistics.read_bytes, lu.statistics.read_errors)
 
 
-def _verify_errors(lu: LogicalUnit) -> Parameters:
+def _verify_errors(lu: LogicalUnit, task: Task) -> Parameters:
     """Verify Error Counters (SPC-5)."""
     return _error_counters(lu.statistics.verify_bytes, lu.statistics.verify_errors)
 
 
-async def _mapped_bytes(lu: LogicalUnit) -> int:
+async def _mapped_bytes(lu: LogicalUnit, task: Task) -> int:
     """Return the number of allocated bytes on the disk."""
     offset = mapped = 0
-    while offset < lu.store.size_bytes:
-        extents = await lu.store.extents(offset, lu.store.size_bytes - offset, _EXTENTS_PER_QUERY)
+    while True:
+        async with lu.tasks.query(task):
+            store = lu.store
+            if offset >= store.size_bytes:
+                return mapped
+            extents = await store.extents(offset, store.size_bytes - offset, _EXTENTS_PER_QUERY)
         for extent in extents:
             if extent.state is not Provisioning.DEALLOCATED:
                 mapped += extent.length_bytes
         offset = extents[-1].offset_bytes + extents[-1].length_bytes
-    return mapped
 
 
-async def _logical_block_provisioning(lu: LogicalUnit) -> Parameters:
+async def _logical_block_provisioning(lu: LogicalUnit, task: Task) -> Parameters:
     """Logical Block Provisioning (SBC-4): used and available space, in threshold sets.
 
     The available space is the file system's free space, if the store reports it.
     """
-    used_sets = -(-await _mapped_bytes(lu) // THRESHOLD_SET_BYTES)
+    used_sets = -(-await _mapped_bytes(lu, task) // THRESHOLD_SET_BYTES)
     used = _resources(USED_LBA_MAPPING_RESOURCE_COUNT, used_sets, DEDICATED_TO_LOGICAL_UNIT)
-    available_bytes = await lu.store.available_bytes()
+    async with lu.tasks.query(task):
+        available_bytes = await lu.store.available_bytes()
     if available_bytes is None:
         return [used]
     sets = available_bytes // THRESHOLD_SET_BYTES
@@ -143,12 +147,12 @@ def _resources(code: int, sets: int, scope: int) -> Parameter:
     return Parameter(code, BINARY_LIST, value)
 
 
-def _temperature(lu: LogicalUnit) -> Parameters:
+def _temperature(lu: LogicalUnit, task: Task) -> Parameters:
     """Temperature (SPC-5): temperature and reference temperature are not available."""
     return [Parameter(code, BINARY_LIST, bytes((0, NOT_AVAILABLE))) for code in (0, 1)]
 
 
-def _informational_exceptions(lu: LogicalUnit) -> Parameters:
+def _informational_exceptions(lu: LogicalUnit, task: Task) -> Parameters:
     """Informational Exceptions (SPC-5): no exception (ASC 00h), no temperature."""
     return [Parameter(0, BINARY_LIST, bytes((0, 0, NOT_AVAILABLE, 0)))]
 
@@ -219,13 +223,9 @@ def _page_result(page: LogPage, parameters: Parameters, cdb: bytes) -> Result:
 
 
 async def _deferred_page_result(
-    lu: LogicalUnit, task: Task, page: LogPage, parameters: Coroutine[Any, Any, Parameters]
+    task: Task, page: LogPage, parameters: Coroutine[Any, Any, Parameters]
 ) -> Result:
-    try:
-        async with lu.tasks.part(task):  # limits a hung disk to one waiting command at a time
-            return _page_result(page, await parameters, task.cdb)
-    finally:
-        parameters.close()  # the command may have been aborted before it was awaited
+    return _page_result(page, await parameters, task.cdb)
 
 
 def log_sense(lu: LogicalUnit, task: Task) -> Outcome:
@@ -241,7 +241,7 @@ def log_sense(lu: LogicalUnit, task: Task) -> Outcome:
         raise invalid_cdb_field(3, 7)
     if page is None or subpage_code == ALL_SUBPAGES:
         return Result(data=_list_of_pages(lu, page_code, subpage_code)[: cdb[7] << 8 | cdb[8]])
-    parameters = page.parameters(lu)
+    parameters = page.parameters(lu, task)
     if isinstance(parameters, list):
         return _page_result(page, parameters, cdb)
-    return _deferred_page_result(lu, task, page, parameters)
+    return _deferred_page_result(task, page, parameters)

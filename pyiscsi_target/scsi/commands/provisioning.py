@@ -105,7 +105,9 @@ def get_lba_status(lu: LogicalUnit, task: Task) -> Outcome:
 async def _get_lba_status(lu: LogicalUnit, task: Task, lba: int) -> Result:
     allocation_length = int.from_bytes(task.cdb[10:14], "big")
     room = (allocation_length - LBA_STATUS_HEADER.sizeof()) // _LBA_STATUS_LENGTH
-    async with lu.tasks.part(task):
+    async with lu.tasks.query(task):
+        if lba >= lu.block_count:
+            raise lba_out_of_range()
         extents = await _extents(lu, lba, max(1, min(room, _EXTENTS_MAX)))
     body = b"".join(
         _pack_lba_status(first, end - first, state.value) for first, end, state in extents

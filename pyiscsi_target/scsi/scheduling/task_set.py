@@ -222,6 +222,23 @@ class TaskSet:
         finally:
             slot.release(task)
 
+    @asynccontextmanager
+    async def query(self, task: Task) -> AsyncIterator[None]:
+        """Like `part`, for a task that has no range lock, and so lets a quiesce go first.
+
+        The disk may then have another store and size.
+        """
+        if self.quiesces:
+            self.queue(task)
+            await self.wait_until_unblocked(task)
+        slot = self._parts[False]
+        await self.acquire_slot(task, slot)
+        try:
+            yield
+            await sleep(0)
+        finally:
+            slot.release(task)
+
     def quiesce(self) -> AbstractAsyncContextManager[None]:
         """Quiesce this disk; see `quiesce_together`."""
         return quiesce_together([self])
