@@ -22,7 +22,7 @@ _INTRODUCED_WITH: Mapping[str, str] = {
 _REJECTED_BY_FIRST_RELEASE = "this server has no request 'hello'"
 
 # Arguments that a request can do without. Each is also the name of its feature.
-_HINTS = frozenset({"offers_force", "reopen", "keeps_identity"})
+_HINTS = frozenset({"offers_force", "reopen", "keeps_identity", "skips_estimate"})
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,6 +33,7 @@ FEATURES = (
     "keeps_identity",
     "only_access",
     "access_keys",
+    "skips_estimate",
     *keys_with(Trait.ANNOUNCED, DiskConfig),
 )
 """What `hello` reports besides the requests."""
@@ -207,6 +208,8 @@ class SnapshotRequest(Request):
     """The scheduled job that takes the snapshot, or that deletes it only if it has taken it."""
     with_reservations: bool = False
     """A restore also returns to the snapshot's reservations."""
+    skips_estimate: bool = False
+    """The dry run of a deletion does not check the space, which takes long after many writes."""
 
     def scope(self) -> Scope:
         return Scope.of(self.disks)

@@ -261,6 +261,8 @@ async def _delete(
         if request.job not in ("", label.job):
             message = f'disk "{disk}": snapshot "{name}" is exempt, or was not taken by this job'
             raise ControlError(message).of_kind(ErrorKind.IN_USE)
+    if request.dry_run and request.skips_estimate:
+        return
     try:
         for disk, deletion in deletions.items():
             await disks.measure(disk, deletion, progress)

@@ -468,6 +468,13 @@ class DeleteSnapshot(_SnapshotAction):
             finally:
                 on_progress.reset(token)
 
+    def _ask(
+        self, context: ActionContext, config: Config, disks: list[str], **options: object
+    ) -> SnapshotResponse:
+        if context.from_web_ui:  # its previews have a deadline
+            options["skips_estimate"] = True
+        return super()._ask(context, config, disks, **options)
+
     def remaining(self, images: dict[str, Path]) -> dict[str, Path]:
         found = {disk: one for disk, image in images.items() if (one := self._find(image))}
         is_interrupted = not all(one.is_intact for one in found.values())
