@@ -16,6 +16,7 @@ from typing import Any
 from ..util.sizes import format_number
 from .base import BackingStore, Buffer, Provisioning, StorageError, StorageFault, end_of
 from .blocks.buffers import all_zero, fill_zeroes
+from .blocks.content import ExtentCursor
 from .dirty_bitmap import (
     ALL_CHUNKS,
     BLOCK_BYTES,
@@ -81,6 +82,8 @@ class CopyBeforeWrite:
         self._end = -(-store.size_bytes // BLOCK_BYTES)
         self._next = 0  # all earlier blocks have been read
         self._data_end = 0  # no need to look for holes before this block
+        # It finds a reserved range before reading ahead into it makes it look like data.
+        self._cursor = ExtentCursor()
         self._saved: dict[int, _Saved] = {}
         self._busy: dict[int, asyncio.Future[None]] = {}  # blocks that are being saved or read
         self._is_open = asyncio.Event()
@@ -168,10 +171,11 @@ class CopyBeforeWrite:
     async def _save(self, start: int, end: int, zeroing: bool) -> None:
         end = min(end, self.size_bytes)
         data_end = 0 if zeroing else self._end
+        cursor = ExtentCursor()
         while (block := self._first_needed(start, end)) is not None:
             start = max(start, block * BLOCK_BYTES)
             if block >= data_end:
-                is_hole, stop = await self._extent(block, -(-end // BLOCK_BYTES))
+                is_hole, stop = await self._extent(cursor, block, -(-end // BLOCK_BYTES))
                 start, data_end = (stop * BLOCK_BYTES, 0) if is_hole else (start, stop)
                 continue
             length = min(end - start, _PARALLEL_READS * _SAVE_BLOCKS * BLOCK_BYTES)
@@ -265,7 +269,9 @@ class CopyBeforeWrite:
         """Return the end of the run of wanted blocks from `first` on that were a hole."""
         if first < self._data_end or self._needed(first) != ALL_CHUNKS:
             return first
-        is_hole, stop = await self._extent(first, min(first + _HOLE_BLOCKS, self._end))
+        is_hole, stop = await self._extent(
+            self._cursor, first, min(first + _HOLE_BLOCKS, self._end)
+        )
         if not is_hole:
             self._data_end = stop
             return first
@@ -370,7 +376,7 @@ class CopyBeforeWrite:
         except StorageError:  # the caller's `read` meets it again
             return False
 
-    async def _extent(self, first: int, end: int) -> tuple[bool, int]:
+    async def _extent(self, cursor: ExtentCursor, first: int, end: int) -> tuple[bool, int]:
         """Return whether a hole begins at block `first`, and where the hole or the data ends."""
         async with self._using_store():
             start_bytes, end_bytes = (
@@ -379,7 +385,7 @@ class CopyBeforeWrite:
             )
             if start_bytes >= end_bytes:
                 return True, end
-            (extent,) = await self._store.extents(start_bytes, end_bytes - start_bytes, 1)
+            extent = await cursor.extent_at(self._store, start_bytes, end_bytes)
         stop_bytes = end_of(extent)
         if extent.state is not Provisioning.MAPPED:
             stop = end if stop_bytes == end_bytes else stop_bytes // BLOCK_BYTES

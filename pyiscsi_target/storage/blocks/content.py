@@ -1,13 +1,35 @@
 """Finds and reads the data of any store, for tools that process a whole disk."""
 
+from collections import deque
 from collections.abc import AsyncIterator
 
 from ...util.memory import page_aligned
-from ..base import BackingStore, Provisioning, StorageError, StorageFault
+from ..base import BackingStore, Extent, Provisioning, StorageError, StorageFault, end_of
 from .buffers import first_nonzero
 
 CHUNK_BYTES = 1 << 20
 _EXTENTS = 1024  # per query
+_CURSOR_EXTENTS = 16  # fewer, because the caller may skip most of them
+
+
+class ExtentCursor:
+    """Looks up the extents at ascending offsets, without searching any range twice.
+
+    An extent has the state that it had at some time since the cursor was created.
+    """
+
+    def __init__(self) -> None:
+        self._ahead: deque[Extent] = deque()
+
+    async def extent_at(self, store: BackingStore, offset_bytes: int, end_bytes: int) -> Extent:
+        """Return the first extent of the range, which may be short. Raises StorageError."""
+        while self._ahead and end_of(self._ahead[0]) <= offset_bytes:
+            self._ahead.popleft()
+        if not self._ahead or self._ahead[0].offset_bytes > offset_bytes:
+            found = await store.extents(offset_bytes, end_bytes - offset_bytes, _CURSOR_EXTENTS)
+            self._ahead = deque(found)
+        extent = self._ahead[0]
+        return Extent(offset_bytes, min(end_of(extent), end_bytes) - offset_bytes, extent.state)
 
 
 async def data_chunks(

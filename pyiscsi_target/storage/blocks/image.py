@@ -21,11 +21,14 @@ from ..base import (
     StorageFault,
 )
 from .buffers import all_zero, slice_buffers
+from .content import ExtentCursor
 from .image_file import ImageFile, erase
 from .layout import Source
 from .parent import parent_zeroes
-from .reader import BLOCKS_PER_SLICE, BlockReader
+from .reader import BlockReader
 from .table import PAGE_MASK, PAGE_SHIFT, BlockTable
+
+BLOCKS_PER_SLICE = 256  # processed before other tasks may run
 
 
 class BlockImage(BlockReader):
@@ -231,21 +234,24 @@ class BlockImage(BlockReader):
         """Make the range read as zeroes. With `keep`, allocated space stays allocated."""
         await self._require_writing()
         position, end = offset_bytes, offset_bytes + length_bytes
+        in_parent = ExtentCursor()
         while position < end:
             whole: list[int] = []
             for _ in range(BLOCKS_PER_SLICE):
                 if position < end:
-                    position = await self._zero_next(position, end, whole, keep=keep)
+                    position = await self._zero_next(position, end, whole, in_parent, keep=keep)
             if whole:
                 await uninterrupted(self._discard(whole))
             await asyncio.sleep(0)
 
-    async def _zero_next(self, position: int, end: int, whole: list[int], *, keep: bool) -> int:
+    async def _zero_next(
+        self, position: int, end: int, whole: list[int], in_parent: ExtentCursor, *, keep: bool
+    ) -> int:
         """Zero the next part of the range and return its end.
 
         A block that can be discarded as a whole is only added to `whole`.
         """
-        if (empty_end := await self._empty_until(position, end)) > position:
+        if (empty_end := await self._empty_until(position, end, in_parent)) > position:
             return empty_end
         block, start = position >> self._shift, position & self._mask
         stop = min(self.block_bytes, start + end - position)
@@ -256,7 +262,7 @@ class BlockImage(BlockReader):
                 await self._zero_part(block, start, stop, keep=keep)
         return position + stop - start
 
-    async def _empty_until(self, position: int, end: int) -> int:
+    async def _empty_until(self, position: int, end: int, in_parent: ExtentCursor) -> int:
         """Return the end of the unallocated blocks at `position` that read as zeroes."""
         block = position >> self._shift
         blocks = self._run_without_space(block)
@@ -265,7 +271,8 @@ class BlockImage(BlockReader):
         stop = min((block + blocks) << self._shift, end)
         if self.parent is None:
             return stop
-        zeroes_end = position + await parent_zeroes(self.parent, position, stop - position)
+        zero_bytes = await parent_zeroes(self.parent, position, stop - position, in_parent)
+        zeroes_end = position + zero_bytes
         return stop if zeroes_end == stop else zeroes_end & ~self._mask
 
     def _is_whole(self, block: int, start: int, end: int) -> bool:

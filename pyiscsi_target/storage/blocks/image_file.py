@@ -24,6 +24,9 @@ _ERASE_READ_BYTES = 1 << 20
 _ERASE_UNIT_BYTES = 64 << 10
 _SUBMITTED_BYTES_MAX = 128 << 10  # submitting a write copies its data
 
+FileRead = tuple[int, memoryview]
+"""An offset in the file, and the buffer to fill from there."""
+
 
 class ImageFile(Protocol):
     """A file that can grow, shrink and have holes.
@@ -68,6 +71,9 @@ class ImageFile(Protocol):
 
     async def read(self, offset_bytes: int, into: memoryview) -> None:
         """Fill all of `into`. Raises SHORT if the file ends before it."""
+
+    async def read_each(self, reads: Sequence[FileRead]) -> None:
+        """Like `read` for each of them, with one call in a thread."""
 
     def write_now(self, offset_bytes: int, data: Sequence[Buffer], /) -> bool:
         """Write all buffers if that should not block; otherwise return False."""

@@ -1,12 +1,13 @@
 """Describes where the bytes of a block image are: in its file, in its parent, or nowhere."""
 
-from collections.abc import Sequence
+from abc import abstractmethod
+from collections.abc import Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from ..base import BackingStore, Extent, Provisioning, append
+from ..base import BackingStore
 from .image_file import ImageFile
-from .parent import parent_extents
+from .in_use import BlocksInUse
 
 
 class Source(Enum):
@@ -34,46 +35,40 @@ def own_sectors_of(pieces: Sequence[Piece], sector_bytes: int) -> int:
     return sectors
 
 
-async def extents_of(
-    pieces: Sequence[Piece],
-    offset_bytes: int,
-    file: ImageFile,
-    parent: BackingStore | None,
-    limit: int,
-) -> list[Extent]:
-    """Return the extents of consecutive pieces that start at `offset_bytes`.
-
-    The result may be truncated after about `limit` extents. Raises StorageError.
-    """
-    in_file = iter(await _extents_in_file(pieces, file, limit))
-    found: list[Extent] = []
-    for piece in pieces:
-        end = offset_bytes + piece.length_bytes
-        match piece.source:
-            case Source.ZEROES:
-                found.append(Extent(offset_bytes, piece.length_bytes, Provisioning.DEALLOCATED))
-            case Source.PARENT:
-                async for extent in parent_extents(parent, offset_bytes, piece.length_bytes):
-                    append(found, extent)
-                    if len(found) > limit:
-                        return found
-            case Source.FILE:
-                while offset_bytes < end:
-                    if (part := next(in_file, None)) is None:
-                        return found
-                    found.append(Extent(offset_bytes, part.length_bytes, part.state))
-                    offset_bytes += part.length_bytes
-        offset_bytes = end
-    return found
+def runs(bits: int, count: int) -> Iterator[tuple[int, bool]]:
+    """Yield (length, is set) for each run of equal bits among the first `count`."""
+    while count:
+        is_set = bool(bits & 1)
+        odd = ~bits if is_set else bits
+        length = (odd & -odd).bit_length() - 1 if odd else count
+        length = min(length, count)
+        yield length, is_set
+        bits >>= length
+        count -= length
 
 
-async def _extents_in_file(pieces: Sequence[Piece], file: ImageFile, limit: int) -> list[Extent]:
-    """Return the file's extents for those pieces that are in the file."""
-    ranges = [
-        (piece.at_bytes, piece.at_bytes + piece.length_bytes)
-        for piece in pieces
-        if piece.source is Source.FILE
-    ]
-    if file.anchors and ranges:
-        return await file.extents(ranges, max(limit, len(ranges)))
-    return [Extent(at, end - at, Provisioning.MAPPED) for at, end in ranges]
+class Layer(BackingStore):
+    """One block image of a chain. `BlockReader` implements it. Methods raise StorageError."""
+
+    file: ImageFile
+    parent: BackingStore | None
+    block_bytes: int
+    in_use: BlocksInUse
+
+    @abstractmethod
+    async def next_pieces(self, offset_bytes: int, end_bytes: int) -> list[Piece]:
+        """Return the pieces of the block at the offset, or one piece for an unallocated run.
+
+        Their file offsets are valid until the next `await`, or while the block is `in_use`.
+        """
+
+    @abstractmethod
+    def own_sectors(self, offset_bytes: int, length_bytes: int) -> int | None:
+        """Return a bit for each sector of the range that hides the parent, starting at bit 0.
+
+        Returns None if the range needs `load`. The disk must have a parent.
+        """
+
+    @abstractmethod
+    async def load(self, offset_bytes: int, length_bytes: int) -> None:
+        """Load the metadata of the range, as far as it is within the disk."""

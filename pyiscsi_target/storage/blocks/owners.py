@@ -8,10 +8,13 @@ The map names layers, not file offsets. It therefore stays valid while a layer i
 parent, which changes only sectors that the layer hides.
 """
 
-from typing import Protocol, cast
+from typing import cast
 
 from ..base import BackingStore, OnComplete
 from .buffers import fill_zeroes
+from .content import read_into
+from .fragmented_read import INLINE_BYTES_MAX, read_fragmented
+from .layout import Layer
 
 _WINDOW_SHIFT = 21
 _WINDOW_BYTES = 1 << _WINDOW_SHIFT
@@ -20,14 +23,6 @@ _ENTRY_BYTES = 160  # the approximate overhead of a window, and of each of its l
 
 Owner = BackingStore | None
 """The layer that holds a range, or None if the range is beyond the end of a layer and so zero."""
-
-
-class Child(Protocol):
-    """A layer that has a parent. See `BlockImage`."""
-
-    def own_sectors(self, offset_bytes: int, length_bytes: int) -> int | None: ...
-
-    async def load(self, offset_bytes: int, length_bytes: int) -> None: ...
 
 
 class OwnerMap:
@@ -73,7 +68,7 @@ class OwnerMap:
             if length < _WINDOW_BYTES:
                 found.append((-1 << (length >> self._shift), None))
             is_base = layer is self._layers[-1]
-            sectors = -1 if is_base else cast(Child, layer).own_sectors(offset, length)
+            sectors = -1 if is_base else cast(Layer, layer).own_sectors(offset, length)
             if sectors is None:
                 return False
             if sectors:
@@ -93,7 +88,7 @@ class OwnerMap:
             if length:
                 return layer, length
             for child in self._layers[:-1]:
-                await cast(Child, child).load(offset_bytes & -_WINDOW_BYTES, _WINDOW_BYTES)
+                await cast(Layer, child).load(offset_bytes & -_WINDOW_BYTES, _WINDOW_BYTES)
 
     def read_now(self, offset_bytes: int, into: memoryview) -> bool:
         """See `BackingStore.read_now`."""
@@ -105,7 +100,7 @@ class OwnerMap:
                 fill_zeroes(into[:length])
             elif length == len(into):
                 return layer.read_now(offset_bytes, into)
-            elif not layer.read_now(offset_bytes, into[:length]):
+            elif len(into) > INLINE_BYTES_MAX or not layer.read_now(offset_bytes, into[:length]):
                 return False
             offset_bytes, into = offset_bytes + length, into[length:]
         return True
@@ -123,10 +118,10 @@ class OwnerMap:
 
     async def read(self, offset_bytes: int, into: memoryview) -> None:
         """Fill all of `into`. Raises StorageError."""
-        while into:
-            layer, length = await self.next_run(offset_bytes, len(into))
-            if layer is None:
-                fill_zeroes(into[:length])
-            elif not layer.read_now(offset_bytes, into[:length]):
-                await layer.read(offset_bytes, into[:length])
-            offset_bytes, into = offset_bytes + length, into[length:]
+        layer, length = await self.next_run(offset_bytes, len(into))
+        if length < len(into) and self._layers:
+            await read_fragmented(self._layers[0], offset_bytes, into)
+        elif layer is None:
+            fill_zeroes(into)
+        else:
+            await read_into(layer, offset_bytes, into)

@@ -1,14 +1,11 @@
-"""The extents of the parent of a differencing disk, and copies from it. `owners` reads it.
+"""The zeroes of the parent of a differencing disk, and copies from it. `owners` reads it.
 
 The parent may be smaller than the child, and reads as zeroes beyond its end. A parent of None
 behaves like an empty one. The caller decides which parts of the child hide the parent.
 """
 
-from collections.abc import AsyncIterator
-
-from ..base import BackingStore, Extent, Provisioning, end_of
-
-_EXTENTS = 64  # per query
+from ..base import BackingStore, Provisioning, end_of
+from .content import ExtentCursor
 
 
 async def share_parent(
@@ -25,35 +22,22 @@ async def share_parent(
     return await parent.share(offset_bytes, length_bytes, destination, at_bytes)
 
 
-async def parent_extents(
-    parent: BackingStore | None, offset_bytes: int, length_bytes: int
-) -> AsyncIterator[Extent]:
-    """Yield the range as mapped and deallocated extents. Raises StorageError.
-
-    The parent's anchored extents count as deallocated, because the child cannot use their space.
-    """
-    end = offset_bytes + length_bytes
-    parent_end = 0 if parent is None else min(end, parent.size_bytes)
-    while parent is not None and offset_bytes < parent_end:
-        for extent in await parent.extents(offset_bytes, parent_end - offset_bytes, _EXTENTS):
-            is_mapped = extent.state is Provisioning.MAPPED
-            state = extent.state if is_mapped else Provisioning.DEALLOCATED
-            yield Extent(offset_bytes, extent.length_bytes, state)
-            offset_bytes = end_of(extent)
-    if offset_bytes < end:
-        yield Extent(offset_bytes, end - offset_bytes, Provisioning.DEALLOCATED)
-
-
-async def parent_zeroes(parent: BackingStore | None, offset_bytes: int, length_bytes: int) -> int:
+async def parent_zeroes(
+    parent: BackingStore | None, offset_bytes: int, length_bytes: int, cursor: ExtentCursor
+) -> int:
     """Return how many bytes at the offset are known to be zeroes without reading them."""
-    count = 0
-    async for extent in parent_extents(parent, offset_bytes, length_bytes):
+    if parent is None:
+        return length_bytes
+    position = offset_bytes
+    end = min(offset_bytes + length_bytes, parent.size_bytes)
+    while position < end:
+        extent = await cursor.extent_at(parent, position, end)
         if extent.state is Provisioning.MAPPED:
-            break
-        count += extent.length_bytes
-    return count
+            return position - offset_bytes
+        position = end_of(extent)
+    return length_bytes
 
 
 async def parent_is_zero(parent: BackingStore | None, offset_bytes: int, length_bytes: int) -> bool:
     """Return whether the whole range is known to be zeroes without reading it."""
-    return await parent_zeroes(parent, offset_bytes, length_bytes) == length_bytes
+    return await parent_zeroes(parent, offset_bytes, length_bytes, ExtentCursor()) == length_bytes

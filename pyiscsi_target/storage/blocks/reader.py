@@ -4,7 +4,6 @@ Requests are split at block boundaries. Whatever is not in the file reads as zer
 the parent. A read of an allocated block costs one table lookup and one call on the file.
 """
 
-import asyncio
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterator
 
@@ -15,23 +14,20 @@ from ..base import (
     OnComplete,
     OpenFile,
     RouteInUse,
-    append,
-    end_of,
     whole_blocks,
 )
 from .buffers import fill_zeroes
+from .extent_search import find_extents
+from .fragmented_read import INLINE_BYTES_MAX, read_fragmented
 from .image_file import ImageFile
 from .in_use import BlocksInUse
-from .layout import Piece, Source, extents_of, own_sectors_of
+from .layout import Layer, Piece, Source, own_sectors_of
 from .owners import OwnerMap
 from .parent import share_parent
 from .table import PAGE_MASK, PAGE_SHIFT, BlockTable
 
-BLOCKS_PER_SLICE = 256  # processed before other tasks may run
-_PIECES_MAX = 1 << 14  # examined per call of `extents`
 
-
-class BlockReader(BackingStore):
+class BlockReader(Layer):
     """Locates and reads the data of a disk in `file`. `block_bytes` is a power of two."""
 
     def __init__(
@@ -103,10 +99,6 @@ class BlockReader(BackingStore):
     # The chain of parents
 
     def own_sectors(self, offset_bytes: int, length_bytes: int) -> int | None:
-        """Return a bit for each sector of the range that hides the parent, starting at bit 0.
-
-        Returns None if the range needs `load`. The disk must have a parent.
-        """
         sectors = 0
         for block, start, end, first in self._split(offset_bytes, length_bytes):
             if (part := self._own_sectors(block, start, end)) is None:
@@ -115,7 +107,6 @@ class BlockReader(BackingStore):
         return sectors
 
     async def load(self, offset_bytes: int, length_bytes: int) -> None:
-        """Load the metadata of the range, as far as it is within the disk. Raises StorageError."""
         length_bytes = min(length_bytes, self.size_bytes - offset_bytes)
         for block, start, end, _ in self._split(offset_bytes, length_bytes):
             if self._own_sectors(block, start, end) is None:
@@ -145,7 +136,7 @@ class BlockReader(BackingStore):
 
     def _read_block_now(self, block: int, start: int, into: memoryview) -> bool:
         pieces = self._pieces(block, start, start + len(into))
-        if pieces is None:
+        if pieces is None or (len(pieces) > 1 and len(into) > INLINE_BYTES_MAX):
             return False
         offset = (block << self._shift) + start
         for piece in pieces:
@@ -191,18 +182,17 @@ class BlockReader(BackingStore):
             await self._read_block(block, start, into[first : first + end - start])
 
     async def _read_block(self, block: int, start: int, into: memoryview) -> None:
-        pieces = await self._known_pieces(block, start, start + len(into))
+        piece, *others = await self._known_pieces(block, start, start + len(into))
         offset = (block << self._shift) + start
-        with self.in_use.using(block):
-            for piece in pieces:
-                part, into = into[: piece.length_bytes], into[piece.length_bytes :]
-                if piece.source is Source.ZEROES:
-                    fill_zeroes(part)
-                elif piece.source is Source.PARENT:
-                    await self.owners.read(offset, part)
-                elif not self._file_read_now(piece.at_bytes, part):
-                    await self.file.read(piece.at_bytes, part)
-                offset += piece.length_bytes
+        if others:
+            await read_fragmented(self, offset, into)
+        elif piece.source is Source.ZEROES:
+            fill_zeroes(into)
+        elif piece.source is Source.PARENT:
+            await self.owners.read(offset, into)
+        elif not self._file_read_now(piece.at_bytes, into):
+            with self.in_use.using(block):
+                await self.file.read(piece.at_bytes, into)
 
     async def prefetch(self, offset_bytes: int, length_bytes: int) -> None:
         for block, start, end, _ in self._split(offset_bytes, length_bytes):
@@ -234,28 +224,11 @@ class BlockReader(BackingStore):
     # Extents
 
     async def extents(self, offset_bytes: int, length_bytes: int, limit: int) -> list[Extent]:
-        found: list[Extent] = []
-        end, seen = offset_bytes + length_bytes, 0
-        while offset_bytes < end and seen < _PIECES_MAX and len(found) <= limit:
-            pieces = await self._pieces_of_blocks(offset_bytes, end)
-            seen += len(pieces)
-            for extent in await extents_of(pieces, offset_bytes, self.file, self.parent, limit):
-                append(found, extent)
-                offset_bytes = end_of(extent)
-            await asyncio.sleep(0)
+        end = offset_bytes + length_bytes
+        found = await find_extents(self, offset_bytes, end, limit)
         return whole_blocks(found, self.capabilities.logical_block_bytes, end)[:limit]
 
-    async def _pieces_of_blocks(self, offset_bytes: int, end_bytes: int) -> list[Piece]:
-        """Return the pieces of the next batch of blocks, starting at the offset."""
-        found: list[Piece] = []
-        while offset_bytes < end_bytes and len(found) < BLOCKS_PER_SLICE:
-            pieces = await self._next_pieces(offset_bytes, end_bytes)
-            found += pieces
-            offset_bytes += sum(piece.length_bytes for piece in pieces)
-        return found
-
-    async def _next_pieces(self, offset_bytes: int, end_bytes: int) -> list[Piece]:
-        """Return the pieces of the block at the offset, or one piece for an unallocated run."""
+    async def next_pieces(self, offset_bytes: int, end_bytes: int) -> list[Piece]:
         block, start = offset_bytes >> self._shift, offset_bytes & self._mask
         if (count := self._run_without_space(block)) > 1:
             length = min((block + count) << self._shift, end_bytes) - offset_bytes
@@ -273,7 +246,7 @@ class BlockReader(BackingStore):
     async def own_pieces(self, offset: int, end_bytes: int) -> AsyncIterator[tuple[int, Piece]]:
         """Like `own_runs`, with the positions in the file. The image must not be in use."""
         while offset < end_bytes:
-            for piece in await self._next_pieces(offset, end_bytes):
+            for piece in await self.next_pieces(offset, end_bytes):
                 if piece.source is not Source.PARENT:
                     yield offset, piece
                 offset += piece.length_bytes

@@ -182,6 +182,34 @@ def _seek_runs(
         position = end
 
 
+def next_hole(fd: int, position: int) -> int:
+    """Return where the data at `position` ends, or `position` if there is none or it is unknown."""
+    try:
+        return os.lseek(fd, position, os.SEEK_HOLE)
+    except (OSError, AttributeError):
+        return position
+
+
+def runs_without_cached_zeroes(fd: int, size_bytes: int) -> Iterator[tuple[int, int]]:
+    """Like `data_runs` for a whole file, without the reserved ranges that have only been read.
+
+    Those look like data while they are in the page cache, so they are evicted. Cached writes are
+    written back first, after which their ranges are no longer reserved, and stay in the cache.
+    """
+    may_have_reserved = has_fiemap(fd)
+    is_written_back = False
+    for start, end in data_runs(fd, 0, size_bytes):
+        if not (may_have_reserved and any(unwritten_runs(fd, start, end))):
+            yield start, end
+            continue
+        if not is_written_back:
+            _fiemap(fd, 0, 1, 0, FIEMAP_FLAG_SYNC)
+            is_written_back = True
+        for first, stop in unwritten_runs(fd, start, end):
+            os.posix_fadvise(fd, first, stop - first, os.POSIX_FADV_DONTNEED)
+        yield from data_runs(fd, start, end)
+
+
 def extents(
     fd: int,
     start_bytes: int,
@@ -264,6 +292,7 @@ def overwrite_in_place(fd: int, wanted: bool = True) -> None:
 # FIEMAP: linux/fiemap.h and Documentation/filesystems/fiemap.rst
 
 FS_IOC_FIEMAP = 0xC020660B
+FIEMAP_FLAG_SYNC = 0x1
 # struct fiemap: start, length, flags, mapped extents, room for extents, reserved
 _HEADER = Struct("=QQIIII")
 # struct fiemap_extent: logical, physical, length, two reserved, flags, three reserved
@@ -334,10 +363,12 @@ def _extents(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tuple[int, i
             return
 
 
-def _fiemap(fd: int, start: int, length: int, count: int) -> list[tuple[int, int, int]]:
+def _fiemap(
+    fd: int, start: int, length: int, count: int, options: int = 0
+) -> list[tuple[int, int, int]]:
     """Return (offset, length, flags) of the first `count` extents in the range."""
     answer = bytearray(_HEADER.size + count * _EXTENT.size)
-    _HEADER.pack_into(answer, 0, start, length, 0, 0, count, 0)
+    _HEADER.pack_into(answer, 0, start, length, options, 0, count, 0)
     fcntl.ioctl(fd, FS_IOC_FIEMAP, answer, True)
     mapped = _HEADER.unpack_from(answer)[3]
     extents = []

@@ -137,7 +137,8 @@ def _copy_data(
     size_bytes = status.st_size
     is_reserved = space_used(target, status) >= data_bytes(source.fd)
     unsynced_bytes = 0
-    for offset, end in data_runs(source.fd, 0, size_bytes):
+    # Find all runs first, or the copy would follow its own readahead through reserved ranges.
+    for offset, end in list(data_runs(source.fd, 0, size_bytes)):
         while offset < end:
             progress(offset, size_bytes)
             data = source.read_blocking(offset, min(end - offset, COPY_BYTES))

@@ -24,6 +24,7 @@ from .space import Space
 ABSENT = -1  # in `Tables.blocks`: the block is not in the file
 PARTIAL = -2  # in `Tables.blocks`: the bitmap shows which sectors are in the file
 _BITMAP_MEMORY_BYTES = 16 << 20
+_SEARCHED_BLOCKS_MAX = 64  # for the end of a run, because callers may ask again for each block
 
 
 class Tables:
@@ -151,10 +152,11 @@ class Tables:
         return self.data_offset(block)
 
     def run_without_space(self, block: int) -> int:
-        """Return how many consecutive blocks, starting at this one, are unallocated."""
+        """Return how many consecutive blocks, starting at this one, are known to be unallocated."""
         count = self.blocks.filler_run(block)
         if not count:
-            while block + count < len(self.blocks) and self.blocks[block + count] == ABSENT:
+            end = min(block + _SEARCHED_BLOCKS_MAX, len(self.blocks))
+            while block + count < end and self.blocks[block + count] == ABSENT:
                 count += 1
         return count
 

@@ -367,6 +367,10 @@ class OverlaidFile:
         into[length:] = bytes(len(into) - length)
         self._replay(offset_bytes, into)
 
+    async def read_each(self, reads: Sequence[tuple[int, memoryview]]) -> None:
+        for read in reads:
+            await self.read(*read)
+
     def _read_only_error(self) -> StorageError:
         return StorageError(StorageFault.READ_ONLY, f"{self.name}: opened read-only")
 

@@ -3,8 +3,9 @@
 import pytest
 
 from pyiscsi_target.storage.base import Extent, Provisioning
+from pyiscsi_target.storage.blocks.content import ExtentCursor
 from pyiscsi_target.storage.blocks.owners import OwnerMap
-from pyiscsi_target.storage.blocks.parent import parent_extents, parent_is_zero, parent_zeroes
+from pyiscsi_target.storage.blocks.parent import parent_is_zero, parent_zeroes
 from tests.support.storage.store import MemoryStore
 
 MAPPED, DEALLOCATED = Provisioning.MAPPED, Provisioning.DEALLOCATED
@@ -27,21 +28,16 @@ async def test_no_parent_is_like_an_empty_one():
     into = memoryview(bytearray(b"x" * 512))
     assert OwnerMap(None).read_now(0, into)
     assert into == bytes(512)
-    assert [extent async for extent in parent_extents(None, 512, 1024)] == [
-        Extent(512, 1024, DEALLOCATED)
-    ]
     assert await parent_is_zero(None, 0, 512)
 
 
-async def test_anchored_parent_extents_count_as_deallocated():
+async def test_anchored_parent_extents_count_as_zeroes():
     parent = MemoryStore(4096)
     parent.provisioning = [
         Extent(0, 1024, Provisioning.ANCHORED),
         Extent(1024, 1024, DEALLOCATED),
         Extent(2048, 2048, MAPPED),
     ]
-    found = [extent async for extent in parent_extents(parent, 0, 8192)]
-    assert [extent.state for extent in found] == [DEALLOCATED, DEALLOCATED, MAPPED, DEALLOCATED]
-    assert await parent_zeroes(parent, 0, 8192) == 2048
+    assert await parent_zeroes(parent, 0, 8192, ExtentCursor()) == 2048
     assert await parent_is_zero(parent, 0, 2048)
     assert not await parent_is_zero(parent, 0, 2049)

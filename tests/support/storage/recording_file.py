@@ -124,6 +124,10 @@ class RecordingFile:
     async def read(self, offset_bytes: int, into: memoryview) -> None:
         into[:] = self.read_blocking(offset_bytes, len(into))
 
+    async def read_each(self, reads):
+        for read in reads:
+            await self.read(*read)
+
     def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
         if self.slow or self.read_only:
             return False

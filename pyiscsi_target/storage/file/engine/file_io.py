@@ -167,6 +167,9 @@ class FileIo(BlockingFile):
     async def read(self, offset_bytes: int, into: memoryview) -> None:
         await self._threaded.read(offset_bytes, into)
 
+    async def read_each(self, reads: Sequence[tuple[int, memoryview]]) -> None:
+        await self._threaded.read_each(reads)
+
     async def prefetch(self, offset_bytes: int, length_bytes: int) -> None:
         if hasattr(os, "posix_fadvise") and not self._is_volatile:
             await self._threaded.run(partial(self._read_ahead, offset_bytes, length_bytes))

@@ -5,13 +5,14 @@ from itertools import islice
 from time import monotonic
 
 from ...base import Extent, Provisioning, append, end_of
-from ..allocation import data_runs, extents
+from ..allocation import data_runs, extents, next_hole
 from ..errors import storage_error
 from ..file_system import ZFS, file_system_type
 
 REMEMBERED_S = 5.0  # how long a run of data is remembered; another program may punch holes
 POOL_SYNC_S = 0.02  # a lookup on ZFS that takes longer has waited for a pool sync
 POOL_SYNC_SHARE = 0.1  # of the time, at most
+_SMALL_BYTES = 1 << 20
 
 
 class ExtentFinder:
@@ -63,6 +64,11 @@ class ExtentFinder:
         data_start, data_end, expires_s = runs[0]
         is_known = data_start <= start and end <= data_end and now_s < expires_s
         if is_known or now_s < self._paused_until_s:
+            return [Extent(start, end - start, Provisioning.MAPPED)]
+        # A child asks about thousands of small ranges, and almost all of them are data.
+        is_small = end - start <= _SMALL_BYTES
+        if is_small and self._anchors and (data_end := next_hole(fd, start)) >= end:
+            runs[0] = start, data_end, now_s + REMEMBERED_S
             return [Extent(start, end - start, Provisioning.MAPPED)]
         data: list[tuple[int, int]] = []
         for run in islice(data_runs(fd, start, size_bytes, before_bytes=end), limit):

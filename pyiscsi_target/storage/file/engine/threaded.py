@@ -69,6 +69,12 @@ class ThreadedIo:
         self._inline.read_budget.threaded_call(elapsed_s)
         self._in_flight.record_latency(elapsed_s)
 
+    async def read_each(self, reads: Sequence[tuple[int, memoryview]]) -> None:
+        """Like `read` for each (offset, buffer), in one thread."""
+        for elapsed_s in await self.run(lambda: [self._file.read_all(*read) for read in reads]):
+            self._inline.read_budget.threaded_call(elapsed_s)
+            self._in_flight.record_latency(elapsed_s)
+
     async def write(self, offset_bytes: int, data: Sequence[Buffer]) -> None:
         """Write to the page cache."""
         elapsed_s = await self._write(self._file.write_all, offset_bytes, data)
