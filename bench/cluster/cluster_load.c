@@ -79,6 +79,12 @@ static uint32_t exchange(struct node *n, uint8_t *h, const void *data, uint32_t 
     if (recv(n->fd, h, BHS, MSG_WAITALL) != BHS) die("connection closed");
     length = data_length(h);
     if (length && recv(n->fd, input, padded(length), MSG_WAITALL) <= 0) die("connection closed");
+    if (h[0] == 0x20) {  /* a ping, because the command is slow */
+        uint8_t reply[BHS] = {0x40, 0x80};
+        memcpy(reply + 8, h + 8, 16), put32(reply + 24, get32(h + 28)), put32(reply + 28, n->exp_stat_sn);
+        if (get32(h + 20) != UINT32_MAX && write(n->fd, reply, BHS) < 0) die("cannot send");
+        return exchange(n, h, NULL, 0);
+    }
     note_numbers(n, h, h[0] != 0x31 && (h[0] != 0x25 || h[1] & 1));
     return length;
 }

@@ -1,9 +1,13 @@
 """The client of the cluster workloads does the work that the results report."""
 
+import asyncio
+from dataclasses import replace
+
 import pytest
 
 from bench.cluster.servers import LoadGenerator, ServedDisk
 from bench.cluster.workloads import WORKLOADS
+from tests.support.protocol.relay import Link, relaying
 from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import KIB, MIB, sparse_image
 
@@ -27,3 +31,16 @@ def test_commits_fill_the_log_disk_while_one_node_loads_the_other(tmp_path, name
     expected_per_s = sample.operations_per_s * commits / writes
     rounding = 1 + commits / writes
     assert sample.commits.operations_per_s == pytest.approx(expected_per_s, abs=rounding)
+
+
+@pytest.mark.slow
+async def test_pings_during_the_setup_are_not_taken_for_responses(tmp_path):
+    image = tmp_path / "data.img"
+    sparse_image(image, MIB)
+    generator = LoadGenerator(tmp_path, "")
+    setup = Setup({"data": {"path": image}}, server={"ping_interval_s": 0.1})
+    with serving(setup, tmp_path) as server:
+        async with relaying(server.address, Link(delay_s=0.3)) as link:
+            distant = replace(server, portals=[f"127.0.0.1:{link.address[1]}"])
+            await asyncio.to_thread(generator.run, ServedDisk(distant, 0, image), "-w 100 -c 1", 60)
+    assert any(image.read_bytes())
