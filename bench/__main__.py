@@ -13,7 +13,7 @@ from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
 
-from bench import cached, report
+from bench import aged_disk, cached, report
 from bench.cluster import workloads as cluster
 from bench.cluster.runner import ClusterBenchmark
 from bench.measurements import (
@@ -70,7 +70,7 @@ MEASUREMENTS = {
     "copy-offload": copy_offload.copy_offload,
 }
 WORKLOADS = (*cluster.WORKLOADS, *cached.WORKLOADS)
-NAMES = (*(workload.name for workload in WORKLOADS), *MEASUREMENTS)
+NAMES = (*(workload.name for workload in WORKLOADS), *aged_disk.ROUTES, *MEASUREMENTS)
 # What a complete run measures for RESULTS.md. Everything else runs only on request.
 PUBLISHED = (
     *("log", "checkpoint", "oltp", "miss-q32", "busy-log", "copy"),
@@ -87,6 +87,7 @@ PUBLISHED = (
     *("cost-ssd-oltp", "cost-ssd-threads-oltp"),
     *("ceph-log", "ceph-oltp", "ceph-read-1m"),
     *("read-4k-q32", "write-4k-q32"),
+    *aged_disk.ROUTES,
 )
 ROUNDS, SECONDS = 5, 2.0  # the least for a published ratio
 CACHED_SETUP_S, CACHED_RESET_S = 15, 1.0  # for the estimate
@@ -99,6 +100,7 @@ def arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
     for workload in WORKLOADS:
         if workload.name in PUBLISHED:
             sections.setdefault(workload.section, []).append(workload.name)
+    sections[aged_disk.SECTION] = [*aged_disk.ROUTES]
     epilog = f"Sections: {', '.join(sections)}. Names: {', '.join(NAMES)}."
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__, epilog=epilog)
     add = parser.add_argument
@@ -158,6 +160,18 @@ def cluster_workloads(options: argparse.Namespace) -> Iterator[cluster.Workload]
         yield workload
 
 
+def aged_benchmark(
+    options: argparse.Namespace, run: RunOptions, directory: Path, against: Path | None
+) -> aged_disk.AgedBenchmark:
+    size_bytes = aged_disk.DISK_BYTES
+    if options.quick:
+        size_bytes = min(size_bytes, cluster.SMALL.image_bytes)
+    versions = {"this": ROOT}
+    if against:
+        versions[options.against] = against
+    return aged_disk.AgedBenchmark(run, directory, size_bytes, versions)
+
+
 def figures_of(name: str, targets: Sequence[TargetUnderTest], run: RunOptions) -> Iterator[Figure]:
     for target in targets:
         for figure in MEASUREMENTS[name](target, run):
@@ -193,9 +207,9 @@ def run_on_cached_images(
                 progress.measure(name, partial(figures_of, name, targets, run))
 
 
-def estimate(wanted: Sequence[str], run: RunOptions, cluster_s: float) -> str:
+def estimate(wanted: Sequence[str], run: RunOptions, uncached_s: float) -> str:
     """Return how long the run should take, judging by the set-up times on two busy cores."""
-    total_s = cluster_s
+    total_s = uncached_s
     if count := sum(workload.name in wanted for workload in cached.WORKLOADS):
         total_s += CACHED_SETUP_S + count * 2 * run.rounds * (run.duration_s + CACHED_RESET_S)
     text = f"Estimated duration: {math.ceil(total_s / 60)} min"
@@ -293,9 +307,16 @@ def main(argv: Sequence[str] | None = None) -> int:
                 against = stack.enter_context(checked_out(options.against, directory / "source"))
             workloads = list(cluster_workloads(options))
             benchmark = ClusterBenchmark(run, directory, against, progress, options.is_alone)
-            log(estimate(options.wanted, run, benchmark.estimate_s(workloads)))
+            aged = aged_benchmark(options, run, directory, against)
+            aged_names = [name for name in options.wanted if name in aged_disk.ROUTES]
+            uncached_s = benchmark.estimate_s(workloads) + aged.estimate_s(aged_names)
+            log(estimate(options.wanted, run, uncached_s))
             benchmark.run(workloads)
-            if rest := options.wanted[len(workloads) :]:
+            if aged_names:
+                progress.run_group(aged_names, partial(aged.run, aged_names, progress))
+            if rest := [
+                name for name in options.wanted[len(workloads) :] if name not in aged_names
+            ]:
                 progress.run_group(
                     rest, partial(run_on_cached_images, options, run, directory, against, progress)
                 )

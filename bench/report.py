@@ -2,9 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 from itertools import chain
+from statistics import median
 
 from bench.progress import Progress
-from bench.sampling import Comparison, RunOptions, ratio_text
+from bench.sampling import Comparison, CpuComparison, RunOptions, ratio_text
 from docs.benchmark_results import FLUSHES, NOT_MEASURED, P99, PLAIN_TCP, SYSTEM, Tables
 from tests.support.markdown import table
 from tests.support.storage.images import MIB
@@ -38,16 +39,30 @@ def _comparison_cells(comparison: Comparison) -> dict[str, str]:
     return cells
 
 
+def _cpu_cells(comparison: CpuComparison) -> dict[str, str]:
+    sides = zip(*comparison.rounds, strict=True)
+    return {
+        "workload": comparison.title,
+        "disk": comparison.disk,
+        "ratio": ratio_text(comparison.ratios),
+        "CPU s": " / ".join(f"{median(side):.2f}" for side in sides),
+    }
+
+
 def tables_of(progress: Progress, run: RunOptions, commit: str) -> Tables:
     """Return the rows of each section that has results, and the reasons for the missing ones."""
     tables: Tables = {}
     for name, results in progress.results.items():
         for result in results:
-            if isinstance(result, Comparison):
+            rounds = f"{run.rounds} x {run.duration_s:g} s"
+            if isinstance(result, CpuComparison):
+                section, cells = result.section, _cpu_cells(result)
+                rounds = f"{run.rounds} x the whole disk"
+            elif isinstance(result, Comparison):
                 section, cells = result.section, _comparison_cells(result)
             else:
                 section, cells = OTHER, {"figure": result.title, "value": result.value}
-            method = {"rounds": f"{run.rounds} x {run.duration_s:g} s", "commit": commit}
+            method = {"rounds": rounds, "commit": commit}
             tables.setdefault(section, []).append({"name": name, **cells, **method})
     if progress.missing:
         missing = progress.missing.items()

@@ -11,6 +11,8 @@ from bench.clients import (
 from bench.targets import TargetUnderTest
 from tests.support.system.meter import Meter
 
+_CPU_TICK_S = 0.01  # a `Meter` reports less than this as 0
+
 
 @dataclass(frozen=True)
 class Sample:
@@ -69,6 +71,23 @@ class Comparison:
         if not self.ratios:
             return f"{self.disk} {self.medians('operations_per_s')[0]:.0f} IOPS"
         return f"{self.disk} {ratio_text(self.ratios)}"
+
+
+@dataclass(frozen=True)
+class CpuComparison:
+    """One operation on one kind of disk: in each round, its CPU seconds and the reference's."""
+
+    section: str
+    title: str
+    disk: str
+    rounds: Sequence[tuple[float, float]]
+
+    @property
+    def ratios(self) -> list[float]:
+        return [ours_s / max(theirs_s, _CPU_TICK_S) for ours_s, theirs_s in self.rounds]
+
+    def __str__(self) -> str:
+        return f"{self.title}, {self.disk}: {ratio_text(self.ratios)}"
 
 
 @dataclass(frozen=True)

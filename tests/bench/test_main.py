@@ -5,6 +5,7 @@ import re
 import signal
 import sys
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -75,6 +76,16 @@ def test_commits_and_the_other_load_have_separate_rows(unprivileged, capsys):
     assert status == 0
     titles = re.findall(r"\| ([\w ]+) during .*\| VHDX +\| \d+ +\|", tables)
     assert titles == ["Commits", "Uncached scan"]
+
+
+@pytest.mark.exhaustive
+def test_aged_disks_have_a_row_for_each_operation(unprivileged, capsys):
+    status = bench.main([*unprivileged, "--rounds=2", "--only", "aged-threads"])
+    tables, log = capsys.readouterr()
+    skip_if_left_out(log)
+    assert status == 0
+    rows = re.findall(r"\| ([\w ]+), thread route +\| 8 MiB, (\d) snapshots", tables)
+    assert rows == [*product(["Uncached scan", "Full backup", "Clone"], "28")]
 
 
 def test_run_that_measures_nothing_fails(unprivileged):

@@ -8,12 +8,13 @@ import pytest
 from bench import __main__ as bench
 from bench import report
 from bench.progress import Progress
-from bench.sampling import Comparison, RunOptions, Sample
+from bench.sampling import Comparison, CpuComparison, RunOptions, Sample
 from docs import benchmark_results
 from tests.support.markdown import table
 from tests.support.system.machine import is_optimized, machine
 
 WORKLOADS = {workload.name: workload for workload in bench.WORKLOADS}
+PUBLISHED = [name for name in bench.PUBLISHED if name in WORKLOADS]
 
 
 def tables(**iops):
@@ -65,7 +66,7 @@ def test_readme_ends_with_the_weakest_comparison_with_tgtd(record, capsys, weake
 
 @pytest.mark.parametrize("weakest", ["commits-scan-2", "log"])
 def test_readme_has_five_rows_even_if_a_typical_one_is_the_weakest(record, capsys, weakest):
-    results = tables(**{name: [90] for name in bench.PUBLISHED} | {weakest: [20]})
+    results = tables(**{name: [90] for name in PUBLISHED} | {weakest: [20]})
     for row in results["cached"]:
         row["disk"] = "raw"
     record(results)
@@ -76,7 +77,7 @@ def test_readme_has_five_rows_even_if_a_typical_one_is_the_weakest(record, capsy
 
 
 def test_every_published_comparison_with_tgtd_can_reach_the_readme():
-    sections = {WORKLOADS[name].section for name in bench.PUBLISHED}
+    sections = {WORKLOADS[name].section for name in PUBLISHED}
     assert sections - {"snapshot-cost"} == set(benchmark_results.CONDITIONS)
     assert {name for name, _ in benchmark_results.HEADLINES} <= set(bench.PUBLISHED)
 
@@ -102,6 +103,15 @@ def test_calibration_of_the_link_reaches_the_manual(record, capsys):
     record(report.tables_of(progress, RunOptions(5, 2, "", ""), "abc"))
     benchmark_results.ratios(gigabit="Ratio", details={benchmark_results.PLAIN_TCP: "TCP"})
     assert capsys.readouterr().out.endswith("| 0.9 (0.9 to 0.9) | 110 MiB/s, 0.30 ms |\n")
+
+
+def test_cpu_time_of_an_aged_disk_reaches_the_manual_as_a_multiple(record, capsys):
+    result = CpuComparison("aged", "Clone", "2 snapshots", [(6, 2), (4, 2), (10, 2)])
+    progress = Progress(["aged-direct"], math.inf, lambda _: None)
+    progress.measure("aged-direct", lambda: [result])
+    record(report.tables_of(progress, RunOptions(3, 2, "", ""), "abc"))
+    benchmark_results.ratios(aged="{disk}", details={"CPU s": "CPU"})
+    assert capsys.readouterr().out.endswith("| Clone | 3.0 (2.0 to 5.0) | 6.00 / 2.00 |\n")
 
 
 def test_table_has_the_columns_of_all_its_rows():
