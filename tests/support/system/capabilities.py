@@ -157,6 +157,14 @@ def _punches_holes(file: Path) -> bool:
         return os.lseek(opened.fileno(), 0, os.SEEK_DATA) == _MIB
 
 
+def _reports_reserved_ranges(file: Path) -> bool:
+    from pyiscsi_target.storage.file.allocation import can_anchor
+    from pyiscsi_target.storage.file.file_system import is_copy_on_write
+
+    with file.open("rb") as opened:
+        return can_anchor(opened.fileno(), file.parent) and not is_copy_on_write(opened.fileno())
+
+
 def _copies_ranges(file: Path) -> bool:
     copy = getattr(ctypes.CDLL(None), "copy_file_range", None)  # some builds of Python lack it
     if copy is None:
@@ -220,6 +228,7 @@ def _counts_context_switches(_: Path) -> bool:
 
 
 HOLES = Capability("punch and find holes in temporary files", _punches_holes)
+ANCHORS = Capability("reserve ranges of temporary files, and find them", _reports_reserved_ranges)
 COPY_FILE_RANGE = Capability("use copy_file_range", _copies_ranges)
 UNNAMED_FILES = Capability("create files with O_TMPFILE", _creates_unnamed_file)
 CREATION_TIMES = Capability("report when a file was created", _reports_creation_time)

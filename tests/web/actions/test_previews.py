@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from pyiscsi_target.cli import main
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.storage.images.merge import Merge
 from pyiscsi_target.web.actions import previews as previews_module
 from tests.support.frontends.web_api import ADMIN, PATH, TOKEN, serving_web_api
 from tests.support.protocol.peer import INITIATOR
@@ -240,3 +241,22 @@ async def test_long_change_of_one_disk_does_not_block_other_changes(tmp_path, mo
         status, _ = await page.ask(f"{PATH}/{quick['id']}", {})
         gate.set()
         assert (status, (await running)[0]) == (200, 200)
+
+
+async def test_only_the_deletion_of_a_snapshot_walks_its_extents(tmp_path, monkeypatch):
+    """On an aged disk, that takes longer than a preview may."""
+    plans, plan = [], Merge.plan
+
+    def counted(merge, *arguments):
+        plans.append(merge.child.file.name)
+        return plan(merge, *arguments)
+
+    monkeypatch.setattr(Merge, "plan", counted)
+    disks = {"data": {"path": "data.vhdx", "size": "8 MiB"}}
+    async with serving_web_api(tmp_path, disks=disks) as page:
+        about = {"disk": "data", "snapshot": "a"}
+        await page.do(await page.preview("snapshot", **about))
+        preview = await page.preview("delete-snapshot", **about)
+        assert not plans
+        await page.do(preview)
+        assert len(plans) == 1

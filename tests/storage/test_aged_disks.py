@@ -1,0 +1,169 @@
+"""The work of maintenance on disks that a database has used. It is counted, not timed."""
+
+import os
+
+import pytest
+
+from pyiscsi_target.storage.base import ImageKind, StorageError, end_of
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.file import new_file
+from pyiscsi_target.storage.formats import format_of
+from pyiscsi_target.storage.images import snapshots
+from pyiscsi_target.storage.images.convert import ImageWriter, copy_disk, verify_copy
+from pyiscsi_target.storage.open import open_image
+from tests.support.storage.aged_disks import (
+    PAGE,
+    aged_chain,
+    all_extents,
+    back_up,
+    counting,
+    without_cache_hits,
+)
+from tests.support.storage.cold_file import evict
+from tests.support.storage.images import GIB, KIB, MIB
+from tests.support.storage.store import MemoryStore
+from tests.support.storage.vhdx_disks import read
+from tests.support.system.capabilities import ANCHORS, HOLES, needs
+
+pytestmark = needs(HOLES)
+SIZE = 4 * MIB
+
+
+async def search(disk, chain):
+    assert len(await all_extents(disk)) == 1
+
+
+async def scan(disk, chain):
+    for at in range(0, SIZE, 512 * KIB):
+        assert await read(disk, at, 512 * KIB) == chain.content[at : at + 512 * KIB]
+
+
+async def backup(disk, chain):
+    assert await back_up(disk, chain.paths[0].parent) == chain.content
+
+
+async def clone(disk, chain):
+    copy = MemoryStore(SIZE)
+    await copy_disk(disk, ImageWriter(copy), lambda *progress: None)
+    await verify_copy(disk, copy, lambda *progress: None)
+    assert copy.content == chain.content
+
+
+async def work_of(operation, base, snapshots, writes):
+    chain = await aged_chain(base, SIZE, snapshots, writes)
+    async with without_cache_hits(chain.open()) as disk:
+        with counting() as work:
+            await operation(disk, chain)
+    return work
+
+
+@pytest.mark.parametrize("operation", [search, scan, backup, clone])
+async def test_work_depends_on_the_snapshots_and_hardly_on_their_writes(tmp_path, operation):
+    few = await work_of(operation, tmp_path / "few.vhdx", 1, 16)
+    many = await work_of(operation, tmp_path / "many.vhdx", 1, 160)
+    deep = await work_of(operation, tmp_path / "deep.vhdx", 8, 16)
+    assert many.thread_calls <= few.thread_calls + 2
+    assert many.read_bytes <= 2 * few.read_bytes
+    assert deep.thread_calls <= 8 * few.thread_calls
+    assert deep.file_queries <= 8 * few.file_queries
+
+
+async def test_one_query_stops_early_on_a_fragmented_disk(tmp_path, monkeypatch):
+    chain = await aged_chain(tmp_path / "disk.vhdx", 4 * SIZE, 1, 200)
+    chain.add_child()
+    monkeypatch.setattr("pyiscsi_target.storage.blocks.extent_search._PIECES_MAX", 256)
+    async with chain.open() as disk:
+        [extent] = await disk.extents(0, disk.size_bytes, 1)
+        assert end_of(extent) <= SIZE
+
+
+@needs(ANCHORS)
+async def test_unmap_searches_the_parents_once(tmp_path):
+    chain = await aged_chain(tmp_path / "disk.vhdx", 32 * MIB, 1, 100, start=20 * GIB)
+    chain.add_child()
+    async with chain.open() as disk:
+        with counting() as work:
+            await chain.trim(disk, 0, 32 * MIB)
+        assert work.queried_ranges <= 110
+        assert await read(disk, chain.start, 32 * MIB) == chain.content
+
+
+@needs(ANCHORS)
+async def test_empty_snapshots_add_no_file_queries_to_a_backup(tmp_path):
+    chain = await aged_chain(tmp_path / "disk.vhdx", SIZE, 0, 0, start=20 * GIB)
+    async with chain.open() as disk:
+        for at in range(PAGE, SIZE, 4 * PAGE):
+            await chain.trim(disk, at, PAGE)
+        with counting() as alone:
+            await backup(disk, chain)
+    for _ in range(8):
+        chain.add_child()
+    async with chain.open() as disk:
+        with counting() as deep:
+            await backup(disk, chain)
+    assert deep.file_queries <= alone.file_queries + 1
+
+
+@needs(ANCHORS)
+async def test_backup_of_a_sparse_chain_reads_only_blocks_with_data(tmp_path):
+    chain = await aged_chain(tmp_path / "disk.vhdx", SIZE, 0, 0)
+    async with chain.open() as disk:
+        await chain.trim(disk, PAGE, SIZE - PAGE)
+    chain.add_child()
+    async with without_cache_hits(chain.open()) as disk:
+        await chain.write(disk, 4 * PAGE, PAGE)
+        with counting() as work:
+            assert await back_up(disk, tmp_path) == chain.content[:MIB]
+    assert work.read_bytes < 1.1 * MIB
+
+
+# Fixed disks
+
+
+async def almost_empty(image):
+    create_image(image, NewImage(format_of(image), ImageKind.FIXED, 96 * MIB))
+    async with open_image(image, read_only=False) as disk:
+        await disk.write(0, [b"a" * 2 * MIB])
+    evict(image)
+    return image
+
+
+@pytest.mark.parametrize("name", ["disk.img", "disk.vhd", "disk.vhdx"])
+@needs(ANCHORS)
+async def test_backup_does_not_follow_its_readahead_through_a_fixed_disk(tmp_path, name):
+    image = await almost_empty(tmp_path / name)
+    async with without_cache_hits(open_image(image, read_only=False)) as disk:
+        evict(image)  # opening it has read ahead too
+        with counting() as work:
+            assert await back_up(disk, tmp_path) == b"a" * 2 * MIB
+    assert work.read_bytes == 2 * MIB
+
+
+@needs(ANCHORS)
+async def test_raw_snapshot_ignores_cached_zeroes_and_evicts_no_data(tmp_path, monkeypatch):
+    image = await almost_empty(tmp_path / "disk.img")
+    monkeypatch.setattr(snapshots, "COPY_LIMIT_BYTES", 16 * MIB)
+    monkeypatch.setattr(snapshots, "has_reflinks", lambda directory: False)
+    with image.open("r+b") as file:
+        os.pwrite(file.fileno(), b"b" * MIB, 48 * MIB)  # not written back yet
+    content = image.read_bytes()
+    evicted, fadvise = [], os.posix_fadvise
+
+    def recording(fd, offset, length, advice):
+        evicted.append(content[offset : offset + length])
+        fadvise(fd, offset, length, advice)
+
+    monkeypatch.setattr(os, "posix_fadvise", recording)
+    snapshots.require_takeable(image, "one", is_served=True)
+    assert all(part and part == bytes(len(part)) for part in evicted)
+    assert snapshots.take_snapshot(image, "one").path.read_bytes() == content
+    monkeypatch.setattr(snapshots, "COPY_LIMIT_BYTES", MIB)
+    with pytest.raises(StorageError, match="too much to copy"):
+        snapshots.require_takeable(image, "two", is_served=True)
+
+
+def test_count_of_a_raw_image_stops_at_the_limit(tmp_path):
+    with (tmp_path / "disk.img").open("wb") as file:
+        for at in range(0, 32 * MIB, 4 * MIB):
+            os.pwrite(file.fileno(), b"a" * 2 * MIB, at)
+    assert new_file.allocated_bytes(tmp_path / "disk.img", 3 * MIB) == 4 * MIB
