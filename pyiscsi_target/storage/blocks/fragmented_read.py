@@ -4,6 +4,7 @@ The lowest layer that is needed fills the buffer with one read, which includes t
 other layers hide. Their fragments then replace those sectors.
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack
 
@@ -11,22 +12,27 @@ from ..base import BackingStore, StorageError
 from .buffers import fill_zeroes
 from .content import read_into
 from .image_file import FileRead, ImageFile
-from .layout import Layer, Source, runs
+from .layout import Layer
 
 INLINE_BYTES_MAX = 64 << 10  # up to this length, `read_now` fetches the fragments one by one
+_SET_BITS = re.compile("11*")  # searched faster than "1+"
 
 
 async def read_fragmented(top: BackingStore, offset_bytes: int, into: memoryview) -> None:
     """Fill all of `into`, with zeroes beyond the end of `top`. Raises StorageError."""
+    sector_bytes = top.capabilities.logical_block_bytes
     with ExitStack() as in_use:
-        read = _Read(offset_bytes, into, top.capabilities.logical_block_bytes, in_use)
-        layer: BackingStore | None = top
-        while read.clip_to(layer) and layer is not None:
-            if not isinstance(layer, Layer) or (layer is not top and read.ends_in(layer)):
-                await read.read_rest(layer)
+        read = _Read(offset_bytes, into, sector_bytes, in_use)
+        layer = top
+        while read.clip_to(layer) and isinstance(layer, Layer) and layer.parent is not None:
+            start, end = read.span()
+            while (own := layer.own_sectors(offset_bytes + start, end - start)) is None:
+                await layer.load(offset_bytes + start, end - start)
+            if own.bit_count() * sector_bytes >= end - start:
                 break
-            await read.locate_fragments(layer)
+            read.locate_fragments(layer, own << start // sector_bytes)
             layer = layer.parent
+        await read.read_rest(layer)
         await read.read_fragments()
 
 
@@ -50,61 +56,53 @@ class _Read:
 
     def _ranges(self, sectors: int) -> Iterator[tuple[int, int]]:
         """Yield (start, end) in bytes of each run of the sectors."""
-        start = 0
-        for count, is_set in runs(sectors, sectors.bit_length()):
-            end = start + count * self._sector_bytes
-            if is_set:
-                yield start, end
-            start = end
+        digits = f"{sectors:b}"[::-1]
+        for run in _SET_BITS.finditer(digits):
+            yield run.start() * self._sector_bytes, run.end() * self._sector_bytes
 
-    def _span(self) -> tuple[int, int]:
-        """Return the start of the first missing sector in the buffer, and the end of the last."""
-        first = (self._missing & -self._missing).bit_length() - 1
+    def _start_of(self, sectors: int) -> int:
+        """Return the start in bytes of the first of the sectors."""
+        return ((sectors & -sectors).bit_length() - 1) * self._sector_bytes
+
+    def span(self) -> tuple[int, int]:
+        """Return the start in bytes of the first missing sector, and the end of the last."""
         end_bytes = self._missing.bit_length() * self._sector_bytes
-        return first * self._sector_bytes, min(end_bytes, len(self._into))
+        return self._start_of(self._missing), min(end_bytes, len(self._into))
 
-    def clip_to(self, layer: BackingStore | None) -> bool:
+    def clip_to(self, layer: BackingStore) -> bool:
         """Make the sectors beyond the layer's end zeroes, and return whether others are missing."""
-        inside_bytes = 0 if layer is None else max(0, layer.size_bytes - self._offset_bytes)
+        inside_bytes = max(0, layer.size_bytes - self._offset_bytes)
         if inside_bytes < len(self._into):
             inside = self._sectors(inside_bytes)
             self._zeroes |= self._missing & ~inside
             self._missing &= inside
         return self._missing != 0
 
-    def ends_in(self, layer: Layer) -> bool:
-        """Return whether the layer is known to have the whole span of the missing sectors."""
-        if layer.parent is None:
-            return True
-        start, end = self._span()
-        own = layer.own_sectors(self._offset_bytes + start, end - start)
-        return own == self._sectors(end - start)
-
-    async def locate_fragments(self, layer: Layer) -> None:
-        """Note where the layer has missing sectors, and keep their space from being reused."""
+    def locate_fragments(self, layer: Layer, own: int) -> None:
+        """Note where a child has missing sectors, and keep their space from being reused."""
+        visible = own & self._missing
+        self._missing ^= visible
         reads: list[FileRead] = []
-        position, end = self._span()
-        while position < end:
-            offset = self._offset_bytes + position
-            pieces = await layer.next_pieces(offset, self._offset_bytes + end)
-            self._in_use.enter_context(layer.in_use.using(offset // layer.block_bytes))
-            for length, source, at in pieces:
-                if source is not Source.PARENT:
-                    first = position // self._sector_bytes
-                    visible = self._missing >> first & self._sectors(length)
-                    self._missing ^= visible << first
-                    if source is Source.ZEROES:
-                        self._zeroes |= visible << first
-                    else:
-                        part = self._into[position : position + length]
-                        for start, stop in self._ranges(visible):
-                            reads.append((at + start, part[start:stop]))
-                position += length
-        self._fragments.append((layer.file, reads))
+        while visible:
+            first = self._start_of(visible)
+            block, within = divmod(self._offset_bytes + first, layer.block_bytes)
+            block_end = min(first + layer.block_bytes - within, len(self._into))
+            in_block = visible & self._sectors(block_end)
+            visible ^= in_block
+            if at := layer.file_offset_of(self._offset_bytes + first):
+                self._in_use.enter_context(layer.in_use.using(block))
+                for start, end in self._ranges(in_block):
+                    reads.append((at + start - first, self._into[start:end]))
+            else:
+                self._zeroes |= in_block
+        if reads:
+            self._fragments.append((layer.file, reads))
 
     async def read_rest(self, layer: BackingStore) -> None:
         """Read all missing sectors from the layer."""
-        start, end = self._span()
+        if not self._missing:
+            return
+        start, end = self.span()
         try:
             await read_into(layer, self._offset_bytes + start, self._into[start:end])
         except StorageError:  # a bad sector does not matter if another layer hides it

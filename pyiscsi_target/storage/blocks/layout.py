@@ -1,7 +1,7 @@
 """Describes where the bytes of a block image are: in its file, in its parent, or nowhere."""
 
 from abc import abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -35,18 +35,6 @@ def own_sectors_of(pieces: Sequence[Piece], sector_bytes: int) -> int:
     return sectors
 
 
-def runs(bits: int, count: int) -> Iterator[tuple[int, bool]]:
-    """Yield (length, is set) for each run of equal bits among the first `count`."""
-    while count:
-        is_set = bool(bits & 1)
-        odd = ~bits if is_set else bits
-        length = (odd & -odd).bit_length() - 1 if odd else count
-        length = min(length, count)
-        yield length, is_set
-        bits >>= length
-        count -= length
-
-
 class Layer(BackingStore):
     """One block image of a chain. `BlockReader` implements it. Methods raise StorageError."""
 
@@ -57,9 +45,13 @@ class Layer(BackingStore):
 
     @abstractmethod
     async def next_pieces(self, offset_bytes: int, end_bytes: int) -> list[Piece]:
-        """Return the pieces of the block at the offset, or one piece for an unallocated run.
+        """Return the pieces of the block at the offset, or one piece for an unallocated run."""
 
-        Their file offsets are valid until the next `await`, or while the block is `in_use`.
+    @abstractmethod
+    def file_offset_of(self, offset_bytes: int) -> int:
+        """Return where a sector that `own_sectors` has just reported is, or 0 if its block is zero.
+
+        The offset is valid until the next `await`, or while the block is `in_use`.
         """
 
     @abstractmethod

@@ -11,9 +11,11 @@ from ..base import (
     BackingStore,
     Capabilities,
     Extent,
+    FlushFailed,
     OnComplete,
     OpenFile,
     RouteInUse,
+    StorageFault,
     whole_blocks,
 )
 from .buffers import fill_zeroes
@@ -106,6 +108,13 @@ class BlockReader(Layer):
             sectors |= part << first // self.capabilities.logical_block_bytes
         return sectors
 
+    def file_offset_of(self, offset_bytes: int) -> int:
+        block, start = offset_bytes >> self._shift, offset_bytes & self._mask
+        pieces = self._pieces(block, start, start + self.capabilities.logical_block_bytes)
+        if pieces is None:  # a flush has failed, so the page cache may have dropped the sector
+            raise FlushFailed(StorageFault.MEDIUM, f"{self.file.name}: a flush has failed")
+        return pieces[0].at_bytes
+
     async def load(self, offset_bytes: int, length_bytes: int) -> None:
         length_bytes = min(length_bytes, self.size_bytes - offset_bytes)
         for block, start, end, _ in self._split(offset_bytes, length_bytes):
@@ -134,9 +143,18 @@ class BlockReader(Layer):
             and self._own_sectors(block, start, end) == 0
         )
 
+    def _is_fragmented(self, block: int, start: int, end: int) -> bool:
+        """Return whether only a part of the block's bytes [start, end) is inherited."""
+        if self.parent is None:
+            return False
+        own = self._own_sectors(block, start, end) or 0
+        return 0 < own.bit_count() * self.capabilities.logical_block_bytes < end - start
+
     def _read_block_now(self, block: int, start: int, into: memoryview) -> bool:
+        if len(into) > INLINE_BYTES_MAX and self._is_fragmented(block, start, start + len(into)):
+            return False
         pieces = self._pieces(block, start, start + len(into))
-        if pieces is None or (len(pieces) > 1 and len(into) > INLINE_BYTES_MAX):
+        if pieces is None:
             return False
         offset = (block << self._shift) + start
         for piece in pieces:
@@ -182,17 +200,21 @@ class BlockReader(Layer):
             await self._read_block(block, start, into[first : first + end - start])
 
     async def _read_block(self, block: int, start: int, into: memoryview) -> None:
-        piece, *others = await self._known_pieces(block, start, start + len(into))
+        pieces = await self._known_pieces(block, start, start + len(into))
         offset = (block << self._shift) + start
-        if others:
+        if len(pieces) > 1 and self.parent is not None:
             await read_fragmented(self, offset, into)
-        elif piece.source is Source.ZEROES:
-            fill_zeroes(into)
-        elif piece.source is Source.PARENT:
-            await self.owners.read(offset, into)
-        elif not self._file_read_now(piece.at_bytes, into):
-            with self.in_use.using(block):
-                await self.file.read(piece.at_bytes, into)
+            return
+        with self.in_use.using(block):
+            for piece in pieces:
+                part, into = into[: piece.length_bytes], into[piece.length_bytes :]
+                if piece.source is Source.ZEROES:
+                    fill_zeroes(part)
+                elif piece.source is Source.PARENT:
+                    await self.owners.read(offset, part)
+                elif not self._file_read_now(piece.at_bytes, part):
+                    await self.file.read(piece.at_bytes, part)
+                offset += piece.length_bytes
 
     async def prefetch(self, offset_bytes: int, length_bytes: int) -> None:
         for block, start, end, _ in self._split(offset_bytes, length_bytes):

@@ -6,7 +6,9 @@ UNKNOWN = 0  # the format has not loaded it yet
 
 PAGE_SHIFT = 16  # 65536 blocks, 512 KiB of table
 PAGE_MASK = (1 << PAGE_SHIFT) - 1
-_GROUP_SHIFT = 13  # one byte records whether any of this many blocks has been set
+# One byte records whether any block of a group has been set. Larger tables have larger groups.
+_GROUP_SHIFT_MIN, _GROUP_SHIFT_MAX = 4, 13
+_GROUP_COUNT_BITS = 12
 
 
 class BlockTable:
@@ -19,12 +21,14 @@ class BlockTable:
     `pages` remains the same list object for the life of the table.
     """
 
-    __slots__ = ("_block_count", "_shared", "_touched", "filler", "pages")
+    __slots__ = ("_block_count", "_group_shift", "_shared", "_touched", "filler", "pages")
 
     def __init__(self, block_count: int, filler: int = UNKNOWN) -> None:
         self.filler = filler
         """The value of blocks that have never been set."""
         self._block_count = 0
+        shift = block_count.bit_length() - _GROUP_COUNT_BITS
+        self._group_shift = min(max(shift, _GROUP_SHIFT_MIN), _GROUP_SHIFT_MAX)
         self._shared = array("q")
         self._touched = bytearray()
         self.pages: list[array[int]] = []
@@ -43,24 +47,24 @@ class BlockTable:
                 return
             page = self.pages[block >> PAGE_SHIFT] = array("q", self._shared)
         page[block & PAGE_MASK] = value
-        self._touched[block >> _GROUP_SHIFT] = 1
+        self._touched[block >> self._group_shift] = 1
 
     def load(self, block: int, value: int) -> None:
         """Store a value that was read from the file, without changing what `filler_run` returns."""
-        touched = self._touched[block >> _GROUP_SHIFT]
+        touched = self._touched[block >> self._group_shift]
         self[block] = value
-        self._touched[block >> _GROUP_SHIFT] = touched
+        self._touched[block >> self._group_shift] = touched
 
     def touch(self, block: int) -> None:
         """Exclude a block from `filler_run` without setting it, as for one that is not loaded."""
-        self._touched[block >> _GROUP_SHIFT] = 1
+        self._touched[block >> self._group_shift] = 1
 
     def filler_run(self, block: int) -> int:
         """Return how many blocks, starting at `block`, have never been set or touched."""
-        if self._touched[block >> _GROUP_SHIFT]:
+        if self._touched[block >> self._group_shift]:
             return 0
-        group = self._touched.find(1, block >> _GROUP_SHIFT)
-        end = self._block_count if group < 0 else group << _GROUP_SHIFT
+        group = self._touched.find(1, block >> self._group_shift)
+        end = self._block_count if group < 0 else group << self._group_shift
         return end - block
 
     def resize(self, block_count: int) -> None:
@@ -79,5 +83,5 @@ class BlockTable:
             kept = (page or array("q"))[: max(0, old - (number << PAGE_SHIFT))]
             pages.append(kept + array("q", [self.filler]) * (length - len(kept)))
         self.pages[:] = pages
-        self._touched += bytes(max(0, (-(-block_count >> _GROUP_SHIFT)) - len(self._touched)))
+        self._touched += bytes(max(0, (-(-block_count >> self._group_shift)) - len(self._touched)))
         self._block_count = block_count

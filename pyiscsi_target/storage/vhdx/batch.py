@@ -24,11 +24,10 @@ from ..base import Buffer
 from ..blocks.buffers import all_zero
 from ..blocks.image import BlockImage
 from ..blocks.image_file import write_all
-from ..blocks.layout import runs
 from ..blocks.parent import parent_is_zero
 from ..blocks.table import UNKNOWN
 from .bat import NOT_PRESENT, offset_and_state
-from .bitmaps import mask
+from .bitmaps import mask, runs
 from .format import BITMAP_BYTES, KIB, MIB, BlockState
 from .marks import PartialBlock, log_marks
 from .tables import Tables

@@ -2,7 +2,7 @@
 
 from array import array
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from ..blocks.image_file import ImageFile
 from .bat import Geometry
@@ -129,3 +129,15 @@ class SectorBitmaps:
 def mask(first: int, last: int) -> int:
     """Return an integer with the bits [first, last) set."""
     return (1 << (last - first)) - 1 << first
+
+
+def runs(bits: int, count: int) -> Iterator[tuple[int, bool]]:
+    """Yield (length, is set) for each run of equal bits among the first `count`."""
+    while count:
+        is_set = bool(bits & 1)
+        odd = ~bits if is_set else bits
+        length = (odd & -odd).bit_length() - 1 if odd else count
+        length = min(length, count)
+        yield length, is_set
+        bits >>= length
+        count -= length

@@ -13,7 +13,7 @@ from itertools import count
 
 from ..base import FlushFailed, StorageError, StorageFault
 from ..blocks.image_file import ImageFile
-from ..blocks.layout import Piece, Source, runs
+from ..blocks.layout import Piece, Source
 from ..blocks.table import UNKNOWN, BlockTable
 from ..file.allocation import data_runs
 from ..file.engine import FileIo
@@ -26,7 +26,7 @@ from .bat import (
     parse_entries,
     raw_entry,
 )
-from .bitmaps import SectorBitmaps, mask
+from .bitmaps import SectorBitmaps, mask, runs
 from .format import (
     BAT_ENTRY_BYTES,
     BAT_STATE_MASK,

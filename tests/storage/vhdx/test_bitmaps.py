@@ -8,9 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pyiscsi_target.storage.blocks.layout import runs
 from pyiscsi_target.storage.vhdx.bat import Geometry
-from pyiscsi_target.storage.vhdx.bitmaps import SectorBitmaps
+from pyiscsi_target.storage.vhdx.bitmaps import SectorBitmaps, runs
 from pyiscsi_target.storage.vhdx.format import GIB, LOG_SECTOR_BYTES, MIB
 from tests.support.storage.recording_file import RecordingFile
 
