@@ -89,3 +89,26 @@ async def test_backup_has_none_of_the_concurrent_writes_and_trims(tmp_path, suff
                 copied += piece.data or bytes(piece.length_bytes)
     await scratch.close()
     assert copied == expected
+
+
+@needs(ANCHORS)
+async def test_empty_child_has_all_holes_of_a_parent_that_answers_short(tmp_path):
+    chain = Chain(tmp_path / "disk.vhdx", 64 * MIB)
+    async with chain.open() as disk:
+        await chain.write(disk, 48 * MIB, PAGE)
+        expected = await all_extents(disk)
+    chain.add_child()
+    async with chain.open() as disk:
+        assert await all_extents(disk, 1) == expected
+
+
+@needs(ANCHORS)
+async def test_unflushed_first_write_is_data_although_the_table_lacks_its_block(tmp_path):
+    chain = Chain(tmp_path / "disk.vhdx", 8 * MIB)
+    async with chain.open() as disk:
+        await chain.write(disk, 0, PAGE)
+    chain.add_child()
+    async with chain.open() as disk:
+        await chain.write(disk, MIB, PAGE)
+        [extent] = await disk.extents(MIB, PAGE, 1)
+        assert extent.state is Provisioning.MAPPED

@@ -53,7 +53,7 @@ def reopened(content: bytes, parent: BackingStore | None = None) -> VhdxDisk:
 
 async def read(disk: BackingStore, offset_bytes: int, length_bytes: int) -> bytes:
     """Read as the device server does."""
-    into = memoryview(bytearray(length_bytes))
+    into = memoryview(bytearray(b"?") * length_bytes)  # its buffers are reused
     if not disk.read_now(offset_bytes, into):
         await disk.read(offset_bytes, into)
     return bytes(into)
