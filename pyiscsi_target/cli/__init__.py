@@ -6,6 +6,8 @@ Subcommands raise errors without catching them. `main` is the one place that pri
 and sets the exit status.
 """
 
+import atexit
+import gc
 import os
 import sys
 from functools import partial
@@ -22,6 +24,9 @@ from ..util.errors import ExpectedError, UsageError
 from .common.container import unlock_new_volume
 from .common.group import Group, overridden_options, prepare
 from .common.output import HINT, inform, prepare_output
+
+# Imports create many objects and little garbage, so collections during them only take time.
+_IMPORT_GC_THRESHOLD = 200_000
 
 # The command NAME is the function NAME in the module NAME. `--help` lists the commands in this
 # order, starting with those that a new user needs.
@@ -82,8 +87,15 @@ _COMMANDS = {
 class _Main(Group):
     """Lists commands from `_COMMANDS`, and imports only the one that is invoked."""
 
+    _usual_gc_threshold: int | None = None  # while it is raised
+
     def main(self, *args: Any, **extra: Any) -> Any:
         is_own_command_line = not args and extra.get("args") is None
+        if is_own_command_line and extra.get("standalone_mode", True):
+            self._usual_gc_threshold = gc.get_threshold()[0]
+            gc.set_threshold(_IMPORT_GC_THRESHOLD)
+            # Python then skips its last collections, so no file may rely on a finalizer.
+            atexit.register(gc.freeze)
         if sys.platform == "linux" and os.geteuid() == 0 and is_own_command_line:
             self._drop_privileges()
         # Stop click from expanding the `*` in `--allow '*'` to file names on Windows.
@@ -115,6 +127,9 @@ class _Main(Group):
         if command is not None and not ctx.resilient_parsing:
             for option in overridden_options(command, rest):
                 inform(WARNING, f"warning: {option} takes one value, so only the last one is used")
+        if self._usual_gc_threshold is not None:  # `overridden_options` has imported any subcommand
+            gc.set_threshold(self._usual_gc_threshold)
+            self._usual_gc_threshold = None
         return name, command, rest
 
     def invoke(self, ctx: click.Context) -> object:

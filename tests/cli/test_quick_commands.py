@@ -3,6 +3,8 @@
 import json
 import sys
 
+import pytest
+
 from tests.support.servers.server import Setup, serving
 from tests.support.system.process import run_tool
 
@@ -40,3 +42,37 @@ def test_commands_do_not_import_what_only_others_need(tmp_path):
     for (command, unwanted), modules in zip(NOT_IMPORTED.items(), imported, strict=True):
         assert ".cli" in modules
         assert set(unwanted) & set(modules) == set(), command
+
+
+# Prints the threshold while the command is imported and while it runs, and what is frozen at exit.
+COLLECTOR_PROGRAM = """
+import atexit, gc, json, sys
+from pyiscsi_target.cli import main
+
+def note(event, arguments):
+    if event == "exec" and arguments[0].co_filename.endswith("listing.py"):
+        seen["importing"] = gc.get_threshold()[0]
+    if event == "open" and str(arguments[0]).endswith("config.toml"):
+        seen["running"] = gc.get_threshold()[0]
+
+seen, frozen = {}, gc.get_freeze_count()
+gc.set_threshold(9000)
+sys.addaudithook(note)
+atexit.register(lambda: print(json.dumps(seen | {"frozen": gc.get_freeze_count() > frozen})))
+"""
+
+
+@pytest.mark.slow(after=2)
+@pytest.mark.parametrize(
+    ("call", "is_tuned"),
+    [("main()", True), ("main(sys.argv[1:])", False), ("main(standalone_mode=False)", False)],
+)
+def test_only_the_program_itself_skips_collections_during_imports_and_exit(
+    tmp_path, call, is_tuned
+):
+    config = Setup({"data": {"path": "ram:", "size": "8MiB"}}).write(tmp_path)
+    output = run_tool([sys.executable, "-c", COLLECTOR_PROGRAM + call, "disk", "list", config])
+    seen = json.loads(output.stdout.splitlines()[-1])
+    assert (seen["importing"] > 9000) is is_tuned
+    assert seen["running"] == 9000
+    assert seen["frozen"] is is_tuned
