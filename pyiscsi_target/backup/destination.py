@@ -16,6 +16,7 @@ from pathlib import Path
 
 from ..disks.identity.document import DOCUMENT, Records, records_in, seeds_in
 from ..state.state_file import StateError, decode
+from ..storage.dirty_bitmap import BLOCK_BYTES
 from ..storage.file.errors import open_error
 from ..storage.file.os_lock import lock_with_retries
 from ..storage.file_names import why_invalid
@@ -127,6 +128,13 @@ class Image:
     def manifest(self) -> Manifest:
         assert self.backup.manifest is not None
         return self.backup.manifest
+
+    @property
+    def data_bytes(self) -> int:
+        """The size of the blocks that have data. The first manifest format did not count them."""
+        if self.entry.whole_digest is not None:
+            return self.entry.size_bytes
+        return min(self.entry.records * BLOCK_BYTES, self.entry.size_bytes)
 
     @property
     def seed(self) -> str | None:

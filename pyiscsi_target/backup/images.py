@@ -9,7 +9,7 @@ they are complete, so the VHDX writer needs no log and none of the flushes of `s
 import os
 import struct
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,6 +25,7 @@ from ..storage.space import SpacePlan
 from ..storage.vhdx.create import NewDisk, ParentLink, create_vhdx
 from ..storage.vhdx.disk import VhdxDisk
 from ..storage.vhdx.format import BAT_ENTRY_BYTES, BITMAP_BYTES, MIB, BlockState
+from ..util.progress import DiskProgress
 from .checksums import (
     DIGEST_BYTES,
     NO_DATA,
@@ -77,11 +78,11 @@ def write_image(
     base: Image | None,
     file_system: FileSystem,
     space: SpacePlan,
-    progress: Callable[[int], None],
+    progress: DiskProgress,
 ) -> Written:
     """Write a durable image in the format that its name implies.
 
-    `pieces` must cover at least what has changed since `base`. `progress` receives the position.
+    `pieces` must cover at least what has changed since `base`.
     Raises StorageError, OSError, and whatever `pieces` raises.
     """
     written = Written()
@@ -125,13 +126,14 @@ def write_image(
                 for number, before in old.before(-(-end_bytes // BLOCK_BYTES)):
                     mask = differing(before, NO_DATA)
                     apply(_Update(number, mask, mask, is_empty=True))
+                progress.advance(end_bytes, 0)
             else:
                 digests = bytearray(old.take(block))
                 update = _compare(piece, digests)
                 if update.changed:
                     apply(update)
                 record(block, digests)
-            progress(end_bytes)
+                progress.advance(end_bytes, BLOCK_BYTES - digests.count(ZERO) * CHUNK_BYTES)
         for unchanged in old.before(disk.size_bytes):
             record(*unchanged)
         if base is not None and old.count != base.entry.records:

@@ -58,6 +58,8 @@ class PointInTime:
     """The changes that the server has seen on the disk that is being read, if it knows them."""
     changed_bytes: Mapping[str, int]
     """In a dry run, how much of each tracked disk has changed since the destination's backup."""
+    data_bytes: Mapping[str, int]
+    """An estimate of the data in the blocks that `read` yields for each disk, to show progress."""
 
     @property
     def seeds(self) -> dict[str, str]:

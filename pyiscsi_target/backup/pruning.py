@@ -29,6 +29,7 @@ from ..util.files import (
     rename,
     require_closed,
 )
+from ..util.progress import Progress
 from .chains import depends_on, other_directories
 from .destination import (
     LOCK,
@@ -43,7 +44,7 @@ from .destination import (
 from .manifest import DISKS, MANIFESTS, read_verification, write_private, write_verification
 from .merging import growth_bytes, has_intact_changes, merge, unshare
 from .reading import parent_of
-from .verification import Inform, Progress, verify_images
+from .verification import Inform, verify_images
 
 Merges = dict[Path, Image]
 """The images of a backup that must be merged, with their children."""

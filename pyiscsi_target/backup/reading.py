@@ -19,6 +19,7 @@ from ..storage.open import open_image
 from ..storage.raw import RawStore
 from ..storage.vhdx.metadata import read_header_and_metadata
 from ..util.files import open_file
+from ..util.progress import DiskProgress, Progress
 from .checksums import (
     DIGEST_BYTES,
     NO_DATA,
@@ -64,7 +65,10 @@ def has_all_records(image: Image) -> bool:
 
 
 async def read_image(
-    image: Image, check: Check, verified_parent: Image | None = None
+    image: Image,
+    check: Check,
+    verified_parent: Image | None = None,
+    progress: Progress = lambda done, total: None,
 ) -> AsyncGenerator[Piece, None]:
     """Yield the blocks of an image that may have data, and record all damage in `check`.
 
@@ -82,8 +86,11 @@ async def read_image(
             if store.size_bytes != image.entry.size_bytes:
                 check.problem = f"it has {store.size_bytes} bytes, not {image.entry.size_bytes}"
             selected = await _select(image, store, verified_parent)
+            reading = DiskProgress(progress, image.entry.size_bytes, selected.blocks_bytes())
             async for piece in _read(image, store, selected, check, verified_parent is None):
                 yield piece
+                reading.advance(piece.offset_bytes, piece.length_bytes)
+            reading.finish()
     except StorageError as error:
         if error.fault is StorageFault.BUSY:
             raise

@@ -12,6 +12,7 @@ from pathlib import Path
 from ..config.values import format_size
 from ..storage.base import StorageError
 from ..util.os_errors import reason
+from ..util.progress import Progress, split_progress
 from .chains import Chains
 from .destination import Backup, Image
 from .manifest import (
@@ -28,8 +29,6 @@ from .reading import file_digest, has_all_records, open_backup_image, parent_of,
 
 Inform = Callable[[int, str], None]
 """Receives a message for the operator, with its `logging` level."""
-Progress = Callable[[int, int], None]
-"""Receives the bytes that are done, and the total."""
 
 _RECORD_EVERY_S = 10.0  # a backup has one record for all disks, so writing it for each is quadratic
 
@@ -52,15 +51,15 @@ def verify_images(
 
 
 async def _verify(
-    images: Sequence[Image], parents: Iterable[Image], inform: Inform, progress: Progress
+    images: Sequence[Image], parents: Sequence[Image], inform: Inform, progress: Progress
 ) -> None:
-    time_s, done_bytes = time.time(), 0
-    total_bytes = sum(image.entry.size_bytes for image in images)
+    time_s = time.time()
+    parts = split_progress(progress, [*_bytes_to_read(images, parents)])
     verified: dict[Path | None, Image] = {image.path: image for image in parents}
     unrecorded: list[Image] = []
     record_s = time.monotonic() + _RECORD_EVERY_S
     try:
-        for image in images:
+        for image, part in zip(images, parts, strict=True):
             if time.monotonic() > record_s:
                 _store(unrecorded, inform)
                 unrecorded, record_s = [], time.monotonic() + _RECORD_EVERY_S
@@ -68,15 +67,26 @@ async def _verify(
             if image.entry.format == "vhdx":
                 with suppress(StorageError):  # reading it reports the same error
                     parent = verified.get(parent_of(image.path))
-            async for piece in read_image(image, check, parent):
-                progress(done_bytes + piece.offset_bytes, total_bytes)
-            done_bytes += image.entry.size_bytes
+            async for _ in read_image(image, check, parent, part):
+                pass
             image.backup.verification.disks[image.disk] = check
             unrecorded.append(image)
             if check.problem is None:
                 verified[image.path] = image
     finally:
         _store(unrecorded, inform)
+
+
+def _bytes_to_read(images: Iterable[Image], parents: Iterable[Image]) -> Iterator[int]:
+    """Yield an estimate for each image. After the first of a VHDX chain, only changes are read."""
+    chains = {(image.disk, image.entry.family) for image in parents}
+    for image in images:
+        chain = image.disk, image.entry.family
+        if image.entry.format == "vhdx" and chain in chains:
+            yield image.entry.written_bytes
+        else:
+            yield image.data_bytes
+        chains.add(chain)
 
 
 def record(image: Image, check: Check, inform: Inform) -> None:

@@ -25,6 +25,7 @@ from ..storage.schemes import image_path
 from ..storage.vhdx.format import DISK_BYTES_MAX
 from ..util.files import remove
 from ..util.permissions import give_to_owner, make_private_directory
+from ..util.progress import DiskProgress, Progress, split_progress
 from ..util.remedy import Remedy
 from ..version import find_version
 from .checksums import checksum_file
@@ -50,7 +51,6 @@ from .origin import origin_of
 from .output_file import FileSystem, backup_space
 from .point_in_time import DiskLost, PointInTime, PointInTimeDisk
 from .portable import persistent_disks, portable_config, portable_jobs, portable_state
-from .verification import Progress
 
 MAX_CHAIN = 32  # VHDX images that depend on each other; then a new full image begins
 CHECK_DAYS = 7  # between complete reads of a disk, and between verifications of its shared data
@@ -214,27 +214,23 @@ def write_backup(
     """
     _require_usable_names([disk.name for disk in served.disks])
     missing, disks = {**served.not_ready, **skipped}, {}
-    total_bytes, done_bytes = sum(disk.size_bytes for disk in served.disks), 0
+    parts = split_progress(progress, [served.data_bytes[disk.name] for disk in served.disks])
     space = backup_space(job.destination, served.reserves)
     with new_backup(job.destination, served.time_s) as (directory, final):
         files = _write_small_files(directory, job, served)
-        for disk, pieces in served.read():
+        for (disk, pieces), part in zip(served.read(), parts, strict=True):
             path = directory / DISKS / f"{disk.name}{ImageFormat[job.format.upper()].value}"
             base = job.base_for(disk)
             assert base is not None or not disk.only_changes
-
-            def advance(position: int, before: int = done_bytes) -> None:
-                progress(before + position, total_bytes)
-
+            copying = DiskProgress(part, disk.size_bytes, served.data_bytes[disk.name])
             try:
-                written = write_image(path, disk, pieces, base, job.file_system, space, advance)
+                written = write_image(path, disk, pieces, base, job.file_system, space, copying)
             except DiskLost as error:
                 missing[disk.name] = str(error)
                 remove(path)
                 remove(checksum_file(path))
                 continue
-            finally:
-                done_bytes += disk.size_bytes
+            copying.finish()
             seal(path, served.time_s)
             seal(checksum_file(path), served.time_s)
             disks[disk.name] = _entry(job, served, disk, written)

@@ -20,7 +20,7 @@ from ..scsi.logical_unit import LogicalUnit
 from ..storage.base import BackingStore
 from ..storage.blocks.image import BlockImage
 from ..storage.copy_before_write import CopyBeforeWrite
-from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap
+from ..storage.dirty_bitmap import DirtyBitmap
 from ..storage.filters import FilterStore
 from ..storage.overlay import OverlayStore
 from ..storage.raw import RawStore
@@ -102,8 +102,7 @@ class ChangeTracker:
         """Return the size of the blocks that a destination lacks, or None if that is unknown."""
         self._collect()
         bitmaps = self._bitmaps.get(destination or "", {}).values()
-        counts = (sum(len(page) - page.count(0) for page in one.pages.values()) for one in bitmaps)
-        return max((count * BLOCK_BYTES for count in counts), default=None)
+        return max((bitmap.blocks_bytes() for bitmap in bitmaps), default=None)
 
     def take_unmerged(self) -> DirtyBitmap:
         """Return the changes since the previous call. The caller has quiesced the disk.

@@ -86,6 +86,10 @@ class DirtyBitmap:
             first = number * PAGE_BLOCKS
             yield from compress(range(first, first + PAGE_BLOCKS), self.pages[number])
 
+    def blocks_bytes(self) -> int:
+        """Return the size of the blocks that have dirty chunks."""
+        return sum(len(page) - page.count(0) for page in self.pages.values()) * BLOCK_BYTES
+
     def update(self, other: "DirtyBitmap") -> None:
         """Add all chunks of another bitmap."""
         for number, page in other.pages.items():

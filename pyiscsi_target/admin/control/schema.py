@@ -390,7 +390,7 @@ class ProgressReport(TypedDict):
     """what it is doing, such as `verifying`"""
     done_bytes: int
     total_bytes: int
-    """0 if it is not known"""
+    """an estimate of the step's data, or 0 if it is not known"""
 
 
 class BackupJobReport(TypedDict):

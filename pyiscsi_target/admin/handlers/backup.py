@@ -25,9 +25,11 @@ from ...disks.reservations import document_name, is_per_disk
 from ...disks.reserves import measure_reserves
 from ...disks.served import PROBE_TIMEOUT_S, ServedDisks
 from ...state.store import DamagedState, Document, StateError, StateStore
-from ...storage.base import Buffer
+from ...storage.base import BackingStore, Buffer
 from ...storage.copy_before_write import CopyBeforeWrite, Piece
 from ...storage.dirty_bitmap import DirtyBitmap
+from ...storage.filters import FilterStore
+from ...storage.images.inspect import estimate_data_bytes
 from ...storage.overlay import OverlayStore
 from ...storage.raw import RawStore
 from ...storage.scratch_file import ScratchFile
@@ -46,6 +48,7 @@ QUIESCE_S = 1.0  # for which healthy disks wait for the others
 SLOW_DISK_S = 10.0  # for a slow disk to finish its commands, while only slow disks wait
 STATE_TIMEOUT_S = 3.0  # for the state directory, while all disks wait
 READ_TIMEOUT_S = 60.0  # for one batch of pieces
+ESTIMATE_TIMEOUT_S = 1.0  # for the sizes of all image files
 WATCH_S = 0.25  # between checks of the free space, and for a waiting server
 
 _DOCUMENT = re.compile(r"([a-z0-9][a-z0-9-]*)\.json(\.1)?")
@@ -112,6 +115,7 @@ class BackupRequests:
             answer = response({one: False for one in disks if one.unit.store.is_ready}, identities)
             changed = {one.name: one.tracker.changed_bytes(request.destination) for one in disks}
             return answer | {"changed_bytes": {k: v for k, v in changed.items() if v is not None}}
+        data_bytes = await _estimate_data(disks)
         before = {name: unit.reservations for name, unit in units.items()}
         documents = await run_in_thread(partial(_documents, state, [*units]))
         space = SpacePlan(state.directory, "the data that hosts overwrite meanwhile", reserves)
@@ -134,6 +138,10 @@ class BackupRequests:
                 if disk.unit.store.is_ready
             }
             answer = response({disk: one.only_changes for disk, one in copies.items()}, documents)
+        for disk, copy in copies.items():
+            if copy.only_changes and copy.changes is not None:
+                data_bytes[disk.name] = min(data_bytes[disk.name], copy.changes.blocks_bytes())
+        answer["data_bytes"] = data_bytes
         self._running = transfer = _Transfer(answer, copies, request.bitmaps)
         yields_in = state.directory if request.yields else None
         self._disks.run_in_background(transfer.supervise(scratch, yields_in))
@@ -152,6 +160,24 @@ class BackupRequests:
         if not served:
             raise ControlError("there is no disk to back up")
         return [served[name] for name in names]
+
+
+async def _estimate_data(disks: Sequence[ServedDisk]) -> dict[str, int]:
+    """Return roughly how much data each disk has, or its size if storage hangs."""
+    data_bytes = {disk.name: disk.unit.store.size_bytes for disk in disks}
+    images: dict[str, BackingStore] = {}
+    for disk in disks:
+        for store in layers(disk.unit.store):
+            if not disk.hangs and not isinstance(store, FilterStore | OverlayStore):
+                images.setdefault(disk.name, store)
+
+    def estimate() -> dict[str, int]:
+        return {name: estimate_data_bytes(image) for name, image in images.items()}
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(ESTIMATE_TIMEOUT_S):
+            data_bytes |= await run_in_thread(estimate)
+    return data_bytes
 
 
 def _begin_copy(disk: ServedDisk, scratch: ScratchFile, request: BackupRequest) -> _Copy:

@@ -74,6 +74,7 @@ def point_in_time_of(
             ) as (answer, incoming),
         ):
             stream = _Stream(answer, incoming, accepts_unreadable="backup" in options)
+            sizes = {disk.name: disk.size_bytes for disk in stream.disks}
             yield PointInTime(
                 answer["time_s"],
                 stream.disks,
@@ -84,6 +85,7 @@ def point_in_time_of(
                 stream.read,
                 stream.tracked,
                 answer.get("changed_bytes", {}),
+                answer.get("data_bytes", sizes),  # older servers send no estimate
             )
     except PointInTimeLost as error:
         if is_offline and wait_for_server(state_dir):

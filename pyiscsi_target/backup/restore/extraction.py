@@ -23,14 +23,16 @@ from ...storage.vhdx.create import DEFAULT_BLOCK_BYTES as VHDX_BLOCK_BYTES
 from ...storage.vhdx.format import DISK_BYTES_MAX
 from ...storage.vhdx.space import GROWTH_BYTES_MAX
 from ...util.errors import ExpectedError
+from ...util.progress import DiskProgress, Progress, split_progress
 from ..checksums import ZERO, read_records
 from ..destination import Image
 from ..output_file import FileSystem, unreliable
 from ..reading import drop_caches
-from ..verification import Inform, Progress, record
+from ..verification import Inform, record
 from .recovery import Content
 
 _TABLES_BYTES = 5 << 20  # the headers, log and tables of a VHDX of up to 8 TiB
+_CHECK_PERCENT = 25  # of the progress, for reading a new image back
 _AHEAD_BYTES_MAX = {ImageFormat.VHD: LARGEST_BATCH_BYTES, ImageFormat.VHDX: GROWTH_BYTES_MAX}
 
 
@@ -152,14 +154,20 @@ async def _copy(
 ) -> bool:
     """Write the chunks that are not zero, and return whether the medium returns the same data."""
     size_bytes = content.image.entry.size_bytes
+    data_bytes = content.image.data_bytes
+    check_bytes = data_bytes * _CHECK_PERCENT // 100
+    copy_part, check_part = split_progress(progress, [data_bytes - check_bytes, check_bytes])
     copied, written, found = DirtyBitmap(), 0, 0
-    async with open_writer(file, wanted, space) as writer, aclosing(content.pieces()) as pieces:
+    async with (
+        open_writer(file, wanted, space) as writer,
+        aclosing(content.pieces(copy_part)) as pieces,
+    ):
         async for piece in pieces:
-            progress(piece.offset_bytes, size_bytes)
             data = memoryview(piece.data or b"")
             for start, end in await writer.write(piece.offset_bytes, data):
                 copied.mark(piece.offset_bytes + start, end - start)
                 written = crc32c(data[start:end], written)
+    checking = DiskProgress(check_part, size_bytes, copied.blocks_bytes())
     async with open_image(file, read_only=True, image_format=wanted.format) as target:
         drop_caches(target)
         for block in copied.blocks():
@@ -168,4 +176,6 @@ async def _copy(
                 data = memoryview(bytearray(end - start))
                 await read_into(target, offset + start, data)
                 found = crc32c(data, found)
+            checking.advance(offset, BLOCK_BYTES)
+    checking.finish()
     return found == written

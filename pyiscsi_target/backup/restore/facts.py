@@ -28,10 +28,10 @@ from ...storage.text_file import IMAGE_SUFFIXES
 from ...storage.vhd.layout import read_origin
 from ...storage.vhdx.journal.file import SUFFIX as JOURNAL_SUFFIX
 from ...storage.vhdx.metadata import read_header_and_metadata
+from ...util.progress import Progress
 from ...util.spare_space import SPARE_FILE
 from ..manifest import Origin
 from ..origin import origin_of
-from ..verification import Progress
 from .decision import Doubt, Evidence, Survivor
 from .search import search
 from .survivors import FormerImage, SurvivingState, examine

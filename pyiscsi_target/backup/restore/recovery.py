@@ -31,12 +31,13 @@ from ...storage.vhdx.format import (
     RegionEntry,
     RegionTableHeader,
 )
+from ...util.progress import DiskProgress, Progress
 from ...util.regular_file import open_regular
 from ..checksums import DIGEST_BYTES, NO_DATA, ZERO, Records, digest_of, read_records
 from ..destination import Backup, Image
 from ..manifest import Check, Ranges, Verification, add_range
 from ..reading import has_all_records, read_image
-from ..verification import Inform, Progress, problems_of, record, verify_images
+from ..verification import Inform, problems_of, record, verify_images
 
 _SECTOR_BYTES = 4096  # the unit in which a drive fails to read
 
@@ -84,11 +85,21 @@ class Content:
         """The offset and the digest of a chunk that no image of the family contains."""
         return (self._lost[0][0], _digest_at(self.image, self._lost[0][0])) if self._lost else None
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self, progress: Progress) -> AsyncGenerator[Piece, None]:
         """Yield the blocks that may have data. Raises StorageError (BUSY).
 
         Chunks that cannot be recovered are yielded as they are, or as zeroes if they are missing.
         """
+        reading = DiskProgress(progress, self.image.entry.size_bytes, self.image.data_bytes)
+        async with aclosing(self._repaired_pieces()) as pieces:
+            async for piece in pieces:
+                has_data = not all_zero((memoryview(piece.data or b""),))
+                self._has_data |= has_data
+                yield piece
+                reading.advance(piece.offset_bytes, piece.length_bytes if has_data else 0)
+        reading.finish()
+
+    async def _repaired_pieces(self) -> AsyncGenerator[Piece, None]:
         image, check, end_bytes = self.image, self.check, 0
         with ExitStack() as stack:
             recovery = _Recovery(image, stack) if image.entry.format == "vhdx" else None
@@ -97,21 +108,16 @@ class Content:
                     end_bytes = piece.offset_bytes + piece.length_bytes
                     if recovery and check.damaged and check.damaged[-1][1] > piece.offset_bytes:
                         for repaired in recovery.up_to(end_bytes, piece):
-                            yield self._noted(repaired)
+                            yield repaired
                     else:
-                        yield self._noted(piece)
+                        yield piece
                         if recovery:
                             recovery.position_bytes = end_bytes
             if recovery and check.is_damaged:
                 for repaired in recovery.up_to(image.entry.size_bytes):
-                    yield self._noted(repaired)
+                    yield repaired
                 if recovery.has_all_records:
                     self._lost = recovery.lost
-
-    def _noted(self, piece: Piece) -> Piece:
-        if not self._has_data:
-            self._has_data = not all_zero((memoryview(piece.data or b""),))
-        return piece
 
 
 class Inspector:
@@ -135,8 +141,8 @@ class Inspector:
             content = Content(image)
 
             async def read() -> None:
-                async for piece in content.pieces():
-                    (progress or self._progress)(piece.offset_bytes, image.entry.size_bytes)
+                async for _ in content.pieces(progress or self._progress):
+                    pass
 
             asyncio.run(read())
             record(image, content.check, self._inform)

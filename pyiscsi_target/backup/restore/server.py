@@ -23,6 +23,7 @@ from ...util.durability import sync_directory
 from ...util.errors import ErrorKind, ExpectedError, UsageError
 from ...util.files import LONG_RETRY_S, remove, remove_tree, rename
 from ...util.permissions import make_private_directory
+from ...util.progress import Progress, split_progress
 from ...util.user_text import read_text
 from ..catalog import (
     Catalog,
@@ -49,7 +50,7 @@ from ..manifest import (
 )
 from ..output_file import FileSystem
 from ..pruning import StillNeeded, require_unlocked
-from ..verification import Inform, Progress
+from ..verification import Inform
 from .config import write_config
 from .extraction import extracted, new_images, require_space, usual_format
 from .recovery import Content, Inspector
@@ -251,17 +252,12 @@ class _ImageRestore:
         disks = config.disks
         for text in (*_cautions(backup, config, options), *_alternatives(candidate, note)):
             note(logging.WARNING, text)
-        total_bytes, done_bytes = sum(image.entry.size_bytes for image in candidate.images), 0
-        for image in candidate.images:
+        parts = split_progress(self._progress, [image.data_bytes for image in images])
+        for image, part in zip(images, parts, strict=True):
             if image.disk not in disks:
                 raise ExpectedError(f'{backup.path / CONFIG}: has no disk "{image.disk}"')
-
-            def advance(position: int, size_bytes: int, before: int = done_bytes) -> None:
-                self._progress(before + position, total_bytes)
-
             new_image = replace(wanted[image.disk], sector_bytes=disks[image.disk].block_size)
-            content = self._extract(image, new_image, advance)
-            done_bytes += image.entry.size_bytes
+            content = self._extract(image, new_image, part)
             if strict and not content.is_intact:
                 return False
             if content.recovery_warning:

@@ -221,11 +221,12 @@ async def _has_content(
     """Return whether a store has all the data of a copy, according to its checksums."""
     size_bytes, count = copy.entry.size_bytes, 0
     for block, digests in read_records(copy.path, size_bytes):
-        progress(offset := block * BLOCK_BYTES, size_bytes)
+        offset = block * BLOCK_BYTES
         data = memoryview(bytearray(min(BLOCK_BYTES, size_bytes - offset)))
         await read_into(store, offset, data)
         chunks = (data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES))
         if not digests.startswith(b"".join(map(digest_of, chunks))):
             return False
         count += 1
+        progress(min(count * BLOCK_BYTES, copy.data_bytes), copy.data_bytes)
     return count == copy.entry.records and copy.entry.whole_digest is None

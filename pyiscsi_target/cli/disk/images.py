@@ -318,9 +318,9 @@ def _sized(wanted: NewImage, disk: BackingStore) -> NewImage:
 
 async def _copy(disk: BackingStore, copy: ImageWriter) -> None:
     with progress_bar("copying") as progress:
-        await copy_disk(disk, copy, lambda done: progress(done, disk.size_bytes))
+        await copy_disk(disk, copy, progress)
     with progress_bar("verifying") as progress:
-        await verify_copy(disk, copy.store, lambda done: progress(done, disk.size_bytes))
+        await verify_copy(disk, copy.store, progress)
 
 
 # Info

@@ -1,10 +1,11 @@
 """Writes the data of new images while preserving holes, and copies and verifies disks."""
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 from ...util.memory import page_aligned
+from ...util.progress import DiskProgress, Progress, split_progress
 from ..base import BackingStore, ImageKind, StorageError, StorageFault
 from ..blocks.buffers import all_zero, same
 from ..blocks.content import CHUNK_BYTES, data_chunks, read_into
@@ -13,9 +14,7 @@ from ..create import NewImage
 from ..dirty_bitmap import CHUNK_BYTES as _GRAIN_BYTES  # the shortest run that becomes a hole
 from ..open import open_image
 from ..space import SpacePlan
-
-Progress = Callable[[int], None]
-"""Called with the number of bytes processed so far."""
+from .inspect import estimate_data_bytes
 
 
 class ImageWriter:
@@ -56,13 +55,14 @@ async def open_writer(file: Path, image: NewImage, space: SpacePlan) -> AsyncIte
 async def copy_disk(source: BackingStore, target: ImageWriter, progress: Progress) -> None:
     """Copy a disk to one that is at least as large, and flush. Raises StorageError."""
     buffer = page_aligned(CHUNK_BYTES)
+    copying = DiskProgress(progress, source.size_bytes, estimate_data_bytes(source))
     async for offset, length in data_chunks(source, 0, source.size_bytes):
-        progress(offset)
+        copying.advance(offset, length)
         await read_into(source, offset, buffer[:length])
         await target.write(offset, buffer[:length])
     # No test can notice this flush, because `open_writer` flushes too. It keeps the progress true.
     await target.store.flush()
-    progress(source.size_bytes)
+    copying.finish()
 
 
 def _data_in(data: memoryview) -> Iterator[tuple[int, int]]:
@@ -80,13 +80,16 @@ def _data_in(data: memoryview) -> Iterator[tuple[int, int]]:
 async def verify_copy(source: BackingStore, target: BackingStore, progress: Progress) -> None:
     """Compare both disks wherever one of them has data. Raises StorageError (MEDIUM)."""
     buffers = page_aligned(CHUNK_BYTES), page_aligned(CHUNK_BYTES)
-    for store in (source, target):
+    data_bytes = min(estimate_data_bytes(source), estimate_data_bytes(target))
+    parts = split_progress(progress, [data_bytes, data_bytes])
+    for store, part in zip((source, target), parts, strict=True):
+        comparing = DiskProgress(part, source.size_bytes, estimate_data_bytes(store))
         async for offset, length in data_chunks(store, 0, source.size_bytes):
-            progress(offset if store is source else source.size_bytes)
+            comparing.advance(offset, length)
             left, right = buffers[0][:length], buffers[1][:length]
             await read_into(source, offset, left)
             await read_into(target, offset, right)
             if not same(left, right):
                 message = f"the copy differs from the source in the {length} bytes at {offset}"
                 raise StorageError(StorageFault.MEDIUM, message, offset)
-    progress(source.size_bytes)
+        comparing.finish()

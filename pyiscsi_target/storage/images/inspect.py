@@ -43,6 +43,22 @@ def data_bytes_at_most(image: Path | None, size_bytes: int) -> int:
     return size_bytes
 
 
+def estimate_data_bytes(store: BackingStore) -> int:
+    """Return the space that an open image and its parents take, up to its size. Blocking."""
+    used_bytes = 0
+    image: BackingStore | None = store
+    with suppress(OSError):
+        while isinstance(image, RawStore | VhdDisk | VhdxDisk):
+            path = Path(image.file.name)
+            if not path.is_file():
+                break
+            used_bytes += space_used(path, path.stat())
+            image = getattr(image, "parent", None)
+    if image is not None:  # such as a device, a Ceph image or a deleted file
+        return store.size_bytes
+    return min(store.size_bytes, used_bytes)
+
+
 def describe_chain(store: BackingStore) -> list[ImageDescription]:
     """Describe the image and each of its parents, nearest first."""
     found: list[ImageDescription] = []

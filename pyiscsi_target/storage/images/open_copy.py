@@ -3,13 +3,13 @@
 import os
 import stat
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from ...linux.walk import hand_over
 from ...util import files
 from ...util.durability import sync_file
+from ...util.progress import DiskProgress, Progress
 from ..base import OpenFile, Provisioning, StorageError, StorageFault
 from ..file.allocation import (
     RESERVE,
@@ -48,7 +48,7 @@ def copy_open_file(
     source: OpenFile,
     target: Path,
     space: SpacePlan,
-    progress: Callable[[int, int], None],
+    progress: Progress,
     later_bytes: int,
 ) -> bool:
     """Create `target` durably, with the data, holes, permissions and time of `source`.
@@ -63,6 +63,8 @@ def copy_open_file(
     if source.is_truncated():  # a copy would hide the loss
         raise StorageError(StorageFault.SHORT, f"{source.name}: was truncated")
     name = Path(source.name)
+    source_bytes = data_bytes(source.fd)
+    copying = DiskProgress(progress, status.st_size, source_bytes)
     with open(target, "xb+", buffering=0, opener=files.open_private) as copy:
         fd = copy.fileno()
         lock_image(fd, str(target), shared=False)  # or it could be removed as a leftover
@@ -72,14 +74,15 @@ def copy_open_file(
         has_fitted = _reserve(fd, status.st_size, _ranges_to_reserve(source), space, later_bytes)
         # Reading ahead makes reserved ranges look like data, so they would be written after all.
         skips_zeroes = not (has_fitted and reports_holes_reliably(source.fd))
-        _copy_data(source, target, fd, space, progress, skips_zeroes=skips_zeroes)
+        is_reserved = space_used(target, os.fstat(fd)) >= source_bytes
+        _copy_data(source, fd, None if is_reserved else space, copying, skips_zeroes=skips_zeroes)
         fill_ntfs_holes(target, space.require, name=name)
         _copy_attributes(source.fd, fd, status)
         with suppress(PermissionError):  # not every file system lets its users set these
             os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
             target.chmod(stat.S_IMODE(status.st_mode))
         sync_file(fd, whole=True)
-    progress(status.st_size, status.st_size)
+    copying.finish()
     return has_fitted
 
 
@@ -126,26 +129,23 @@ def _reserve(
 
 def _copy_data(
     source: OpenFile,
-    target: Path,
     fd: int,
-    space: SpacePlan,
-    progress: Callable[[int, int], None],
+    space: SpacePlan | None,
+    progress: DiskProgress,
     *,
     skips_zeroes: bool,
 ) -> None:
-    status = os.fstat(fd)
-    size_bytes = status.st_size
-    is_reserved = space_used(target, status) >= data_bytes(source.fd)
+    size_bytes = os.fstat(fd).st_size
     unsynced_bytes = 0
     # Find all runs first, or the copy would follow its own readahead through reserved ranges.
     for offset, end in list(data_runs(source.fd, 0, size_bytes)):
         while offset < end:
-            progress(offset, size_bytes)
             data = source.read_blocking(offset, min(end - offset, COPY_BYTES))
+            progress.advance(offset, len(data))
             if skips_zeroes and data == bytes(len(data)):
                 offset += len(data)
                 continue
-            if not is_reserved:
+            if space is not None:
                 space.take(len(data))
             os.lseek(fd, offset, os.SEEK_SET)
             offset += os.write(fd, data)

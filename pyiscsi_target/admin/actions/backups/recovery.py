@@ -19,7 +19,7 @@ from ....backup.restore.recovery import Content, Inspector
 from ....backup.restore.saved_config import SavedConfig, Table
 from ....backup.restore.staging import Staging
 from ....backup.restore.survivors import FormerImage
-from ....backup.verification import Progress, problems_of
+from ....backup.verification import problems_of
 from ....config.editing.create import numbers
 from ....config.editing.edit import ConfigEdit, add_disk
 from ....config.load import disk_files
@@ -44,6 +44,7 @@ from ....storage.vhdx.journal.file import discard_journal
 from ....util.durability import sync_directory
 from ....util.errors import ExpectedError
 from ....util.files import LONG_RETRY_S, discard, rename
+from ....util.progress import Progress, split_progress
 from ...control import Json
 from ...hosting.file_advice import space_limit_warnings
 from ...hosting.grants.plan import Needs
@@ -372,17 +373,12 @@ class Recovery:
                 del self._written[disk]
                 if not self._context.dry_run:
                     discard(old.file)
-        pending, done_bytes = self._prepare(plan, self._context), 0
-        total_bytes = sum(one.copy.entry.size_bytes for one in pending.values())
-        for disk, staged in pending.items():
-
-            def advance(position: int, size_bytes: int, before: int = done_bytes) -> None:
-                progress(before + position, total_bytes)
-
+        pending = self._prepare(plan, self._context)
+        parts = split_progress(progress, [staged.copy.data_bytes for staged in pending.values()])
+        for (disk, staged), part in zip(pending.items(), parts, strict=True):
             expected = self._verdict(staged.copy)
-            content = self._extract(staged, staging, advance)
+            content = self._extract(staged, staging, part)
             self._written[disk] = staged
-            done_bytes += staged.copy.entry.size_bytes
             if self._verdict(staged.copy) != expected:
                 return content
             if content.recovery_warning:

@@ -20,7 +20,6 @@ from ....backup.destination import (
 )
 from ....backup.restore.recovery import Content
 from ....backup.restore.saved_config import SavedConfig
-from ....backup.verification import Progress
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....disks.identity.detached import announce_new_image
@@ -31,6 +30,7 @@ from ....storage.schemes import image_path
 from ....util.errors import ExpectedError
 from ....util.files import discard
 from ....util.permissions import make_directories_for
+from ....util.progress import Progress
 from ...control import ControlError, Incoming, Json, answer_in, ask
 from ...control.applied_config import running_config
 from ...control.responses import RestoreDiskResponse
@@ -143,7 +143,8 @@ def _overwrite(disk: RestoredDisk, plan: RestorePlan, content: Content, size_byt
     with disk.context.progress("restoring") as progress, ExitStack() as stack:
         # 1. The config has the new size. The disk has its old data, and expands at the next start.
         with disk.expanding(size_bytes):  # a failed transfer must not revert it
-            progress(0, size_bytes)  # the last chance to cancel while the disk is unchanged
+            # This is the last chance to cancel while the disk is unchanged.
+            progress(0, content.image.data_bytes)
             # 2. A durable marker keeps the disk offline, even after a restart.
             _, incoming = stack.enter_context(disk.transfer(plan.copy))
         try:
@@ -262,12 +263,11 @@ def send_copy(incoming: Incoming, chosen: Content, progress: Progress) -> None:
     content = Content(chosen.image)
 
     async def send_pieces() -> None:
-        async with aclosing(content.pieces()) as pieces:
+        async with aclosing(content.pieces(progress)) as pieces:
             async for piece in pieces:
                 assert piece.data is not None
                 header = PIECE.pack(piece.offset_bytes, piece.length_bytes, 0, 0, len(piece.data))
                 incoming.send(header + piece.data)
-                progress(piece.offset_bytes, chosen.image.entry.size_bytes)
 
     with suppress(OSError):  # the server has failed, and its response says why
         asyncio.run(send_pieces())

@@ -9,7 +9,6 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ....backup.verification import Progress
 from ....config.editing.edit import ConfigEdit, add_disk
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
@@ -30,6 +29,7 @@ from ....storage.space import SpacePlan
 from ....util.errors import ErrorKind
 from ....util.files import discard
 from ....util.permissions import make_directories_for
+from ....util.progress import DiskProgress, Progress
 from ...control import ControlError, require_support
 from ...jobs.backup_client import point_in_time_of, server_reserves
 from ..action import Action, Button, Disk, FormField, Text
@@ -195,10 +195,12 @@ def _copy_disk(
     """Write a point-in-time copy of a disk, which may be in use, to the path of `space`."""
 
     async def write(file: Path) -> None:
+        copying = DiskProgress(progress, disk.size_bytes, instant.data_bytes[source])
         async with open_writer(file, image, space) as writer:
             for piece in pieces:
-                await writer.write(piece.offset_bytes, memoryview(piece.data or b""))
-                progress(piece.offset_bytes + piece.length_bytes, disk.size_bytes)
+                runs = await writer.write(piece.offset_bytes, memoryview(piece.data or b""))
+                data_bytes = sum(end - start for start, end in runs)
+                copying.advance(piece.offset_bytes + piece.length_bytes, data_bytes)
 
     needs_server = context.needs_server
     with point_in_time_of(config, context.file, [source], needs_server=needs_server) as instant:
@@ -222,7 +224,7 @@ def _copy_snapshot(
 ) -> None:
     async def write(file: Path) -> None:
         async with store, open_writer(file, image, space) as writer:
-            await copy_disk(store, writer, lambda done_bytes: progress(done_bytes, size_bytes))
+            await copy_disk(store, writer, progress)
 
     disk = config.disks[source]
     size_bytes = snapshot_size(

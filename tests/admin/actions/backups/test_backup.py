@@ -374,9 +374,9 @@ def test_weekly_job_verifies_each_image_once(tmp_path, monkeypatch, is_damaged):
     if is_damaged:
         damage(lab.backups()[0] / "config.disks" / "a.vhdx", lab.disks["a"][:32])
 
-    def counted(image, check, parent, read=verification.read_image):
+    def counted(image, check, parent, progress, read=verification.read_image):
         reads.append((image.path, parent is None))
-        return read(image, check, parent)
+        return read(image, check, parent, progress)
 
     monkeypatch.setattr(verification, "read_image", counted)
     monkeypatch.setattr(writing, "time", SimpleNamespace(time=lambda: time.time() + 7 * 86400))
