@@ -128,6 +128,10 @@ class _Main(Group):
             for option in overridden_options(command, rest):
                 inform(WARNING, f"warning: {option} takes one value, so only the last one is used")
         if self._usual_gc_threshold is not None:  # `overridden_options` has imported any subcommand
+            # Move all objects to the oldest generation, or the next collections would scan them.
+            # They must not stay frozen, because `uninstall` collects an archive that imports open.
+            gc.freeze()
+            gc.unfreeze()
             gc.set_threshold(self._usual_gc_threshold)
             self._usual_gc_threshold = None
         return name, command, rest

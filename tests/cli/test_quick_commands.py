@@ -54,7 +54,9 @@ def note(event, arguments):
         seen["importing"] = gc.get_threshold()[0]
     if event == "open" and str(arguments[0]).endswith("config.toml"):
         seen["running"] = gc.get_threshold()[0]
+        seen["is_old"] = any(found is sys.modules[LISTING] for found in gc.get_objects(2))
 
+LISTING = "pyiscsi_target.cli.disk.listing"
 seen, frozen = {}, gc.get_freeze_count()
 gc.set_threshold(9000)
 sys.addaudithook(note)
@@ -76,3 +78,5 @@ def test_only_the_program_itself_skips_collections_during_imports_and_exit(
     assert (seen["importing"] > 9000) is is_tuned
     assert seen["running"] == 9000
     assert seen["frozen"] is is_tuned
+    if is_tuned:
+        assert seen["is_old"]  # neither frozen, nor left for the next collection
