@@ -142,3 +142,14 @@ def test_backup_counts_the_sizes_if_the_estimate_hangs(lab, bars, monkeypatch):
     finally:
         recovered.set()
     assert bars["backing up"][-1] == (2 * SIZE_BYTES, 2 * SIZE_BYTES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_served", [False, True])
+def test_deletion_of_a_snapshot_has_no_total_until_it_has_measured_the_data(lab, bars, is_served):
+    run("disk", "snapshot", "first", "a")
+    with lab.serving():
+        lab.write("a", START_BYTES, b"y" * MIB)
+    with lab.serving() if is_served else nullcontext():
+        run("disk", "delete-snapshot", "first", "a")
+    assert bars["merging"][0] == (0, 0)

@@ -61,7 +61,7 @@ class LiveDeletion:
             await self._deletion.measure(None, self._progress)
         else:
             merge = Merge(child, self._deletion.space)
-            self._deletion.total_bytes = await merge.plan(lambda: self._progress(0, 1))
+            self._deletion.total_bytes = await merge.plan(lambda: self._progress(0, 0))
 
     async def run(self) -> None:
         """Delete the measured snapshot."""

@@ -160,7 +160,7 @@ class Deletion:
             )
             assert isinstance(child, BlockImage)
             async with child:
-                self.total_bytes = await Merge(child, self.space).plan(lambda: progress(0, 1))
+                self.total_bytes = await Merge(child, self.space).plan(lambda: progress(0, 0))
 
     async def run(self, locks: Locks, progress: Progress) -> None:
         """Delete a measured snapshot that is not part of an open chain."""
