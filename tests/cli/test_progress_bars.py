@@ -60,7 +60,7 @@ def assert_steady(reports, most_bytes=3 * DATA_BYTES):
     """Check that the bar rises to its total without a leap, and does not linger at the end."""
     (total,) = {total for _, total in reports}
     done = [0, *(done for done, _ in reports)]
-    assert 0 < done[-1] == total <= most_bytes
+    assert most_bytes / 3 <= done[-1] == total <= most_bytes
     assert done.count(total) < len(done) / 3
     for before, after in pairwise(done):
         assert 0 <= after - before < total / 2
