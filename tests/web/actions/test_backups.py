@@ -145,7 +145,7 @@ async def test_cancelled_restore_keeps_the_disk_offline_until_it_is_repeated(pag
         assert (disk["restoring"], disk["ready"]) == (True, False)
         page.restart()
         progress = {}
-        while (progress.get("step"), progress.get("total_bytes")) != ("restoring", 8 * MIB):
+        while (progress.get("step"), progress.get("total_bytes")) != ("restoring", 2 * MIB):
             await asyncio.sleep(0.01)
             (operation,) = (await page.ask(OPERATIONS, authorization=f"Bearer {TOKEN}"))[1]
             progress = operation["progress"] or {}
