@@ -33,7 +33,7 @@ SECTION = "aged"
 ROUTES = {"aged-direct": {}, "aged-threads": {"io_route": "threads"}}  # the settings of the disks
 DISK_BYTES = int(float(os.environ.get("AGED_GIB", "1")) * GIB)
 SNAPSHOTS = (0, 2, 8)  # of each disk; the first is the reference
-SETUP_S_PER_GIB, ROUND_S_PER_GIB = 45, 30  # for the estimate
+SETUP_S_PER_GIB, ROUND_S_PER_GIB = 90, 110  # for the estimate
 
 _WRITES_PER_GIB, _PAGE_BYTES = 30_000, 8 * KIB
 _TRIMS_PER_GIB, _TRIM_BYTES = 100, 64 * KIB
