@@ -20,6 +20,7 @@ from pathlib import Path
 import click
 
 from ...admin.actions.configs import listed
+from ...admin.actions.disks.luns import free_lun
 from ...admin.actions.disks.new_disk import new_disk, unused_name
 from ...admin.actions.disks.previous_settings import warn_of_lost_settings
 from ...admin.actions.inventory import named_initiators
@@ -258,17 +259,16 @@ def _extend(path: Path, config: Config, images: Sequence[Path], options: Options
             path, ("targets",), f"must have exactly one target; to add the image, run: {command}"
         )
     disks = _new_disks(path, new, options, config.disks, config.server.state_dir)
-    first_lun = 1 + max(
-        (lun for target in config.targets.values() for lun in target.luns), default=-1
-    )
-
     if disks or options.portals or options.web is not None:
         with edit_config(path) as edit:
             _set_addresses(edit, options)
-            for lun, (name, disk) in enumerate(disks.items(), first_lun):
+            for name, disk in disks.items():
+                (target,) = config.targets
+                _, draft = edit.draft()
+                lun = free_lun(draft, path, target, name, None, inform, is_new=False)
                 size = disk.size_bytes
                 add_disk(edit.document, name, disk.path, disk.block_size, size_bytes=size)
-                add_lun(edit.document, next(iter(config.targets)), lun, name)
+                add_lun(edit.document, target, lun, name)
             edit.write()
 
 

@@ -255,7 +255,7 @@ function Add-IscsiVirtualDiskTargetMapping {
         [Parameter(Mandatory, Position = 0, ValueFromPipelineByPropertyName)] [string] $TargetName,
         # The disk's file.
         [Parameter(Mandatory, Position = 1, ValueFromPipelineByPropertyName)] [Alias('DevicePath')] [string] $Path,
-        # The disk's LUN on this target. The default is the lowest free one.
+        # The disk's LUN on this target. The default is its previous LUN, or else the lowest free one.
         [int] $Lun,
         # Must be this computer.
         [Parameter(ValueFromPipelineByPropertyName)] [string] $ComputerName,

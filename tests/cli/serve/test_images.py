@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from contextlib import closing
 from ipaddress import IPv4Network
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from pyiscsi_target.admin.control import ControlError
 from pyiscsi_target.cli.serve import images as module
 from pyiscsi_target.cli.serve.images import Options, config_for
 from pyiscsi_target.config.load import ConfigError, load_config, warnings_of
+from pyiscsi_target.server.identity.lun_history import remember_luns
+from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.file.locks import open_locked
 from pyiscsi_target.util.errors import ExpectedError, UsageError
 from tests.support.frontends.commands import change
@@ -63,6 +66,17 @@ def test_more_images_get_the_next_luns(tmp_path):
     config = load_config(path)
     assert luns(config) == {0: "b", 1: "a", 2: "b-2"}
     assert str(config.server.portals[0]) == "127.0.0.1:3261"
+
+
+def test_detached_images_return_to_their_luns_in_any_order(tmp_path):
+    path = config_for(images(tmp_path, "a.img"), NEW)
+    only_first = path.read_text()
+    config = load_config(config_for(images(tmp_path, "a.img", "b.img", "c.img"), NEW))
+    with closing(StateStore(config.server.state_dir)) as state:
+        remember_luns(config, state)
+    path.write_text(only_first)
+    config_for(images(tmp_path, "a.img", "c.img", "b.img"), NEW)
+    assert luns(load_config(path)) == {0: "a", 1: "b", 2: "c"}
 
 
 def test_images_are_added_to_a_target_with_an_uppercase_name(tmp_path):

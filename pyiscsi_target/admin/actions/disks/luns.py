@@ -5,7 +5,7 @@ from pathlib import Path
 
 from ....config.load import config_error
 from ....config.model import Config
-from ....server.identity.lun_history import known_luns
+from ....server.identity.lun_history import LunDisks, known_luns
 from ....state.store import StateReader
 from ....util.errors import ErrorKind
 from ...control import ControlError, ask
@@ -24,7 +24,7 @@ def free_lun(
     *,
     is_new: bool,
 ) -> int:
-    """Return the `wanted` LUN, or a free one that no initiator associates with another disk.
+    """Return the `wanted` LUN, or else the disk's previous one, or else the lowest free one.
 
     `path` is the config file. A disk that `is_new` may have the name of a former one. Raises
     ConfigError.
@@ -34,20 +34,31 @@ def free_lun(
         if mapped == disk:
             message = f'disk "{disk}" is already mapped as LUN {lun}'
             raise config_error(path, key, message, ErrorKind.EXISTS)
+    history = known_luns(target, StateReader(config.server.state_dir))
     if wanted is None:
-        seen = _seen_luns(config, target, disk if is_new else None)
+        seen = _seen_luns(config, target, history, disk if is_new else None)
         others = {*taken, *(lun for lun, mapped in seen if mapped != disk)}
         previous = [lun for lun, mapped in seen if mapped == disk]
-        for lun in (*previous, *range(_MAX_AUTOMATIC_LUN + 1)):
-            if lun not in others:
-                return lun
+        if not is_new:  # a saved or disconnected node has no session, but remembers its LUNs
+            previous += [lun for lun in sorted(history) if disk in history[lun]]
+        previous = [lun for lun in dict.fromkeys(previous) if lun not in others]
+        if len(previous) > 1:
+            luns = " and ".join(f"LUN {lun}" for lun in previous)
+            inform(
+                logging.WARNING,
+                f'Disk "{disk}" has been {luns} of {target}, and gets LUN {previous[0]}. Initiators'
+                " that last used it at another LUN must log out and in again.",
+            )
+        unused = [lun for lun in range(_MAX_AUTOMATIC_LUN + 1) if lun not in others]
+        wanted = next(iter(previous or unused), None)
+    if wanted is None:
         message = f"no LUN up to {_MAX_AUTOMATIC_LUN} is free; specify one, or another target"
         raise config_error(path, key, message)
     if wanted in taken:
         message = f'is in use by disk "{taken[wanted]}"; choose a different LUN'
         error = config_error(path, (*key, str(wanted)), message, ErrorKind.EXISTS)
         raise error.about("lun", f"{wanted} {message}")
-    before = known_luns(target, StateReader(config.server.state_dir)).get(wanted, [])
+    before = history.get(wanted, [])
     if before and disk not in before:
         names = ", ".join(f'"{name}"' for name in before)
         inform(
@@ -58,7 +69,9 @@ def free_lun(
     return wanted
 
 
-def _seen_luns(config: Config, target: str, reused: str | None) -> list[tuple[int, str]]:
+def _seen_luns(
+    config: Config, target: str, history: LunDisks, reused: str | None
+) -> list[tuple[int, str]]:
     """Return the (LUN, disk) pairs that initiators may have cached, including detached disks.
 
     A running server knows what each session has seen. Otherwise, initiators may reconnect and
@@ -68,8 +81,7 @@ def _seen_luns(config: Config, target: str, reused: str | None) -> list[tuple[in
     try:
         sessions = ask(config.server.state_dir, "status")["sessions"]
     except ControlError:
-        stored = known_luns(target, StateReader(config.server.state_dir))
-        return [(lun, name) for lun, names in stored.items() for name in names]
+        return [(lun, name) for lun in sorted(history) for name in history[lun]]
     sessions = [session for session in sessions if session["target"] == target]
     known = (one for session in sessions for one in session.get("known_luns", ()))
     return [(one["lun"], "" if one["disk"] == reused else one["disk"]) for one in known]

@@ -30,7 +30,11 @@ from .luns import free_lun
 
 Lun = Annotated[
     int | None,
-    Field(ge=0, le=MAX_LUN, description="LUN of the disk.  [default: the next free LUN]"),
+    Field(
+        ge=0,
+        le=MAX_LUN,
+        description="LUN of the disk.  [default: its previous or the next free LUN]",
+    ),
 ]
 OptionalTarget = Annotated[Target, FormField("Target", choices="optional targets")]
 NoTarget = Annotated[
@@ -120,7 +124,7 @@ class MapDisk(Action):
     action: Literal["map"] = "map"
     disk: Annotated[Disk, FormField("Disk", choices="unmapped disks")]
     target: Annotated[Target, FormField("Target", choices="other targets")] = None
-    lun: Annotated[Lun, FormField("LUN", "The next free LUN")] = None
+    lun: Annotated[Lun, FormField("LUN", "Its previous or the next free LUN")] = None
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:

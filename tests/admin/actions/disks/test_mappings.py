@@ -81,6 +81,41 @@ async def test_unmap_waits_for_a_write_in_flight(tmp_path):
         await asyncio.gather(write, return_exceptions=True)
 
 
+async def test_disks_return_to_their_luns_while_no_node_is_connected(tmp_path):
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path):
+        for name in ("a", "b"):
+            await change(file, "disk", "detach", name)
+        attached = await change(file, "disk", "attach", tmp_path / "b.img")
+        assert attached["lun"] == 1
+        (warning,) = attached["warnings"]
+        assert "no LUN 0" in warning
+        attached = await change(file, "disk", "attach", tmp_path / "a.img")
+        assert (attached["lun"], attached["warnings"]) == (0, [])
+
+
+@pytest.mark.slow
+async def test_disk_that_has_had_several_luns_gets_the_lowest_with_a_warning(tmp_path):
+    file, targets = tmp_path / "config.toml", {TARGET: {"luns": {0: "a", 10: "b"}}}
+    async with serving(config_of(tmp_path, disks=DISKS, targets=targets), tmp_path):
+        await change(file, "disk", "unmap", "b")
+        await change(file, "disk", "map", "b", "--lun", 2)
+        await change(file, "disk", "unmap", "b")
+        mapped = await change(file, "disk", "map", "b")
+        assert mapped["lun"] == 2
+        assert "LUN 2 and LUN 10" in mapped["warnings"][0]
+
+
+async def test_new_disk_gets_the_lowest_lun_with_a_warning_if_it_was_another_disks(tmp_path):
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path):
+        for name in ("a", "b"):
+            await change(file, "disk", "detach", name)
+        added = await change(file, "disk", "add", "b", "1MiB", "--dry-run")
+        assert added["lun"] == 0
+        assert 'previously disk "a"' in added["warnings"][0]
+
+
 @pytest.mark.slow
 async def test_lun_that_a_session_has_used_is_not_given_to_another_disk(tmp_path):
     file, config = tmp_path / "config.toml", {TARGET: {"luns": {0: "a"}}}
