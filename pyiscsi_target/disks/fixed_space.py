@@ -19,8 +19,10 @@ from ..log import log_event
 from ..storage.base import BackingStore, StorageError
 from ..storage.file.allocation import space_used
 from ..storage.file.errors import open_error
+from ..storage.kept_layers import image_chain
 from ..storage.raw import RawStore
 from ..storage.space import Reserves, SpacePlan
+from ..storage.vhdx.disk import VhdxDisk
 from ..util.threads import run_in_thread
 from .backend import Backend
 from .change_tracker import layers
@@ -47,6 +49,13 @@ class FixedSpace:
             with suppress(StorageError):  # the operation reports a drive that has failed
                 plan = await run_in_thread(partial(_plan_if_fixed, backend, image, reserves or {}))
         return cls(backend.name, plan, image.size_bytes if image else 0)
+
+    def is_fixed(self, store: BackingStore) -> bool:
+        """Return whether an expansion allocates the space that it adds, in any format."""
+        image = next(image_chain(store), None)
+        if isinstance(image, VhdxDisk):
+            return image.metadata.leave_block_allocated
+        return self._image(store) is not None
 
     async def check_expansion(self, store: BackingStore, size_bytes: int) -> None:
         """Raise StorageError if the drive has no room for an expansion to this size."""

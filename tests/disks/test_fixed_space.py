@@ -161,3 +161,44 @@ async def test_merge_or_restore_that_expands_a_disk_allocates_if_there_is_room(
         assert await size_mib(file) == 64
         assert (allocated_mib(image) == 64) == has_room
         assert bool(live.events("disk_not_allocated")) != has_room
+
+
+@pytest.mark.slow(after=2)
+@pytest.mark.parametrize("options", [["--dry-run"], []])
+@pytest.mark.parametrize(
+    ("words", "warns"),
+    [
+        ("add new 36MiB --kind fixed --format raw", True),
+        ("add new 28MiB --kind fixed --format raw", False),
+        ("add new 4MiB --kind fixed", True),  # a VHDX allocates whole blocks
+        ("add new 36MiB", False),
+        ("attach new.vhd --create --size 36MiB --kind fixed", True),
+        ("resize raw 40MiB", True),
+        ("resize raw 32MiB", False),
+        ("resize vhdx 40MiB", True),
+        ("resize thin 40MiB", False),
+    ],
+)
+async def test_fixed_disk_takes_the_reserve_with_a_warning(
+    tmp_path, monkeypatch, words, warns, options
+):
+    disks = {
+        "raw": {"path": "a.img", "size": 4 * MIB, "kind": "fixed"},
+        "vhdx": {"path": "b.vhdx", "size": 4 * MIB, "kind": "fixed"},
+        "thin": {"path": "c.vhdx", "size": 4 * MIB},
+    }
+    monkeypatch.chdir(tmp_path)
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
+        limit_free_space(monkeypatch, 38)
+        result = await change("config.toml", "disk", *words.split(), *options)
+    assert any("free on its drive" in text for text in result["warnings"]) == warns
+
+
+@pytest.mark.slow
+async def test_warning_counts_the_reserve_that_thin_disks_ask_for(tmp_path, monkeypatch):
+    thin = {"path": "a.img", "size": 64 * MIB, "space_warning": 16 * MIB}
+    async with serving(config_of(tmp_path, disks={"thin": thin}), tmp_path):
+        limit_free_space(monkeypatch, 38)
+        words = ("add", "new", "28MiB", "--kind=fixed", "--format=raw", "--dry-run")
+        result = await change(tmp_path / "config.toml", "disk", *words)
+    assert "10 MiB free" in result["warnings"][0]

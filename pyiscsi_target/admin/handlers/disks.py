@@ -184,7 +184,7 @@ class DiskRequests:
     async def _resize(self, request: ResizeRequest) -> Json:
         """Resize a `disk` to `size_bytes`, and notify its initiators (unit attention 2Ah/09h).
 
-        With `dry_run`, only check the new size and list the initiators.
+        With `dry_run`, only check the size, and report the initiators and whether it `is_fixed`.
         """
         unit = self._unit(request.disk)
         size_bytes = request.size_bytes
@@ -209,7 +209,8 @@ class DiskRequests:
                 await space.check_expansion(unit.store, size_bytes)
             except StorageError as error:
                 raise ControlError(f'disk "{unit.name}" cannot be resized: {error}') from error
-            return {**response, "initiators": initiators_of(unit)}
+            is_fixed = space.is_fixed(unit.store)
+            return {**response, "initiators": initiators_of(unit), "is_fixed": is_fixed}
         try:
             await disk.resize_on_request(size_bytes)
         except StorageError as error:

@@ -34,10 +34,13 @@ def create_state_dir(config: Config, path: Path) -> None:
             StateStore(state_dir).close()
 
 
-def server_reserves(config: Config, destination: Path) -> Reserves:
-    """Return what must stay free for the running server while a file is written. Blocking."""
+def server_reserves(config: Config, destination: Path, **options: object) -> Reserves:
+    """Return what must stay free for the running server while a file is written. Blocking.
+
+    `options` are those of the `backup` request.
+    """
     try:
-        request = {"dry_run": True, "yields": False}
+        request = {"dry_run": True, "yields": False, **options}
         return dict(ask(config.server.state_dir, "backup", **request)["reserves"])
     except NotRunning:
         return {}

@@ -60,6 +60,7 @@ from .new_disk import (
     take_name,
     unused_name,
     warn_of_known_name,
+    warn_of_reserve,
 )
 from .new_image import PlannedImage
 from .previous_settings import previous_settings, rejected_keys
@@ -169,6 +170,8 @@ class Attach(Action):
             return self._attach(context)
         config, planned = context.load(), self._plan(context)
         planned.check(config)
+        if self.kind == "fixed":
+            warn_of_reserve(context, config, planned.path, planned.image.fixed_bytes)
         if leftovers := Neighbors().named_like_snapshots(planned.path):
             context.inform(
                 logging.WARNING,

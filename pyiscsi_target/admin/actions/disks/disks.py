@@ -13,6 +13,8 @@ from ....config.values import format_size
 from ....disks.identity.identities import record_image
 from ....server.reload.change import Difference, Subject
 from ....state.store import is_in_use
+from ....storage.base import ImageKind
+from ....storage.create import NewImage
 from ....storage.formats import FORMATS
 from ....storage.schemes import is_volatile
 from ...hosting.grants.plan import image_needs
@@ -38,6 +40,7 @@ from .new_disk import (
     new_image_path,
     require_creatable,
     take_name,
+    warn_of_reserve,
 )
 from .web_images import usable_directory
 
@@ -106,6 +109,9 @@ class CreateDisk(Action):
             )
             named = image_needs(image) if directory else {}
             require_creatable(context, edit, name, named)
+            if self.kind == "fixed":
+                fixed = NewImage(FORMATS[self.format], ImageKind.FIXED, size)
+                warn_of_reserve(context, config, image, fixed.fixed_bytes)
             context.explain(f"A {self.kind} {format_size(size)} image will be created: {image}")
             result = f'Added disk "{name}" ({format_size(size)}) {describe_mapping(target, lun)}.'
             if is_in_use(config.server.state_dir):

@@ -4,9 +4,10 @@ import logging
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from ....backup.destination import Backup
 from ....config.editing.create import NewDisk, numbers
 from ....config.editing.edit import ConfigEdit, disk_name
 from ....config.load import config_error
@@ -22,9 +23,10 @@ from ....disks.identity.detached import (
 from ....disks.identity.images import KnownDisks
 from ....disks.renaming import successor_name
 from ....disks.reservations import document_name
+from ....disks.reserves import least_reserves
 from ....linux.mount_table import mount_table
 from ....state.store import StateReader
-from ....storage.base import ImageKind
+from ....storage.base import ImageKind, StorageError
 from ....storage.block_sizes import partitioned_block_size
 from ....storage.ceph.image import Login, NoImage
 from ....storage.file.new_file import require_valid_name
@@ -37,13 +39,15 @@ from ....storage.open import open_store
 from ....storage.request import DiskRequest
 from ....storage.schemes import NO_DISC, check_scheme, image_path, without_filters
 from ....storage.snapshot_names import parse_snapshot_path
+from ....storage.space import SpacePlan
 from ....storage.truncation import why_incomplete
 from ....util.errors import ErrorKind, UsageError
+from ....util.remedy import Remedy
 from ....util.similar_names import SimilarNames
 from ...control.command_line import command_line
 from ...control.config_detection import configs_with
 from ...hosting.grants.plan import Needs
-from ...jobs.backup_client import create_state_dir
+from ...jobs.backup_client import create_state_dir, server_reserves
 from ..configs import relative_path
 from ..context import ActionContext, Inform
 
@@ -87,6 +91,7 @@ def new_disk(
         _reject_misspelled_name(image)
         return NewDisk(path, size_bytes)
     _reject_snapshot(image, config)
+    _reject_backup(image, config)
     known = None
     if format_name in (None, "raw") and (known := known_raw_image(image, state_dir)):
         format_name = "raw"
@@ -161,6 +166,26 @@ def _reject_snapshot(image: Path, config: Path) -> None:
     )
 
 
+def _reject_backup(image: Path, config: Path) -> None:
+    """Raise UsageError if `image` is part of a backup, whose mode does not protect it from root."""
+    file = image.resolve()
+    backup = Backup.load(file.parent.parent)
+    for disk, copy in backup.images.items():
+        if not (os.path.exists(copy.path) and copy.path.samefile(file)):
+            continue
+        folder = str(backup.path)
+        message = (
+            f"{image}: is part of a backup, and a write would damage it and the backups that depend"
+            " on it; to restore a copy instead, run:"
+        )
+        if not config.exists():
+            command = command_line("restore", folder, "NEW_DIRECTORY", "--as-copy", "--disk", disk)
+            raise UsageError(f"{message} {command}")
+        arguments = {"folder": folder, "disk": disk, "as_copy": True}
+        remedy = Remedy("Restore a copy", "restore-disk", arguments, str(config))
+        raise UsageError(f"{message} {remedy}").with_remedy(remedy)
+
+
 def _reject_misspelled_name(image: Path) -> None:
     """Raise UsageError if the missing `image` is probably a typo for an existing file."""
     for similar in SimilarNames().of(image):
@@ -197,6 +222,19 @@ def require_creatable(context: ActionContext, edit: ConfigEdit, name: str, named
             dry_run=True,
         )
         open_store(without_filters(disk.path), request).close_blocking()
+
+
+def warn_of_reserve(context: ActionContext, config: Config, image: Path, need_bytes: int) -> None:
+    """Warn if a fixed image takes space that snapshots and clones would leave free. Blocking."""
+    reserves = {**least_reserves(image), **server_reserves(config, image, max_wait_s=0)}
+    with suppress(StorageError):  # allocating the space reports that, and also too little space
+        free_bytes = SpacePlan(image, "a fixed image").spare_bytes()
+        if SpacePlan(image, "a fixed image", reserves).spare_bytes() < need_bytes <= free_bytes:
+            context.inform(
+                logging.WARNING,
+                f"{image}: this leaves at most {format_size(free_bytes - need_bytes)} free on its"
+                " drive, so snapshots and writes to dynamic disks there may fail; free some space",
+            )
 
 
 # Names

@@ -25,7 +25,7 @@ from ....storage.images.orphans import parent_of, unlocked
 from ....storage.schemes import image_path, is_volatile
 from ....storage.vhdx.metadata import read_header_and_metadata
 from ....util.errors import ExpectedError
-from ...control import ControlError, NotRunning, OutdatedServer, ask
+from ...control import ControlError, Json, NotRunning, OutdatedServer, ask
 from ...control.command_line import command_line
 from ...handlers.offline import MAX_WAIT_S, change_disks
 from ..action import SIZE, Action, Button, Disk, FormField, Text, requested_size
@@ -36,6 +36,7 @@ from ..inventory import current_status
 from ..result_lines import NextStep
 from .image_files import ImageFiles
 from .mappings import rescan_advice
+from .new_disk import warn_of_reserve
 
 
 class Resize(Action):
@@ -76,6 +77,7 @@ class Resize(Action):
         if context.dry_run:
             checked = request(dry_run=True)
             check_sizes_in_config(context.file, config, {self.disk: size})
+            self._warn_of_reserve(context, config, checked, size)
             self._warn_of_parent(context, config, checked["before_bytes"], size)
             preview = self._preview(context, checked["before_bytes"], size, checked["initiators"])
             self._warn_of_shrinking(context, checked["before_bytes"], size)
@@ -83,6 +85,7 @@ class Resize(Action):
         checked = {"initiators": []}
         with suppress(OutdatedServer):  # check first, or a bad size is reported as a config error
             checked = request(dry_run=True)
+        self._warn_of_reserve(context, config, checked, size)
         with sizes_in_config(context.file, config, {self.disk: size}):
             response = request()
         self._warn_of_parent(context, config, response["before_bytes"], size)
@@ -91,6 +94,13 @@ class Resize(Action):
         if checked["initiators"] and size > response["before_bytes"]:
             lines.append(NextStep(_next_steps(checked["initiators"])))
         return Outcome(tuple(lines)).with_result(**facts, before_bytes=response["before_bytes"])
+
+    def _warn_of_reserve(
+        self, context: ActionContext, config: Config, checked: Json, new_bytes: int
+    ) -> None:
+        image = image_path(config.disks[self.disk].path, base_dir_of(context.file))
+        if image and checked.get("is_fixed") and new_bytes > checked["before_bytes"]:
+            warn_of_reserve(context, config, image, new_bytes - checked["before_bytes"])
 
     def _warn_of_shrinking(self, context: ActionContext, old_bytes: int, new_bytes: int) -> None:
         """Warn of every shrink, because the zeroes that it removes may belong to a partition."""
