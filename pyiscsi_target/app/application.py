@@ -478,7 +478,13 @@ class Application:
 
     def handle_signals(self) -> None:
         """Stop or reload on signals. Call this only if the server owns the process."""
-        self._stop.handle_signals(None if self._file is None else self._on_reload_signal)
+        reload = None if self._file is None else self._on_reload_signal
+        self._stop.handle_signals(reload, self._find_lost_disks)
+
+    async def _find_lost_disks(self) -> list[str]:
+        """Probe the disks briefly, and return those that have lost a file."""
+        await self._disks.notice_lost_files()
+        return [name for name, disk in self._disks.by_name.items() if disk.is_file_lost]
 
     def _on_reload_signal(self) -> None:
         """Request a reload, coalescing the signals that arrive while one is pending."""

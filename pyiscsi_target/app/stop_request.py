@@ -5,16 +5,21 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
+from math import inf
 
 from ..log import log_event
 from ..privileges.channel import has_root_parent
 
 REPEAT_S = 0.5  # `timeout` and closing terminals signal twice; within this time, count it once
+CONFIRM_S = 60.0  # for a second Ctrl-C, after the first has found a lost file
 
 _HANGUP: signal.Signals | None = getattr(signal, "SIGHUP", None)  # not on Windows
 _BREAK: signal.Signals | None = getattr(signal, "SIGBREAK", None)  # only on Windows: Ctrl-Break
 _STOP_SIGNALS = tuple(filter(None, (signal.SIGTERM, signal.SIGINT, _HANGUP, _BREAK)))
+
+FindLostDisks = Callable[[], Awaitable[list[str]]]
 
 _log = logging.getLogger(__name__)
 
@@ -25,6 +30,8 @@ class StopRequest:
     def __init__(self, count_connections: Callable[[], int]) -> None:
         self._count_connections = count_connections
         self._requested_at_s = 0.0
+        self._probe: asyncio.Task[None] | None = None  # for the last Ctrl-C
+        self._warned_at_s = -inf
         self.requested = asyncio.Event()
         self.skip_wait = asyncio.Event()  # set by a second request: do not wait for initiators
         self.must_restart = False  # set when another server has taken over the Ceph disks
@@ -46,17 +53,44 @@ class StopRequest:
         self.must_restart = True
         self.requested.set()
 
-    def handle_signals(self, reload: Callable[[], None] | None) -> None:
+    def handle_signals(self, reload: Callable[[], None] | None, find_lost: FindLostDisks) -> None:
         """Stop on SIGTERM and Ctrl-C. On SIGHUP reload, or stop if there is a terminal."""
         loop = asyncio.get_running_loop()
         for number in _STOP_SIGNALS:
             if number == _HANGUP and signal.getsignal(number) == signal.SIG_IGN:
                 continue  # set by `nohup`
-            reloads = number == _HANGUP and not _has_terminal()
+            handler: Callable[[], None] = self.request
+            if number == _HANGUP and reload is not None and not _has_terminal():
+                handler = reload
+            elif number == signal.SIGINT and sys.stderr.isatty():  # a warning must be visible
+                handler = partial(self._on_ctrl_c, find_lost)
             try:
-                loop.add_signal_handler(number, reload if reload and reloads else self.request)
+                loop.add_signal_handler(number, handler)
             except NotImplementedError:  # Windows: runs when the loop wakes up, within a second
-                signal.signal(number, lambda *_: loop.call_soon_threadsafe(self.request))
+                signal.signal(number, lambda *_, call=handler: loop.call_soon_threadsafe(call))
+
+    def _on_ctrl_c(self, find_lost: FindLostDisks) -> None:
+        """Stop, unless that would lose a file and the user has not just been warned of it."""
+        since_warning_s = asyncio.get_running_loop().time() - self._warned_at_s
+        is_probing = self._probe is not None and not self._probe.done()
+        if self.requested.is_set() or REPEAT_S <= since_warning_s < CONFIRM_S:
+            self.request()
+        elif since_warning_s >= CONFIRM_S and not is_probing:
+            self._probe = asyncio.create_task(self._stop_unless_lost(find_lost))
+
+    async def _stop_unless_lost(self, find_lost: FindLostDisks) -> None:
+        disks = await find_lost()
+        if self.requested.is_set():  # meanwhile; another request would cut the drain short
+            return
+        if not disks:
+            self.request()
+            return
+        self._warned_at_s = asyncio.get_running_loop().time()
+        hint = (
+            "the server is still running, because it may have the only copy of a lost file; follow"
+            " the alert in `status`, or press Ctrl-C again within a minute to stop anyway"
+        )
+        log_event(_log, logging.ERROR, "stop_refused", disks=", ".join(disks), hint=hint)
 
 
 def _has_terminal() -> bool:

@@ -130,6 +130,7 @@ const SENTENCES = {
   standby: ({ gateway, active }) => `Gateway "${gateway}" is on standby, and "${active}" is active`,
   start_failed: ({ error }) => `The server could not start: ${error}`,
   state_file_damaged: () => "A state file was corrupt, so its second copy was used",
+  stop_refused: ({ disks }) => `Ctrl-C did not stop the server, because these disks have lost a file: ${disks}`,
   stopped: () => "The server stopped",
   takeover_failed: () => "This gateway could not take over the disks",
   target_admits_nobody: ({ target }) => `Target "${nameOf(target)}" has no allowed initiators`,
