@@ -67,7 +67,9 @@ class RestoreIdentity(Action):
             if records[name].began_empty and not self.keep_current:
                 text = (
                     f'Disk "{name}" was created empty, so it lacks the data of that identity,'
-                    " unless you have since replaced its image."
+                    " unless you have since replaced its image. With that identity, retention will"
+                    " delete the earlier backups as new ones are made, so restore any data that"
+                    " you need before the next backup."
                 )
                 context.inform(logging.WARNING, text)
         action, which = ("kept", "current") if self.keep_current else ("changed", "former")

@@ -207,17 +207,16 @@ def _recreated(disk: str, earlier: EarlierDisk, absent: Absent, config_file: str
     copy = earlier.copy
     arguments = {"folder": str(copy.backup.path), "disk": disk}
     dismiss = {"alert": f"disk_recreated:{disk}"}
-    others = [Remedy("Dismiss", "dismiss-alert", dismiss, config_file)]
     if earlier.is_certain:
         which = "an earlier disk"
+        # Not a button: on a disk that is still empty, it lets retention delete the old backups.
+        identity = Remedy("Restore identity", "restore-identity", {"disk": [disk]}, config_file)
         advice = (
-            "If you have since put a copy of the old image in its place, restore only its identity."
-            " If the disk was lost, restore its data and WWN, which overwrites whatever is now on"
-            " the disk:"
+            "Only if you have since replaced its image with a rescued copy of the old one, run"
+            f" `{identity}`. If the disk was lost, restore its data and WWN, which overwrites"
+            " whatever is now on the disk:"
         )
         restore = Remedy("Restore", "restore-disk", arguments, config_file)
-        label = "Restore only the identity"
-        others.append(Remedy(label, "restore-identity", {"disk": [disk]}, config_file))
     else:
         which = "another disk"
         advice = (
@@ -239,7 +238,7 @@ def _recreated(disk: str, earlier: EarlierDisk, absent: Absent, config_file: str
         "If you have deliberately rebuilt the lab, dismiss this warning. If a drive was not"
         f" mounted, stop the server and mount it. {advice}",
         restore,
-        others=others,
+        others=[Remedy("Dismiss", "dismiss-alert", dismiss, config_file)],
         disk=disk,
     )
 

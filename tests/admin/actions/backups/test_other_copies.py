@@ -170,10 +170,11 @@ async def test_recreated_disk_has_a_warning_until_its_remedy_restores_data_and_w
         assert (alert["kind"], alert["level"]) == ("disk_recreated", "warning")
         assert str(backup) in alert["text"]
         await lab.run("backups", "restore-identity", status=2)
-        only_identity = shlex.split(alert["actions"][-1]["command"])[1:]
-        assert "data will not be changed" in await asyncio.to_thread(
-            run, *only_identity, "--dry-run"
-        )
+        assert [one["action"] for one in alert["actions"]] == ["restore-disk", "dismiss-alert"]
+        only_identity = shlex.split(alert["remedy"].split("`")[1])[1:]
+        preview = await asyncio.to_thread(run, *only_identity, "--dry-run")
+        assert "data will not be changed" in preview
+        assert "retention will delete" in preview
         output = await lab.run("backups", "restore", lab.destination, "a")
         assert f"{EARLIER} and path has the backup {backup}" in output
         assert lab.seed != seed
