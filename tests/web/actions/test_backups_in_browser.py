@@ -63,6 +63,21 @@ async def test_backups_are_scheduled_cancelled_verified_and_deleted(lab, browser
         assert not load_config(lab.config).backup_jobs
 
 
+async def test_restore_requires_a_choice_among_several_disks(lab, browser):
+    await asyncio.to_thread(run, "disk", "add", lab.config, "log", "1MiB")
+    await asyncio.to_thread(run, "backup", lab.config, lab.destination)
+    async with open_page(browser, lab.url) as page:
+        await go_to(page, "Backups")
+        await press(page, "Restore")
+        dialog = page.get_by_role("dialog")
+        await press(dialog, "Continue")
+        await dialog.locator("select:invalid").select_option("log")
+        await press(dialog, "Continue")
+        await expect(dialog.locator(".changes").first).to_contain_text('"log"')
+        await press(dialog, "Back")
+        await expect(dialog.get_by_label("Disk", exact=True)).to_have_value("log")
+
+
 @pytest.mark.exhaustive
 async def test_restore_survives_a_closed_tab_and_can_be_cancelled_in_another(lab, browser):
     async def start_restore(page):

@@ -5,6 +5,7 @@
 //   options, checkBoxes, multiple, unit, suggestions   the kind of control; the default is a text field
 //   switch         the values for `on` and `off`. If it `isGate`, off hides the rest of its group
 //   isRow          the control is next to the label
+//   mustChoose     none of its options is selected at first
 //   isAlwaysSent   it is sent even if it was not edited
 
 import { bytes, clock, dateTime, day } from "../format.js";
@@ -152,7 +153,8 @@ export function fieldsOf(form, about, subject, choices) {
     const { name, label, example: placeholder, required, multiple, options, advanced, group, unit } = field;
     const isAlwaysSent = required && more.value === undefined; // it identifies what is edited
     const isRow = Boolean(group);
-    return more ? [{ name, label: filled(label, subject), placeholder, required, multiple, options, advanced, group, unit, isRow, isAlwaysSent, ...more }] : [];
+    const mustChoose = form.destructive && required && more.options?.length > 1;
+    return more ? [{ name, label: filled(label, subject), placeholder, required, multiple, options, advanced, group, unit, isRow, mustChoose, isAlwaysSent, ...more }] : [];
   });
   // The first group of settings, which is the most used, precedes the groups of the action's own fields.
   const firstGroup = fields.find(({ setting }) => setting)?.group;
