@@ -33,8 +33,8 @@ RequiresMountsFor={needed}
 [Service]
 Type=notify
 User={user}
-ExecStart=:{program} serve {config}
-ExecReload=:{program} reload {config}
+ExecStart={prefix}{program} serve {config}
+ExecReload={prefix}{program} reload {config}
 SyslogIdentifier=pyiscsi-target
 TimeoutStopSec={stop_s:.0f}
 Restart=on-failure
@@ -111,11 +111,14 @@ def unit_of(config: Config, path: Path) -> str:
     wanted = [one for one in mounts_of_images(config, path.parent, known) if one not in required]
     user = _user_for(path)
     writable = " ".join(_quote(directory, "-") for directory in _writable(config, path.parent))
+    program = Path(sysconfig.get_path("scripts"), "pyiscsi-target")
     return _UNIT.format(
         consumers=" ".join(_consumers([*required, *wanted])),
         needed=" ".join(map(_quote, dict.fromkeys(needed))),
         images=_mount_lines(sorted(mount.unit for mount in wanted)),
-        program=_launcher(Path(sysconfig.get_path("scripts"), "pyiscsi-target")),
+        # A colon turns the substitution of variables off, but systemd 239 (RHEL 8) rejects it.
+        prefix=":" if "$" in f"{program}{path}" else "",
+        program=_launcher(program),
         config=_quote(path),
         file_access=_LISTED_DIRECTORIES.format(user=user, writable=writable),
         user=user,
@@ -130,6 +133,7 @@ def packaged_unit() -> str:
         consumers=" ".join((ISCSID, *_CONSUMERS)),
         needed=debian_service.CONFIG.parent,
         images="# For disks on a network or `nofail` mount, follow `pyiscsi-target check`.",
+        prefix="",
         program=debian_service.PROGRAM,
         config=debian_service.CONFIG,
         file_access=_GRANTED_DIRECTORIES,

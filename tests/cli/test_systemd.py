@@ -56,6 +56,23 @@ def test_packaged_unit_has_the_hardening_of_a_generated_one(tmp_path):
     assert {"OOMPolicy=continue", "SyslogIdentifier=pyiscsi-target"} <= {*generated.splitlines()}
 
 
+@pytest.mark.parametrize(
+    ("scripts", "directory", "prefix"),
+    [("/bin", "lab", ""), ("/$a", "lab", ":"), ("/bin", "$a", ":")],
+)
+def test_commands_have_a_colon_only_if_a_path_has_a_dollar_sign(
+    tmp_path, monkeypatch, scripts, directory, prefix
+):
+    monkeypatch.setattr("sysconfig.get_path", lambda name: scripts)
+    (tmp_path / directory).mkdir()
+    setup = Setup({"data": {"path": "data.img"}}, server={"state_dir": "state"})
+    config = setup.write(tmp_path / directory)
+    unit = CliRunner().invoke(main, ["systemd", str(config)]).stdout
+    for key in ("ExecStart", "ExecReload"):
+        assert f"\n{key}={prefix}/usr/bin/env " in unit
+        assert f"\n{key}=/" in packaged_unit()
+
+
 @pytest.mark.parametrize("directory", ["my venv", "python=3.11"])
 def test_unit_starts_the_program_through_a_system_binary(tmp_path, monkeypatch, directory):
     program = tmp_path / directory / "pyiscsi-target"
@@ -66,7 +83,7 @@ def test_unit_starts_the_program_through_a_system_binary(tmp_path, monkeypatch, 
     monkeypatch.setattr("sysconfig.get_path", lambda name: program.parent)
     config = Setup({"data": {"path": "data.img"}}).write(tmp_path)
     unit = CliRunner().invoke(main, ["systemd", str(config)]).stdout
-    command = shlex.split(unit.partition("ExecStart=:")[2].splitlines()[0])
+    command = shlex.split(unit.partition("ExecStart=")[2].splitlines()[0])
     assert command[0] == "/usr/bin/env"
     assert run_tool(command).stdout == f"{config}\n"
 
