@@ -59,7 +59,7 @@ class Account:
     def _is_writer_in_acl(self, descriptor: int) -> bool:
         assert sys.platform == "linux"  # for mypy
         own_entries = {(_ACL_USER, self.user), *((_ACL_GROUP, group) for group in self.groups)}
-        with suppress(OSError):  # no ACL
+        with suppress(OSError, AttributeError):  # no ACL, or a Python without the function
             acl = os.getxattr(f"/proc/self/fd/{descriptor}", "system.posix_acl_access")
             for tag, permissions, number in _ACL_ENTRY.iter_unpack(acl[_ACL_HEADER_BYTES:]):
                 if (tag, number) in own_entries and permissions & _ACL_WRITE:

@@ -18,6 +18,8 @@ _NO_ID = 0xFFFFFFFF
 def is_supported(path: Path | str) -> bool:
     """Return whether the file system of an existing path has ACLs."""
     assert sys.platform == "linux"  # for mypy
+    if not hasattr(os, "getxattr"):  # Python on musl may lack it
+        return False
     try:
         os.getxattr(path, _ATTRIBUTE)
     except OSError as error:
@@ -30,7 +32,7 @@ def read(path: Path | str) -> bytes | None:
     assert sys.platform == "linux"  # for mypy
     try:
         return os.getxattr(path, _ATTRIBUTE)
-    except OSError:
+    except (OSError, AttributeError):  # see `is_supported`
         return None
 
 

@@ -35,7 +35,8 @@ def forward_denied_calls(directory: str, *, asks_first: bool) -> None:
     """
     os.getcwd = lambda: directory
     for name, by_root in _CALLS.items():
-        setattr(os, name, partial(_call, getattr(os, name), by_root, asks_first))
+        if hasattr(os, name):  # Python on musl may lack those for extended attributes
+            setattr(os, name, partial(_call, getattr(os, name), by_root, asks_first))
     replacements: dict[str, _Call] = {"access": _access, "scandir": _scandir}
     vars(os).update(replacements)
     vars(builtins)["open"] = vars(io)["open"] = _open_stream

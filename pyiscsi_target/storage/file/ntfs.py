@@ -48,7 +48,7 @@ def fill_ntfs_holes(
 
 def ntfs_attributes(path: Path) -> int | None:
     """Return the Windows attributes of a file, if Linux has mounted its file system as NTFS."""
-    if sys.platform == "linux":
+    if sys.platform == "linux" and hasattr(os, "getxattr"):  # Python on musl may lack it
         with suppress(OSError):
             return int.from_bytes(os.getxattr(path, "system.ntfs_attrib"), sys.byteorder)
     return None

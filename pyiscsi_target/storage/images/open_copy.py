@@ -162,7 +162,7 @@ def _copy_attributes(source: int, copy: int, status: os.stat_result) -> None:
         with suppress(OSError):
             hand_over(copy, status.st_uid if os.geteuid() == 0 else -1, status.st_gid)
         names = []
-        with suppress(OSError):
+        with suppress(OSError, AttributeError):  # Python on musl may lack the function
             names = os.listxattr(source)
         for name in sorted(names, reverse=True):  # "user" first: the ACL may make it read-only
             with suppress(OSError):
