@@ -39,7 +39,8 @@ def test_an_upgraded_clone_runs_the_new_version(tmp_path, monkeypatch, is_from_o
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", f"{sys.prefix}/bin", prepend=":")
-    run_tool(["git", "clone", "--shared", ROOT, "origin"])
+    # Without tags, because the version of a tagged commit does not include its hash.
+    run_tool(["git", "clone", "--shared", "--no-tags", ROOT, "origin"])
     shell("git -C origin switch --create published", "git clone origin clone")
     create, install = installation_commands()
     if is_from_older_readme:
