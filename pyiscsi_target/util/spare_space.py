@@ -3,7 +3,7 @@
 A file in the state directory occupies a little space. An edit or a server start that would
 otherwise fail borrows a part of it, and returns that afterwards. The rest stays set aside, because
 a host's writes may take the borrowed part first, or the process may be killed.
-Everything here blocks, and ignores errors.
+Everything here blocks. A failure to set space aside or to borrow it is ignored.
 """
 
 import os
@@ -22,10 +22,8 @@ SPARE_FILE = "spare-space"
 
 
 def has_plenty_of_space(directory: Path, size_bytes: int = 0) -> bool:
-    """Return whether a file that is not essential may take `size_bytes`."""
-    with suppress(OSError):
-        return shutil.disk_usage(directory).free >= _PLENTY_BYTES + size_bytes
-    return False
+    """Return whether a file that is not essential may take `size_bytes`. Raises OSError."""
+    return shutil.disk_usage(directory).free >= _PLENTY_BYTES + size_bytes
 
 
 def keep_spare_space(state_dir: Path) -> None:

@@ -3,12 +3,14 @@
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
 import click
 
-from ...admin.actions.configs import listed
+from ...admin.actions.configs import find_disk, listed
+from ...admin.control import ask
 from ...config.load import config_error, load_config
 from ...config.model import Config
 from ...config.pipe import base_dir_of
@@ -19,8 +21,9 @@ from ...storage.ceph.image import Login
 from ...storage.formats import format_of
 from ...storage.images.source import open_source
 from ...storage.schemes import image_path, is_in_ceph, without_filters
+from ...util.errors import ExpectedError
 from ..common import completion
-from ..common.config_file import config_for_disks, image_config_argument
+from ..common.config_file import config_for_disks, find_config, image_config_argument
 from ..common.options import ImagePath
 from ..common.output import notice
 from ..common.results import add_result
@@ -29,7 +32,39 @@ from ..common.results import add_result
 def image_argument(name: str) -> Callable[[Any], Any]:
     """Add CONFIG, and an argument for `find_image`. It stays text, so `./data` is always a file."""
     argument = click.argument(name, shell_complete=completion.disks_or_files)
-    return lambda command: image_config_argument(argument(command))
+
+    def decorate(command: Callable[..., None]) -> Any:
+        @wraps(command)
+        def run(**options: Any) -> None:
+            try:
+                command(**options)
+            except StorageError as error:
+                if error.fault is StorageFault.BUSY:
+                    _reject_served(options[name], options["config"] or find_config())
+                raise
+
+        return image_config_argument(argument(run))
+
+    return decorate
+
+
+def _reject_served(name: str, file: Path | None) -> None:
+    """Raise StorageError if the server of the config `file` has this disk or image open."""
+    if file is None:
+        return
+    try:
+        config = load_config(file)
+        served = ask(config.server.state_dir, "status")["disks"]
+    except ExpectedError:
+        return
+    disk = find_disk(config, name)
+    if any(report["name"] == disk and report.get("io_route") for report in served):
+        message = (
+            f'disk "{disk}" is in use by the running server; to free its image, disconnect the'
+            " initiators, and then stop the server, or run `target disable` for each of the disk's"
+            " targets"
+        )
+        raise StorageError(StorageFault.BUSY, message)
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,7 +48,9 @@ EXCLUDED: Mapping[type[BaseModel], Mapping[str, str]] = {
     DiskConfig: {
         **_because("it determines the disk's content", "path format block_size differencing_of"),
         "cdrom": "use `disk attach --cdrom`",
-        **_because("it applies only when the disk is created", "kind data_pool"),
+        "kind": 'use `disk convert --kind`, and follow "Making a disk fixed or dynamic" in the'
+        " manual (docs/how-to/image-files.md)",
+        "data_pool": "it applies only when the disk is created",
         **_because(
             "initiators identify the disk by it", "vendor product revision serial naa eui64 t10_id"
         ),

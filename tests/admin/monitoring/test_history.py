@@ -202,3 +202,8 @@ async def test_a_full_drive_gets_no_history_but_a_stop_is_still_clean(tmp_path, 
         await live.until(lambda: "history_not_saved" in names(live))
         assert "unclean_stop" not in names(live)
     assert not [*config.server.state_dir.glob("history*")]
+
+
+def test_deleted_state_directory_is_not_reported_as_full(tmp_path):
+    with pytest.raises(FileNotFoundError):
+        files.write_records(tmp_path / "deleted/events.gz", [])

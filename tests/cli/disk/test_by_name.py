@@ -9,6 +9,8 @@ from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.storage.file.locks import Locks
+from tests.support.frontends.commands import fails, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 
 
@@ -149,3 +151,21 @@ def test_snapshots_without_a_name_lists_the_disks_that_support_them(tmp_path):
         dvd={"path": "disc.iso", "cdrom": True},
     )
     assert done("snapshots") == {"data": []}
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("words", ["compact data", "convert a.vhdx copy.vhdx"])
+async def test_served_image_is_freed_as_the_error_advises(tmp_path, words):
+    config = config_of(tmp_path, disks={"data": {"path": "a.vhdx", "size": MIB}})
+    async with serving(config, tmp_path):
+        assert "`target disable`" in await fails("disk", *words.split(), status=1)
+        await succeeds("target", "disable", *config.targets)
+        with Locks() as locks:
+            locks.lock(tmp_path / "a.vhdx")
+            assert "another process" in await fails("disk", *words.split(), status=1)
+        await succeeds("disk", *words.split())
+
+
+def test_changing_the_kind_refers_to_disk_convert(tmp_path):
+    config_of(tmp_path, disks={"data": {"path": "a.vhdx", "size": MIB}})
+    assert "disk convert" in disk("change data --set kind=fixed").stderr

@@ -301,7 +301,8 @@ def test_an_error_is_one_line(tmp_path):
     with open(image, "r+b") as served:
         lock_image(served.fileno(), str(image), shared=False)
         result = disk("snapshot", "one", image)
-    assert (result.exit_code, result.stderr) == (1, f"{image}: in use by another process\n")
+    problem = "in use by another process; for a disk that is being served, add --config"
+    assert (result.exit_code, result.stderr) == (1, f"{image}: {problem}\n")
     assert list(tmp_path.iterdir()) == [image]
 
 

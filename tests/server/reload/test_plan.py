@@ -58,6 +58,12 @@ def test_the_same_config_changes_nothing(tmp_path):
     assert plan(tmp_path, tables()) == Plan(())
 
 
+def test_changed_kind_reports_that_the_image_is_not_converted(tmp_path):
+    fixed = {"path": "a.img", "size": 64 * MIB, "kind": "fixed"}
+    (change,) = plan(tmp_path, tables(disks={"a": fixed})).changes
+    assert "disk convert" in change.report()["details"][-1]
+
+
 def test_only_affected_sessions_are_listed(tmp_path):
     targets = {ONE: {"luns": {0: "a"}, "initiators": [NODE_A]}}
     found = plan(tmp_path, tables(targets=targets))

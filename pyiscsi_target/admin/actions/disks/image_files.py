@@ -44,6 +44,15 @@ class ImageFiles(ActionContext):
         self, config: Config, request: str, *, opens: Sequence[str] = (), **arguments: object
     ) -> Json:
         """Handle a resize or snapshot request directly on the files."""
+        try:
+            return self._handle(request, arguments)
+        except StorageError as error:
+            if error.fault is not StorageFault.BUSY:
+                raise
+            message = f"{error}; for a disk that is being served, add --config"
+            raise StorageError(error.fault, message) from error
+
+    def _handle(self, request: str, arguments: Mapping[str, object]) -> Json:
         if request == "resize":
             resize = ResizeRequest.model_validate(arguments)
             if not Path(resize.disk).exists():
