@@ -36,7 +36,6 @@ from ..inventory import current_status
 from ..result_lines import NextStep
 from .image_files import ImageFiles
 from .mappings import rescan_advice
-from .new_disk import warn_of_reserve
 
 
 class Resize(Action):
@@ -100,6 +99,8 @@ class Resize(Action):
     ) -> None:
         image = image_path(config.disks[self.disk].path, base_dir_of(context.file))
         if image and checked.get("is_fixed") and new_bytes > checked["before_bytes"]:
+            from .new_disk import warn_of_reserve  # would slow down the snapshot commands
+
             warn_of_reserve(context, config, image, new_bytes - checked["before_bytes"])
 
     def _warn_of_shrinking(self, context: ActionContext, old_bytes: int, new_bytes: int) -> None:
