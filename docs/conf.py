@@ -11,6 +11,8 @@ html_title = f"{project} {release}"
 html_theme = "furo"
 html_show_copyright = False
 html_extra_path = ["site"]  # index.html, which redirects to the README
+html_static_path = ["static"]
+html_css_files = ["manual.css"]
 
 default_role = "code"  # docstrings and help texts use `code`
 smartquotes = False  # they would mangle --options
@@ -23,6 +25,14 @@ exclude_patterns = [".*", "docs/_build", *pointers]
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_copybutton"]
 myst_heading_anchors = 4  # pages link to headings
+myst_enable_extensions = ["alert"]  # GitHub's `> [!WARNING]`
+copybutton_selector = ":not(.highlight-console) > div.highlight pre"  # not for output
+
+
+def toctree(caption: str, links: str) -> str:
+    pages = re.findall(r"\[([^]]+)\]\(([^)]+)\.md\)", links)
+    entries = "\n".join(f"{title} <{page}>" for title, page in pages)
+    return f"\n```{{toctree}}\n:caption: '{caption}'\n:hidden:\n\n{entries}\n```\n"
 
 
 def add_sidebar(_app: object, name: str, source: list[str]) -> None:
@@ -30,10 +40,20 @@ def add_sidebar(_app: object, name: str, source: list[str]) -> None:
     if name != root_doc:
         return
     for section in source[0].split("\n## ")[1:]:
-        caption = section.partition("\n")[0]
-        pages = "\n".join(re.findall(r"\]\(([^)]+)\.md\)", section))
-        source[0] += f"\n```{{toctree}}\n:caption: {caption}\n:hidden:\n\n{pages}\n```\n"
+        part = section.partition("\n")[0]
+        topics = re.findall(r"^\| (.+?) \| (.+\.md.+) \|$", section, re.MULTILINE)
+        for topic, links in topics:
+            source[0] += toctree(f"{part}: {topic}", links)
+        if not topics:
+            source[0] += toctree(part, section)
+
+
+def mark_optional_sections(_app: object, document: Any) -> None:
+    for note in document.findall(lambda node: node.tagname == "paragraph"):
+        if note.astext().endswith(", skip this section."):
+            note.parent["classes"].append("optional")
 
 
 def setup(app: Any) -> None:
     app.connect("source-read", add_sidebar)
+    app.connect("doctree-read", mark_optional_sections)
