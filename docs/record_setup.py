@@ -24,6 +24,7 @@ DIRECTORY = Path("/srv")
 TARGET = "iqn.2026-11.lab.example:cluster"
 PASSWORD, SECRET = "example password", "EXAMPLE.SECRET.1"
 TIMEOUT_MS = 120_000
+SETTLING_MS = 2000
 MARGIN_PX = 16
 
 
@@ -53,13 +54,22 @@ def submit(page: Page, name: str, fields: dict[str, str]) -> None:
     form.get_by_role("button", name=name, exact=True).click()
 
 
-def save(page: Page, name: str, step: Locator | None = None) -> None:
-    """Save the window, or one step of the checklist with a margin on both sides."""
+def capture(page: Page, step: Locator | None) -> bytes:
+    """Return a picture of the window, or of a step of the checklist with a margin on both sides."""
+    expect(page.get_by_text("Loading…")).to_have_count(0)
     page.evaluate("scrollTo(0, 0)")
     box = step and step.bounding_box()
     clip = box and {**box, "x": box["x"] - MARGIN_PX, "width": box["width"] + 2 * MARGIN_PX}
-    path = Path(__file__).with_name(f"setup-{name}.png")
-    page.screenshot(path=path, clip=clip, full_page=bool(clip), animations="disabled")
+    return page.screenshot(clip=clip, full_page=bool(clip), animations="disabled")
+
+
+def save(page: Page, name: str, step: Locator | None = None) -> None:
+    """Save a picture once it has settled. After a change, the next status reloads parts of it."""
+    previous = None
+    while (picture := capture(page, step)) != previous:
+        previous = picture
+        page.wait_for_timeout(SETTLING_MS)
+    Path(__file__).with_name(f"setup-{name}.png").write_bytes(picture)
 
 
 def replace_secret(route: Route) -> None:
@@ -113,5 +123,6 @@ if __name__ == "__main__":
     if sys.argv[1:] == ["--isolated"]:
         main()
     else:
+        subprocess.run(["fc-list", "--quiet", "Inter"], check=True)
         unshare = ["unshare", "--map-root-user", "--net", "--uts", "--mount"]
         subprocess.run([*unshare, sys.executable, __file__, "--isolated"], check=True)
