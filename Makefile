@@ -54,7 +54,7 @@ docs: .venv/docs
 	$(BIN)/python docs/man_page.py >docs/_build/man/pyiscsi-target.1
 	@echo docs/_build/index.html docs/_build/man/pyiscsi-target.1
 
-# Replaces the outdated command output in the guide's chapters.
+# Replaces the command output in the guide's chapters.
 record-guide: .venv/test
 	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m tests.docs.guide --record
 

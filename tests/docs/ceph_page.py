@@ -8,11 +8,12 @@ import shutil
 from pathlib import Path
 
 from scripts.deletion import temporary_directory
-from tests.docs.test_examples import FILE_NAME, PAGES, Reader
+from tests.docs.guide import chapters
+from tests.docs.test_examples import FILE_NAME, Reader
 from tests.support.ceph.cluster import running_ceph
 from tests.support.system.process import run_tool
 
-BLOCKS = PAGES["how-to/ceph.md"]
+BLOCKS = chapters.BLOCKS["how-to/ceph.md"]
 
 
 def _main():

@@ -1,11 +1,7 @@
-"""The shell commands in the documentation work.
+"""The shell commands work on the pages that start their own server. `guide/` tests the others.
 
-The `sh` blocks of a page run in order, in a temporary directory. A TOML block that starts with a
-file name (`# config.toml`) is written to that file. A server runs in the background, on a free
-port, until the next one starts. A page that starts none gets the quick start's lab. The chapters of
-the guide share one lab, so `guide/` tests them.
-
-A block that cannot run here says where to run it in its first line: `# On the ESXi host`.
+The blocks of a page run in order, in a temporary directory. A server runs in the background, on a
+free port, until the next one starts.
 """
 
 import os
@@ -19,31 +15,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.guide.chapters import CHAPTERS, ELSEWHERE
+from tests.docs.guide.chapters import BLOCKS, CHAPTERS, ELSEWHERE, SERVE, TEXTS, commands_of
 from tests.support.servers.server import ROOT
 from tests.support.servers.shipped_configs import shipped_config
 from tests.support.storage.images import MIB
 from tests.support.system.process import Child, run_tool
 
-BLOCK = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-TEXTS = {
-    path.relative_to(ROOT).as_posix().removeprefix("docs/"): path.read_text(encoding="utf-8")
-    for pattern in ("*.md", "docs/*.md", "docs/*/*.md")
-    for path in sorted(ROOT.glob(pattern))
-}
-PAGES = {name: BLOCK.findall(text) for name, text in TEXTS.items()}
 OTHER_LANGUAGES = {"nginx", "dockerfile", "powershell", "python", "text", "toml", "yaml"}
-OTHER_LANGUAGES |= {"{eval-rst}"}
+OTHER_LANGUAGES |= {"console", "{eval-rst}"}
 FILE_NAME = re.compile(r"# ([\w-]+\.toml)\b")
-EXAMPLE_CONFIG = next(text for language, text in PAGES["configuration.md"] if language == "toml")
-SERVE = re.compile(r"^(make serve(?: +#.*)?|\S*pyiscsi-target serve(?: .*[^&\n])?)$", re.MULTILINE)
+EXAMPLE_CONFIG = next(text for language, text in BLOCKS["configuration.md"] if language == "toml")
 EXISTING_IMAGES = {"migration.md": "data.img"}  # the reader brings these
-EARLIER_STEPS = {
-    "how-to/emergencies.md": "echo YOUR.CHAP.SECRET |"
-    " pyiscsi-target target change cluster --allow node1.lab.example --chap-stdin",
-    "how-to/recover-files.md": "pyiscsi-target disk snapshot start; pyiscsi-target backup backups",
-    "reference/backup.md": "pyiscsi-target backup backups",
-}
 TIMEOUT_S = 300  # per block: each command starts a process, on a busy machine
 
 
@@ -83,19 +65,11 @@ class Reader:
         path.write_text(text, encoding="utf-8")
         path.chmod(0o600)
 
-    def create_lab(self):
-        """Write the example config, with free ports, and with access from the server itself."""
-        ports = f'portals = ["127.0.0.1:{self._port}"]\nweb = "127.0.0.1:0"'
-        text = re.sub("portals = .*", ports, EXAMPLE_CONFIG)
-        self.write("config.toml", text.replace("initiators = [", 'initiators = ["127.0.0.1", '))
-
     def run(self, commands):
         """Run a shell block. If it starts a server, wait until the server is ready."""
-        host = re.compile(r"(?:(?<=iscsi://)|(?<=portal=))(127\.0\.0\.1|192\.168\.1\.10)")
-        commands = host.sub(f"127.0.0.1:{self._port}", commands)
+        commands = commands.replace("iscsi://127.0.0.1", f"iscsi://127.0.0.1:{self._port}")
         portal = f"--portal 127.0.0.1:{self._port}"
         commands = commands.replace("pyiscsi-target init ", f"pyiscsi-target init {portal} ")
-        commands = commands.replace("target restore", f"target restore --yes {portal}")  # no prompt
         serve = SERVE.search(commands)
         if serve:
             self.stop_server()
@@ -128,28 +102,16 @@ def reader(tmp_path):
     reader.stop_server()
 
 
-def commands_of(page):
-    """Return the page's shell blocks that can run here, joined."""
-    blocks = [text for language, text in PAGES[page] if language == "sh"]
-    return "".join(text for text in blocks if not ELSEWHERE.match(text))
+WITH_SERVER = [page for page in TEXTS if page not in CHAPTERS and SERVE.search(commands_of(page))]
 
 
-WITH_COMMANDS = [page for page in PAGES if page not in CHAPTERS and commands_of(page)]
-WITH_COMMANDS.sort(key=lambda name: name != "how-to/rate-limits.md")  # short, for `make test`
-
-
-@pytest.mark.exhaustive(after=2)
+@pytest.mark.exhaustive
 @pytest.mark.timeout(2 * TIMEOUT_S)
-@pytest.mark.parametrize("page", WITH_COMMANDS)
+@pytest.mark.parametrize("page", WITH_SERVER)
 def test_commands_of_each_page_succeed(reader, page):
     if page in EXISTING_IMAGES:
         reader.write(EXISTING_IMAGES[page], "x" * MIB)
-    if not SERVE.search(commands_of(page)):
-        reader.create_lab()
-        reader.run("pyiscsi-target serve")
-    if page in EARLIER_STEPS:
-        reader.run(EARLIER_STEPS[page])
-    for language, text in PAGES[page]:
+    for language, text in BLOCKS[page]:
         if language == "toml" and (name := FILE_NAME.match(text)):
             reader.write(name[1], text)
         if language == "sh" and not ELSEWHERE.match(text):
@@ -158,16 +120,34 @@ def test_commands_of_each_page_succeed(reader, page):
 
 @pytest.mark.slow
 def test_the_guide_builds_the_same_target_on_an_empty_server(reader, tmp_path):
-    (block,) = (text for _, text in PAGES["first-lab.md"] if "target add" in text)
+    (block,) = (text for _, text in BLOCKS["first-lab.md"] if "target add" in text)
     reader.run("pyiscsi-target serve")
     reader.run(block)
     config = tomllib.loads((tmp_path / "config.toml").read_text(encoding="utf-8"))
     assert config["targets"] == tomllib.loads(EXAMPLE_CONFIG)["targets"]
 
 
+@pytest.mark.slow
+def test_make_serve_starts_a_server(reader):
+    (block,) = (text for _, text in BLOCKS["README.md"] if "make serve" in text)
+    reader.run(block)
+    reader.run("pyiscsi-target health --config configs/lab.toml")
+
+
+def test_the_guide_runs_every_command_of_the_quick_start():
+    quick_start = re.sub("(?m)^make .*\n", "", commands_of("README.md")).splitlines()
+    in_guide = [line for line in commands_of("first-lab.md").splitlines() if line in quick_start]
+    assert in_guide == quick_start
+
+
+def test_no_warning_is_nested():
+    """GitHub would show it as an ordinary quotation."""
+    assert [page for page, text in TEXTS.items() if " > [!" in text] == []
+
+
 def test_the_quick_start_leaves_the_clone_before_it_creates_disks():
     """There, `git clean` would delete them."""
-    (block,) = (text for _, text in PAGES["README.md"] if "pyiscsi-target init" in text)
+    (block,) = (text for _, text in BLOCKS["README.md"] if "pyiscsi-target init" in text)
     assert "cd ~/" in block.partition("pyiscsi-target")[0]
 
 
@@ -180,5 +160,5 @@ def test_the_example_config_is_that_of_the_quick_start(tmp_path):
 
 def test_every_block_has_a_language():
     """Otherwise a command could escape the test above."""
-    found = {language for blocks in PAGES.values() for language, _ in blocks}
+    found = {language for blocks in BLOCKS.values() for language, _ in blocks}
     assert found == {"sh", *OTHER_LANGUAGES}

@@ -27,6 +27,7 @@ RELEASED_LINKS = {
     "high-availability.md": "ceph.md#two-ceph-gateways",
     "metrics.md": "reference/metrics.md",
     "migration.md": "uppercase",
+    "monitoring.md": "on_problem",
     "snapshots.md#scheduling-snapshots": "schedule add-snapshots",
     "troubleshooting.md#io-routes": "reference/io.md#io-routes",
     "two-gateways.md": "ceph.md#two-ceph-gateways",

@@ -1,0 +1,172 @@
+"""The pages about the finished lab's later life, each of which starts on a copy of that lab.
+
+By default, a page's shell blocks run in order. A page whose steps are prose, or need an editor or a
+second machine, has a function in `STORIES`, which takes the commands from the page.
+"""
+
+import re
+import shutil
+import textwrap
+
+from tests.docs.guide.chapters import CHAPTERS, ELSEWHERE, SERVE, STEP, TEXTS, commands_of
+
+
+async def follow_blocks(text, lab):
+    """Unless the nodes act next, no block may lock node1 out, even for a while."""
+    steps = list(STEP.finditer(text))
+    for step, following in zip(steps, [*steps[1:], None], strict=True):
+        if step["action"]:
+            await lab.nodes.perform(step["action"])
+        elif step["file"]:
+            (lab.directory / step["file"]).write_text(step["content"], encoding="utf-8")
+        elif not ELSEWHERE.match(step["commands"]):
+            await lab.run(step["commands"].replace("target bench", "target bench --seconds 0.1"))
+            if following is None or not following["action"]:
+                await lab.nodes.look_at_disks()
+
+
+def block(text, comment):
+    """Return the shell block that starts with a comment."""
+    (commands,) = re.findall(rf"^( *# {comment}.*?)^ *```", text, re.MULTILINE | re.DOTALL)
+    return textwrap.dedent(commands)
+
+
+def inline(text, arguments, **placeholders):
+    """Return a command that the prose contains, with values for its placeholders."""
+    command = f"pyiscsi-target {arguments}"
+    assert f"`{command}`" in text, command
+    for placeholder, value in placeholders.items():
+        command = command.replace(placeholder, value)
+    return command
+
+
+async def recover_lost_server(text, lab):
+    await lab.run("pyiscsi-target schedule run nightly")
+    await lab.stop()
+    backups = str((lab.directory / "backups").rename(lab.home / "backups"))
+    shutil.rmtree(lab.directory)
+    lab.directory.mkdir()
+    await lab.run(inline(text, "init --empty"))
+    await lab.run(inline(text, "settings change --set backup_folder=DIRECTORY", DIRECTORY=backups))
+    await lab.run("pyiscsi-target serve")
+    await lab.run(block(text, "On the server of step 1").replace("DIRECTORY", backups))
+
+
+async def move_disk_with_child(text, lab):
+    await lab.run("pyiscsi-target disk snapshot base data --description kept")
+    child = "disks/child.vhdx --create --parent disks/data@base.vhdx --no-target"
+    await lab.run(f"pyiscsi-target disk attach {child}")
+    await lab.stop()
+    drive = lab.home / "ssd"
+    drive.mkdir()
+
+    def move(disk):
+        for pattern in re.findall(r"`(\S*data\S*\*\S*)`", text):
+            for file in lab.directory.glob(f"disks/{pattern.replace('data', disk)}"):
+                shutil.copy2(file, drive)
+                file.unlink()
+        config = lab.config.read_text(encoding="utf-8")
+        lab.config.write_text(config.replace(f"disks/{disk}", f"{drive}/{disk}"), encoding="utf-8")
+
+    move("data")
+    assert "is missing" in await lab.run(f"! {inline(text, 'check')}")
+    move("child")
+    await lab.run(inline(text, "check"))
+    await lab.start()
+    assert "kept" in await lab.run("pyiscsi-target disk snapshots data")
+    assert "child.vhdx" in await lab.run("! pyiscsi-target disk delete-snapshot base data")
+
+
+async def move_server(text, lab):
+    await lab.nodes.perform("disconnect")
+    await lab.run(block(text, "On the old server"))
+    await lab.run("cd; mkdir old; mv iscsi old")
+    await lab.run(block(text, "On the new server").replace("old:", "old/"))
+
+
+async def convert_images(text, lab):
+    await follow_blocks(text, lab)
+    await lab.stop()
+    # A fixed image would take 1 GiB of RAM here.
+    await lab.run(inline(text, "disk convert quorum new.vhdx --kind fixed", fixed="dynamic"))
+    await lab.run("mv new.vhdx disks/quorum.vhdx")
+    await lab.start()
+
+
+async def upgrade(text, lab):
+    """Restart the same version, without pipx and systemd."""
+    await lab.stop()
+    await lab.run(re.sub("(?m)^(sudo|pipx) .*", "", block(text, "On the server")))
+    await lab.start()
+
+
+async def recover_files(text, lab):
+    """Use the backup, and then each alternative for a snapshot."""
+    await follow_blocks(text, lab)
+    await lab.run("pyiscsi-target disk snapshot NAME data")
+    clone, child = re.findall(r"`(pyiscsi-target disk .*?)`", text)
+    for command in (clone, child):
+        await follow_blocks(re.sub("pyiscsi-target backups restore .*", command, text), lab)
+
+
+async def survive_emergencies(text, lab):
+    async def run(arguments):
+        values = {"NAME": "data", "FOLDER": "backups", "FILE": "config.toml", "IMAGES": "disks"}
+        await lab.run(inline(text, arguments, **values))
+
+    image = lab.directory / "disks/data.vhdx"
+    await lab.run("pyiscsi-target schedule run nightly")
+    lab.config.unlink()
+    await run("disk rescue --config FILE")
+    image.unlink()
+    await lab.nodes.perform("disconnect")
+    await run("disk rescue NAME")
+    await lab.nodes.look_at_disks()
+
+    await lab.stop()
+    lab.config.unlink()
+    await run("init FILE --empty")
+    await run("backups restore-server FILE FOLDER --directory IMAGES")
+    image.unlink()
+    await run("serve")
+    await run("backups restore FOLDER NAME")
+
+    image.unlink()
+    shutil.rmtree(lab.directory / "config.state")
+    await follow_blocks(text, lab)  # copies the disk over iSCSI
+    await lab.stop()
+    (lab.directory / "saved.vhdx").rename(image)
+    await run("serve")
+    await run("backup FOLDER")
+    await run("backups restore-identity")
+
+
+STORIES = {
+    "backup.md": recover_lost_server,
+    "how-to/emergencies.md": survive_emergencies,
+    "how-to/image-files.md": convert_images,
+    "how-to/move-disk.md": move_disk_with_child,
+    "how-to/move-server.md": move_server,
+    "how-to/recover-files.md": recover_files,
+    "how-to/upgrading.md": upgrade,
+}
+
+
+def uses_finished_lab(page):
+    if page in STORIES:
+        return True
+    commands = commands_of(page)
+    return page not in CHAPTERS and bool(commands) and not SERVE.search(commands)
+
+
+LATER_PAGES = [page for page in TEXTS if uses_finished_lab(page)]
+
+
+async def follow_page(page, lab):
+    """Follow a page, after which node1 must log in, and find the same disks with the same data."""
+    await lab.start()
+    await lab.nodes.write_labels()
+    before = await lab.nodes.look_at_disks()
+    await STORIES.get(page, follow_blocks)(TEXTS[page], lab)
+    after = await lab.nodes.look_at_disks()
+    assert after == before, f"{page} has changed node1's disks from {before} to {after}"
