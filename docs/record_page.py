@@ -21,12 +21,12 @@ from playwright.async_api import Locator, Page, async_playwright
 
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
 
-NETWORKS, URL = ("192.0.2", "198.51.100"), "http://127.0.0.1:9860/"
+NETWORKS, URL = ("192.168.1", "198.51.100"), "http://127.0.0.1:9860/"
 DRIVES = {"/srv": "5G", "/mnt": "3G"}  # for the images and the backups
 CONFIG = Path("/srv/config.toml")
 PROGRAM = [sys.executable, "-m", "pyiscsi_target"]
-TARGET = "iqn.2026-11.com.example:sql"
-NODES = [f"iqn.1991-05.com.microsoft:sql{number}.example.com" for number in (1, 2)]
+TARGET = "iqn.2026-11.lab.example:cluster"
+NODES = [f"iqn.1991-05.com.microsoft:node{number}.lab.example" for number in (1, 2)]
 DISKS = {"quorum": ("512 MiB", 40), "data": ("2 GiB", 420), "logs": ("1 GiB", 160)}  # MiB to fill
 TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 MIB_BLOCKS = 2048
@@ -54,7 +54,7 @@ async def serving() -> AsyncIterator[None]:
     socket.sethostname("storage1")
     run("ip link set lo up")
     for network in NETWORKS:
-        for host in (10, 21, 22):
+        for host in (10, 11, 12):
             run(f"ip address add {network}.{host}/32 dev lo")
     for drive, size in DRIVES.items():
         run(f"mount -t tmpfs -o size={size},mode=755 tmpfs {drive}")
@@ -78,7 +78,7 @@ async def join(key: int) -> list[Session]:
     """Log in as the node with this reservation key, and register on a path in each network."""
     sessions = []
     for path, network in enumerate(NETWORKS):
-        run(f"ip route replace local {network}.10 dev lo table local src {network}.{20 + key}")
+        run(f"ip route replace local {network}.10 dev lo table local src {network}.{10 + key}")
         initiator = Initiator(NODES[key - 1], isid=bytes([0x40, 0, 1, 0x37, path, key]))
         sessions.append(await Session.connect(Portal(f"{network}.10"), TARGET, initiator))
         for lun in range(len(DISKS)):
@@ -129,8 +129,9 @@ async def take_over(session: Session) -> None:
 
 async def save(page: Page, name: str, last: Locator) -> None:
     """Save the Overview down to the end of its `last` part."""
+    await page.get_by_text("Loading…").first.wait_for(state="detached")
     bottom = await last.evaluate("it => Math.ceil(it.getBoundingClientRect().bottom)")
-    await page.set_viewport_size({"width": WIDTH_PX, "height": bottom + 14})
+    await page.set_viewport_size({"width": WIDTH_PX, "height": bottom + 10})
     await page.wait_for_timeout(2000)
     await page.screenshot(path=Path(__file__).with_name(name))
 
@@ -162,5 +163,6 @@ if __name__ == "__main__":
     if sys.argv[1:] == ["--isolated"]:
         asyncio.run(record())
     else:
+        subprocess.run(["fc-list", "--quiet", "Inter"], check=True)
         unshare = ["unshare", "--map-root-user", "--net", "--uts", "--mount"]
         subprocess.run([*unshare, sys.executable, __file__, "--isolated"], check=True)
