@@ -414,6 +414,8 @@ async def test_children_of_one_golden_image_are_independent(tmp_path, suffix):
         tmp_path
     )
     assert "does not descend from" in await refusal(tmp_path, disks)
+    disks["a"]["differencing_of"] = f"moved{suffix}"
+    assert "does not descend from" in await refusal(tmp_path, disks)
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Creating differencing images and finding their ancestors."""
 
 import logging
+import os
 from pathlib import Path
 
 from ...log import log_event
@@ -62,7 +63,8 @@ def create_child(
 
 def descends_from(image: Path, ancestor: Path, locks: Locks | None = None) -> bool:
     """Return whether `ancestor` is in the image's chain. Blocking. Raises StorageError."""
-    return any(found.samefile(ancestor) for found in ancestors(image, locks=locks))
+    chain = ancestors(image, locks=locks)
+    return os.path.exists(ancestor) and any(found.samefile(ancestor) for found in chain)
 
 
 def ancestors(
