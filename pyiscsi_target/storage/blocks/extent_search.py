@@ -21,7 +21,7 @@ _BUDGET_MAX = 1024
 _BLOCK_COST = 4  # of a block in one piece, or a run of unallocated blocks
 _FRAGMENTED_BYTES_PER_COST = 64 << 10
 
-_PIECES_MAX = 1 << 14  # in all layers, after which no further batch starts
+_PIECES_MAX = 1 << 13  # in all layers, after which no further batch starts
 _PIECES_PER_QUERY = 64  # take about as long as a call in a thread
 
 _Pieces = list[tuple[int, Piece]]  # consecutive, each with its offset in the disk
