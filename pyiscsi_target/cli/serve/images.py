@@ -264,12 +264,19 @@ def _extend(path: Path, config: Config, images: Sequence[Path], options: Options
             _set_addresses(edit, options)
             for name, disk in disks.items():
                 (target,) = config.targets
-                _, draft = edit.draft()
-                lun = free_lun(draft, path, target, name, None, inform, is_new=False)
+                lun = free_lun(config, path, target, name, None, inform, is_new=False)
+                config = _with_lun(config, target, lun, name)
                 size = disk.size_bytes
                 add_disk(edit.document, name, disk.path, disk.block_size, size_bytes=size)
                 add_lun(edit.document, target, lun, name)
             edit.write()
+
+
+def _with_lun(config: Config, target: str, lun: int, disk: str) -> Config:
+    """Return the config of a single target, in which one more LUN is taken."""
+    settings = config.targets[target]
+    extended = settings.model_copy(update={"luns": {**settings.luns, lun: disk}})
+    return config.model_copy(update={"targets": {target: extended}})
 
 
 def _attach_command(path: Path, images: Sequence[Path]) -> str:
