@@ -62,7 +62,7 @@ class StopRequest:
             handler: Callable[[], None] = self.request
             if number == _HANGUP and reload is not None and not _has_terminal():
                 handler = reload
-            elif number == signal.SIGINT and sys.stderr.isatty():  # a warning must be visible
+            elif number == signal.SIGINT and _logs_to_terminal():  # a warning must be visible
                 handler = partial(self._on_ctrl_c, find_lost)
             try:
                 loop.add_signal_handler(number, handler)
@@ -91,6 +91,10 @@ class StopRequest:
             " the alert in `status`, or press Ctrl-C again within a minute to stop anyway"
         )
         log_event(_log, logging.ERROR, "stop_refused", disks=", ".join(disks), hint=hint)
+
+
+def _logs_to_terminal() -> bool:
+    return sys.stderr is not None and sys.stderr.isatty()
 
 
 def _has_terminal() -> bool:
