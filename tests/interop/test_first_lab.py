@@ -212,6 +212,7 @@ async def add_and_protect_disks(lab):
     lab.write(5)
 
 
+@pytest.mark.exhaustive(after=1)
 async def test_documented_start_leads_to_a_finished_lab(lab):
     serve = lab.start.serve
     has_images = ".vhdx" in serve
