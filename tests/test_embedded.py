@@ -269,7 +269,7 @@ def test_actions_attach_and_detach_disks_while_serving(tmp_path):
     asyncio.run(in_the_loop())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_fixture_works_if_each_test_deletes_its_working_directory(tmp_path):
     (tmp_path / "test_deleting.py").write_text("""if True:
         import contextlib, tempfile, pytest

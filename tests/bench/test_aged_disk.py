@@ -20,7 +20,7 @@ async def content_of(image):
     return bytes(content)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_disks_have_the_same_content_and_different_numbers_of_snapshots(tmp_path):
     storage = Storage(8 * MIB)
     names = [f"aged{count}.vhdx" for count in SNAPSHOTS]

@@ -68,7 +68,7 @@ def test_without_tgtd_this_server_is_measured_alone_and_nothing_is_published(unp
     assert not bench.RESULTS.exists()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_commits_and_the_other_load_have_separate_rows(unprivileged, capsys):
     status = bench.main([*unprivileged, "--only", "commits-scan-2"])
     tables, log = capsys.readouterr()

@@ -163,6 +163,7 @@ async def test_merge_or_restore_that_expands_a_disk_allocates_if_there_is_room(
         assert bool(live.events("disk_not_allocated")) != has_room
 
 
+@pytest.mark.exhaustive(after=6)
 @pytest.mark.slow(after=2)
 @pytest.mark.parametrize("options", [["--dry-run"], []])
 @pytest.mark.parametrize(

@@ -194,6 +194,7 @@ def test_every_key_differs_from_its_default_in_a_variant():
         assert VALUES[key] != FIELDS[key].default
 
 
+@pytest.mark.exhaustive(after=12)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("variant", "operation"),

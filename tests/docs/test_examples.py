@@ -127,8 +127,9 @@ def test_the_guide_builds_the_same_target_on_an_empty_server(reader, tmp_path):
     assert config["targets"] == tomllib.loads(EXAMPLE_CONFIG)["targets"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_make_serve_starts_a_server(reader):
+    """In CI, scripts/test-other-machine runs `make serve`."""
     (block,) = (text for _, text in BLOCKS["README.md"] if "make serve" in text)
     reader.run(block)
     reader.run("pyiscsi-target health --config configs/lab.toml")

@@ -243,6 +243,7 @@ async def write_elsewhere(store):
     await store.flush()
 
 
+@pytest.mark.exhaustive(after=6)
 @pytest.mark.slow
 @dynamic
 async def test_anchored_range_is_writable_on_a_full_file_system(disk_format, small):
@@ -264,6 +265,7 @@ async def test_anchored_range_is_writable_on_a_full_file_system(disk_format, sma
             assert await read(store, START, LENGTH) == data
 
 
+@pytest.mark.exhaustive(after=6)
 @pytest.mark.slow(after=1)
 @dynamic
 async def test_anchoring_fails_on_a_full_file_system(disk_format, small):

@@ -68,6 +68,7 @@ async def test_last_block_can_be_written_and_read(variant, opener):
     await store.close()
 
 
+@pytest.mark.exhaustive(after=4)
 @pytest.mark.slow(after=3)
 async def test_more_buffers_than_iov_max_are_written(variant, opener):
     store = opener(variant.path, 4 * MIB)

@@ -59,6 +59,7 @@ async def test_removing_the_last_working_portal_needs_force(lab):
         assert not await warnings_of(file, *SETTINGS, "--set", "max_connections=100")
 
 
+@pytest.mark.exhaustive(after=4)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("setting", "fact"),

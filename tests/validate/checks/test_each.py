@@ -23,7 +23,7 @@ FILES = (
 )
 WRITING = test_data.BROKEN + test_provisioning.BROKEN
 CASES = [
-    pytest.param(case, id=f"{case[0]}-{number}", marks=[pytest.mark.slow] * (number > 2))
+    pytest.param(case, id=f"{case[0]}-{number}", marks=[pytest.mark.exhaustive] * (number > 2))
     for file in FILES
     for number, case in enumerate(file.BROKEN)
 ]

@@ -56,6 +56,7 @@ async def lab_with_detached_quorum(directory, *, is_running):
         yield lab
 
 
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False])
 @pytest.mark.parametrize("command", ["add", "clone", "attach"])

@@ -21,6 +21,7 @@ def reservations_of(page):
     return page.live.app._units["disk"].reservations
 
 
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("use", ["data", "registration", None])
 async def test_only_an_empty_unused_disk_is_reserved_and_none_is_written(tmp_path, use):
