@@ -14,7 +14,7 @@ from .content import read_into
 from .image_file import FileRead, ImageFile
 from .layout import Layer
 
-INLINE_BYTES_MAX = 64 << 10  # up to this length, `read_now` fetches the fragments one by one
+UNBATCHED_BYTES_MAX = 64 << 10  # such reads are faster if they fetch their few fragments in turn
 _SET_BITS = re.compile("11*")  # searched faster than "1+"
 
 

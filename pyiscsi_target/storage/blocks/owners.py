@@ -12,8 +12,7 @@ from typing import cast
 
 from ..base import BackingStore, OnComplete
 from .buffers import fill_zeroes
-from .content import read_into
-from .fragmented_read import INLINE_BYTES_MAX, read_fragmented
+from .fragmented_read import UNBATCHED_BYTES_MAX, read_fragmented
 from .layout import Layer
 
 _WINDOW_SHIFT = 21
@@ -100,7 +99,7 @@ class OwnerMap:
                 fill_zeroes(into[:length])
             elif length == len(into):
                 return layer.read_now(offset_bytes, into)
-            elif len(into) > INLINE_BYTES_MAX or not layer.read_now(offset_bytes, into[:length]):
+            elif len(into) > UNBATCHED_BYTES_MAX or not layer.read_now(offset_bytes, into[:length]):
                 return False
             offset_bytes, into = offset_bytes + length, into[length:]
         return True
@@ -118,10 +117,13 @@ class OwnerMap:
 
     async def read(self, offset_bytes: int, into: memoryview) -> None:
         """Fill all of `into`. Raises StorageError."""
-        layer, length = await self.next_run(offset_bytes, len(into))
-        if length < len(into) and self._layers:
-            await read_fragmented(self._layers[0], offset_bytes, into)
-        elif layer is None:
-            fill_zeroes(into)
-        else:
-            await read_into(layer, offset_bytes, into)
+        while into:
+            layer, length = await self.next_run(offset_bytes, len(into))
+            if layer is None:
+                fill_zeroes(into[:length])
+            elif len(into) > UNBATCHED_BYTES_MAX and length < len(into):
+                await read_fragmented(self._layers[0], offset_bytes, into)
+                return
+            elif not layer.read_now(offset_bytes, into[:length]):
+                await layer.read(offset_bytes, into[:length])
+            offset_bytes, into = offset_bytes + length, into[length:]

@@ -20,7 +20,7 @@ from ..base import (
 )
 from .buffers import fill_zeroes
 from .extent_search import find_extents
-from .fragmented_read import INLINE_BYTES_MAX, read_fragmented
+from .fragmented_read import UNBATCHED_BYTES_MAX, read_fragmented
 from .image_file import ImageFile
 from .in_use import BlocksInUse
 from .layout import Layer, Piece, Source, own_sectors_of
@@ -151,7 +151,7 @@ class BlockReader(Layer):
         return 0 < own.bit_count() * self.capabilities.logical_block_bytes < end - start
 
     def _read_block_now(self, block: int, start: int, into: memoryview) -> bool:
-        if len(into) > INLINE_BYTES_MAX and self._is_fragmented(block, start, start + len(into)):
+        if len(into) > UNBATCHED_BYTES_MAX and self._is_fragmented(block, start, start + len(into)):
             return False
         pieces = self._pieces(block, start, start + len(into))
         if pieces is None:
@@ -202,7 +202,7 @@ class BlockReader(Layer):
     async def _read_block(self, block: int, start: int, into: memoryview) -> None:
         pieces = await self._known_pieces(block, start, start + len(into))
         offset = (block << self._shift) + start
-        if len(pieces) > 1 and self.parent is not None:
+        if len(into) > UNBATCHED_BYTES_MAX and len(pieces) > 1 and self.parent is not None:
             await read_fragmented(self, offset, into)
             return
         with self.in_use.using(block):
