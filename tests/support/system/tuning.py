@@ -3,6 +3,9 @@
 import ctypes
 import gc
 import platform
+from unittest import mock
+
+from pyiscsi_target.server import connections
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # see mallopt(3)
 
@@ -10,6 +13,8 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # see mallopt(3)
 def tune_process():
     gc.set_threshold(20_000)  # the checks for leaks collect garbage themselves
     _reuse_large_buffers()
+    # The first server in this process would lower both thresholds for all later tests.
+    mock.patch.object(connections, "keep_heap", _reuse_large_buffers).start()
 
 
 def _reuse_large_buffers():
