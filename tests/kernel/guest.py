@@ -28,6 +28,9 @@ MEMORY = "384"  # MiB
 BOOT_TIMEOUT_S = 300  # emulated, on a busy machine
 TEST_TIMEOUT_S = 900  # for pytest; the first boot has to build the image
 CARDS = 2
+CPU = "Westmere,+rdrand"  # emulated AVX is slow
+# With random addresses, QEMU would translate the same libraries again for every process.
+KERNEL_OPTIONS = "console=ttyS0 panic=-1 net.ifnames=0 norandmaps mitigations=off cryptomgr.notests"
 
 _BOOT_FILES = Path(__file__).parent / "boot"
 _SAVED = "saved-state"
@@ -195,7 +198,7 @@ def _is_listening(path):
 
 def _machine(folder, system):
     return [
-        *(tool(QEMU), "-accel", accelerator(system.kernel), "-cpu", "max", "-m", MEMORY),
+        *(tool(QEMU), "-accel", accelerator(system.kernel), "-cpu", CPU, "-m", MEMORY),
         *("-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"),
         *("-serial", "stdio", "-qmp", f"unix:{folder / 'qmp'},server=on,wait=off"),
         *("-chardev", f"socket,id=commands,path={folder / 'commands'},server=on,wait=off"),
@@ -208,7 +211,7 @@ def _boot(system, initial, initiator):
     return [
         *("-kernel", system.kernel, "-initrd", initial),
         *("-drive", f"file={system.root},format=raw,if=virtio,readonly=on"),
-        *("-append", f"console=ttyS0 panic=-1 net.ifnames=0 initiator={initiator}"),
+        *("-append", f"{KERNEL_OPTIONS} initiator={initiator}"),
     ]
 
 

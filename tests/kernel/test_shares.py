@@ -30,8 +30,6 @@ def guest(tmp_path_factory):
     export = "local,security_model=none,multidevs=remap"
     options = [
         *("-m", "1024", "-device", "virtio-rng-pci"),
-        *("-cpu", "Westmere"),  # emulated AVX is slow
-        *("-append", "console=ttyS0 panic=-1 mitigations=off norandmaps cryptomgr.notests"),
         *("-virtfs", f"{export},mount_tag=host,path=/,readonly=on"),
         *("-virtfs", f"{export},mount_tag=share,path={tmp_path_factory.mktemp('share')}"),
     ]
