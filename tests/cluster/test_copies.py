@@ -162,7 +162,7 @@ DISTURBANCES: list[Callable[[Live, Path, random.Random], Awaitable[None]]] = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.parametrize(("seed", "copies"), [(0, 8), (1, 60), (2, 60)])
 async def test_copies_stay_correct_during_reloads_snapshots_and_reservations(
     tmp_path, seed, copies

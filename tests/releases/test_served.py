@@ -68,7 +68,7 @@ async def test_a_backup_restores_the_same_disks(release, tmp_path):
     await _assert_same_disks(release, restored)
 
 
-@pytest.mark.exhaustive(after=2)
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("release", WITH_BACKUP, ids=lambda folder: folder.name)
 async def test_an_empty_server_recovers_the_same_disks_from_a_backup(release, tmp_path):
     backups, config = tmp_path / "backups", tmp_path / "config.toml"

@@ -217,8 +217,8 @@ def test_every_step_passes_and_is_undone(tmp_path):
     assert steps == {step for _, step, _ in FAULTS} | {*INDEPENDENT_FAULTS.values(), "Log out"}
 
 
-@pytest.mark.exhaustive(after=2)
-@pytest.mark.slow(after=2)
+@pytest.mark.exhaustive(after=1)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("broken", "step", "next_step"), FAULTS)
 def test_failed_step_is_reported_and_its_dependents_are_skipped(tmp_path, broken, step, next_step):
     installs = broken in ("pyiscsi-target install", "initiator write", "Format-Volume NTFS")
@@ -239,6 +239,7 @@ def test_failed_step_is_reported_and_its_dependents_are_skipped(tmp_path, broken
     assert proof.left == ("a session" if broken == "Disconnect-IscsiTarget" else "")
 
 
+@pytest.mark.exhaustive
 def test_steps_that_match_english_text_are_not_checked_in_another_language(tmp_path):
     proof = Proof(tmp_path, f"English,Format-Volume ReFS,{NO_INSTALLATION}")
     for step in ("Validate the storage (Test-Cluster)", "Format with ReFS"):

@@ -112,10 +112,9 @@ async def run_node(peer, model, source, image, commands):
     [
         ("disk.img", 200),
         ("disk.vhdx", 200),
-        *(
-            pytest.param(f"disk.{end}", 1000, marks=pytest.mark.slow)
-            for end in ("img", "vhd", "vhdx")
-        ),
+        pytest.param("disk.vhd", 1000, marks=pytest.mark.slow),
+        pytest.param("disk.img", 1000, marks=pytest.mark.exhaustive),
+        pytest.param("disk.vhdx", 1000, marks=pytest.mark.exhaustive),
     ],
 )
 async def test_every_read_returns_a_current_write(tmp_path, monkeypatch, io_engine, name, commands):

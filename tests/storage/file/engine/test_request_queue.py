@@ -366,7 +366,7 @@ async def test_a_differencing_disk_submits_to_the_file_that_has_the_data(tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["disk.img", "disk.vhd", "disk.vhdx"])
-@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+@pytest.mark.parametrize("kind", ["ext4", pytest.param("xfs", marks=pytest.mark.exhaustive)])
 def test_cached_uncached_and_durable_io_in_shared_pages(
     tmp_path, monkeypatch, io_engine, name, kind
 ):

@@ -173,7 +173,7 @@ async def run(seed, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive(after=5)
+@pytest.mark.exhaustive(after=3)
 @pytest.mark.parametrize("seed", range(1, 61))
 async def test_no_crash_loses_more_than_it_may(run):
     run.drive.crash_rate = 0.02
