@@ -121,7 +121,7 @@ class Nodes:
         await actions[action]()
 
     async def write_labels(self):
-        """Give each disk data of its own, which no backup has yet."""
+        """Write different data to each disk, which no backup has yet."""
         owner = self._sessions[0]
         for lun in await owner.report_luns():
             await owner.ready(lun)
