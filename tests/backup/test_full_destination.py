@@ -307,6 +307,7 @@ def test_images_that_root_creates_belong_to_the_user_of_the_server(lab):
     assert {(path.stat().st_uid, path.stat().st_gid) for path in images} == {(1234, 1235)}
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("options", [["--as-copy"], []])
 def test_dry_run_counts_whole_blocks_on_a_drive_without_sparse_files(tmp_path, options):
     data = random.Random(1).randbytes(2 * MIB)

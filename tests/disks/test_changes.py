@@ -15,7 +15,7 @@ def log_in(live):
     return Session.connect(Portal(*live.address()), TARGET, Initiator(INITIATOR))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("name", ["data.vhdx", "data.vhd"])
 async def test_space_limit_changes_online(tmp_path, name):
     file = tmp_path / "config.toml"

@@ -72,6 +72,7 @@ async def assert_works_again(session):
     assert await Reservations(session, 0).read_reservation() is not None
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", ["usb.vhdx", "usb.img"])
 async def test_remounted_drive_blocks_no_change_and_is_reopened_on_request(tmp_path, name):

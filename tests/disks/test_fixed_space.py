@@ -119,7 +119,7 @@ async def test_without_preallocation_only_the_free_space_is_checked(tmp_path, mo
         assert allocated_mib(image) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("file_system", ["ext4", "xfs"])
 @pytest.mark.parametrize("name", ["data.vhd", "data.img"])
 async def test_failed_allocation_is_given_back(tmp_path, monkeypatch, name, file_system):

@@ -282,7 +282,7 @@ async def test_failed_disk_is_reopened_although_it_cannot_be_examined(tmp_path, 
         assert disk.store not in (None, store)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("suffix", ["vhdx", "vhd"])
 async def test_copy_of_a_parent_raises_no_alert_and_receives_the_merge(tmp_path, suffix):
     async with filled(tmp_path, suffix) as chain:
@@ -565,7 +565,7 @@ async def test_backup_is_not_restored_into_an_image_that_was_replaced(tmp_path):
 # While the disk is not served
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("way_out", ["alert", "offline", "trash"])
 async def test_alert_for_a_missing_parent_has_steps_that_work(tmp_path, way_out):
     async with filled(tmp_path) as chain:

@@ -143,6 +143,7 @@ async def test_current_copy_and_replacement_at_the_same_path_need_no_force(tmp_p
         assert await chain.read() == DATA
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "words",

@@ -18,7 +18,7 @@ NODES = [Initiator(f"iqn.2026-11.example.test:node{number}") for number in range
 FROZEN, FREE = 0, 1  # LUNs
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=3)
 @pytest.mark.parametrize("image", ["disk.img", "disk.vhd", "disk.vhdx"])
 async def test_frozen_disk_does_not_stall_other_disks(tmp_path, image, io_engine):
     with small_file_system(tmp_path) as mounted:

@@ -79,7 +79,7 @@ async def hung(drive, mounted):
         os.close(fd)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=5)
 @pytest.mark.parametrize(
     ("kind", "first", "second", "lba"),
     [

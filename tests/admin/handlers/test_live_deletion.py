@@ -167,6 +167,7 @@ async def test_deletion_ends_although_the_host_writes_faster_than_the_merge(tmp_
     assert await asyncio.to_thread(content_of, lab.image) == content_with(lab.acknowledged)
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.slow(after=1)
 @SUFFIXES
 async def test_cancelled_deletion_can_be_resumed_but_not_restored(tmp_path, suffix, monkeypatch):
@@ -205,7 +206,7 @@ async def test_snapshot_that_is_in_use_is_left_intact(tmp_path):
         await lab.check_served()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @SUFFIXES
 async def test_deletion_that_would_fill_the_drive_changes_nothing(tmp_path, suffix):
     with small_file_system(tmp_path) as mounted:

@@ -306,7 +306,7 @@ def test_an_error_is_one_line(tmp_path):
     assert list(tmp_path.iterdir()) == [image]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("command", ["snapshot", "restore", "delete-snapshot"])
 @pytest.mark.parametrize(
     ("more", "message"),

@@ -228,7 +228,7 @@ class GeneratedLab:
             assert str(self.drive / max(disk.files, key=disk.files.get)) in output
 
 
-@pytest.mark.exhaustive(after=2)
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("seed", range(100))
 async def test_advice_leads_to_the_newest_surviving_data_under_the_old_wwn(tmp_path, seed):
     lab = GeneratedLab(tmp_path, seed)

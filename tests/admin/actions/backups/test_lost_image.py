@@ -90,7 +90,7 @@ async def test_restore_of_one_disk_points_out_its_moved_image(tmp_path):
     assert str(lab.images["b"]) not in output
 
 
-@pytest.mark.exhaustive(after=3)
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("is_running", [True, False])
 @pytest.mark.parametrize("lost", ["a golden", "a", "golden"])

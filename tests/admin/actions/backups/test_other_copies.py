@@ -73,7 +73,7 @@ def lab(tmp_path, monkeypatch):
     return SizedLab(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("how", ["in place", "--as-copy", "deleted"])
 async def test_restore_uses_the_named_destination_and_warns_of_a_newer_copy(lab, how):
     await lab.fill()
@@ -483,6 +483,7 @@ async def test_warning_appears_when_a_destination_returns_and_stays_when_it_leav
         assert not await search(live)
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("lost", ["image", "state", "everything"])
 async def test_alert_does_not_fall_back_on_an_older_backup_when_a_drive_leaves(lab, tmp_path, lost):

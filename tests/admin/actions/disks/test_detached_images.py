@@ -189,7 +189,7 @@ async def test_attaching_a_formerly_read_only_image_warns_that_it_is_writable(tm
         assert "read_only" in " ".join((await page.preview("attach", image="base.img"))["warnings"])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize(
     ("path", "typed"), [("disks/data.vhdx", "data.vhdx"), ("old/data.vhdx", "old/data.vhdx")]
 )

@@ -174,7 +174,7 @@ async def test_one_identity_is_restored_and_another_kept_while_the_server_is_sto
         assert identities(live) == {"a": before["a"], "b": generated["b"]}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("change", ["copy", "new images", "new-identity"])
 async def test_deliberately_new_identity_raises_no_alert(site, change):
     before = await site.lose_state()
