@@ -88,7 +88,8 @@ def _copy(directory: Path, copy: Path, flushed: Mapping[int, int]) -> None:
     copy.mkdir(parents=True)
     for path in directory.iterdir():
         target = copy / path.name
-        with path.open("rb") as source, target.open("wb") as file:
+        # Unbuffered, because `data_runs` moves the file position.
+        with path.open("rb", buffering=0) as source, target.open("wb") as file:
             status = os.fstat(source.fileno())
             size = min(status.st_size, flushed.get(status.st_ino, status.st_size))
             file.truncate(size)
