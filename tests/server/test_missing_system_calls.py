@@ -43,7 +43,7 @@ async def use_disk(session, lun, image):
     assert b"".join(await asyncio.gather(*reads)) == model
 
 
-@pytest.mark.exhaustive(after=3)
+@pytest.mark.exhaustive(after=5)
 @pytest.mark.skipif(platform.machine() not in MACHINES, reason="unknown system call numbers")
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize(

@@ -15,7 +15,6 @@ SYNCHRONIZE_CACHE = bytes.fromhex("35000000000000000000")
 ROUNDS = 4
 
 
-@pytest.mark.exhaustive(after=2)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 async def test_a_standby_server_waits_during_snapshots(tmp_path, suffix):
