@@ -121,7 +121,7 @@ class Nodes:
         await actions[action]()
 
     async def write_labels(self):
-        """Write different data to each disk, which no backup has yet."""
+        """Write a unique label to each disk. No backup contains it yet."""
         owner = self._sessions[0]
         for lun in await owner.report_luns():
             await owner.ready(lun)
