@@ -34,6 +34,7 @@ from ..iscsi.initiator.events import (
 from ..iscsi.initiator.login import InitiatorSettings
 from ..util.sizes import format_number
 from ..util.sockets import reset_on_close
+from ..util.threads import result_of
 from .address import Portal
 from .errors import ConnectionLost, LoginRefused, ProtocolViolated, TimedOut
 from .errors import RequestRejected as Rejected
@@ -118,7 +119,7 @@ class Connection(asyncio.BufferedProtocol):
         """
         try:
             async with asyncio.timeout(timeout_s):
-                return await asyncio.shield(answer)
+                return await result_of(answer)
         except TimeoutError:
             raise self.timed_out(what, timeout_s) from None
 

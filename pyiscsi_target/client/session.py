@@ -16,6 +16,7 @@ from ..iscsi.initiator.events import AsyncMessageReceived
 from ..iscsi.keys import Parameters
 from ..iscsi.target.responses import Buffer
 from ..scsi.task import TaskAttribute
+from ..util.threads import result_of
 from . import answers, cdbs
 from .address import Portal
 from .command import Command, aborted_by, name_of, queue_command
@@ -224,7 +225,8 @@ class Session:
         within_s = self.timeout_s if timeout_s is None else timeout_s
         try:
             async with asyncio.timeout(within_s):
-                return Result.of(await asyncio.shield(await connection.send_when_ready(queue)))
+                answer = await connection.send_when_ready(queue)
+                return Result.of(await result_of(answer))
         except TimeoutError:
             raise connection.timed_out(name_of(lun), within_s) from None
 

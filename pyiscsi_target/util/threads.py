@@ -16,6 +16,17 @@ async def shielded(work: Coroutine[Any, Any, R]) -> R:
     return await asyncio.shield(asyncio.ensure_future(work))
 
 
+async def result_of(future: asyncio.Future[R]) -> R:
+    """Return the result of a future, which continues if the caller is cancelled.
+
+    Unlike `asyncio.shield` since Python 3.14, this logs no traceback if the future then fails and
+    its owner retrieves the exception.
+    """
+    if not future.done():
+        await asyncio.wait((future,))
+    return future.result()
+
+
 def _forget(result: object) -> None:
     pass
 

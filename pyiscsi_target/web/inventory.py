@@ -26,7 +26,7 @@ from ..admin.control.applied_config import PendingEdits, PendingEditsCheck, runn
 from ..admin.control.names import OperatingSystem, rescan_command
 from ..admin.jobs.backup_report import BackupReport, backup_report
 from ..config.tables.display import Group
-from ..util.threads import run_in_thread
+from ..util.threads import result_of, run_in_thread
 from .actions.previews import read_timeout
 from .drives import DriveInfo, list_drives
 from .feed import Feed
@@ -170,7 +170,7 @@ class _Reader:
             await self._lock.acquire()
             task = asyncio.create_task(run_in_thread(read))
             task.add_done_callback(self._finished)
-            return await asyncio.shield(task)
+            return await result_of(task)
 
     def _finished(self, task: asyncio.Task[T]) -> None:
         self._lock.release()

@@ -175,6 +175,18 @@ class TestTimeAndCancellation:
             await request_of(session)
         assert not session.closed
 
+    @pytest.mark.parametrize(
+        "request_of", [Session.ping, lambda session: session.execute(0, TEST_UNIT_READY)]
+    )
+    async def test_connection_loss_after_a_timeout_is_not_logged(self, fake, request_of, caplog):
+        session = await connect(fake)
+        session.timeout_s = 0.01
+        fake.silent = True
+        with pytest.raises(TimedOut):
+            await request_of(session)
+        await session.close()
+        assert not caplog.records
+
     async def test_logout_that_times_out_closes_the_connection(self, fake):
         session = await connect(fake)
         session.timeout_s = 0.01

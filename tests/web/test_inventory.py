@@ -55,6 +55,8 @@ async def test_a_hung_file_system_blocks_only_one_thread(tmp_path, monkeypatch):
     def hang(*arguments):
         calls.append(arguments)
         release.wait()
+        if len(calls) == 1:  # the server must not log this, because its request has timed out
+            raise OSError("the share is gone")
         return read_inventory(*arguments)
 
     monkeypatch.setattr(inventory, "read_inventory", hang)
