@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from socket import gethostname
 
+from .. import __version__
 from ..config.load import load_config
 from ..config.model import Config
 from ..config.pipe import base_dir_of
@@ -27,7 +28,6 @@ from ..util.files import remove
 from ..util.permissions import give_to_owner, make_private_directory
 from ..util.progress import DiskProgress, Progress, split_progress
 from ..util.remedy import Remedy
-from ..version import find_version
 from .checksums import checksum_file
 from .destination import Backup, Image, images_by_disk, new_backup, seal
 from .images import Written, write_image
@@ -247,7 +247,7 @@ def write_backup(
             time_s=served.time_s,
             host=gethostname(),
             config=str(job.config_file.absolute()),
-            version=find_version(),
+            version=__version__,
             disks=disks,
             missing=missing,
             excluded=others if job.selected else [],
