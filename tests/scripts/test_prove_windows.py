@@ -259,8 +259,7 @@ def test_each_independent_fault_fails_only_its_step(tmp_path):
     assert proof.left == ""
 
 
-@pytest.mark.exhaustive(after=1)
-@pytest.mark.slow(after=1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("missing", "step", "why"), PREREQUISITES)
 def test_step_without_its_prerequisite_is_skipped(tmp_path, missing, step, why):
     proof = Proof(tmp_path, f"{missing},{NO_INSTALLATION}")

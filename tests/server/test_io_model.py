@@ -112,7 +112,8 @@ async def run_node(peer, model, source, image, commands):
     [
         ("disk.img", 200),
         ("disk.vhdx", 200),
-        pytest.param("disk.vhd", 1000, marks=pytest.mark.slow),
+        ("disk.vhd", 200),
+        pytest.param("disk.vhd", 1000, marks=pytest.mark.exhaustive),
         pytest.param("disk.img", 1000, marks=pytest.mark.exhaustive),
         pytest.param("disk.vhdx", 1000, marks=pytest.mark.exhaustive),
     ],

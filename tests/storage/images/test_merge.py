@@ -166,8 +166,9 @@ async def test_power_loss_during_a_vhdx_merge_loses_no_data(kind):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [6 * MIB + 512, 9 * MIB, 2 * MIB + 512])
-@pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
+@pytest.mark.exhaustive(after=3)
+@pytest.mark.parametrize("kind", [ImageKind.DYNAMIC, ImageKind.FIXED])
+@pytest.mark.parametrize("size", [6 * MIB + 512, 2 * MIB + 512, 9 * MIB])
 async def test_power_loss_during_a_vhdx_merge_with_a_resize_loses_no_data(kind, size):
     parent, _, _ = await make_vhdx_chain(kind)
     file = vhdx_disks.new_file(size, parent=vhdx_disks.reopened(parent))
