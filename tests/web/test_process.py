@@ -228,8 +228,9 @@ def test_metrics_address_serves_only_metrics(tmp_path):
             with urlopen(Request(web.metrics_url, headers=name), timeout=TIMEOUT_S) as answer:
                 text = answer.read().decode()
             for path in ("", "api/status"):
-                with pytest.raises(HTTPError, match="404"):
+                with pytest.raises(HTTPError, match="404") as refusal:
                     urlopen(web.metrics_url.removesuffix("metrics") + path, timeout=TIMEOUT_S)
+                refusal.value.close()
         finally:
             web.stop()
     assert f'pyiscsi_errors_total{{disk="data",lun="0",target="{TARGET}"}} 0.0' in text
