@@ -15,7 +15,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "07cf4d9c"
+PREVIOUS = "f622c3bc"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -94,7 +94,8 @@ COMMANDS = {
     "8172b354": ["reservations config.toml --json"],
     "c82e0c0e": ["disk rescue config.toml"],
     "f119708f": ["disk rescue --config config.toml"],
-    PREVIOUS: ["disk delete-snapshot four vhdx --dry-run --config config.toml"],
+    "07cf4d9c": ["disk delete-snapshot four vhdx --dry-run --config config.toml"],
+    PREVIOUS: ["disk delete-snapshot four vhdx --config config.toml"],
 }
 NEWEST_FIRST = [*reversed(COMMANDS)]  # CI runs only the previous release
 # One process runs them all, because starting each release's program takes seconds.
