@@ -54,7 +54,7 @@ class CommandOwner(Protocol):
         ...
 
     def schedule_slice(self) -> None:
-        """Call `resume` in the next iteration of the event loop."""
+        """Call `resume` in the next round of the event loop."""
         ...
 
 

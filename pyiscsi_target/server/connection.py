@@ -5,8 +5,8 @@ sends all responses with one system call. It uses the socket directly, because a
 copy what they send. A command that has to wait is responded to when it completes.
 
 Two rules protect other connections. Commands for which there is no memory wait in a backlog, and a
-connection with a long backlog stops reading (backpressure). After a time slice of `TIME_SLICE_S`, a
-connection yields, and continues in the next iteration of the event loop.
+connection with a long backlog stops reading (backpressure). After a time slice, a connection
+yields, and continues in the next round of the event loop (`limits.time_slices`).
 
 Closing a connection aborts its commands, but I/O that a disk has started cannot be stopped. Until
 the last of it has completed, the closed connection continues to exist and its memory is counted.
@@ -42,15 +42,14 @@ from .limits.backlog import Backlog, can_wait, command_of, disk_in_use, disk_of,
 from .limits.connection_memory import ConnectionMemory
 from .limits.memory_budget import OWN_LENGTH, MemoryBudget
 from .limits.stalls import StallWatch
+from .limits.time_slices import LARGE_LENGTH, PIECE_LENGTH, TimeSlice
 from .portal import Peer
 from .transport.liveness import DOUBT_S, PING_S, PathLiveness, has_full_window, limit_lingering
-from .transport.sendmsg import bytes_moved, send_all_now, send_nothing, sender_of
+from .transport.sendmsg import bytes_moved, send_all_now, send_nothing, send_piece, sender_of
 from .transport.tcp_info import TcpState, tcp_state
 
-FLUSH_LENGTH = 1024 * 1024  # bytes of data-in above which responses are sent mid-batch
 BACKLOG_MAX = 1024  # events in the backlog above which the connection stops reading
 IDLE_S = 1.0  # after which a connection returns its memory to the budget
-TIME_SLICE_S = 0.003  # the time slice of a connection
 
 _log = logging.getLogger(__name__)
 
@@ -87,7 +86,7 @@ class Connection:
         self._execute: Callable[[Command], None] = _refuse  # `Commands.execute` in a normal session
         self._running: set[asyncio.Task[None]] = set()
         self._backlog = Backlog()
-        self._next_slice: asyncio.Handle | None = None
+        self._slice = TimeSlice(owner.time_slices, self._memory)
         self._has_unread = False  # whether the next time slice starts with buffered PDUs
         self._reading = True
         self._writing = False
@@ -95,7 +94,7 @@ class Connection:
         self.closing = False
         self.closed = False
         self._ending: asyncio.Task[None] | None = None
-        self.opened_at_s = self.received_at_s = self._slice_began_s = self._loop.time()
+        self.opened_at_s = self.received_at_s = self._loop.time()
         self._liveness = PathLiveness(self.opened_at_s)
         self._stalls = StallWatch(self.opened_at_s)
         running_reactor().add_reader(accepted.fileno(), self._queue_read)
@@ -123,7 +122,7 @@ class Connection:
         if not length:
             self.close(CloseReason.CLOSED_BY_INITIATOR)
             return
-        now_s = self._slice_began_s = self._loop.time()
+        now_s = self._slice.begin()
         was_silent = now_s - self.received_at_s > DOUBT_S
         self.received_at_s = now_s
         if was_silent:
@@ -135,30 +134,24 @@ class Connection:
         engine = self._engine
         try:
             self._handle(engine.receive(length))
-            while engine.unread and not (self.closed or self._slice_is_over()):
+            while engine.unread and not (self.closed or self._slice.is_over()):
                 self._handle(engine.receive(0))
             self._memory.received_length = engine.settle()
             self._advance()
         except Exception as error:
             self._fail(error)
 
-    def _slice_is_over(self) -> bool:
-        took_s = self._loop.time() - self._slice_began_s
-        return took_s > TIME_SLICE_S or self._owner.time_slices.are_short(took_s)
-
     def schedule_slice(self) -> None:
-        """Continue in the next iteration of the event loop."""
-        if self._next_slice is None:
-            self._next_slice = self._loop.call_soon(self._run_slice)
+        """Continue in the next round of the event loop."""
+        self._slice.schedule(self._run_slice)
 
     def _run_slice(self) -> None:
-        self._next_slice = None
         if self.closed or self._frozen:
             return
         now_s = self._loop.time()
-        if now_s - self._slice_began_s > DOUBT_S:
+        if now_s - self._slice.began_s > DOUBT_S:
             self._check_liveness(now_s)
-        self._slice_began_s = now_s
+        self._slice.begin()
         if self._has_unread:
             self._has_unread = False
             self._engine.writable()
@@ -182,18 +175,19 @@ class Connection:
         """Handle events in order. Those for which there is no memory or time go to the backlog."""
         backlog, memory = self._backlog, self._memory
         room = -1 if backlog or self.closed else memory.share.room
+        flush_length = self._slice.flush_length
         is_over = False
         for event in batch:
             if (  # the common case: a command that can start immediately
                 event.__class__ is Command
-                and (unsent_length := memory.unsent_length) <= FLUSH_LENGTH
+                and (unsent_length := memory.unsent_length) <= flush_length
                 and unsent_length + memory.pending_length + event.expected_length <= room
             ):
                 self._execute(event)
                 continue
-            if memory.unsent_length > FLUSH_LENGTH:
+            if memory.unsent_length > flush_length:
                 self._flush()
-                is_over = self._slice_is_over()
+                is_over = self._slice.is_over()
             if self.closed:
                 return
             if can_wait(event) and (backlog or is_over or not self._has_memory_for(event)):
@@ -239,7 +233,7 @@ class Connection:
             return
         self._handle_backlog()
         if self._group is not None:
-            self._group.advance(self, self._slice_is_over)
+            self._group.advance(self, self._slice.is_over)
         if self.closed or self.closing or not self._may_read():
             self._leave_unread()
         elif engine.unread:  # buffered PDUs come first
@@ -252,13 +246,14 @@ class Connection:
     def _handle_backlog(self) -> None:
         """Handle waiting events while there is memory and time for them."""
         backlog = self._backlog
-        if backlog:
-            self._check_liveness(self._loop.time())
+        if not backlog or self._slice.has_had_turn():
+            return
+        self._check_liveness(self._loop.time())
         while backlog and not self.closed and self._has_memory_for(backlog[0]):
             self._dispatch(backlog.popleft())
-            if self._memory.unsent_length > FLUSH_LENGTH or not backlog:
+            if self._memory.unsent_length > self._slice.flush_length or not backlog:
                 self._flush()
-            if backlog and self._slice_is_over():
+            if backlog and self._slice.is_over():
                 self.schedule_slice()
                 break
 
@@ -299,21 +294,30 @@ class Connection:
         else:
             _HANDLERS[event.__class__](self, event)
 
-    def _flush(self) -> None:
-        """Send the queued responses. Their memory is freed once all of them have been sent."""
-        if self.closed:
+    def _flush(self, *, before_close: bool = False) -> None:
+        """Send the queued responses. Their memory is freed once all of them have been sent.
+
+        While large reads take turns, this sends one piece per round, except `before_close`.
+        """
+        engine, time_slice = self._engine, self._slice
+        is_large = self._memory.unsent_length > LARGE_LENGTH
+        is_piece = is_large and not before_close and time_slice.record_large_send()
+        if self.closed or (is_piece and time_slice.has_sent_piece):
             return
         try:
-            all_sent = send_all_now(self._send, self._engine.outgoing)
-            if all_sent and self._engine.long_answers:
-                self._engine.refill()
-                all_sent = False
+            if not is_piece:
+                send_all_now(self._send, engine.outgoing)
+            elif send_piece(self._send, engine.outgoing, PIECE_LENGTH):
+                time_slice.has_sent_piece = True
+                self.schedule_slice()
         except OSError as error:
             self.close(reason_for(error))
             return
-        if not all_sent:
-            self._memory.some_unsent(self._engine.unsent_length())
-            if not self._writing:
+        if engine.long_answers and not engine.outgoing:
+            engine.refill()
+        if engine.outgoing:
+            self._memory.some_unsent(engine.unsent_length())
+            if not (self._writing or time_slice.has_sent_piece):
                 self._writing = True
                 self._stalls.sent_at_s = self._loop.time()
                 self._loop.add_writer(self._socket, self._on_writable)
@@ -323,11 +327,11 @@ class Connection:
             self.close(CloseReason.DONE)
 
     def _on_writable(self) -> None:
-        self.received_at_s = self._stalls.sent_at_s = self._slice_began_s = self._loop.time()
+        self.received_at_s = self._stalls.sent_at_s = self._slice.begin()
         self._liveness.responses_were_read(self.received_at_s)
         self._check_liveness(self.received_at_s)
         self.resume()
-        if not (self.closed or self._engine.outgoing):
+        if not self.closed and (self._slice.has_sent_piece or not self._engine.outgoing):
             self._writing = False
             self._loop.remove_writer(self._socket)
 
@@ -396,10 +400,8 @@ class Connection:
             sibling.schedule_slice()
         self._engine.task_management_response(event, ResponseCode(response.value))
         if function is Function.TARGET_COLD_RESET and response is Response.FUNCTION_COMPLETE:
-            # Scheduled as the next time slice, so that no buffered command runs before it.
-            self._next_slice = self._loop.call_soon(
-                self._owner.close_sessions, commands.device, CloseReason.TARGET_COLD_RESET
-            )
+            self._flush(before_close=True)  # now, so that no buffered command of any session runs
+            self._owner.close_sessions(commands.device, CloseReason.TARGET_COLD_RESET)
 
     # The session
 
@@ -434,6 +436,7 @@ class Connection:
                 session.nexus, session.device, self._engine, self._memory, self
             )
             self._execute = self._commands.execute
+            self._slice.host = login_result.initiator_name
         self._engine.accept_session(session.tsih, session.protocol)
         if (queue := session.protocol.queue) is not None:
             group = self._siblings()[0]._group or ConnectionGroup(queue)
@@ -497,7 +500,7 @@ class Connection:
         """Notify the initiator that the connection is about to be closed."""
         if self._nexus is not None and not (self.closed or self.closing):
             self._engine.announce_drop()
-            self._flush()
+            self._flush(before_close=True)
 
     # Several connections in a session (`connection_group.Member`)
 
@@ -513,8 +516,7 @@ class Connection:
         now_s = self._loop.time()
         if now_s - self._liveness.checked_at_s > DOUBT_S:  # the server was paused
             self._check_liveness(now_s)
-        if now_s - self._slice_began_s > 2 * TIME_SLICE_S:  # it runs in another's time slice
-            self._slice_began_s = now_s
+        self._slice.begin_if_stale(now_s)  # it runs in another connection's time slice
         if not self.closed:
             self._handle(self._engine.deliver(request))
 

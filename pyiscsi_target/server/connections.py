@@ -32,7 +32,7 @@ from .access.denied_logins import ALLOW_HINT
 from .blackhole import CutCable
 from .close_reason import CloseReason
 from .connection import Connection
-from .limits.connection_memory import ARENA_LENGTH
+from .limits.connection_memory import ARENA_LENGTH, ARENAS_KEPT
 from .limits.descriptors import CONNECTIONS_MAX, room_for_connections
 from .limits.host import available_bytes, available_processors
 from .limits.memory_budget import MIB, MemoryBudget, default_limit_bytes, needed_host_bytes
@@ -136,7 +136,7 @@ class Connections:
         )
         keep_heap()
         self._receive_buffers = BufferPool(RECEIVE_BUFFER_LENGTH)
-        self._arenas = BufferPool(ARENA_LENGTH)
+        self._arenas = BufferPool(ARENA_LENGTH, ARENAS_KEPT)
         self.sessions = SessionRegistry(running)
         self._held_logins = DeferredLogins()
         self._cut_cables: dict[str, CutCable] = {}  # by initiator

@@ -12,8 +12,7 @@ from pyiscsi_target.iscsi.constants import FINAL, IMMEDIATE, RESERVED_TAG, Opcod
 from pyiscsi_target.iscsi.pdu import DataOut, ScsiCommand, TaskManagementRequest
 from pyiscsi_target.scsi.scheduling.queue_slots import SLOTS_MIN
 from pyiscsi_target.scsi.task import TaskAttribute
-from pyiscsi_target.server import connection as server_connection
-from pyiscsi_target.server.limits import connection_memory, memory_budget
+from pyiscsi_target.server.limits import connection_memory, memory_budget, time_slices
 from pyiscsi_target.server.limits.connection_memory import UNSENT_LENGTH_MAX
 from pyiscsi_target.storage.file.engine import inline
 from tests.support.protocol.pdus import frame
@@ -125,7 +124,7 @@ async def test_unread_command_responses_use_limited_memory(tmp_path, monkeypatch
 
 @pytest.mark.slow
 async def test_a_full_receive_buffer_does_not_block_other_connections(tmp_path, monkeypatch):
-    monkeypatch.setattr(server_connection, "TIME_SLICE_S", -1.0)
+    monkeypatch.setattr(time_slices, "TIME_SLICE_S", -1.0)
     async with serving(config_of(tmp_path), tmp_path) as live:
         busy = await live.log_in()
         connection = connection_of(live)
@@ -142,8 +141,8 @@ async def test_a_full_receive_buffer_does_not_block_other_connections(tmp_path, 
 @pytest.mark.slow
 async def test_very_short_time_slices_do_not_change_the_result(tmp_path, monkeypatch):
     """Commands that complete inline run in order, wherever a time slice ends."""
-    monkeypatch.setattr(server_connection, "TIME_SLICE_S", -1.0)
-    monkeypatch.setattr(server_connection, "FLUSH_LENGTH", 8192)
+    monkeypatch.setattr(time_slices, "TIME_SLICE_S", -1.0)
+    monkeypatch.setattr(time_slices, "FLUSH_LENGTH", 8192)
     disks = {"disk": {"path": "ram:", "size": 64 * 512}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         peer = await live.log_in(keys={"MaxRecvDataSegmentLength": "512"})

@@ -222,9 +222,9 @@ async def test_pings_do_not_top_up_the_socket_of_a_slow_reader(tmp_path):
         connection._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
         tag, pdu = peer.scsi(read_16(0, 256), read_bytes=256 * BLOCK)
         await peer.send(pdu)
-        await live.until(lambda: connection._writing and connection._next_slice is None)
+        await live.until(lambda: connection._writing and not connection._slice.is_next_scheduled)
         connection.probe()
-        assert connection._next_slice is None
+        assert not connection._slice.is_next_scheduled
         await peer.finish(tag)
         assert await peer.receive_one() == peer.pings[0]
 

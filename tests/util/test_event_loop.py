@@ -13,6 +13,7 @@ import pytest
 
 from pyiscsi_target.util import event_loop
 from pyiscsi_target.util.event_loop import PollingEventLoop, running_reactor
+from tests.support.servers.live import run_on_server_loop
 
 WINDOW_S = 0.001
 
@@ -60,7 +61,6 @@ def test_deferred_work_follows_all_ready_readers(run, add_reader):
 
 
 def test_a_scheduled_callback_runs_before_the_next_read(run, add_reader):
-    """A target cold reset relies on this to close its sessions before they get a response."""
     seen = []
 
     async def main():
@@ -78,6 +78,39 @@ def test_a_scheduled_callback_runs_before_the_next_read(run, add_reader):
     assert seen == [b"a", "scheduled", b"b"]
 
 
+@pytest.mark.parametrize("schedule", ["defer", "call_soon"])
+def test_yielded_work_follows_the_next_reader_and_what_that_schedules(add_reader, schedule):
+    seen = []
+
+    async def main():
+        reactor, done = running_reactor(), asyncio.Event()
+        call_later = reactor.defer if schedule == "defer" else asyncio.get_running_loop().call_soon
+
+        def on_byte(byte):
+            seen.append(byte)
+            if byte == b"a":
+                reactor.call_next_round(lambda: (seen.append("yielded"), done.set()))
+            else:
+                call_later(lambda: seen.append("scheduled"))
+
+        add_reader(on_byte).send(b"ab")
+        await done.wait()
+
+    run_on_server_loop(main())
+    assert seen == [b"a", b"b", "scheduled", "yielded"]
+
+
+def test_yielded_work_continues_while_asyncio_is_busy(run):
+    async def main():
+        seen = []
+        running_reactor().call_next_round(lambda: seen.append("yielded"))
+        for _ in range(3):
+            await asyncio.sleep(0)
+        return seen
+
+    assert run(main()) == ["yielded"]
+
+
 def test_a_timer_that_a_reader_sets_ends_the_sleep(run, add_reader):
     async def main():
         loop = asyncio.get_running_loop()
@@ -88,7 +121,8 @@ def test_a_timer_that_a_reader_sets_ends_the_sleep(run, add_reader):
     assert run(main()) == b"x"
 
 
-def test_timers_threads_and_writers_are_served_amid_steady_work(run, add_reader):
+@pytest.mark.parametrize("schedule", ["defer", "call_next_round"])
+def test_timers_threads_and_writers_are_served_amid_steady_work(run, add_reader, schedule):
     async def main():
         loop, reactor = asyncio.get_running_loop(), running_reactor()
         reactor.set_polling(WINDOW_S)
@@ -96,7 +130,7 @@ def test_timers_threads_and_writers_are_served_amid_steady_work(run, add_reader)
         peer.send(b"x")
 
         def again():
-            reactor.defer(again)
+            getattr(reactor, schedule)(again)
 
         again()
         await asyncio.sleep(0.01)

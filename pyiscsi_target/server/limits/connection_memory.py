@@ -14,6 +14,7 @@ from .memory_budget import OWN_LENGTH, MemoryBudget, Share
 
 ARENA_LENGTH = 2 * 1024 * 1024  # bytes for the data-in of one wake-up
 UNSENT_LENGTH_MAX = 8 * 1024 * 1024  # unsent bytes above which no more commands start
+ARENAS_KEPT = 8  # free ones that the server keeps for reuse
 
 
 def _no_disk() -> None:
@@ -80,6 +81,11 @@ class ConnectionMemory:
         self._used = end
         return arena[start:end]
 
+    @property
+    def has_arena_data(self) -> bool:
+        """Whether the data of a read that completed immediately may still be unsent."""
+        return self._used > 0
+
     def take_back(self, length: int) -> None:
         """Free the buffer that was allocated last, which has this length."""
         self.unsent_length -= length
@@ -89,7 +95,8 @@ class ConnectionMemory:
     def hold_until_sent(self, length: int, arena: memoryview | None) -> None:
         """Account for the data-in of a command that had to wait, and for its arena if any."""
         self.unsent_length += length
-        if arena is not None:
+        # A steady reader always has something unsent, so the list must not grow with each command.
+        if arena is not None and len(self._full_arenas) < ARENAS_KEPT:
             self._full_arenas.append(arena)
 
     def all_sent(self) -> None:

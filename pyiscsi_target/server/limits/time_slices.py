@@ -1,17 +1,36 @@
-"""Time slices, which keep many busy connections from delaying a command for long.
+"""Time slices, which keep busy connections from delaying a command for long.
 
-Once the connections have used 20 ms in one iteration of the event loop, the remaining ones in that
-iteration get only 0.4 ms each. Eight connections without a session are served per iteration.
+A connection runs for 3 ms, and continues in the next round of the event loop. Once the connections
+have used 20 ms in one round, the remaining ones get only 0.4 ms each. Eight connections without a
+session are served per round.
+
+A commit needs several rounds, and in each it would wait for a whole batch of another host's large
+reads. Large reads therefore *take turns* while another host sends small commands: in each round,
+their connection sends one piece of its responses, and stops at the next read that the cache serves.
+Cache misses are still submitted, so that the drive stays busy.
+
+Turns cost throughput, so they are not taken where nobody would gain: between the connections of
+one host, which is an initiator name, or between hosts that all read large amounts.
 """
 
 import asyncio
 import socket
 from collections import deque
 from collections.abc import Callable
+from functools import partial
+from math import inf
 
+from ...util.event_loop import running_reactor
+from .connection_memory import ConnectionMemory
+
+TIME_SLICE_S = 0.003
 ROUND_S = 0.02  # after which time slices are short
 SHORT_SLICE_S = 0.0004
 LOGINS_PER_ROUND = 8  # each takes 0.3 to 0.5 ms
+FLUSH_LENGTH = 1024 * 1024  # bytes of data-in above which responses are sent mid-batch
+LARGE_LENGTH = 255 * 1024  # the same while taking turns; a send above this counts as large
+PIECE_LENGTH = 516 * 1024  # a typical read of a scan and its headers; smaller pieces slow it down
+RECENT_S = 0.1  # for how long a small command or a large send counts
 
 
 class TimeSlices:
@@ -20,12 +39,27 @@ class TimeSlices:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._round_began_s: float | None = None
+        # The two hosts that last sent small commands, and until when those count
+        self._last_host: str | None = None
+        self._last_until_s = self._previous_until_s = -inf
         self._waiting: deque[tuple[socket.socket, Callable[[], object]]] = deque()
 
+    def record_small_commands(self, host: str, now_s: float) -> None:
+        if host != self._last_host:
+            self._last_host = host
+            self._previous_until_s = self._last_until_s
+        self._last_until_s = now_s + RECENT_S
+
+    def has_other_small_commands(self, host: str, now_s: float) -> bool:
+        """Return whether a host other than `host` has recently sent small commands."""
+        if host == self._last_host:
+            return now_s < self._previous_until_s
+        return now_s < self._last_until_s
+
     def are_short(self, took_s: float) -> bool:
-        """Return whether a time slice must end after `took_s`, because this iteration is long."""
+        """Return whether a time slice must end after `took_s`, because this round is long."""
         if took_s < SHORT_SLICE_S:
-            return False  # the common case, which needs no callback at the end of the iteration
+            return False  # the common case, which needs no callback at the end of the round
         now_s = self._loop.time()
         if self._round_began_s is None:
             self._round_began_s = now_s
@@ -49,3 +83,71 @@ class TimeSlices:
         for connection, read in served:
             if connection.fileno() >= 0:
                 read()
+
+
+class TimeSlice:
+    """The current time slice of one connection."""
+
+    __slots__ = (
+        "_clock",
+        "_large_until_s",
+        "_memory",
+        "_slices",
+        "_takes_turns",
+        "began_s",
+        "flush_length",
+        "has_sent_piece",
+        "host",
+        "is_next_scheduled",
+    )
+
+    def __init__(self, slices: TimeSlices, memory: ConnectionMemory) -> None:
+        self._slices = slices
+        self._memory = memory
+        self._clock = asyncio.get_running_loop().time
+        self._takes_turns = False
+        self._large_until_s = -inf
+        self.host: str | None = None  # only in a normal session
+        self.began_s = self._clock()
+        self.flush_length = FLUSH_LENGTH
+        self.is_next_scheduled = False
+        self.has_sent_piece = False  # whoever sets this must schedule the next time slice
+
+    def begin(self) -> float:
+        """Begin a time slice, and return the time."""
+        now_s = self.began_s = self._clock()
+        if self.host is not None:
+            if now_s > self._large_until_s:
+                self._slices.record_small_commands(self.host, now_s)
+            self._takes_turns = self._slices.has_other_small_commands(self.host, now_s)
+            self.flush_length = LARGE_LENGTH if self._takes_turns else FLUSH_LENGTH
+        return now_s
+
+    def begin_if_stale(self, now_s: float) -> None:
+        """Begin a time slice, unless the last one may still be running."""
+        if now_s - self.began_s > 2 * TIME_SLICE_S:
+            self.begin()
+
+    def schedule(self, run: Callable[[], None]) -> None:
+        """Call `run` in the next round of the event loop, unless that is already scheduled."""
+        if not self.is_next_scheduled:
+            self.is_next_scheduled = True
+            running_reactor().call_next_round(partial(self._run_next, run))
+
+    def _run_next(self, run: Callable[[], None]) -> None:
+        self.is_next_scheduled = False
+        self.has_sent_piece = False
+        run()
+
+    def record_large_send(self) -> bool:
+        """Record that more than `LARGE_LENGTH` is unsent. Return whether it goes out in pieces."""
+        self._large_until_s = self._clock() + RECENT_S
+        return self._takes_turns
+
+    def has_had_turn(self) -> bool:
+        """Return whether this round's piece has been sent, and data from the cache is waiting."""
+        return self.has_sent_piece and self._memory.has_arena_data
+
+    def is_over(self) -> bool:
+        took_s = self._clock() - self.began_s
+        return took_s > TIME_SLICE_S or self._slices.are_short(took_s) or self.has_had_turn()

@@ -62,6 +62,23 @@ def send_all_now(send: Send, buffers: list[Buffer]) -> bool:
     return True
 
 
+def send_piece(send: Send, buffers: list[Buffer], length: int) -> bool:
+    """Like `send_all_now`, but for the first `length` bytes. Return whether those were sent."""
+    piece: list[Buffer] = []
+    room = length
+    for buffer in buffers:
+        if len(buffer) > room:
+            piece.append(memoryview(buffer)[:room])
+            break
+        piece.append(buffer)
+        room -= len(buffer)
+    else:
+        return send_all_now(send, buffers)
+    is_sent = send_all_now(send, piece)
+    _remove(buffers, length - sum(map(len, piece)))
+    return is_sent
+
+
 def _remove(buffers: list[Buffer], sent: int) -> None:
     count = 0
     while sent >= len(buffers[count]):

@@ -2,11 +2,19 @@
 
 import random
 import socket
+from unittest.mock import Mock
 
 import pytest
 
 from pyiscsi_target.client.cdbs import read_16
 from pyiscsi_target.iscsi.constants import TaskManagement
+from pyiscsi_target.iscsi.framing import BufferPool
+from pyiscsi_target.server.limits.connection_memory import (
+    ARENA_LENGTH,
+    ARENAS_KEPT,
+    ConnectionMemory,
+)
+from pyiscsi_target.server.limits.memory_budget import MemoryBudget
 from tests.support.servers.live import MIB, config_of, serving
 
 OTHER_ISID = bytes(5) + b"\x01"
@@ -88,3 +96,13 @@ async def test_abandoned_reads_keep_their_buffers(tmp_path, lost):
         await live.until(lambda: not live.app._units["disk"].tasks.unfinished)
         for n, (tag, _) in enumerate(reads):
             assert (await other.finish(tag)).data == content[n]
+
+
+async def test_a_reader_that_never_catches_up_keeps_few_buffers():
+    pool = BufferPool(ARENA_LENGTH, keep=1000)
+    memory = ConnectionMemory(pool, MemoryBudget(64 * MIB), retry=Mock(), disk_in_use=Mock())
+    for _ in range(3 * ARENAS_KEPT):
+        memory.hold_until_sent(MIB, pool.take())
+        memory.some_unsent(MIB)
+    memory.all_sent()
+    assert len(pool._free) == ARENAS_KEPT

@@ -2,6 +2,7 @@
 
 import random
 import socket
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,6 +11,7 @@ from pyiscsi_target.server.transport.sendmsg import (
     IOV_MAX,
     PLAIN_SEND_LENGTH,
     send_all_now,
+    send_piece,
     sender_of,
 )
 
@@ -132,6 +134,20 @@ def test_partial_sends_of_any_length_deliver_everything(limit):
     buffers: list[bytes | bytearray | memoryview] = [b"ab", b"", b"c", bytearray(b"defg"), b"", b""]
     assert send_all_now(send, buffers)
     assert taken == b"abcdefg"
+
+
+@pytest.mark.parametrize("length", range(1, 10))
+def test_a_piece_has_exactly_its_length_and_leaves_the_rest(length):
+    send, taken = counting(2)
+    buffers = [b"ab", b"", b"c", bytearray(b"defg"), b""]
+    assert send_piece(send, buffers, length)
+    assert (taken, b"".join(buffers)) == (b"abcdefg"[:length], b"abcdefg"[length:])
+
+
+def test_a_piece_stops_at_a_full_socket():
+    buffers = [b"ab", b"cdefg"]
+    assert not send_piece(Mock(side_effect=[3, BlockingIOError]), buffers, 5)
+    assert b"".join(buffers) == b"defg"
 
 
 def test_fast_reader_does_not_monopolize_the_server():
