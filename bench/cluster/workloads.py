@@ -175,20 +175,47 @@ _SCAN_BYTES = 512 * KIB
 _SCAN_DEPTH = 8
 # A scan stops at the end of the disk, because a second pass would be cached.
 _SCAN_COMMANDS = LARGE.image_bytes // _SCAN_BYTES - _SCAN_DEPTH
-_SCAN_ARGUMENTS = f"-b {_SCAN_BYTES} -s -d {_SCAN_DEPTH} -c {_SCAN_COMMANDS}"
-_COMMITS = tuple(
-    Workload(
-        f"commits-{name}-{node_count}",
-        f"{load.capitalize()} during {whose} commits",
-        f"{arguments} -n {node_count} {log_option} {{log_lun}}",
+_SCAN_ARGUMENTS = f"-b {_SCAN_BYTES} -s -d {_SCAN_DEPTH}"
+_SCAN = Workload("scan", "uncached scan", f"{_SCAN_ARGUMENTS} -c {_SCAN_COMMANDS}")
+_CACHED_SCAN = Workload("cached-scan", "cached scan", _SCAN_ARGUMENTS, Disk.CACHED, SMALL)
+
+
+def _with_commits(load: Workload, node_count: int) -> Workload:
+    """Return a load during which its only node commits, or a second node that does nothing else."""
+    log_option = "-l" if node_count == 1 else "-L"
+    whose = "the same node's" if node_count == 1 else "another node's"
+    return replace(
+        load,
+        name=f"commits-{load.name}-{node_count}",
+        title=f"{load.title.capitalize()} during {whose} commits",
+        arguments=f"{load.arguments} -n {node_count} {log_option} {{log_lun}}",
         formats=(VHDX,),
-        commits_title=f"Commits during {whose} {load}",
+        commits_title=f"Commits during {whose} {load.title}",
     )
-    for name, load, arguments in (
-        ("checkpoint", "checkpoint", _CHECKPOINT.arguments),
-        ("scan", "uncached scan", _SCAN_ARGUMENTS),
+
+
+_COMMITS = (
+    *(
+        _with_commits(load, node_count)
+        for load in (replace(_CHECKPOINT, title="checkpoint"), _SCAN)
+        for node_count in (1, 2)
+    ),
+    _with_commits(_CACHED_SCAN, 2),
+    *(
+        _with_commits(load.variant("threads", "thread route", route=Route.THREADS), 2)
+        for load in (_SCAN, _CACHED_SCAN)
+    ),
+)
+_SCANS = tuple(
+    replace(
+        load,
+        name=f"{load.name}-{node_count}",
+        title=f"{load.title.capitalize()} from {nodes}",
+        arguments=f"{load.arguments} -n {node_count}",
+        formats=(VHDX,),
     )
-    for node_count, log_option, whose in ((1, "-l", "the same node's"), (2, "-L", "another node's"))
+    for load in (_SCAN, _CACHED_SCAN)
+    for node_count, nodes in ((1, "one node"), (2, "two nodes"))
 )
 _GIGABIT = tuple(
     load.variant("gigabit", formats=(VHDX,), uses_link=True)
@@ -281,6 +308,7 @@ _CEPH = tuple(
 )
 WORKLOADS = (
     *_CLUSTER,
+    *_SCANS,
     *_COMMITS,
     *_GIGABIT,
     *_THREADS,
