@@ -89,8 +89,8 @@ class TimeSlice:
     """The current time slice of one connection."""
 
     __slots__ = (
-        "_clock",
         "_large_until_s",
+        "_loop",
         "_memory",
         "_slices",
         "_takes_turns",
@@ -104,18 +104,18 @@ class TimeSlice:
     def __init__(self, slices: TimeSlices, memory: ConnectionMemory) -> None:
         self._slices = slices
         self._memory = memory
-        self._clock = asyncio.get_running_loop().time
+        self._loop = asyncio.get_running_loop()
         self._takes_turns = False
         self._large_until_s = -inf
         self.host: str | None = None  # only in a normal session
-        self.began_s = self._clock()
+        self.began_s = self._loop.time()
         self.flush_length = FLUSH_LENGTH
         self.is_next_scheduled = False
         self.has_sent_piece = False  # whoever sets this must schedule the next time slice
 
     def begin(self) -> float:
         """Begin a time slice, and return the time."""
-        now_s = self.began_s = self._clock()
+        now_s = self.began_s = self._loop.time()
         if self.host is not None:
             if now_s > self._large_until_s:
                 self._slices.record_small_commands(self.host, now_s)
@@ -141,7 +141,7 @@ class TimeSlice:
 
     def record_large_send(self) -> bool:
         """Record that more than `LARGE_LENGTH` is unsent. Return whether it goes out in pieces."""
-        self._large_until_s = self._clock() + RECENT_S
+        self._large_until_s = self._loop.time() + RECENT_S
         return self._takes_turns
 
     def has_had_turn(self) -> bool:
@@ -149,5 +149,5 @@ class TimeSlice:
         return self.has_sent_piece and self._memory.has_arena_data
 
     def is_over(self) -> bool:
-        took_s = self._clock() - self.began_s
+        took_s = self._loop.time() - self.began_s
         return took_s > TIME_SLICE_S or self._slices.are_short(took_s) or self.has_had_turn()

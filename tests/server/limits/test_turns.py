@@ -184,10 +184,11 @@ async def test_a_discovery_session_is_not_another_host(tmp_path):
 
 async def test_turns_end_when_the_other_host_also_scans_or_falls_silent(monkeypatch):
     monkeypatch.setattr(time_slices, "RECENT_S", RECENT_S)
-    slices, clock = TimeSlices(), SimpleNamespace(now_s=0.0)
+    slices = TimeSlices()
+    clock = SimpleNamespace(now_s=0.0, time=lambda: clock.now_s)
     first, second = TimeSlice(slices, None), TimeSlice(slices, None)
     for time_slice, host in ((first, INITIATOR), (second, OTHER_HOST)):
-        time_slice.host, time_slice._clock = host, lambda: clock.now_s
+        time_slice.host, time_slice._loop = host, clock
 
     def first_takes_turns(*steps_of_second):
         """Repeat the steps for longer than anything counts as recent."""
