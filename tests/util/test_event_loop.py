@@ -111,6 +111,15 @@ def test_yielded_work_continues_while_asyncio_is_busy(run):
     assert run(main()) == ["yielded"]
 
 
+def test_the_loop_does_not_sleep_while_work_has_yielded(run):
+    async def main():
+        reactor, done = running_reactor(), asyncio.Event()
+        reactor.call_next_round(lambda: reactor.call_next_round(done.set))
+        return await done.wait()
+
+    assert run(main())
+
+
 def test_a_timer_that_a_reader_sets_ends_the_sleep(run, add_reader):
     async def main():
         loop = asyncio.get_running_loop()

@@ -5,6 +5,7 @@ import random
 import socket
 from collections import Counter
 from contextlib import asynccontextmanager
+from functools import partial
 from math import inf
 from types import SimpleNamespace
 
@@ -15,6 +16,8 @@ from pyiscsi_target.iscsi.constants import TaskManagement
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.server.limits import time_slices
 from pyiscsi_target.server.limits.time_slices import PIECE_LENGTH, RECENT_S, TimeSlice, TimeSlices
+from pyiscsi_target.server.transport.sendmsg import send_nothing
+from pyiscsi_target.storage.filters import FilterStore
 from pyiscsi_target.util.event_loop import running_reactor
 from tests.support.protocol.multiple_connections import BLOCK, Connections, config_with
 from tests.support.protocol.peer import INITIATOR
@@ -32,6 +35,25 @@ def _without_time_limits(monkeypatch):
     monkeypatch.setattr(time_slices, "TIME_SLICE_S", inf)
     monkeypatch.setattr(time_slices, "SHORT_SLICE_S", inf)
     monkeypatch.setattr(time_slices, "RECENT_S", inf)
+
+
+class MissingStore(FilterStore):
+    """Every read misses the cache, and is submitted."""
+
+    def __init__(self, inner):
+        super().__init__(inner)
+        self.submitted = []
+
+    def read_now(self, offset_bytes, into):
+        return False
+
+    def submit_read(self, offset_bytes, length_bytes, on_complete, token):
+        self.submitted.append(partial(on_complete, [(token, bytes(length_bytes))]))
+        return True
+
+    def complete(self):
+        while self.submitted:
+            self.submitted.pop(0)()
 
 
 class Scan:
@@ -70,7 +92,7 @@ class Scan:
 
     async def measure(self, read_bytes=READ_BYTES):
         """Run the reads on a socket that is never full. Return the most bytes of one round."""
-        self.connection._send = self._discard
+        self.connection._send = self.discard
         self._count_rounds()
         self.start(read_bytes=read_bytes)
         await self.wait_until_sent(READS * read_bytes)
@@ -80,7 +102,7 @@ class Scan:
         await self.live.until(lambda: self.sent_bytes >= length)
         await self.live.until(lambda: not self.connection._engine.outgoing)
 
-    def _discard(self, buffers):
+    def discard(self, buffers):
         length = sum(map(len, buffers))
         self.sent_by_round[self._round] += length
         return length
@@ -129,6 +151,7 @@ async def waiting_write(scan, monkeypatch):
     *_, tag = scan.start(scan.write)
     await scan.wait_for_first_piece()
     assert len(scan.connection._backlog) == READS
+    assert not scan.connection._writing, "that would count as a sign of life"
     yield tag
     monkeypatch.setattr("pyiscsi_target.server.connection.PIECE_LENGTH", PIECE_LENGTH)
     release()
@@ -156,12 +179,12 @@ async def test_a_cached_scan_reads_no_further_ahead_than_it_sends(tmp_path):
             unsent.append(statistics.read_bytes - scan.sent_bytes)
             return discard(buffers)
 
-        discard, scan._discard = scan._discard, record_unsent
+        discard, scan.discard = scan.discard, record_unsent
         await scan.measure()
         assert max(unsent) <= READ_BYTES
 
 
-async def test_cache_misses_start_together_and_are_sent_in_pieces(tmp_path):
+async def test_reads_of_the_slow_path_are_sent_in_pieces(tmp_path):
     async with scanning(tmp_path) as (scan, _):
         store = scan.live.hold()
         measured = asyncio.create_task(scan.measure())
@@ -169,6 +192,23 @@ async def test_cache_misses_start_together_and_are_sent_in_pieces(tmp_path):
             await store.begun.get()
         store.gate.set()
         assert await measured <= PIECE_LENGTH
+
+
+async def test_cache_misses_are_submitted_between_two_turns(tmp_path, monkeypatch):
+    async with scanning(tmp_path) as (scan, _):
+        unit = scan.live.app._units["disk"]
+        store = unit.store = MissingStore(unit.store)
+        scan.connection._send = scan.discard
+        release = scan.hold_next_turn(monkeypatch)
+        try:
+            for _ in range(2):
+                scan.start()
+                await scan.live.until(lambda: len(store.submitted) == READS)
+                store.complete()
+                assert READ_BYTES < scan.sent_bytes <= PIECE_LENGTH
+        finally:
+            store.complete()
+            release()
 
 
 async def test_two_sessions_of_one_host_take_no_turns(tmp_path):
@@ -268,7 +308,7 @@ async def test_no_command_starts_after_a_cold_reset(tmp_path, monkeypatch):
 
 async def test_the_last_pdu_before_a_close_does_not_wait_for_a_turn(tmp_path, monkeypatch):
     async with scanning(tmp_path) as (scan, _), waiting_write(scan, monkeypatch):
-        scan.connection._send = scan._discard
+        scan.connection._send = scan.discard
         scan.connection.announce_drop()
         assert not scan.connection._engine.outgoing
 
@@ -300,3 +340,17 @@ async def test_a_slow_reader_waits_for_its_socket_instead_of_turns(tmp_path):
         await scan.live.until(lambda: not connection._slice.is_next_scheduled)
         for tag in tags:
             assert len((await scan.peer.finish(tag)).data) == READ_BYTES
+
+
+async def test_turns_resume_when_a_full_socket_has_room_again(tmp_path, monkeypatch):
+    monkeypatch.setattr("pyiscsi_target.server.connection.PIECE_LENGTH", 4096)
+    async with scanning(tmp_path) as (scan, _):
+        connection = scan.connection
+        connection._send = send_nothing
+        release = scan.hold_next_turn(monkeypatch)
+        scan.start()
+        await scan.live.until(lambda: connection._writing)
+        connection._send = scan.discard
+        await scan.live.until(lambda: not connection._writing)
+        assert scan.sent_bytes == 4096
+        release()
