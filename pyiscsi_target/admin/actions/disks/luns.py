@@ -5,6 +5,7 @@ from pathlib import Path
 
 from ....config.load import config_error
 from ....config.model import Config
+from ....disks.identity.images import KnownDisks
 from ....server.identity.lun_history import LunDisks, known_luns
 from ....state.store import StateReader
 from ....util.errors import ErrorKind
@@ -49,6 +50,13 @@ def free_lun(
                 f'Disk "{disk}" has been {luns} of {target}, and gets LUN {previous[0]}. Initiators'
                 " that last used it at another LUN must log out and in again.",
             )
+        if previous and previous[0] != 0 and 0 not in others and _may_be_namesake(config, disk):
+            inform(
+                logging.WARNING,
+                f'Disk "{disk}" gets LUN {previous[0]} of {target}, which was last used under that'
+                " name. If it is a new disk that initiators have not seen yet, unmap it, and map it"
+                " again with --lun 0.",
+            )
         unused = [lun for lun in range(_MAX_AUTOMATIC_LUN + 1) if lun not in others]
         wanted = next(iter(previous or unused), None)
     if wanted is None:
@@ -67,6 +75,14 @@ def free_lun(
             " log out and in again, or they may mistake the new disk for the old one.",
         )
     return wanted
+
+
+def _may_be_namesake(config: Config, disk: str) -> bool:
+    """Return whether a disk was added earlier, and has taken the name of a former disk.
+
+    The LUN history has only names, so it cannot tell which of the two had a LUN.
+    """
+    return disk in config.disks and f"{disk}-old" in KnownDisks(config.server.state_dir)
 
 
 def _seen_luns(

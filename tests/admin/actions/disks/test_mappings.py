@@ -116,6 +116,21 @@ async def test_new_disk_gets_the_lowest_lun_with_a_warning_if_it_was_another_dis
         assert 'previously disk "a"' in added["warnings"][0]
 
 
+async def test_map_suggests_lun_0_only_for_a_disk_that_has_taken_a_former_name(tmp_path):
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path):
+        await change(file, "disk", "detach", "a")
+        await change(file, "disk", "unmap", "b")
+        returned = await change(file, "disk", "map", "b", "--dry-run")
+        assert returned["lun"] == 1
+        assert "--lun 0" not in str(returned["warnings"])
+
+        await change(file, "disk", "detach", "b")
+        await change(file, "disk", "add", "b", "1MiB", "--no-target")
+        namesake = await change(file, "disk", "map", "b", "--dry-run")
+        assert "--lun 0" in namesake["warnings"][0]
+
+
 @pytest.mark.slow
 async def test_lun_that_a_session_has_used_is_not_given_to_another_disk(tmp_path):
     file, config = tmp_path / "config.toml", {TARGET: {"luns": {0: "a"}}}
