@@ -130,6 +130,10 @@ async def survive_emergencies(text, lab):
     image.unlink()
     await run("serve")
     await run("backups restore FOLDER NAME")
+    newest = str(max(lab.directory.glob("backups/2*")))
+    await lab.run(inline(text, "disk clone NAME CLONE --no-target", NAME="logs", CLONE="saved"))
+    await lab.run(inline(text, "backups restore BACKUP NAME", BACKUP=newest, NAME="logs"))
+    await lab.run("pyiscsi-target disk detach saved")
 
     image.unlink()
     shutil.rmtree(lab.directory / "config.state")
