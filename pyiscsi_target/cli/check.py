@@ -29,6 +29,7 @@ from ..state.store import DryRunStore, StateError
 from ..storage.formats import ImageFormat
 from ..storage.schemes import image_path
 from ..storage.truncation import why_incomplete
+from .common.backup_guard import protect_server
 from .common.config_file import config_argument
 from .common.output import echo
 from .mounts import boot_order_warnings
@@ -65,6 +66,7 @@ def check(config: Path, config_only: bool) -> None:
     if config_only:
         echo(f"{config}: OK: {_summary(loaded)}")
         return
+    protect_server(config, loaded)
     sizes_bytes: dict[str, int] = {}
     problems = _host_problems(loaded, config, sizes_bytes)
     if not any(problem.key.endswith("web_certificate") for problem in problems):

@@ -24,6 +24,7 @@ from ..config.model import Config
 from ..state.store import require_state_dir
 from .common import completion
 from .common.actions import dry_run_option, make, run_action
+from .common.backup_guard import reject_original
 from .common.config_file import config_argument
 from .common.options import INITIATOR_NAME
 from .common.output import echo, echo_json, inform, json_option, plain, print_table
@@ -68,6 +69,8 @@ def reservations(
     loaded = load_config(config)
     log.configure("kv", logging.WARNING)  # damaged files are reported in the log
     require_state_dir(loaded.server.state_dir, config.absolute().parent)
+    if purged is not None or lost is not None:
+        reject_original(loaded.server.state_dir)
     context = ActionContext(config, dry_run=dry_run, inform=inform)
     if purged is not None:
         purge = make(PurgeRegistrations, {"initiator": purged})

@@ -14,7 +14,8 @@ from ..backup.restore.server import RestoreOptions
 from ..backup.restore.server import restore as restore_server
 from ..config.load import load_config
 from ..config.messages import spell
-from ..util.errors import ExpectedError
+from ..util.errors import ExpectedError, UsageError
+from .common.backup_guard import is_original
 from .common.options import PORTAL
 from .common.output import echo, inform, progress_bar
 from .common.results import add_result, json_result
@@ -83,6 +84,9 @@ def restore(
     source, directory = local_directory(folder), local_directory(into)
     if not source.is_dir():
         raise click.BadParameter(f"Directory {folder!r} does not exist.", param_hint="FOLDER")
+    if any(map(is_original, directory.resolve().parents)):
+        message = "is inside a backup, and would be deleted with it; use another directory"
+        raise UsageError(f"{directory}: {message}")
     if not (yes or as_copy or dry_run):
         click.confirm(_QUESTION, abort=True, err=True)
     options = RestoreOptions(

@@ -121,6 +121,13 @@ def require_distinct_files(config: Config, path: Path, before: Config | None = N
     files = _exclusive_files(config)
     if before is not None and files.items() <= _exclusive_files(before).items():
         return
+    resolved = real_paths(files)
+    if messages := [*_check_shared_files((name, resolved.get(name)) for name in files)]:
+        raise ConfigError(path, _locate(config.source.text, messages))
+
+
+def real_paths(files: Mapping[str, str]) -> dict[str, str]:
+    """Resolve the links in the values of `files`, and omit the paths that do not respond."""
     remaining = iter(files)
     resolved: dict[str, str] = {}
     finished = Event()
@@ -136,8 +143,7 @@ def require_distinct_files(config: Config, path: Path, before: Config | None = N
         Thread(target=resolve, daemon=True).start()
         if finished.wait(_RESOLVING_S):
             break
-    if messages := [*_check_shared_files((name, resolved.get(name)) for name in files)]:
-        raise ConfigError(path, _locate(config.source.text, messages))
+    return resolved.copy()  # a late thread may still add to it
 
 
 def _exclusive_files(config: Config) -> dict[str, str]:

@@ -9,7 +9,7 @@ import logging
 import os
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import wraps
 from pathlib import Path
@@ -190,6 +190,10 @@ class Action(BaseModel, ABC):
                 value = getattr(self, name)
                 disks += value if isinstance(value, tuple) else [value]
         return [disk_lock(config, disk) for disk in disks]
+
+    def written_disks(self) -> Sequence[str]:
+        """Return the disks, by name or by file, whose existing images or snapshots it changes."""
+        return ()
 
     @abstractmethod
     def run(self, context: ActionContext, /) -> Outcome:

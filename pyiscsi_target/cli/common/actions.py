@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args, get_origin
 
 import click
+from click.core import ParameterSource
 from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
@@ -23,6 +24,7 @@ from ...admin.actions.action import (
     has_config_option,
     option_of,
 )
+from ...admin.actions.configs import find_disk
 from ...admin.actions.context import ActionContext, Outcome
 from ...admin.actions.disk_inventory import list_disks
 from ...admin.actions.disks.image_files import ImageFiles
@@ -38,6 +40,7 @@ from ...config.values import MAX_SECRET_FILE_BYTES
 from ...util.errors import ExpectedError
 from ...util.user_text import TextFileError, decode_text, nonblank_lines
 from . import completion
+from .backup_guard import protect_config, protect_images
 from .config_file import (
     config_argument,
     config_for_disks,
@@ -68,6 +71,12 @@ _COMPLETERS: Mapping[str, completion.Completer | None] = {
     "target remove name": completion.targets,
 }
 
+# The advice for commands that users expect to accept several disks or backups.
+_ONE_AT_A_TIME = {
+    "backups restore": "restore one disk at a time, each from the same backup",
+    "backups delete": "delete one backup at a time",
+}
+
 _MISSING_DISKS = "Missing argument 'DISK...'."
 
 dry_run_option = click.option(
@@ -82,6 +91,8 @@ def command_of(action: type[Action]) -> click.Command:
     def run(
         config: Path | None, dry_run: bool, parent_folders: tuple[Path, ...] = (), **given: Any
     ) -> None:
+        if action.command in _ONE_AT_A_TIME and _has_extra_arguments(config):
+            raise click.UsageError(f"too many arguments; {_ONE_AT_A_TIME[action.command]}")
         if action is TakeSnapshot and not given["disks"]:
             if (config := config or config_for_disks(())) is None:
                 raise click.UsageError(_MISSING_DISKS)
@@ -123,7 +134,18 @@ def command_of(action: type[Action]) -> click.Command:
     for decorate in reversed([*arguments, *options, dry_run_option]):
         run = decorate(run)
     name = action.command.split()[-1]
-    return click.command(name, help=action.__doc__, short_help=action.summary)(run)
+    command = click.command(name, help=action.__doc__, short_help=action.summary)(run)
+    command.allow_extra_args = action.command in _ONE_AT_A_TIME  # `run` rejects them
+    return command
+
+
+def _has_extra_arguments(config: Path | None) -> bool:
+    """Return whether arguments are left over, or one too many has made FOLDER pass for CONFIG."""
+    context = click.get_current_context()
+    if context.args:
+        return True
+    is_argument = context.get_parameter_source("config") is ParameterSource.COMMANDLINE
+    return is_argument and config is not None and config.is_dir()
 
 
 def _warn_of_unrecorded_reservations(images: Sequence[str]) -> None:
@@ -259,6 +281,7 @@ def run_action(action: Action, context: ActionContext) -> None:
     Raises ExpectedError if nothing was changed, and ControlError if the server applied the change
     but part of it then failed.
     """
+    _protect_backups(action, context)
     if isinstance(action, RevertToSnapshot):
         outcome = action.run_after_silent_sessions(context, notice)
     else:
@@ -267,6 +290,19 @@ def run_action(action: Action, context: ActionContext) -> None:
         with suppress(ExpectedError):  # the action has succeeded, whatever happens now
             _add_list_entries(outcome.result, context.file)
     print_outcome(outcome, dry_run=context.dry_run)
+
+
+def _protect_backups(action: Action, context: ActionContext) -> None:
+    """Raise ExpectedError if the action would write to a backup's config, state or images."""
+    if isinstance(context, ImageFiles):
+        protect_images(*map(Path, context.names))
+        return
+    try:
+        config = context.load()
+    except ConfigError:  # the action reports it, unless it recreates the config
+        return
+    names = [find_disk(config, disk) for disk in action.written_disks()]
+    protect_config(context.file, config, filter(None, names))
 
 
 def _add_list_entries(result: Json, file: Path) -> None:

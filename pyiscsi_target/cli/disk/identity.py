@@ -24,6 +24,7 @@ from ...state.store import StateError, is_in_use
 from ...storage.schemes import image_path
 from ...util import shell
 from ..common import completion
+from ..common.backup_guard import protect_config
 from ..common.config_file import disk_config_argument
 from ..common.output import echo
 from ..common.results import add_result, json_result
@@ -52,6 +53,7 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
     copied directory forget the images and backup destinations of the original.
     """
     loaded = load_config(config)
+    protect_config(config, loaded)
     if all_disks == bool(disks):
         raise click.UsageError("specify either the disks or --all")
     names = [find_disk(loaded, disk) or disk for disk in disks] or list(loaded.disks)

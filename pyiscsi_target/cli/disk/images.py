@@ -28,7 +28,7 @@ from ...storage.directories import require_mounted
 from ...storage.file.locks import Locks
 from ...storage.formats import FORMATS, VHD_DYNAMIC_MAX_BYTES, ImageFormat, format_of
 from ...storage.images.check import check_image, repair_image
-from ...storage.images.children import create_child
+from ...storage.images.children import ancestors, create_child
 from ...storage.images.compact import compact_image
 from ...storage.images.convert import ImageWriter, copy_disk, open_writer, verify_copy
 from ...storage.images.in_ceph import describe_in_ceph, name_in_ceph, new_in_ceph
@@ -48,6 +48,7 @@ from ...storage.vhdx.journal.file import discard_journal
 from ...util.durability import sync_directory
 from ...util.files import remove, require_closed
 from ..common import completion
+from ..common.backup_guard import protect_images
 from ..common.config_file import image_config_argument
 from ..common.options import (
     DISK_SIZE,
@@ -121,6 +122,7 @@ def create(
     )
     image_format = FORMATS[format_name] if format_name else format_of(path)
     require_mounted(path)
+    protect_images(path)
     if force:
         require_no_snapshot(path)
         require_no_orphans(path)
@@ -243,6 +245,7 @@ def convert(
         return
     image_format = FORMATS[format_name] if format_name else format_of(target)
     require_mounted(target)
+    protect_images(target)
     if force:
         require_no_snapshot(target)
         require_no_orphans(target)
@@ -508,6 +511,7 @@ def repair(
     """
     image = find_image(disk, config, parent_folders)
     path, parent_folders = image.path, image.parent_folders
+    protect_images(path)
     image_format = FORMATS.get(image.format_name or "")
     found = before = asyncio.run(check_image(path, parent_folders, image_format))
     accepted = accepts_truncation and _accept_truncation(path)
@@ -573,6 +577,7 @@ def compact(config: Path | None, disk: str, parent_folders: tuple[Path, ...]) ->
     """
     image = find_image(disk, config, parent_folders)
     path = image.path
+    protect_images(path)
     with progress_bar("compacting") as progress:
         before = asyncio.run(compact_image(path, progress, image.parent_folders))
     add_result(path=path, file_bytes=path.stat().st_size, before_bytes=before)
@@ -591,6 +596,9 @@ def merge(config: Path | None, child: str, parent_folders: tuple[Path, ...]) -> 
     still intact; run the command again.
     """
     image = find_image(child, config, parent_folders)
+    with mapped_errors(image.path):
+        parents = ancestors(image.path, image.parent_folders)
+    protect_images(image.path, *parents[:1])
     with mapped_errors(image.path), progress_bar("merging") as progress:
         require_closed(image.path)  # after the merge, it is useless and must be deleted
         parent = asyncio.run(merge_image(image.path, progress, parent_folders=image.parent_folders))

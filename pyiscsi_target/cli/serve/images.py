@@ -47,6 +47,7 @@ from ...state.store import is_in_use
 from ...storage.schemes import image_path
 from ...util import shell
 from ...util.os_errors import reason
+from ..common.backup_guard import reject_original
 from ..common.config_file import DEFAULT_CONFIG, service_configs
 from ..common.container import volume
 from ..common.output import inform
@@ -90,6 +91,7 @@ def default_or_empty_config(options: Options) -> Path:
         create_empty_config(path, portals=options.portals, web=options.web)
         inform(logging.INFO, f"Created {path} without targets or disks.")
     elif options.portals or options.web is not None:
+        reject_original(path)
         if is_in_use(load_config(path).server.state_dir):
             raise ControlError(f"{path}: its server is already running")
         with edit_config(path) as edit:

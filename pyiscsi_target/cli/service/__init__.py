@@ -12,6 +12,7 @@ from ...service.firewall import portal_ports, rule_name
 from ...service.program import PRODUCT
 from ...util.errors import UsageError
 from ..check import check_host
+from ..common.backup_guard import protect_server
 from ..common.config_file import config_argument
 from ..common.group import Group
 from ..common.output import echo
@@ -52,6 +53,7 @@ def install(config: Path, name: str, firewall: bool, dry_run: bool) -> None:
     """
     system = windows()
     loaded, file = load_config(config), config.resolve()
+    protect_server(config, loaded)
     check_host(loaded, config)
     with system.installing():
         plan = registration.plan_service_install(system, name, loaded, file, firewall=firewall)

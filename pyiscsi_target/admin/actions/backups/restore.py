@@ -1,7 +1,7 @@
 """The action that restores a single disk from a backup."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
@@ -149,6 +149,11 @@ class RestoreDisk(Action):
 
     def locks(self, config: Config) -> list[Lock]:
         return [disk_lock(config, self._changed_disk(config)), source_lock(self.folder)]
+
+    def written_disks(self) -> Sequence[str]:
+        if self.as_copy or self.name:
+            return ()
+        return [self.disk]
 
     def run(self, context: ActionContext) -> Outcome:
         config, folder = context.load(), local_directory(self.folder)

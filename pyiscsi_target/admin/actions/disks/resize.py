@@ -6,7 +6,7 @@ expands and after it shrinks.
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -55,6 +55,9 @@ class Resize(Action):
     action: Literal["grow"] = "grow"
     disk: Disk
     size: Annotated[Text, SIZE, FormField("New size (currently {size_bytes})", "20 GiB")]
+
+    def written_disks(self) -> Sequence[str]:
+        return [self.disk]
 
     def run(self, context: ActionContext) -> Outcome:
         config, entered = context.load(), requested_size(self.size, context)

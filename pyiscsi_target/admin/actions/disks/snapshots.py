@@ -67,6 +67,9 @@ class _SnapshotAction(Action):
     snapshot: Annotated[Text, FormField("Snapshot", choices="snapshots")]
     disks: Disks
 
+    def written_disks(self) -> Sequence[str]:
+        return self.disks
+
     def run(self, context: ActionContext) -> Outcome:
         config = context.load()
         images = self.remaining(images_with_snapshots(config, context.file, self.disks))

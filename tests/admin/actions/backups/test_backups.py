@@ -258,3 +258,14 @@ def test_an_interrupted_restore_is_remembered_even_if_the_state_was_lost(lab, mo
     monkeypatch.setattr(restore_writing, "send_copy", fail)
     restore(lab, status=1)
     assert not can_be_opened(lab)
+
+
+def test_several_disks_or_backups_are_rejected_with_advice(lab, monkeypatch):
+    monkeypatch.chdir(lab.directory)
+    for config in ((), (lab.config,), ("--config", lab.config)):
+        output = run("backups", "restore", *config, lab.destination, "a", "b", status=2)
+        assert "one disk at a time" in output
+    (backup,) = lab.backups()
+    assert "one backup at a time" in run("backups", "delete", backup, backup, status=2)
+    output = run("backups", "restore", lab.destination, "a", "--config", lab.directory, status=2)
+    assert "at a time" not in output
