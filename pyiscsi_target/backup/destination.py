@@ -17,6 +17,7 @@ from pathlib import Path
 from ..disks.identity.document import DOCUMENT, Records, records_in, seeds_in
 from ..state.state_file import StateError, decode
 from ..storage.dirty_bitmap import BLOCK_BYTES
+from ..storage.file.allocation import space_used
 from ..storage.file.errors import open_error
 from ..storage.file.os_lock import lock_with_retries
 from ..storage.file_names import why_invalid
@@ -155,6 +156,19 @@ class Image:
     def release_marker(self) -> Path:
         """The file that exists if retention is to ignore this copy of a removed disk."""
         return self.backup.path / f"{RELEASED}{self.disk}"
+
+    def used_bytes(self, *, has_base: bool) -> int:
+        """Return the space that it takes with its checksums. Raises OSError.
+
+        If an earlier image of its family exists (`has_base`), what it shares with that is left out.
+        """
+        checksums = checksum_file(self.path)
+        checksum_bytes = 0
+        with suppress(FileNotFoundError):  # the first format has none
+            checksum_bytes = space_used(checksums, checksums.stat())
+        if has_base and self.entry.format == "raw":  # a reflink reports shared blocks as its own
+            return self.entry.written_bytes + checksum_bytes
+        return space_used(self.path, self.path.stat()) + checksum_bytes
 
     def why_denied(self) -> str | None:
         """Return the error if this process may not read the image or its checksums."""

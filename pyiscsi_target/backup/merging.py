@@ -6,7 +6,7 @@ read and written, so the cost follows the size of the change.
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, closing, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -123,18 +123,28 @@ def growth_bytes(parent: Path, child: Image) -> int:
     return min(growth, space_used(child.path, child.path.stat()))
 
 
+def future_merges(backups: list[Backup]) -> Iterator[tuple[Image, Image, int]]:
+    """Yield each VHDX child with its parent, and the child's space, which bounds their merge."""
+    for images in images_by_disk(backups).values():
+        for child, parent in pairwise(images):
+            if child.entry.format == "vhdx" and child.entry.family == parent.entry.family:
+                try:
+                    child_bytes = space_used(child.path, child.path.stat())
+                except OSError:  # an image that is missing cannot be merged anyway
+                    continue
+                yield child, parent, child_bytes
+
+
 def require_room_to_merge(backups: list[Backup], space: SpacePlan) -> None:
     """Raise OUT_OF_SPACE unless each VHDX chain can be shortened from its oldest image on.
 
     Otherwise no backup could be deleted from a full destination.
     """
     spare_bytes = space.spare_bytes()
-    for images in images_by_disk(backups).values():
-        for child, parent in pairwise(images):
-            if child.entry.format == "vhdx" and child.entry.family == parent.entry.family:
-                with suppress(OSError):  # an image that is missing cannot be merged anyway
-                    if space_used(child.path, child.path.stat()) > spare_bytes:
-                        space.require(growth_bytes(parent.path, child))
+    for child, parent, child_bytes in future_merges(backups):
+        if child_bytes > spare_bytes:
+            with suppress(OSError):  # the parent is missing
+                space.require(growth_bytes(parent.path, child))
 
 
 def unshare(image: Path, space: SpacePlan) -> None:

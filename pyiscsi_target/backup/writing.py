@@ -46,7 +46,7 @@ from .manifest import (
     write_manifest,
     write_private,
 )
-from .merging import require_room_to_merge
+from .merging import future_merges, require_room_to_merge
 from .origin import origin_of
 from .output_file import FileSystem, backup_space
 from .point_in_time import DiskLost, PointInTime, PointInTimeDisk
@@ -55,7 +55,10 @@ from .portable import persistent_disks, portable_config, portable_jobs, portable
 MAX_CHAIN = 32  # VHDX images that depend on each other; then a new full image begins
 CHECK_DAYS = 7  # between complete reads of a disk, and between verifications of its shared data
 
-_OVERHEAD_BYTES = 8 << 20  # the tables and the checksums of an image
+_HEADER_BYTES = 8 << 20  # what even the smallest image may take, with its share of the small files
+_DATA_PER_CHECKSUM_BYTE = 1000
+_SIZE_PER_BAT_BYTE = 1 << 17  # 8 bytes for each block
+_SIZE_PER_BITMAP_BYTE = 4096  # a bit for each sector
 _DAY_S = 86400
 _EARLY_S = 7200  # a nightly job starts at slightly different times, and clocks change by an hour
 
@@ -73,6 +76,7 @@ class Job:
     selected: Collection[str] = ()  # empty: all disks
     check_days: int = CHECK_DAYS
     bases: dict[str, Image] = field(default_factory=dict)
+    why_no_base: dict[str, str] = field(default_factory=dict)  # for disks with earlier images
     unverified: set[str] = field(default_factory=set)  # disks whose images are locked by a writer
     id: str = field(default_factory=lambda: secrets.token_hex(8))
 
@@ -86,6 +90,13 @@ class Job:
     def is_incremental(self) -> bool:
         """Whether an image in this destination can build on an earlier one."""
         return self.format == "vhdx" or self.file_system.has_reflinks
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether the holes in its images take no space."""
+        if self.format == "vhdx":
+            return self.file_system.allows_sparse_vhdx
+        return self.file_system.has_holes
 
     def is_due(self, last_s: float) -> bool:
         """Return whether a periodic check is due. It is also if the clock has been set back."""
@@ -108,19 +119,29 @@ class Job:
 
         `seeds` are the identities of the disks, because that image may be of another disk.
         """
+        if not self.is_incremental:
+            return
         for disk, images in images_by_disk(self.earlier).items():
-            newest = images[0].entry
-            length = sum(image.entry.family == newest.family for image in images)
-            if (
-                self.is_incremental
-                and images[0].is_good
-                and images[0].seed == seeds.get(disk)
-                and newest.family
-                and disk not in self.unverified
-                and newest.format == self.format
-                and (self.format == "raw" or length < MAX_CHAIN)
-            ):
+            if why := self._why_unfit_as_base(images, seeds.get(disk)):
+                self.why_no_base[disk] = why
+            else:
                 self.bases[disk] = images[0]
+
+    def _why_unfit_as_base(self, images: Sequence[Image], seed: str | None) -> str | None:
+        """Return why a new image cannot build on the first of a disk's images, if it cannot."""
+        newest = images[0]
+        if not newest.is_good:
+            return "its last backup is damaged or incomplete"
+        if newest.disk in self.unverified:
+            return "its last backup could not be verified"
+        if not newest.entry.family or newest.entry.format != self.format:
+            return "its last backup has another format"
+        if newest.seed != seed:
+            return "the last backup with its name has another WWN"
+        length = sum(image.entry.family == newest.entry.family for image in images)
+        if self.format == "vhdx" and length >= MAX_CHAIN:
+            return f"its chain of backups has reached {MAX_CHAIN} images"
+        return None
 
     def base_for(self, disk: PointInTimeDisk) -> Image | None:
         """Return the image to build on. A disk whose geometry has changed has none."""
@@ -146,18 +167,32 @@ class Job:
     def most_bytes(self, served: PointInTime) -> int:
         """Return a bound for the space that the backup needs, including the room for a merge."""
         total_bytes = 0
-        images = (image for backup in self.earlier for image in backup.images.values())
-        children = (one for one in images if one.entry.family != one.manifest.id)
-        merged = [one.entry.written_bytes for one in children if one.entry.format == "vhdx"]
+        merged = [child_bytes for _, _, child_bytes in future_merges(self.earlier)]
         for disk in served.disks:
             data_bytes = disk.size_bytes
-            if self.format == "vhdx" or self.file_system.has_holes:
-                data_bytes = data_bytes_at_most(image_path(disk.path, Path()), disk.size_bytes)
+            if self.format == "vhdx" or self.is_sparse:
+                source = image_path(disk.path, Path())
+                block_bytes = 0 if self.is_sparse else BLOCK_BYTES
+                data_bytes = data_bytes_at_most(source, disk.size_bytes, block_bytes=block_bytes)
             if self.base_for(disk) is not None:
                 data_bytes = served.changed_bytes.get(disk.name, data_bytes)
                 merged.append(data_bytes if self.format == "vhdx" else 0)
-            total_bytes += data_bytes + _OVERHEAD_BYTES
+            total_bytes += data_bytes + self._most_metadata_bytes(disk, data_bytes)
         return total_bytes + max(merged, default=0)
+
+    def _most_metadata_bytes(self, disk: PointInTimeDisk, data_bytes: int) -> int:
+        """Return a bound for the checksums and the tables of an image that stores this much."""
+        base = self.base_for(disk)
+        checked_bytes = data_bytes
+        if base is not None:  # its checksums also cover the data that it shares
+            checked_bytes += base.data_bytes
+        most_bytes = _HEADER_BYTES + checked_bytes // _DATA_PER_CHECKSUM_BYTE
+        if self.format == "vhdx" and not self.is_sparse:
+            most_bytes += disk.size_bytes // _SIZE_PER_BAT_BYTE
+        if self.format == "vhdx" and base is not None:
+            # A changed block needs at most one sector bitmap, which is as large as the block.
+            most_bytes += min(data_bytes, disk.size_bytes // _SIZE_PER_BITMAP_BYTE)
+        return most_bytes
 
     def require_same_server(self, served: PointInTime, is_copy: Callable[[], bool]) -> None:
         """Raise StorageError if the destination has the backups of another server.

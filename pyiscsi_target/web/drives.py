@@ -19,7 +19,6 @@ from ..backup.destination import backups_in, mount_point
 from ..config.model import Config
 from ..config.pipe import base_dir_of
 from ..storage.base import StorageError
-from ..storage.file.allocation import space_used
 from ..storage.schemes import image_path
 
 _Use = tuple[Path, dict[str, int]]  # a directory, and the bytes of each kind in it
@@ -88,10 +87,8 @@ def _backups(config: Config) -> Iterator[_Use]:
         with suppress(StorageError):
             families, total = set(), 0
             for image in (one for old in backups_in(folder)[::-1] for one in old.images.values()):
-                if (family := (image.disk, image.entry.family or image.backup.path)) in families:
-                    total += image.entry.written_bytes  # it shares the rest with an earlier one
-                    continue
+                family = (image.disk, image.entry.family or image.backup.path)
                 with suppress(OSError):
-                    total += space_used(image.path, image.path.stat())
+                    total += image.used_bytes(has_base=family in families)
                     families.add(family)
             yield folder, {"backups": total}

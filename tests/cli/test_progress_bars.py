@@ -80,6 +80,17 @@ def test_clone_advances_steadily_through_the_data_of_a_parent(lab, bars, options
     assert_steady(bars["copying"])
 
 
+def test_clone_advances_steadily_if_a_child_replaces_the_data_of_its_parent(lab, bars):
+    async def overwrite():
+        async with open_image(lab.directory / "a.vhdx", read_only=False) as store:
+            await store.write(START_BYTES, [b"y" * DATA_BYTES])
+
+    run("disk", "snapshot", "first", "a")
+    asyncio.run(overwrite())
+    run("disk", "clone", "a", "copy")
+    assert_steady(bars["copying"], 3 * DATA_BYTES // 2)
+
+
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("backup_format", ["vhdx", "raw"])
 def test_backup_verification_and_restores_advance_steadily(lab, bars, backup_format):

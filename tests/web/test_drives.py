@@ -5,6 +5,7 @@ import shutil
 import pytest
 
 from pyiscsi_target.client.cdbs import write_16
+from pyiscsi_target.storage.file.allocation import space_used
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.live import MIB
 from tests.support.system.capabilities import HOLES, needs
@@ -40,7 +41,9 @@ async def test_drive_shows_disks_snapshots_backups_and_growth(tmp_path):
         assert drive["disk"] == pytest.approx(6, abs=0.5)
         assert drive["snapshot"] == pytest.approx(2, abs=0.5)
         assert drive["growth"] == pytest.approx(98 + 50, abs=0.5)
-        assert 6 <= drive["backup"] < 12
+        images = tmp_path.glob("backups/*/config.disks/*")
+        used_bytes = sum(space_used(path, path.stat()) for path in images)
+        assert drive["backup"] == pytest.approx(used_bytes / MIB, abs=0.5)
 
         shutil.rmtree(tmp_path / "backups")
         assert (await drive_mib(page))["backup"] == 0

@@ -27,7 +27,7 @@ from ..jobs.destination import check_destination, missing_backup_folder
 from ..jobs.process import ActionRun, Run, RunProgress, RunResult, encode
 from ..monitoring.alerts.last_backups import running_lock
 from .all import action_of
-from .backups.backup import BackUp
+from .backups.backup import BackUp, FullReadReason
 from .backups.backups import VerifyBackups
 from .context import ActionContext
 
@@ -81,6 +81,7 @@ class Execution:
         self._cancel = cancel
         self._was_cancelled = False
         self._warnings: list[str] = []
+        self._reasons: list[str] = []
 
     def run(self, run: Run | ActionRun) -> RunResult:
         """Return the result, whatever the run raises. Blocking."""
@@ -92,14 +93,17 @@ class Execution:
             ending = "cancelled" if self._was_cancelled else "raised"
             result = RunResult.model_validate({"errors": [_describe(error)], "ending": ending})
         if isinstance(run, Run):
-            result.output[:0] = self._warnings
+            result.output[:0] = [*self._warnings, *self._reasons]
         else:
+            result.output += self._reasons  # a dialog shows only the first few lines
             result.warnings = self._warnings
         return result
 
     def _inform(self, level: int, text: str) -> None:
         if level >= logging.WARNING:
             self._warnings.append(text)
+        elif isinstance(text, FullReadReason):
+            self._reasons.append(text)
 
     @contextmanager
     def _step(self, step: str) -> Iterator[Callable[[int, int], None]]:

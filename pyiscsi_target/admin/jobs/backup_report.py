@@ -9,6 +9,7 @@ from typing_extensions import TypedDict
 
 from ...backup.catalog import Catalog, Order, lost_identities, unconfirmed_disks
 from ...backup.chains import Chains
+from ...backup.checksums import ZERO, read_records
 from ...backup.destination import (
     VERIFY_LOCK,
     Backup,
@@ -27,6 +28,7 @@ from ...disks.identity.document import load_records, seeds_of
 from ...log import iso_time
 from ...state.store import StateError, StateReader
 from ...storage.base import StorageError
+from ...storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES
 from ...util.times import time_in_message
 from ..control.command_line import command_line
 from ..monitoring.alerts.last_backups import (
@@ -38,6 +40,10 @@ from ..monitoring.alerts.last_backups import (
 )
 
 Status = Literal["ok", "incomplete", "damaged", "unreadable"]
+
+# A new backup reports its space if that exceeds what it has written by both of these.
+_NOTABLE_RATIO = 1.2
+_NOTABLE_BYTES = 4 << 20  # for each image, because even an empty one has headers
 
 
 class BackupDiskReport(TypedDict):
@@ -200,17 +206,41 @@ def kept_backups(
     return reports
 
 
-def describe_new_backup(new: Backup) -> Iterator[str]:
-    """Yield the sentences that report a backup that has just been written."""
+def describe_new_backup(new: Backup, *, is_sparse: bool) -> Iterator[str]:
+    """Yield the sentences that report a backup that has just been written. Blocking."""
     assert new.manifest is not None
-    entries = new.manifest.disks.values()
-    written = format_size(sum(entry.written_bytes for entry in entries))
-    shares = any(entry.family != new.manifest.id for entry in entries)
-    rest = "; the rest is shared with earlier backups" * shares
-    yield f"Created backup {new.path}: {written} written{rest}."
+    images = new.images.values()
+    written_bytes = sum(image.entry.written_bytes for image in images)
+    result = f"Created backup {new.path}: {format_size(written_bytes)} written"
+    with_data = [image for image in images if image.entry.records]
+    if with_data and all(map(_shares_data, with_data)):
+        result += "; the rest is shared with earlier backups"
+    yield f"{result}."
+    used_bytes = 0
+    for image in images:
+        with suppress(OSError):
+            used_bytes += image.used_bytes(has_base=image.entry.family != new.manifest.id)
+    extra_bytes = used_bytes - written_bytes
+    if used_bytes > written_bytes * _NOTABLE_RATIO and extra_bytes > len(images) * _NOTABLE_BYTES:
+        space = f"It takes {format_size(used_bytes)} of space"
+        if not is_sparse:
+            space += ", because images on this file system are not sparse"
+        yield f"{space}."
     if not is_named_after_its_time(new):
         when = time_in_message(new.manifest.time_s)
         yield f"It was made at {when}, and named so that it sorts after the previous backup."
+
+
+def _shares_data(image: Image) -> bool:
+    """Return whether a new image has at least one chunk of data that it has not written itself."""
+    if image.entry.family == image.manifest.id:
+        return False
+    data_bytes = 0
+    for _, digests in read_records(image.path, image.entry.size_bytes):
+        data_bytes += BLOCK_BYTES - digests.count(ZERO) * CHUNK_BYTES
+        if data_bytes >= image.entry.written_bytes + CHUNK_BYTES:
+            return True
+    return False
 
 
 def backup_report(

@@ -52,7 +52,7 @@ def check_destination(config: Config, file: str, destination: Path) -> Json:
     """Try a destination as the current process, without creating it. Blocking.
 
     Returns the `problem` with its remedy, or else the default `format`, the number of existing
-    `backups`, and a `warning`.
+    `backups`, a `warning`, and whether it `allows_sparse_vhdx`, which older servers leave out.
     """
     if is_backup(destination):
         return _unusable(f"{destination} is a backup itself; specify the directory above it")
@@ -60,11 +60,13 @@ def check_destination(config: Config, file: str, destination: Path) -> Json:
         return _unusable(why)
     probed = missing_backup_folder(config, destination) or destination
     try:
+        file_system = FileSystem.probe(probed)
         return {
             "problem": None,
             "format": default_format(probed),
             "backups": len(backups_in(destination)) if os.path.isdir(destination) else 0,
-            "warning": FileSystem.probe(probed).secrets_warning,
+            "warning": file_system.secrets_warning,
+            "allows_sparse_vhdx": file_system.allows_sparse_vhdx,
         }
     except StorageError as error:
         has_job = any(job.destination == destination for job in config.backup_jobs.values())

@@ -13,6 +13,7 @@ from ..raw import RawStore
 from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd
 from ..vhd.format import DiskType
+from ..vhdx.create import DEFAULT_BLOCK_BYTES
 from ..vhdx.disk import VhdxDisk
 from .orphans import parents_of
 
@@ -34,17 +35,28 @@ class ImageDescription:
     allocated_bytes: int  # the space that the file occupies
 
 
-def data_bytes_at_most(image: Path | None, size_bytes: int) -> int:
-    """Return an upper bound for the data of a disk, which may be in use. Blocking."""
+def data_bytes_at_most(image: Path | None, size_bytes: int, *, block_bytes: int = 0) -> int:
+    """Return an upper bound for the data of a disk, which may be in use. Blocking.
+
+    With `block_bytes`, the bound is for a copy that is not sparse, and stores whole blocks.
+    """
     with suppress(OSError):
         if image is not None and image.is_file():
             chain = (image, *parents_of(image))
+            if block_bytes:
+                *children_bytes, root_bytes = (file.stat().st_size for file in chain)
+                # Each of a child's small blocks may be the only one in a block of the copy.
+                factor = max(1, block_bytes // DEFAULT_BLOCK_BYTES[ImageKind.DIFFERENCING])
+                return min(size_bytes, root_bytes + factor * sum(children_bytes))
             return min(size_bytes, sum(space_used(one, one.stat()) for one in chain))
     return size_bytes
 
 
 def estimate_data_bytes(store: BackingStore) -> int:
-    """Return the space that an open image and its parents take, up to its size. Blocking."""
+    """Return the space of the largest file in an open image's chain, up to its size. Blocking.
+
+    Their sum can be many times the data, because a child mostly replaces blocks of its parents.
+    """
     used_bytes = 0
     image: BackingStore | None = store
     with suppress(OSError):
@@ -52,7 +64,7 @@ def estimate_data_bytes(store: BackingStore) -> int:
             path = Path(image.file.name)
             if not path.is_file():
                 break
-            used_bytes += space_used(path, path.stat())
+            used_bytes = max(used_bytes, space_used(path, path.stat()))
             image = getattr(image, "parent", None)
     if image is not None:  # such as a device, a Ceph image or a deleted file
         return store.size_bytes

@@ -66,6 +66,21 @@ def test_job_runs_at_its_time_and_its_backup_restores(tmp_path):
     assert "backup_jobs" not in (tmp_path / "new/config.toml").read_text("utf-8")
 
 
+@pytest.mark.exhaustive
+def test_job_says_why_it_reads_a_whole_disk_after_a_crash_and_a_restore(tmp_path):
+    config, backups = tmp_path / "config.toml", tmp_path / "backups"
+    reason = 'Disk "data": its changes were not tracked'
+    with serving(SETUP, tmp_path) as server:
+        run("backup", config, backups, "--format", "vhdx")
+        server.process.kill()
+    with serving(SETUP, tmp_path):
+        run("schedule", "add", config, "nightly", backups)
+        assert reason in run("schedule", "run", config, "nightly")
+        assert reason not in run("schedule", "run", config, "nightly")
+        run("backups", "restore", config, backups, "data")
+        assert reason in run("schedule", "run", config, "nightly")
+
+
 @contextmanager
 def waiting_job(directory):
     """Yield a server, its PID and that of a job, which waits for another command's lock."""

@@ -2,7 +2,7 @@
 
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -26,7 +26,7 @@ from ....backup.destination import (
 from ....backup.merging import require_room_to_merge
 from ....backup.offline_lock import is_locked
 from ....backup.output_file import FileSystem, backup_space
-from ....backup.point_in_time import PointInTime
+from ....backup.point_in_time import PointInTime, PointInTimeDisk
 from ....backup.pruning import (
     Pruner,
     StillNeeded,
@@ -70,6 +70,12 @@ from .backup_removal import remove_backups
 from .web_backups import is_permitted, outside_config
 
 
+class FullReadReason(str):
+    """A message that says why a whole disk is read. Unlike other progress, a job reports it."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
 class _Plan:
     """A backup that has passed all checks."""
@@ -104,8 +110,11 @@ class BackUp(Action):
     the same point in time, and hosts stay online. Snapshots are not included.
 
     After the first backup, only the changes are read and stored: with --format vhdx on any file
-    system, and with raw images where reflinks work. Once a week, a backup also verifies data that
-    it builds on, and reads the disks completely to check that no change was missed.
+    system, and with raw images where reflinks work. On Windows, NTFS and exFAT, each change takes
+    a whole block of 1 MiB, so a backup can still be as large as the disks' data.
+
+    Once a week, a backup also verifies data that it builds on, and reads the disks completely to
+    check that no change was missed.
 
     Exits with status 1 if a disk is missing or incomplete. The other disks are still saved.
     """
@@ -273,7 +282,8 @@ class BackUp(Action):
                     " WWN differs. The backups of that disk are kept too.",
                 )
         vhdx = context.wording(cli="With --format vhdx", web="In the VHDX format")
-        advice = f"{vhdx}, only the changes are stored."
+        stored = "changes" if file_system.allows_sparse_vhdx else "changed blocks of 1 MiB"
+        advice = f"{vhdx}, only the {stored} are stored."
         if image_format == "raw" and not file_system.has_holes:
             text = "has no sparse files, so every raw image takes the full size of its disk"
             context.inform(logging.WARNING, f"The file system of {folder} {text}. {advice}")
@@ -339,7 +349,7 @@ class BackUp(Action):
         show_backups(context.file, job.destination)
         plan.pruner.add(new)
         mismatch = _untracked_changes(context, job, new)
-        lines += describe_new_backup(new)
+        lines += describe_new_backup(new, is_sparse=job.is_sparse)
         errors += [problem for image in new.images.values() for problem in problems_of(image)]
         errors += [f'disk "{name}" is missing: {why}' for name, why in new.manifest.missing.items()]
         paths = interrupted_removals(job.destination) if no_room else []
@@ -407,17 +417,32 @@ class BackUp(Action):
                 ):
                     context.inform(logging.INFO, "Captured the point in time; hosts can continue.")
                     for disk in served.disks:
-                        if job.base_for(disk) is not None and not disk.only_changes:
-                            why = "its changes were not tracked"
-                            if disk.name in compare:
-                                why = "its periodic comparison with the last backup is due"
-                            text = f"{why}, so all of it is read"
-                            context.inform(logging.INFO, f'Disk "{disk.name}": {text}.')
+                        if why := _why_read_in_full(job, disk, compare):
+                            text = FullReadReason(f'Disk "{disk.name}": {why}.')
+                            context.inform(logging.INFO, text)
                     return write_backup(job, served, plan.too_large, progress)
             except ServerStarting:
                 context.inform(
                     logging.INFO, "A server is starting; the backup restarts through it."
                 )
+
+
+def _why_read_in_full(job: Job, disk: PointInTimeDisk, compared: Collection[str]) -> str | None:
+    """Return why all of a disk is read, if the user expects an incremental backup of it."""
+    if disk.only_changes:
+        return None
+    if disk.name in job.why_no_base:
+        return f"{job.why_no_base[disk.name]}, so all of it is read and stored"
+    if disk.name not in job.bases:
+        return None
+    if job.base_for(disk) is None:
+        return "its size or block size has changed, so all of it is read and stored"
+    if disk.name in compared:
+        return "its periodic comparison with the last backup is due, so all of it is read"
+    return (
+        "its changes were not tracked, as after a crash, a restore or a write by another program,"
+        " so all of it is read"
+    )
 
 
 def _warn_of_missing_secrets(

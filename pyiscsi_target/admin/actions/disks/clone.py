@@ -3,12 +3,14 @@
 import asyncio
 import logging
 import os
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal
 
 from pydantic import Field
 
+from ....backup.output_file import FileSystem
 from ....config.editing.edit import ConfigEdit, add_disk
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
@@ -16,7 +18,7 @@ from ....config.tables.fields import Reach, keys_reaching
 from ....disks.file_checks import require_created
 from ....disks.identity.detached import announce_new_image, take_announcement
 from ....disks.reserves import least_reserves
-from ....storage.base import ImageKind
+from ....storage.base import ImageKind, StorageError
 from ....storage.create import NewImage, new_image
 from ....storage.file.new_file import remove_leftovers
 from ....storage.formats import ImageFormat, format_of
@@ -26,6 +28,8 @@ from ....storage.images.snapshots import existing_snapshot, snapshot_size
 from ....storage.open import open_image, require_creatable
 from ....storage.schemes import image_path, is_volatile
 from ....storage.space import SpacePlan
+from ....storage.vhd.format import DEFAULT_BLOCK_BYTES as VHD_BLOCK_BYTES
+from ....storage.vhdx.create import DEFAULT_BLOCK_BYTES as VHDX_BLOCK_BYTES
 from ....util.errors import ErrorKind
 from ....util.files import discard
 from ....util.permissions import make_directories_for
@@ -83,7 +87,7 @@ class CloneDisk(Action):
             reject_drive(config, context.file, source, "cannot be cloned; attach another one")
             image = new_image_path(config, context.file, self.name, _clone_format(config, source))
             require_creatable(image, context.file.absolute().parent)
-            snapshot, most_bytes = self._check_source(context, config, source)
+            snapshot, most_bytes = self._check_source(context, config, source, image)
             quiet = replace(context, inform=lambda level, text: None)
             target, lun = self._add_to_config(quiet, edit, source, image)
             take_name(
@@ -128,15 +132,17 @@ class CloneDisk(Action):
             raise
 
     def _check_source(
-        self, context: ActionContext, config: Config, source: str
+        self, context: ActionContext, config: Config, source: str, clone: Path
     ) -> tuple[Path | None, int]:
         """Check the source, and return the snapshot's file if any, and a bound for its data."""
         if is_volatile(config.disks[source].path):
             raise config_error(context.file, ("disks", source), "a RAM disk cannot be cloned")
+        block_bytes = _whole_block_bytes(clone)
         if self.snapshot is not None:
             file = images_with_snapshots(config, context.file, [source])[source]
             snapshot = existing_snapshot(file, self.snapshot)
-            return snapshot, data_bytes_at_most(snapshot, snapshot_size(file, snapshot))
+            size_bytes = snapshot_size(file, snapshot)
+            return snapshot, data_bytes_at_most(snapshot, size_bytes, block_bytes=block_bytes)
         if (status := current_status(config)) is not None:
             require_support(config.server.state_dir, "forget_changes")  # as `point_in_time_of` does
         only_source = config.model_copy(update={"disks": {source: config.disks[source]}})
@@ -150,7 +156,7 @@ class CloneDisk(Action):
         if not is_ready:
             raise ControlError(f'disk "{source}" is unavailable: {info["problem"] or "not served"}')
         image = image_path(config.disks[source].path, Path())
-        return None, data_bytes_at_most(image, info["size_bytes"] or 0)
+        return None, data_bytes_at_most(image, info["size_bytes"] or 0, block_bytes=block_bytes)
 
     def _add_to_config(
         self, context: ActionContext, edit: ConfigEdit, source: str, image: Path
@@ -187,6 +193,19 @@ def _clone_format(config: Config, source: str) -> ImageFormat:
     file = image_path(config.disks[source].path, Path())
     is_file = file is not None and os.path.isfile(file)
     return config.disks[source].image_format if is_file else ImageFormat.VHDX
+
+
+def _whole_block_bytes(clone: Path) -> int:
+    """Return the block size of a new VHD or VHDX that will not be sparse, or else 0."""
+    image_format = format_of(clone)
+    if image_format is ImageFormat.RAW:
+        return 0
+    with suppress(StorageError):  # if it cannot be probed, the larger bound is still true
+        if FileSystem.probe(clone.parent).allows_sparse_vhdx:
+            return 0
+    if image_format is ImageFormat.VHD:
+        return VHD_BLOCK_BYTES
+    return VHDX_BLOCK_BYTES[ImageKind.DYNAMIC]
 
 
 def _copy_disk(
