@@ -61,6 +61,10 @@ class StorageError(ExpectedError):
         self.offset_bytes = offset_bytes
 
 
+class NoThread(StorageError):
+    """A request has failed because the system lets this process start no more threads."""
+
+
 class FlushFailed(StorageError):
     """A flush has failed, so cached writes may be lost and every later flush fails too."""
 
@@ -217,6 +221,7 @@ def deliver_completions(batches: Mapping[OnComplete, list[Completion]]) -> None:
 
 
 THREADS_PER_STORE = 8  # the number of blocking calls that run concurrently
+QUICK_EXTENTS = 8  # a query for at most this many is given only a few milliseconds of work
 COPIED_EXTENTS = 64  # per call of `copy_to`, so that the caller can stop between calls
 
 
@@ -357,7 +362,8 @@ class BackingStore(ABC):
         """Return the first `limit` extents of the range: ordered, contiguous and merged.
 
         There is at least one, and each consists of whole blocks. They may cover less than the range
-        if there are more than `limit`, or if searching further would be slow.
+        if there are more than `limit`, or if searching further would be slow. A caller that
+        searches a whole disk should ask for more than `QUICK_EXTENTS`.
         """
 
     async def copy_to(

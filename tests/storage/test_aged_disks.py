@@ -4,7 +4,9 @@ import os
 
 import pytest
 
-from pyiscsi_target.storage.base import ImageKind, StorageError, end_of
+from pyiscsi_target.storage.base import QUICK_EXTENTS, ImageKind, StorageError, end_of
+from pyiscsi_target.storage.blocks import extent_search
+from pyiscsi_target.storage.blocks.content import ExtentCursor
 from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file import new_file
 from pyiscsi_target.storage.formats import format_of
@@ -13,6 +15,7 @@ from pyiscsi_target.storage.images.convert import ImageWriter, copy_disk, verify
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.aged_disks import (
     PAGE,
+    Chain,
     aged_chain,
     all_extents,
     back_up,
@@ -68,13 +71,36 @@ async def test_work_depends_on_the_snapshots_and_hardly_on_their_writes(tmp_path
     assert deep.file_queries <= 8 * few.file_queries
 
 
-async def test_one_query_stops_early_on_a_fragmented_disk(tmp_path, monkeypatch):
-    chain = await aged_chain(tmp_path / "disk.vhdx", 4 * SIZE, 1, 200)
+async def test_quick_query_stops_early_where_a_backup_continues(tmp_path):
+    chain = await aged_chain(tmp_path / "disk.vhdx", 4 * SIZE, 1, 400)
     chain.add_child()
-    monkeypatch.setattr("pyiscsi_target.storage.blocks.extent_search._PIECES_MAX", 256)
     async with chain.open() as disk:
+        for limit in (1, QUICK_EXTENTS):
+            [extent] = await disk.extents(0, disk.size_bytes, limit)
+            assert end_of(extent) < disk.size_bytes
+        extent = await ExtentCursor().extent_at(disk, 0, disk.size_bytes)
+        assert end_of(extent) == disk.size_bytes
+
+
+async def test_snapshots_share_the_work_of_one_query(tmp_path, monkeypatch):
+    monkeypatch.setattr(extent_search, "_PIECES_MAX", 60)
+    chain = await aged_chain(tmp_path / "disk.vhdx", SIZE, 2, 60)
+    async with chain.open() as disk:
+        with counting() as work:
+            [extent] = await disk.extents(0, disk.size_bytes, 1024)
+    assert work.queried_ranges <= 60 // 2
+    assert end_of(extent) < MIB
+
+
+async def test_quick_query_reads_few_bitmaps_of_a_vhd(tmp_path):
+    chain = Chain(tmp_path / "disk.vhd", 64 * MIB)
+    async with chain.open() as disk:
+        for at in range(0, 64 * MIB, 2 * MIB):
+            await chain.write(disk, at, PAGE)
+    async with chain.open() as disk:
+        disk.file.anchors = False  # as on NTFS, where each block is one extent
         [extent] = await disk.extents(0, disk.size_bytes, 1)
-        assert end_of(extent) <= SIZE
+        assert end_of(extent) < disk.size_bytes
 
 
 @needs(ANCHORS)

@@ -2,7 +2,11 @@
 
 The search proceeds in batches. In a batch, each layer asks its parent once and its file once,
 however fragmented its blocks are, and any of them may shorten the batch. Batches start small and
-double, so that a caller who needs one extent does not pay for a thousand.
+grow, so that a caller who needs one extent does not pay for a thousand.
+
+Work is counted in pieces. A call starts no further batch once it has done its maximum, and in a
+batch, each layer does about an equal share of that maximum. A quick query has a much lower maximum,
+because some hosts send one before each read.
 
 Layers pass on only their holes, which are the extents that are not mapped. Whatever no layer has
 shown to be a hole is data.
@@ -13,7 +17,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from ..base import BackingStore, Extent, Provisioning, append, end_of
+from ..base import QUICK_EXTENTS, BackingStore, Extent, Provisioning, append, end_of
 from .layout import Layer, Piece, Source
 
 # A batch's budget limits both the blocks that each layer examines, and the holes in its file.
@@ -22,9 +26,19 @@ _BLOCK_COST = 4  # of a block in one piece, or a run of unallocated blocks
 _FRAGMENTED_BYTES_PER_COST = 64 << 10
 
 _PIECES_MAX = 1 << 13  # in all layers, after which no further batch starts
-_PIECES_PER_QUERY = 64  # take about as long as a call in a thread
+_QUICK_PIECES_MAX = 320
+_QUICK_GROWTH = 16  # instead of 2, because a quick query has time for only a few batches
+_PIECES_PER_LOAD = 16  # take about as long as reading a block's metadata
+_PIECES_PER_QUERY = 32  # take about as long as a call in a thread
 
 _Pieces = list[tuple[int, Piece]]  # consecutive, each with its offset in the disk
+
+
+class _Budget(NamedTuple):
+    """What each layer may examine in one batch."""
+
+    size: int  # see `_BUDGET_MAX`
+    pieces: int
 
 
 class _Batch(NamedTuple):
@@ -32,17 +46,22 @@ class _Batch(NamedTuple):
 
     holes: list[Extent]
     end_bytes: int
-    pieces: int = 0  # that were examined
+    pieces: int = 0  # the work that it took
 
 
 async def find_extents(image: Layer, start: int, end: int, limit: int) -> list[Extent]:
     """Return the first extents of [start, end), which may exceed `limit`. Raises StorageError."""
     found: list[Extent] = []
-    budget = limit
+    pieces_max, growth = _PIECES_MAX, 2
+    if limit <= QUICK_EXTENTS:
+        pieces_max, growth = _QUICK_PIECES_MAX, _QUICK_GROWTH
+    pieces_per_layer = -(-pieces_max // _count_layers(image))
+    size = 2 * limit
     pieces = 0
-    while start < end and len(found) <= limit and pieces < _PIECES_MAX:
-        budget = min(2 * budget, _BUDGET_MAX)
-        batch = await _search(image, start, end, budget)
+    while start < end and len(found) <= limit and pieces < pieces_max:
+        size = min(size, _BUDGET_MAX)
+        batch = await _search(image, start, end, _Budget(size, pieces_per_layer))
+        size *= growth
         pieces += batch.pieces
         for hole in batch.holes:
             if start < hole.offset_bytes:
@@ -55,9 +74,17 @@ async def find_extents(image: Layer, start: int, end: int, limit: int) -> list[E
     return found
 
 
-async def _search(layer: Layer, start: int, end: int, budget: int) -> _Batch:
+def _count_layers(store: BackingStore | None) -> int:
+    count = 0
+    while isinstance(store, Layer):
+        count += 1
+        store = store.parent
+    return count
+
+
+async def _search(layer: Layer, start: int, end: int, budget: _Budget) -> _Batch:
     """Search one batch in a layer and its parents."""
-    pieces = await _first_pieces(layer, start, end, budget)
+    pieces, examined = await _first_pieces(layer, start, end, budget)
     last_offset, last_piece = pieces[-1]
     end = last_offset + last_piece.length_bytes
     own = await _search_file(layer, pieces, end, budget)
@@ -68,31 +95,40 @@ async def _search(layer: Layer, start: int, end: int, budget: int) -> _Batch:
         holes.append(Extent(first, stop - first, Provisioning.DEALLOCATED))
     holes.sort(key=end_of)
     await asyncio.sleep(0)
-    examined = inherited.pieces + len(pieces) + _PIECES_PER_QUERY
+    examined += own.pieces + inherited.pieces
     return _Batch([*_within(holes, [(start, end)])], end, examined)
 
 
-async def _first_pieces(layer: Layer, position: int, end: int, budget: int) -> _Pieces:
-    """Return the pieces of as many blocks as the budget allows."""
+async def _first_pieces(
+    layer: Layer, position: int, end: int, budget: _Budget
+) -> tuple[_Pieces, int]:
+    """Return as many pieces as the budget allows, and the work that this took."""
     found: _Pieces = []
-    while position < end and budget > 0:
+    cost = examined = 0
+    while position < end and cost < budget.size and examined < budget.pieces:
+        loads_before = layer.loads
         pieces = await layer.next_pieces(position, end)
-        for piece in pieces:
+        for piece in pieces[: budget.pieces]:
             found.append((position, piece))
             position += piece.length_bytes
-        budget -= _BLOCK_COST
+        examined += len(pieces)
+        if layer.loads != loads_before:
+            examined += _PIECES_PER_LOAD
+        cost += _BLOCK_COST
         if len(pieces) > 1:
-            budget -= layer.block_bytes // _FRAGMENTED_BYTES_PER_COST
-    return found
+            cost += layer.block_bytes // _FRAGMENTED_BYTES_PER_COST
+    return found, examined
 
 
-async def _search_file(layer: Layer, pieces: _Pieces, end: int, budget: int) -> _Batch:
+async def _search_file(layer: Layer, pieces: _Pieces, end: int, budget: _Budget) -> _Batch:
     """Find the holes in those pieces that are in the layer's file."""
     stored = [(offset, piece) for offset, piece in pieces if piece.source is Source.FILE]
     if not (stored and layer.file.anchors):
         return _Batch([], end)
     ranges = [(piece.at_bytes, piece.at_bytes + piece.length_bytes) for _, piece in stored]
-    in_file = iter(await layer.file.extents(ranges, len(ranges) + budget))
+    extents = await layer.file.extents(ranges, len(ranges) + min(budget.size, budget.pieces))
+    examined = _PIECES_PER_QUERY + max(0, len(extents) - len(ranges))
+    in_file = iter(extents)
     holes: list[Extent] = []
     for position, piece in stored:
         stop = position + piece.length_bytes
@@ -101,15 +137,15 @@ async def _search_file(layer: Layer, pieces: _Pieces, end: int, budget: int) -> 
             if extent is None:
                 # The file system's blocks may be smaller than the disk's.
                 rest = -position % layer.capabilities.logical_block_bytes
-                return _Batch(holes, min(position + rest, stop))
+                return _Batch(holes, min(position + rest, stop), examined)
             if extent.state is not Provisioning.MAPPED:
                 holes.append(Extent(position, extent.length_bytes, extent.state))
             position += extent.length_bytes
-    return _Batch(holes, end)
+    return _Batch(holes, end, examined)
 
 
 async def _search_parent(
-    parent: BackingStore | None, pieces: _Pieces, end: int, budget: int
+    parent: BackingStore | None, pieces: _Pieces, end: int, budget: _Budget
 ) -> _Batch:
     """Find the holes in those pieces before `end` that come from the parent.
 
@@ -125,9 +161,9 @@ async def _search_parent(
     elif isinstance(parent, Layer):
         batch = await _search(parent, start, stop, budget)
     else:
-        extents = await parent.extents(start, stop - start, budget)
+        extents = await parent.extents(start, stop - start, min(budget.size, budget.pieces))
         unmapped = [extent for extent in extents if extent.state is not Provisioning.MAPPED]
-        batch = _Batch(unmapped, end_of(extents[-1]), len(extents))
+        batch = _Batch(unmapped, end_of(extents[-1]), _PIECES_PER_QUERY + len(extents))
     holes = [
         Extent(hole.offset_bytes, hole.length_bytes, Provisioning.DEALLOCATED)
         for hole in batch.holes

@@ -42,6 +42,7 @@ class Layer(BackingStore):
     parent: BackingStore | None
     block_bytes: int
     in_use: BlocksInUse
+    loads = 0  # how often the pieces of a block had to be loaded from the file
 
     @abstractmethod
     async def next_pieces(self, offset_bytes: int, end_bytes: int) -> list[Piece]:

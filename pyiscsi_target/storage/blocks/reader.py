@@ -95,6 +95,7 @@ class BlockReader(Layer):
     async def _known_pieces(self, block: int, start: int, end: int) -> list[Piece]:
         """Like `_pieces`, but loads missing metadata. Raises StorageError."""
         while (pieces := self._pieces(block, start, end)) is None:
+            self.loads += 1
             await self._load(block)
         return pieces
 

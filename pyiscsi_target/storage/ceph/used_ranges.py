@@ -8,6 +8,8 @@ from .calls import check, libraries
 _FAST_DIFF = 1 << 4  # RBD_FEATURE_FAST_DIFF: the image has a map of its objects
 _FAST_BYTES = 1 << 38  # scanned per call, which takes a tenth of a second
 _SLOW_BYTES = 1 << 30  # without the map, each object takes a request
+_QUICK_RANGES = 8  # `QUICK_EXTENTS`, which an older server that imports this module late lacks
+_QUICK_DIVISOR = 64  # a quick query scans only this fraction of those lengths
 _FULL = -1  # stops the iteration; librbd returns it
 
 _OnRange = ctypes.CFUNCTYPE(c_int, c_uint64, c_size_t, c_int, c_void_p)
@@ -25,6 +27,8 @@ def used_ranges(
     features = c_uint64()
     check(rbd.rbd_get_features(image, ctypes.byref(features)), name)
     length = _FAST_BYTES if features.value & _FAST_DIFF else _SLOW_BYTES
+    if limit <= _QUICK_RANGES:
+        length //= _QUICK_DIVISOR
     end_bytes = min(end_bytes, start_bytes + length)
     found: list[tuple[int, int]] = []
 

@@ -49,6 +49,7 @@ async def test_data_is_never_reported_as_a_hole(tmp_path, monkeypatch, suffix, s
         await chain.scatter(disk, 20)  # first writes, which are not flushed
         for limit, pieces_max in ((1024, 1 << 14), (3, 1 << 14), (1, 1)):
             monkeypatch.setattr(extent_search, "_PIECES_MAX", pieces_max)
+            monkeypatch.setattr(extent_search, "_QUICK_PIECES_MAX", pieces_max)
             for extent in await all_extents(disk, limit):
                 if extent.state is not Provisioning.MAPPED:
                     data = chain.content[extent.offset_bytes : end_of(extent)]

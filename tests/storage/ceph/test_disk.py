@@ -5,11 +5,17 @@ import random
 
 import pytest
 
-from pyiscsi_target.storage.base import Provisioning, StorageError, StorageFault, end_of
+from pyiscsi_target.storage.base import (
+    QUICK_EXTENTS,
+    Provisioning,
+    StorageError,
+    StorageFault,
+    end_of,
+)
 from pyiscsi_target.storage.ceph.disk import CephDisk
 from pyiscsi_target.storage.ceph.image import Image, Login, create_image
 from pyiscsi_target.storage.ceph.image_name import ImageName
-from tests.support.storage.images import MIB
+from tests.support.storage.images import GIB, MIB
 from tests.support.storage.store_copies import copy
 
 NAME = ImageName.parse("rbd/store")
@@ -93,6 +99,14 @@ async def test_extents_report_allocated_objects(disk):
     await disk.deallocate(OBJECT, OBJECT)
     [first, *_] = await disk.extents(0, SIZE, 100)
     assert first.length_bytes == 2 * OBJECT
+
+
+async def test_quick_query_scans_less_than_that_of_a_backup(disk):
+    await disk.resize(8 * GIB)
+    [quick] = await disk.extents(0, 8 * GIB, QUICK_EXTENTS)
+    [thorough] = await disk.extents(0, 8 * GIB, QUICK_EXTENTS + 1)
+    assert quick.state is Provisioning.DEALLOCATED
+    assert quick.length_bytes < thorough.length_bytes
 
 
 async def test_disk_grows_and_shrinks_only_over_empty_space(disk):
