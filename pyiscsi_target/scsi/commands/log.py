@@ -6,11 +6,11 @@ mandatory, reported as not available. Values can be neither saved nor changed.
 
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from construct import BitsInteger, BitStruct, Byte, Flag, GreedyBytes, Int16ub, Prefixed, Struct
 
-from ...storage.base import Provisioning
+from ...storage.base import QUICK_EXTENTS, Provisioning, end_of
 from ..limits import THRESHOLD_SET_BYTES
 from ..logical_unit import LogicalUnit
 from ..sense import invalid_cdb_field
@@ -42,7 +42,11 @@ SHARED_WITH_OTHERS = 0x02
 
 NOT_AVAILABLE = 0xFF  # of a temperature (SPC-5, Temperature log page)
 _COUNT_MAXIMUM = 0xFFFF_FFFF
+
+# The work of counting the used space is limited, because Windows resets a disk that takes too long.
+_EXACT_QUERIES = 3
 _EXTENTS_PER_QUERY = 1024
+_SAMPLES = 32
 
 # SPC-5 clause 7.3, log page structure
 LOG_PAGE = Struct(
@@ -112,19 +116,58 @@ def _verify_errors(lu: LogicalUnit, task: Task) -> Parameters:
     return _error_counters(lu.statistics.verify_bytes, lu.statistics.verify_errors)
 
 
+class _Gap(NamedTuple):
+    """A range that has not been searched, and the allocated share of the sample next to it."""
+
+    length_bytes: int
+    offset_bytes: int
+    share: float
+
+
+async def _search(lu: LogicalUnit, task: Task, start: int, end: int, limit: int) -> tuple[int, int]:
+    """Query the range once. Return the allocated bytes found, and where the search has ended."""
+    async with lu.tasks.query(task):
+        length_bytes = min(end, lu.store.size_bytes) - start  # the disk may have shrunk
+        if length_bytes <= 0:
+            return 0, end
+        extents = await lu.store.extents(start, length_bytes, limit)
+    allocated = [extent for extent in extents if extent.state is not Provisioning.DEALLOCATED]
+    return sum(extent.length_bytes for extent in allocated), end_of(extents[-1])
+
+
 async def _mapped_bytes(lu: LogicalUnit, task: Task) -> int:
-    """Return the number of allocated bytes on the disk."""
+    """Return the allocated bytes of the disk, or an estimate if a few queries cannot count them."""
+    size_bytes = lu.store.size_bytes
     offset = mapped = 0
-    while True:
-        async with lu.tasks.query(task):
-            store = lu.store
-            if offset >= store.size_bytes:
-                return mapped
-            extents = await store.extents(offset, store.size_bytes - offset, _EXTENTS_PER_QUERY)
-        for extent in extents:
-            if extent.state is not Provisioning.DEALLOCATED:
-                mapped += extent.length_bytes
-        offset = extents[-1].offset_bytes + extents[-1].length_bytes
+    for _ in range(_EXACT_QUERIES):
+        found_bytes, offset = await _search(lu, task, offset, size_bytes, _EXTENTS_PER_QUERY)
+        mapped += found_bytes
+        if offset == size_bytes:
+            return mapped
+    rest = _Gap(size_bytes - offset, offset, mapped / offset)
+    return mapped + await _estimate_mapped_bytes(lu, task, rest)
+
+
+async def _estimate_mapped_bytes(lu: LogicalUnit, task: Task, rest: _Gap) -> int:
+    """Estimate the allocated bytes of a range, by sampling the middle of its largest gap.
+
+    One sample passes over a long hole, so most of them fall where the data is, even on a huge disk.
+    """
+    gaps = [rest]
+    mapped = 0
+    for _ in range(_SAMPLES):
+        largest = max(gaps)
+        if not largest.length_bytes:
+            break
+        gaps.remove(largest)
+        start = largest.offset_bytes
+        end = start + largest.length_bytes
+        middle = start + largest.length_bytes // 2 // lu.block_size * lu.block_size
+        found_bytes, stop = await _search(lu, task, middle, end, QUICK_EXTENTS)
+        mapped += found_bytes
+        share = found_bytes / (stop - middle)
+        gaps += _Gap(middle - start, start, share), _Gap(end - stop, stop, share)
+    return mapped + sum(int(gap.share * gap.length_bytes) for gap in gaps)
 
 
 async def _logical_block_provisioning(lu: LogicalUnit, task: Task) -> Parameters:
@@ -132,7 +175,8 @@ async def _logical_block_provisioning(lu: LogicalUnit, task: Task) -> Parameters
 
     The available space is the file system's free space, if the store reports it.
     """
-    used_sets = -(-await _mapped_bytes(lu, task) // THRESHOLD_SET_BYTES)
+    mapped_bytes = await _mapped_bytes(lu, task)
+    used_sets = -(-min(mapped_bytes, lu.store.size_bytes) // THRESHOLD_SET_BYTES)
     used = _resources(USED_LBA_MAPPING_RESOURCE_COUNT, used_sets, DEDICATED_TO_LOGICAL_UNIT)
     async with lu.tasks.query(task):
         available_bytes = await lu.store.available_bytes()

@@ -4,7 +4,7 @@ import pytest
 
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
-from pyiscsi_target.storage.base import Extent, Provisioning
+from pyiscsi_target.storage.base import QUICK_EXTENTS, Extent, Provisioning
 from tests.support.storage.logical_unit import (
     data_of,
     field_of,
@@ -16,6 +16,7 @@ from tests.support.storage.logical_unit import (
 )
 
 MIB = 1 << 20
+GIB = 1 << 30
 THRESHOLD, CUMULATIVE, DEFAULT_THRESHOLD, DEFAULT_CUMULATIVE = range(4)
 
 
@@ -132,14 +133,80 @@ def test_available_resources_are_the_free_space_rounded_down(monkeypatch):
     assert parameters[1] == (3, (6).to_bytes(4) + b"\x02\0\0\0")
 
 
-def test_used_resources_cover_more_extents_than_one_query_returns():
-    lu = make_disk(size_bytes=6000 * 4096)
-    store_of(lu).provisioning = [
-        Extent(index * 4096, 4096, (Provisioning.MAPPED, Provisioning.DEALLOCATED)[index % 2])
-        for index in range(6000)
-    ]
+def used_bytes(lu):
     parameters = parameters_of(content_of(data_of(log_sense(lu, 0x0C)), 0x0C))
-    assert int.from_bytes(parameters[2][1][:4]) == -(-3000 * 4096 // MIB)
+    return int.from_bytes(parameters[2][1][:4]) * MIB
+
+
+def test_used_resources_cover_more_extents_than_one_query_returns():
+    lu = make_disk(size_bytes=3000 * MIB)
+    mapped = set(range(0, 2000, 2)) | {2500, 2777}
+    store_of(lu).provisioning = [
+        Extent(
+            index * MIB, MIB, Provisioning.MAPPED if index in mapped else Provisioning.DEALLOCATED
+        )
+        for index in range(3000)
+    ]
+    assert used_bytes(lu) == len(mapped) * MIB
+
+
+def answer_short(lu, data_ranges):
+    """Make each query end after 1 MiB of data, as on an aged disk. Return the list of limits."""
+    limits = []
+
+    async def extents(offset_bytes, length_bytes, limit):
+        end = offset_bytes + length_bytes
+        assert offset_bytes % lu.block_size == 0
+        assert offset_bytes < end <= lu.store.size_bytes
+        limits.append(limit)
+        for data in data_ranges:
+            if offset_bytes in data:
+                stop = min(end, data.stop, offset_bytes + MIB)
+                return [Extent(offset_bytes, stop - offset_bytes, Provisioning.MAPPED)]
+            if offset_bytes < data.start:
+                end = min(end, data.start)
+        return [Extent(offset_bytes, end - offset_bytes, Provisioning.DEALLOCATED)]
+
+    lu.store.extents = extents
+    return limits
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "data_ranges"),
+    [
+        (40 * GIB, [range(10 * GIB)]),
+        (40 * GIB, [range(GIB), range(15 * GIB, 33 * GIB)]),
+        (64 * 1024 * GIB, [range(10 * GIB)]),
+    ],
+)
+def test_used_resources_of_an_aged_disk_are_estimated_with_few_queries(size_bytes, data_ranges):
+    lu = make_disk(size_bytes=size_bytes)
+    limits = answer_short(lu, data_ranges)
+    assert used_bytes(lu) == pytest.approx(sum(map(len, data_ranges)), rel=0.1)
+    assert len(limits) <= 40
+    assert sum(limit > QUICK_EXTENTS for limit in limits) <= 3
+
+
+@pytest.mark.parametrize("size_bytes", [5 * MIB, 64 * 1024 * GIB])
+def test_estimate_for_a_full_disk_is_its_capacity(size_bytes):
+    lu = make_disk(size_bytes=size_bytes)
+    answer_short(lu, [range(size_bytes)])
+    assert used_bytes(lu) == size_bytes
+
+
+def test_used_resources_do_not_exceed_a_disk_that_shrinks_meanwhile():
+    lu = make_disk(size_bytes=GIB)
+    limits = answer_short(lu, [range(GIB)])
+    extents = lu.store.extents
+
+    async def shrinking(*arguments):
+        found = await extents(*arguments)
+        if len(limits) == 20:
+            lu.store.size_bytes = 100 * MIB
+        return found
+
+    lu.store.extents = shrinking
+    assert used_bytes(lu) == 100 * MIB
 
 
 def test_failed_extent_query_is_a_medium_error():
