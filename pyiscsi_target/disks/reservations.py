@@ -104,11 +104,11 @@ class KnownReservations:
 class StoredReservations(KnownReservations):
     """Reads and saves the reservations of disks (a `ReservationStore`)."""
 
-    def __init__(self, store: StateStore, boot_id: str) -> None:
+    def __init__(self, store: StateStore, boot_id: str, workers: Workers) -> None:
+        """`workers` must be dedicated, so that a hung disk cannot keep a node from taking over."""
         super().__init__(store, boot_id)
         self._store = store
-        # Dedicated threads, so that a hung disk cannot keep another node from taking over.
-        self._workers = Workers("reservations")
+        self._workers = workers
 
     def open(self, disk: str, *, is_server: bool = False) -> State:
         """Like `load`, but also create the files, so that later changes need no free space.

@@ -21,6 +21,7 @@ from ..scsi.sense import Asc
 from ..scsi.write_cache import change_cache_off_by
 from ..state.store import Document, StateError
 from ..storage.base import StorageError, StorageFault
+from ..storage.file.workers import Workers
 from ..storage.schemes import is_in_ceph
 from ..storage.unavailable import AbsentStore
 from ..util.tasks import periodically, uninterrupted
@@ -65,10 +66,13 @@ class ServedDisks:
         self._noticing: asyncio.Task[None] | None = None  # see `notice_lost_files`
         self._notice_by_s = 0.0  # when its callers stop waiting
         self._base_dir = base_dir
+        self._reservation_workers = Workers("reservations")
         self.offline = OfflineDisks(self.by_name, self.locks, self.run_in_background)
 
     async def open(self, config: Config, state: StateRouter) -> None:
         """Open all disks that can be opened now. The caller holds all locks. Raises StateError."""
+        # Busy disks can take all threads that the system allows, and fencing must still work.
+        self._reservation_workers.has_thread()
         self.use_state(state)
         self.offline.names = config.offline_disks
         await self.open_missing(config)
@@ -161,7 +165,7 @@ class ServedDisks:
     def use_state(self, state: StateRouter) -> None:
         self._state = state
         self._records = DiskRecords(state)
-        self._reservations = StoredReservations(state, read_boot_id())
+        self._reservations = StoredReservations(state, read_boot_id(), self._reservation_workers)
 
     def identities(self, config: Config) -> dict[str, Identity]:
         """Return the identities of all disks. Blocking. Raises StateError."""
@@ -327,3 +331,4 @@ class ServedDisks:
                 )
             timeout_s = REMINDER_S
         await asyncio.gather(*closing, *self._background)
+        self._reservation_workers.end_threads()

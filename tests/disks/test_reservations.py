@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from pyiscsi_target.client import Initiator, Portal, Reservations, Session
 from pyiscsi_target.disks.reservations import StoredReservations, document_name, read_boot_id
 from pyiscsi_target.log import fields_of
 from pyiscsi_target.scsi.reservations import (
@@ -18,9 +19,11 @@ from pyiscsi_target.scsi.reservations import (
 )
 from pyiscsi_target.state import state_file
 from pyiscsi_target.state.store import StateError, StateStore
+from pyiscsi_target.storage.file.workers import Workers
 from pyiscsi_target.util import durability
-from tests.support.protocol.peer import PATIENCE_S
+from tests.support.protocol.peer import INITIATOR, PATIENCE_S
 from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 ONE = ("iqn.2026-11.lab.example:one,i,0x400001370000", 1)
 TWO = ("iqn.2026-11.lab.example:zw\u00f6lf,i,0x400001370000", 2)
@@ -35,34 +38,38 @@ def store(tmp_path):
     opened.close()
 
 
+def stored(store, boot_id):
+    return StoredReservations(store, boot_id, Workers("reservations"))
+
+
 def states(aptpl):
     kinds = [Reservation(kind, None if kind in (7, 8) else TWO) for kind in ReservationType]
     return [State(KEYS, kind, 9, aptpl) for kind in (None, *kinds)]
 
 
 def test_a_disk_without_a_document_has_no_reservations(store):
-    assert StoredReservations(store, "boot").load(DISK) == NOTHING
+    assert stored(store, "boot").load(DISK) == NOTHING
 
 
 @pytest.mark.parametrize("state", [*states(True), *states(False)])
 async def test_server_restart_keeps_all_reservations(store, state):
-    await StoredReservations(store, "boot").save(DISK, state)
-    loaded = StoredReservations(store, "boot").load(DISK)
+    await stored(store, "boot").save(DISK, state)
+    loaded = stored(store, "boot").load(DISK)
     assert loaded == state
     assert list(loaded.registrations) == list(state.registrations)
 
 
 @pytest.mark.parametrize("state", states(True))
 async def test_aptpl_reservations_survive_a_reboot(store, state):
-    await StoredReservations(store, "boot").save(DISK, state)
+    await stored(store, "boot").save(DISK, state)
     after = State(state.registrations, state.reservation, 0, aptpl=True)
-    assert StoredReservations(store, "another boot").load(DISK) == after
+    assert stored(store, "another boot").load(DISK) == after
 
 
 @pytest.mark.parametrize("state", states(False))
 async def test_reservations_without_aptpl_are_cleared_by_a_reboot(store, state):
-    await StoredReservations(store, "boot").save(DISK, state)
-    assert StoredReservations(store, "another boot").load(DISK) == NOTHING
+    await stored(store, "boot").save(DISK, state)
+    assert stored(store, "another boot").load(DISK) == NOTHING
 
 
 async def test_saves_work_while_other_threads_hang(store):
@@ -74,7 +81,7 @@ async def test_saves_work_while_other_threads_hang(store):
         await asyncio.sleep(0)
         try:
             async with asyncio.timeout(PATIENCE_S):
-                await StoredReservations(store, "boot").save(DISK, State(KEYS))
+                await stored(store, "boot").save(DISK, State(KEYS))
         finally:
             released.set()
             await hanging
@@ -82,22 +89,22 @@ async def test_saves_work_while_other_threads_hang(store):
 
 async def test_reservations_cleared_by_a_reboot_do_not_return(store):
     """This holds across another restart, although loading does not rewrite the document."""
-    await StoredReservations(store, "first").save(DISK, State(KEYS, generation=3))
-    second = StoredReservations(store, "second")
+    await stored(store, "first").save(DISK, State(KEYS, generation=3))
+    second = stored(store, "second")
     assert second.load(DISK) == NOTHING
     await second.save(DISK, State({ONE: 1}, generation=1))
-    assert StoredReservations(store, "second").load(DISK) == State({ONE: 1}, generation=1)
+    assert stored(store, "second").load(DISK) == State({ONE: 1}, generation=1)
 
 
 async def test_server_logs_once_which_reservations_a_reboot_has_dropped(store, caplog):
     disks = {"dropped": State(KEYS), "kept": State(KEYS, aptpl=True), "unused": State(generation=2)}
     for name, state in disks.items():
-        await StoredReservations(store, "first").save(name, state)
-    StoredReservations(store, "first").open("dropped", is_server=True)
-    StoredReservations(store, "second").open("dropped")  # a command before the server starts
+        await stored(store, "first").save(name, state)
+    stored(store, "first").open("dropped", is_server=True)
+    stored(store, "second").open("dropped")  # a command before the server starts
     assert not caplog.messages
     for _ in range(2):
-        second = StoredReservations(store, "second")
+        second = stored(store, "second")
         opened = [second.open(name, is_server=True) for name in disks]
         assert opened == [NOTHING, disks["kept"], NOTHING]
     assert caplog.messages == ["reservations_dropped"]
@@ -105,14 +112,80 @@ async def test_server_logs_once_which_reservations_a_reboot_has_dropped(store, c
 
 
 async def test_start_after_a_reboot_logs_the_dropped_reservations(store, tmp_path):
-    await StoredReservations(store, "an earlier boot").save("disk", State(KEYS))
+    await stored(store, "an earlier boot").save("disk", State(KEYS))
     store.close()
     async with serving(config_of(tmp_path), tmp_path) as live:
         assert len(live.events("reservations_dropped")) == 1
 
 
+def refuse_threads(patch, name):
+    """Let no thread start whose name contains `name`, as at the limit on tasks."""
+    start = threading.Thread.start
+
+    def refuse(thread):
+        if name in thread.name:
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    patch.setattr(threading.Thread, "start", refuse)
+
+
+async def test_preempt_needs_no_new_thread_and_its_thread_ends_with_the_server(tmp_path):
+    kind = ReservationType.WRITE_EXCLUSIVE
+    threads_before = set(threading.enumerate())
+    async with (
+        serving(config_of(tmp_path), tmp_path) as live,
+        Session.connect(Portal(*live.address()), TARGET, Initiator(INITIATOR)) as owner,
+        Session.connect(Portal(*live.address()), TARGET) as rival,
+    ):
+        await owner.ready(0)
+        await rival.ready(0)
+        with pytest.MonkeyPatch.context() as patch:
+            refuse_threads(patch, "store")
+            await Reservations(owner, 0).register(1)
+            await Reservations(owner, 0).reserve(1, kind)
+            await Reservations(rival, 0).register(2)
+            await Reservations(rival, 0).preempt(2, 1, kind)
+        assert (await Reservations(rival, 0).read_reservation()).key == 2
+    remaining = set(threading.enumerate()) - threads_before
+    assert not [thread for thread in remaining if "reservations" in thread.name]
+
+
+async def test_server_starts_without_a_thread_for_reservations(tmp_path, monkeypatch):
+    start = threading.Thread.start
+    refuse_threads(monkeypatch, "reservations")
+    async with (
+        serving(config_of(tmp_path), tmp_path) as live,
+        Session.connect(Portal(*live.address()), TARGET) as node,
+    ):
+        await node.ready(0)
+        monkeypatch.setattr(threading.Thread, "start", start)
+        await Reservations(node, 0).register(1)
+        assert (await Reservations(node, 0).read_keys())[1] == [1]
+
+
+async def test_server_stops_while_a_save_hangs(tmp_path, monkeypatch):
+    has_begun, may_end, has_ended = threading.Event(), threading.Event(), threading.Event()
+
+    def hang(*arguments):
+        has_begun.set()
+        may_end.wait(PATIENCE_S)
+        has_ended.set()
+
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        reservations = live.app._disks._reservations
+        with monkeypatch.context() as patch:
+            patch.setattr(reservations._store, "save", hang)
+            saving = asyncio.create_task(reservations.save("disk", State(KEYS)))
+            await asyncio.to_thread(has_begun.wait, PATIENCE_S)
+        await live.drain()
+        assert not has_ended.is_set()
+        may_end.set()
+        await saving
+
+
 async def test_each_disk_has_its_own_reservations(store):
-    reservations = StoredReservations(store, "boot")
+    reservations = stored(store, "boot")
     await reservations.save("a", State({ONE: 1}))
     await reservations.save("b", State({TWO: 2}))
     assert reservations.load("a") == State({ONE: 1})
@@ -120,7 +193,7 @@ async def test_each_disk_has_its_own_reservations(store):
 
 
 async def test_a_failed_save_keeps_the_old_reservations(store, monkeypatch):
-    reservations = StoredReservations(store, "boot")
+    reservations = stored(store, "boot")
     await reservations.save(DISK, State({ONE: 1}))
     with monkeypatch.context() as patch:
 
@@ -137,7 +210,7 @@ async def test_a_failed_save_keeps_the_old_reservations(store, monkeypatch):
 @pytest.mark.parametrize("file", ["", ".1"])
 async def test_one_damaged_file_changes_nothing(store, file):
     """An older state, in which a preempted host could write, must not come back."""
-    reservations = StoredReservations(store, "boot")
+    reservations = stored(store, "boot")
     await reservations.save(DISK, State({ONE: 1, TWO: 2}))
     await reservations.save(DISK, State({TWO: 2}))
     (store.directory / f"{document_name(DISK)}.json{file}").write_text("{")
@@ -145,7 +218,7 @@ async def test_one_damaged_file_changes_nothing(store, file):
 
 
 async def test_reservations_of_a_newer_version_are_not_lost(store, monkeypatch):
-    reservations = StoredReservations(store, "boot")
+    reservations = stored(store, "boot")
     with monkeypatch.context() as patch:
         patch.setattr(state_file, "FORMAT", 3)
         await reservations.save(DISK, State({ONE: 1}))
@@ -173,14 +246,14 @@ DOCUMENT = {"boot_id": "boot", "generation": 1, "aptpl": False, "type": 5, "regi
 def test_invalid_document_marks_the_reservations_as_lost(store, wrong, caplog):
     """Commands are then rejected."""
     store.save(document_name(DISK), {**DOCUMENT, **wrong})
-    assert StoredReservations(store, "boot").load(DISK) == State(lost=True)
+    assert stored(store, "boot").load(DISK) == State(lost=True)
     assert [record.levelno for record in caplog.records] == [logging.ERROR]
     assert caplog.messages == ["reservations_lost"]
 
 
 async def test_two_damaged_files_mark_the_reservations_as_lost(store, caplog):
     """They remain lost until new ones are saved."""
-    reservations = StoredReservations(store, "boot")
+    reservations = stored(store, "boot")
     await reservations.save(DISK, State({ONE: 1}))
     await reservations.save(DISK, State({ONE: 1, TWO: 2}))
     for path in store.directory.glob(f"{document_name(DISK)}.json*"):

@@ -5,7 +5,7 @@ from math import inf
 from time import monotonic, time
 
 from ...log import log_bug_once, log_event, never_raises
-from ...storage.base import StorageError, StorageFault
+from ...storage.base import NoThread, StorageError, StorageFault
 from ..reservations import Request, ServiceAction, State
 from ..settings import DiskSettings
 from ..task import Nexus
@@ -36,6 +36,7 @@ class DiskMonitor:
         self._statistics = statistics
         self.is_reserved = False  # by a reservation of either kind
         self.last_failure: tuple[str, bool, float] | None = None  # reason, permanent, Unix time
+        self.lacked_thread = False  # whether that was the cause of `last_failure`
         self.last_out_of_space: tuple[str, float] | None = None  # reason, Unix time
         self.writing_hosts = WritingHosts()
         self.failover_watch = FailoverWatch(name)
@@ -104,6 +105,7 @@ class DiskMonitor:
             self.last_out_of_space = str(error), time()
         elif self.last_failure is None or not self.last_failure[1]:
             self.last_failure = str(error), error.is_permanent, time()
+            self.lacked_thread = isinstance(error, NoThread)
 
     @never_raises
     def checked(self, nexus: Nexus, *, reserves: bool = False) -> None:

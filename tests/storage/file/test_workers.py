@@ -184,6 +184,17 @@ async def test_result_of_a_cancelled_call_is_discarded():
     assert await asyncio.to_thread(discarded.get, timeout=10) == "done"
 
 
+async def test_ending_the_threads_waits_for_no_call_and_blocks_no_later_one(workers):
+    gate = Gate()
+    hung = asyncio.create_task(workers.run(gate))
+    await gate.has_begun()
+    workers.end_threads()
+    assert await workers.run(int) == 0
+    assert not gate.ended
+    gate.may_end.set()
+    assert await hung == "done"
+
+
 def refuse_threads(monkeypatch):
     def refuse(thread):
         raise RuntimeError("can't start new thread")

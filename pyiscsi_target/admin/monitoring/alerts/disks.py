@@ -8,6 +8,7 @@ from functools import partial
 from ....config.values import format_size
 from ....disks.disk import ServedDisk
 from ....server.running_config import RunningConfig
+from ....storage.base import THREADS_PER_STORE
 from ....storage.schemes import is_in_ceph
 from ....util import shell
 from ....util.remedy import Remedy
@@ -21,6 +22,10 @@ LOW_SPACE = 0.05  # as a fraction of the disk size; configs/alerts.yml uses the 
 ERRORS_S = 600.0  # the alert for I/O errors clears this long after the last one
 _TRASH = shell.advice(posix="the trash", windows="the Recycle Bin")
 _REOPEN = "Reopen the disk, then check its file systems on the initiators:"
+_RAISE_TASK_LIMIT = (
+    "Raise the server's limit on tasks (ulimit -u, systemd's TasksMax= or docker's --pids-limit)."
+    f" Each disk and each snapshot needs up to {THREADS_PER_STORE} threads."
+)
 
 
 @dataclass(slots=True)
@@ -138,6 +143,8 @@ class DiskAlerts:
         action: Remedy | str | None = None
         reason, is_permanent, time_s = failure
         remedy = f"Check the kernel log, and the health and free space of {_storage_of(disk)}."
+        if disk.unit.monitor.lacked_thread:
+            remedy = _RAISE_TASK_LIMIT
         if is_permanent:
             harm = "every flush fails"
             text = f'Every flush of disk "{disk.name}" fails, and recent writes may be lost'

@@ -57,6 +57,28 @@ async def test_io_errors_are_an_alert_for_a_while(tmp_path, monkeypatch):
         assert (await request(live, "status"))["problems"] == []
 
 
+async def test_disk_without_a_thread_blames_the_limit_and_not_the_storage(tmp_path, monkeypatch):
+    def refuse(thread):
+        raise RuntimeError("can't start new thread")
+
+    disks = {"disk": {"path": "disk.img", "size": MIB, "io_route": "threads"}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        live.allowed_error = "disk_error"
+        peer = await live.log_in()
+        unit = live.app._units["disk"]
+        unit.store.file._workers.end_threads()
+        with monkeypatch.context() as patch:
+            patch.setattr("pyiscsi_target.storage.file.workers.Thread.start", refuse)
+            write = await peer.command(write_16(0, 1), data=b"x" * 512, immediate_bytes=512)
+        assert write.status
+        (alert,) = (await request(live, "status"))["problems"]
+        assert "TasksMax" in alert["remedy"]
+        assert "storage" not in alert["remedy"]
+        unit.storage_failure(StorageError(StorageFault.MEDIUM, "bad sector"), writing=False)
+        (alert,) = (await request(live, "status"))["problems"]
+        assert "TasksMax" not in alert["remedy"]
+
+
 async def test_reaching_the_space_limit_is_one_alert_until_it_is_raised(tmp_path):
     """The image stops short of its limit, because its next block does not fit."""
     disk = {"path": "disk.vhd", "size": 64 * MIB, "space_limit": 8 * MIB, "space_warning": 0}
