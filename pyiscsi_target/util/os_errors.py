@@ -14,6 +14,7 @@ from .similar_names import SimilarNames
 
 VOLUME = "PYISCSI_TARGET_VOLUME"  # set by the Dockerfile: the mount point of the data directory
 _IN_USE = (32, 33)  # ERROR_SHARING_VIOLATION and ERROR_LOCK_VIOLATION are also mapped to EACCES
+_RAISE_LIMIT = "raise the limit (ulimit -Hn, systemd's LimitNOFILE= or docker's --ulimit nofile=)"
 
 _preferred_advice: Callable[[Path], str | None] | None = None
 
@@ -27,6 +28,8 @@ def prefer_advice(advise: Callable[[Path], str | None]) -> None:
 def reason(error: OSError) -> str:
     """Describe an error, with a hint if a volume is not mounted or belongs to another user."""
     text = error.strerror or (os.strerror(error.errno) if error.errno else str(error))
+    if error.errno == errno.EMFILE and sys.platform != "win32":
+        return f"{text}; {_RAISE_LIMIT}"
     if error.errno not in (errno.ENOENT, errno.EACCES, errno.EROFS) or not error.filename:
         return text
     file = Path(os.fsdecode(error.filename))

@@ -37,11 +37,13 @@ from ...server.reload.deferred_targets import without_pool
 from ...state.owned_object import OwnedByOther
 from ...state.pools import NoPool
 from ...state.store import DryRunStore, StateError, is_in_use, require_state_dir
-from ...storage.base import StorageError, StorageFault
+from ...storage.base import IoRoute, StorageError, StorageFault
 from ...storage.blocks.chain import Chain, ParentPaths
+from ...storage.file.engine.page_cache import direct_alignment
 from ...storage.formats import ImageFormat
 from ...storage.images.orphans import parents_of
 from ...util.errors import ExpectedError
+from ...util.files import open_file
 from ..control import ControlError, Json, NotRunning, ask
 from .web_process import Https, web_listeners
 
@@ -86,7 +88,7 @@ def host_problems(
             disks = _make(opened, config, stored_state)
             if not running["disks"]:  # otherwise the running server owns them, under its own limits
                 stored_state.require_free()
-                if why := descriptor_shortage(sum(disk.path is not None for disk in disks)):
+                if why := _descriptor_shortage(config, disks):
                     yield ("disks",), why
         except OwnedByOther as error:
             if not config.gateways:  # in a gateway pair, the other one may own the disks
@@ -97,6 +99,31 @@ def host_problems(
                 yield _STATE_DIR, str(error)
             return
         yield from _disks(opened, disks, running, sizes_bytes)
+
+
+def _descriptor_shortage(config: Config, disks: list[ServedDisk]) -> str | None:
+    """Return why the limit on open files is too low for the disks and their parents, or None."""
+    offline = config.offline_disks
+    staying_open = [disk for disk in disks if disk.name not in offline or disk.config.is_volatile]
+    in_chains = sum(map(_descriptors_of, staying_open))
+    return descriptor_shortage(sum(disk.path is not None for disk in disks), in_chains)
+
+
+def _descriptors_of(disk: ServedDisk) -> int:
+    """Count the descriptors of a disk's image and parents. Some file systems take two for each."""
+    if disk.path is None:
+        return 0
+    paths = [disk.path]
+    if disk.config.image_format is not ImageFormat.RAW:
+        paths += parents_of(disk.path)
+    count = len(paths)
+    if IoRoute(disk.config.io_route) is IoRoute.THREADS:
+        return count
+    for path in filter(os.path.isfile, paths):
+        with suppress(OSError), open(open_file(path, os.O_RDONLY), "rb") as file:
+            if direct_alignment(file.fileno()):
+                count += 1
+    return count
 
 
 def _without_missing_pools(config: Config) -> Generator[Message, None, Config]:

@@ -12,7 +12,8 @@ except ImportError:  # Windows
 # For state files, reopened disks, snapshots, the control socket and metrics.
 RESERVED = 128
 _FOR_SERVER = 32  # the server itself, with a few initiators
-_PER_IMAGE = 2  # per image: its data and its lock
+_FOR_SERVER_MIN = 18  # with one initiator, and nothing to spare
+_PER_IMAGE = 2  # at most
 CONNECTIONS_MAX = 4096
 SELECT_MAX = 512  # sockets that an event loop can watch on Windows
 _OPEN = "/dev/fd"
@@ -41,17 +42,21 @@ def room_for_connections(connections: int) -> int:
     return max(1, min(CONNECTIONS_MAX, soft - others - min(RESERVED, soft // 4)))
 
 
-def descriptor_shortage(files: int) -> str | None:
-    """Return why the hard limit is too low to serve this many images, or None if it suffices."""
+def descriptor_shortage(disks: int, in_chains: int) -> str | None:
+    """Return why the hard limit is too low to serve this many disks, or None if it suffices.
+
+    `in_chains` is the number of descriptors that the open images and their parents will take.
+    """
     if resource is None:
         return None
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = _FOR_SERVER + _PER_IMAGE * files
+    needed = max(_FOR_SERVER + _PER_IMAGE * disks, _FOR_SERVER_MIN + in_chains)
     if limit == resource.RLIM_INFINITY or needed <= limit:
         return None
     return (
-        f"{files} disks need {needed} open files, but the limit is {limit}; raise it to at least"
-        f" {needed + RESERVED} (ulimit -Hn, systemd's LimitNOFILE= or docker's --ulimit nofile=)"
+        f"the disks and their snapshots need {needed} open files, but the limit is {limit}; raise"
+        f" it to at least {needed + RESERVED} (ulimit -Hn, systemd's LimitNOFILE= or docker's"
+        " --ulimit nofile=)"
     )
 
 

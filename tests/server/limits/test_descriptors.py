@@ -6,7 +6,9 @@ import socket
 import sys
 
 import pytest
+from click.testing import CliRunner
 
+from pyiscsi_target.cli import main
 from pyiscsi_target.client import Portal, Reservations, Session
 from pyiscsi_target.server.limits import descriptors
 from pyiscsi_target.server.limits.descriptors import (
@@ -15,7 +17,11 @@ from pyiscsi_target.server.limits.descriptors import (
     descriptor_shortage,
     room_for_connections,
 )
+from pyiscsi_target.storage.base import IoRoute
+from pyiscsi_target.storage.open import open_store
+from pyiscsi_target.storage.request import DiskRequest
 from tests.support.servers.server import TARGET, Setup, events, serving
+from tests.support.storage.aged_disks import Chain
 from tests.support.system.process import run_tool, tool
 
 MIB = 1 << 20
@@ -46,9 +52,44 @@ def room(monkeypatch, soft, connections=0):
 )
 def test_shortage_is_reported_if_the_images_exceed_the_limit(monkeypatch, hard, files, is_enough):
     monkeypatch.setattr(descriptors, "resource", Limits(64, hard))
-    why = descriptor_shortage(files)
+    why = descriptor_shortage(files, files)
     assert (why is None) == is_enough
     assert why is None or f"the limit is {hard};" in why
+
+
+def lab_with_snapshots(directory, **settings):
+    """Return a lab whose only disk has three snapshots."""
+    chain = Chain(directory / "disk.vhdx", MIB)
+    for _ in range(3):
+        chain.add_child()
+    return Setup({"disk": {"path": chain.paths[-1], **settings}})
+
+
+def check(monkeypatch, config, limit):
+    monkeypatch.setattr(descriptors, "resource", Limits(limit, limit))
+    monkeypatch.setattr(descriptors, "_FOR_SERVER", 0)  # this margin would cover a few snapshots
+    return CliRunner().invoke(main, ["check", str(config)])
+
+
+@pytest.mark.parametrize("io_route", ["auto", "threads"])
+def test_check_counts_the_files_that_snapshots_take_here(tmp_path, monkeypatch, io_route):
+    setup = lab_with_snapshots(tmp_path, io_route=io_route)
+    config = setup.write(tmp_path)
+    request = DiskRequest(base=tmp_path, io_route=IoRoute(io_route))
+    before = len(os.listdir("/dev/fd"))
+    with open_store(str(setup.disks["disk"]["path"]), request):
+        needed = descriptors._FOR_SERVER_MIN + len(os.listdir("/dev/fd")) - before
+    assert check(monkeypatch, config, needed).exit_code == 0
+    result = check(monkeypatch, config, needed - 2)
+    assert result.exit_code == 1
+    assert f"the limit is {needed - 2};" in result.output
+
+
+def test_check_ignores_the_snapshots_of_a_closed_disk(tmp_path, monkeypatch):
+    setup = lab_with_snapshots(tmp_path)
+    setup.target = {"enabled": False}
+    limit = descriptors._FOR_SERVER_MIN + 2
+    assert check(monkeypatch, setup.write(tmp_path), limit).exit_code == 0
 
 
 @pytest.mark.parametrize("system", ["linux", "darwin"])

@@ -212,6 +212,16 @@ async def test_open_retries_if_the_file_was_replaced_before_locking(image, newer
     assert into == b"new"
 
 
+def test_lack_of_descriptors_is_not_mistaken_for_a_replaced_file(image, monkeypatch):
+    def refuse(path):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    monkeypatch.setattr(module, "_descriptor", refuse)
+    with pytest.raises(StorageError, match=r"Too many open files.*LimitNOFILE") as refused:
+        open_image(image, read_only=False)
+    assert refused.value.fault is not StorageFault.BUSY
+
+
 def test_constantly_replaced_file_is_busy(image, monkeypatch):
     monkeypatch.setattr(module, "_has_name", lambda *_: False)
     with pytest.raises(StorageError, match="is being replaced") as refused:
