@@ -5,6 +5,9 @@ while this process has seen every write. A clean close saves them with a fingerp
 and its parents. The next open deletes that file before any write, and uses it only if the
 fingerprints still match. After a crash, or a change while the server was down, the next backup
 therefore reads the whole disk. Block devices and Ceph images have no fingerprint and are not saved.
+
+A local writer, such as a loop device, changes the image unseen at any time. The disk therefore has
+no bitmaps from the first probe that sees one until the first probe that no longer does.
 """
 
 import asyncio
@@ -20,6 +23,7 @@ from ..scsi.logical_unit import LogicalUnit
 from ..storage.base import BackingStore
 from ..storage.blocks.image import BlockImage
 from ..storage.copy_before_write import CopyBeforeWrite
+from ..storage.devices.writers import local_writers
 from ..storage.dirty_bitmap import DirtyBitmap
 from ..storage.filters import FilterStore
 from ..storage.overlay import OverlayStore
@@ -50,6 +54,8 @@ class ChangeTracker:
 
     def __init__(self, unit: LogicalUnit, state_dir: Path) -> None:
         self.is_restoring = False  # a backup is being restored into the disk
+        self.has_local_writer = False  # see `report_local_writer`
+        self._loop: asyncio.AbstractEventLoop | None = None  # None until the disk is first opened
         self._unit = unit
         self._file = state_dir / f"{unit.name}.changes"
         self._bitmaps: Bitmaps = {}  # without the most recent changes
@@ -84,7 +90,7 @@ class ChangeTracker:
         """
         self._collect()
         changes = None
-        if destination is not None:
+        if destination is not None and not self.has_local_writer:
             changes = self._bitmaps.pop(destination, {}).get(since or "")
             bitmaps = {backup: DirtyBitmap()}
             if since is not None and changes is not None:
@@ -160,10 +166,26 @@ class ChangeTracker:
         if self._copy is not None:
             self._copy.end(reason)
 
+    def report_local_writer(self, *, is_present: bool) -> None:
+        """Pass the result of a probe from its thread to the event loop, which owns the bitmaps.
+
+        A running backup continues, and the changes for a snapshot's deletion are kept.
+        """
+
+        def record() -> None:
+            self.has_local_writer = is_present
+            if is_present:
+                self._bitmaps = {}
+
+        assert self._loop is not None
+        with suppress(RuntimeError):  # a probe that hung has outlived the event loop
+            self._loop.call_soon_threadsafe(record)
+
     # Opening and closing
 
     async def open(self, backend: Backend, options: OpenOptions) -> BackingStore:
         """Open the backend's store, and load the saved bitmaps. Raises StorageError."""
+        self._loop = asyncio.get_running_loop()
         open_store = partial(self._open, backend, options)
         if self.is_restoring:
             return await open_store()
@@ -186,7 +208,7 @@ class ChangeTracker:
         except BaseException:
             await store.close()
             raise
-        if saved and backend.path is not None:
+        if saved and backend.path is not None and not self.has_local_writer:
             files = [os.path.abspath(backend.path), *parents]  # noqa: ASYNC240 - no I/O
             if ([*saved.files], saved.guids) == (files, _guids(store)):
                 self._bitmaps = saved.bitmaps
@@ -248,7 +270,8 @@ class ChangeTracker:
 
     def _save(self, saved: SavedBitmaps, image: Path, opened: os.stat_result) -> None:
         files = {os.path.abspath(image): fingerprint(image), **saved.files}
-        if os.path.samestat(image.stat(), opened):
+        # The fingerprint would hide the changes of a writer that has come since the last probe.
+        if os.path.samestat(image.stat(), opened) and local_writers(image) is None:
             save_bitmaps(self._file, replace(saved, files=files))
 
     def _load(self, image: Path | None) -> SavedBitmaps:

@@ -454,16 +454,24 @@ class ServedDisk:
         self.lost_files = (*now_lost, *still_lost)
         self.has_unknown_files = bool(unknown)
         self.is_replaced = found.is_replaced
-        self.local_writer = found.local_writer
+        is_image_written = not (self.config.read_only or self.config.discard_on_exit)
+        self.local_writer = found.local_writer if is_image_written else None  # a second writer
 
     def check_file(self) -> None:
         """Probe the disk's storage, and log if its file has disappeared or returned. Blocking."""
         store = self.store
         if store is None or not self._is_serving(store):
             return
+        # Probes can overlap, and one that began before the writer was seen must not clear it.
+        had_writer = self.tracker.has_local_writer
         found = self.backend.probe(store)
+        if found.local_writer is not None:
+            self.tracker.report_local_writer(is_present=True)
         if not self._is_serving(store):  # the probe may have seen our own renames
             return
+        # Writers are found by the file's path, so that of a moved file may still be there.
+        if had_writer and found.local_writer is None and not found.lost_files:
+            self.tracker.report_local_writer(is_present=False)
         was_lost = self.is_file_lost
         self._record_probe(found)
         if self.is_file_lost and not was_lost:

@@ -27,6 +27,7 @@ from ...disks.served import PROBE_TIMEOUT_S, ServedDisks
 from ...state.store import DamagedState, Document, StateError, StateStore
 from ...storage.base import BackingStore, Buffer
 from ...storage.copy_before_write import CopyBeforeWrite, Piece
+from ...storage.devices.writers import forget_recent_writers
 from ...storage.dirty_bitmap import DirtyBitmap
 from ...storage.filters import FilterStore
 from ...storage.images.inspect import estimate_data_bytes
@@ -115,6 +116,9 @@ class BackupRequests:
             answer = response({one: False for one in disks if one.unit.store.is_ready}, identities)
             changed = {one.name: one.tracker.changed_bytes(request.destination) for one in disks}
             return answer | {"changed_bytes": {k: v for k, v in changed.items() if v is not None}}
+        # An image may have been mounted or unmounted on the server since the last probe.
+        forget_recent_writers()
+        await self._disks.probe(first={disk.name for disk in disks if not disk.hangs})
         data_bytes = await _estimate_data(disks)
         before = {name: unit.reservations for name, unit in units.items()}
         documents = await run_in_thread(partial(_documents, state, [*units]))
@@ -187,7 +191,7 @@ def _begin_copy(disk: ServedDisk, scratch: ScratchFile, request: BackupRequest) 
         assert overlay.parent is not None
         return _Copy(disk.tracker.copy_of_constant(overlay.parent, scratch))
     since, *geometry = (request.since or {}).get(disk.name, [None])
-    if geometry != [disk.unit.store.size_bytes, disk.unit.block_size] or disk.local_writer:
+    if geometry != [disk.unit.store.size_bytes, disk.unit.block_size]:
         since = None
     compares = disk.name in request.compare
     content, changes = disk.tracker.begin_copy(

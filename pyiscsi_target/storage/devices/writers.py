@@ -36,6 +36,12 @@ def recent_writers(image: Path) -> Use | None:
     return _uses_of(image, _last_scan[1])
 
 
+def forget_recent_writers() -> None:
+    """Make the next call of `recent_writers` return a current result."""
+    global _last_scan
+    _last_scan = -inf, []
+
+
 def _scan() -> list[_Writer]:
     """Return all writable loop devices and swap files."""
     blocks = ROOT / "sys/block"
