@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from pyiscsi_target.admin.control import ControlError, ask
-from pyiscsi_target.admin.handlers import snapshots
+from pyiscsi_target.admin.handlers import pause, snapshots
 from pyiscsi_target.admin.monitoring.active_alerts import ActiveAlerts
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.disks import served as served_disks
@@ -225,6 +225,10 @@ async def request(live, name, **arguments):
 async def test_control_requests_time_out_on_a_hung_disk(tmp_path, monkeypatch):
     """Otherwise no disk could be changed. Hosts can still use the blocks that respond."""
     monkeypatch.setattr(task_set, "QUIESCE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(snapshots, "QUIESCE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(snapshots, "_EARLY_FLUSH_FACTOR", 1000)
+    for module in (pause, snapshots):
+        monkeypatch.setattr(module, "QUIESCE_S", 0.01)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         peer = await live.log_in()
         store = live.hold("hanging")

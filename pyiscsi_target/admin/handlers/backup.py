@@ -8,7 +8,7 @@ import asyncio
 import json
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -42,10 +42,10 @@ from ..control import ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import BackupRequest, ForgetChangesRequest
 from ..control.streams import StreamingResponse
+from .pause import Pause
 from .restore import PIECE, RestoreRequests
 from .snapshots import unknown_disk
 
-QUIESCE_S = 1.0  # for which healthy disks wait for the others
 SLOW_DISK_S = 10.0  # for a slow disk to finish its commands, while only slow disks wait
 STATE_TIMEOUT_S = 3.0  # for the state directory, while all disks wait
 READ_TIMEOUT_S = 60.0  # for one batch of pieces
@@ -124,7 +124,9 @@ class BackupRequests:
         documents = await run_in_thread(partial(_documents, state, [*units]))
         space = SpacePlan(state.directory, "the data that hosts overwrite meanwhile", reserves)
         scratch = ScratchFile(await run_in_thread(space.temporary))
-        async with _quiesced([disk for disk in disks if disk.unit.store.is_ready]) as quiet:
+        wanted = [disk for disk in disks if disk.unit.store.is_ready and not disk.hangs]
+        with closing(Pause()) as pause:
+            busy = await pause.quiesce_slow_first(wanted, monotonic() + SLOW_DISK_S)
             stale = {name for name in documents if not is_per_disk(name)}
             stale |= {
                 document_name(name)
@@ -138,8 +140,8 @@ class BackupRequests:
                 raise ControlError(f"{state.directory}: is not responding; try again") from None
             copies = {
                 disk: _begin_copy(disk, scratch, request)
-                for disk in quiet
-                if disk.unit.store.is_ready
+                for disk in wanted
+                if disk not in busy and disk.unit.store.is_ready
             }
             answer = response({disk: one.only_changes for disk, one in copies.items()}, documents)
         for disk, copy in copies.items():
@@ -223,61 +225,6 @@ def _why_left_out(disk: ServedDisk) -> str:
     if disk.unit.store.is_ready:
         return "its storage is not responding"
     return disk.why_not_ready or "it is still being opened"
-
-
-# Quiescing
-
-
-@asynccontextmanager
-async def _quiesced(disks: Sequence[ServedDisk]) -> AsyncIterator[list[ServedDisk]]:
-    """Quiesce as many of the disks as possible at the same time, and yield those.
-
-    Slow disks are quiesced first, so that healthy ones never wait longer than `QUIESCE_S` for them.
-    """
-    holds: dict[ServedDisk, tuple[asyncio.Task[None], asyncio.Future[None]]] = {}
-
-    async def keep_quiesced(disk: ServedDisk, quiet: asyncio.Future[None]) -> None:
-        with suppress(TimeoutError):
-            async with disk.unit.tasks.quiesce():
-                quiet.set_result(None)
-                await asyncio.Event().wait()
-
-    async def quiesce(some: Sequence[ServedDisk], timeout_s: float) -> list[ServedDisk]:
-        """Returns those that are still busy after the timeout."""
-        for disk in some:
-            if disk not in holds:
-                quiet: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                holds[disk] = asyncio.create_task(keep_quiesced(disk, quiet)), quiet
-        if some:
-            await asyncio.wait([holds[disk][1] for disk in some], timeout=timeout_s)
-        return [disk for disk in some if not holds[disk][1].done()]
-
-    async def release(some: Iterable[ServedDisk]) -> None:
-        tasks = [holds.pop(disk)[0] for disk in [*some]]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-    def is_slow(disk: ServedDisk) -> bool:
-        began_s = disk.unit.tasks.oldest_s()
-        return began_s is not None and monotonic() - began_s > QUIESCE_S
-
-    wanted = [disk for disk in disks if not disk.hangs]
-    slow, end_s = [*filter(is_slow, wanted)], monotonic() + SLOW_DISK_S
-    try:
-        while True:
-            hung = await quiesce(slow, max(0, end_s - monotonic()))
-            await release(hung)
-            wanted = [disk for disk in wanted if disk not in hung]
-            healthy = [disk for disk in wanted if disk not in holds]
-            slow = await quiesce(healthy, QUIESCE_S)
-            if not slow or monotonic() >= end_s:
-                break
-            await release(disk for disk in healthy if disk not in slow)
-        await release(slow)
-        yield [disk for disk in wanted if disk in holds]
-    finally:
-        await release(holds)
 
 
 # The state

@@ -8,10 +8,11 @@ VHDX, and lasts as long as the copy for raw files. `snapshot_request` has the st
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from functools import partial
 from math import ceil
 from pathlib import Path
+from time import monotonic
 from typing import TypeVar
 
 from ...config.model import Config
@@ -23,7 +24,7 @@ from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
-from ...scsi.scheduling.task_set import IO_IN_PROGRESS, QUIESCE_TIMEOUT_S, quiesce_together
+from ...scsi.scheduling.task_set import IO_IN_PROGRESS, QUIESCE_TIMEOUT_S
 from ...scsi.task import Nexus, shortest_silence_s
 from ...server.identity.port_numbers import number_ports, portal_tags
 from ...server.validations import VALIDATOR, reported_name
@@ -52,6 +53,7 @@ from ..control.requests import (
     describe_disks,
 )
 from .live_deletion import LiveDeletion
+from .pause import QUIESCE_S, Pause, any_running
 from .snapshot_request import CHANGES, Children, change_labels, change_snapshots
 
 T = TypeVar("T")
@@ -61,6 +63,7 @@ _TIMER_DELAY_S = 2  # both the ping and its timeout wait for a check that runs o
 PING_WAIT_S = 1.0  # a running host responds within milliseconds
 _PING_POLL_S = 0.01
 _EARLY_FLUSH_FACTOR = 4  # the flush before a pause may take this many times as long as the pause
+_SLOW_FIRST_ATTEMPTS = 2  # a second disk may begin a long command while the first one is awaited
 
 _EVENTS = {
     "snapshot": "snapshot_taken",
@@ -253,9 +256,7 @@ class _ServedImages:
         units = self._disks.units
         flushed = [disk for disk in images if change is not RESTORE or units[disk].store.is_ready]
         async with AsyncExitStack() as stack:
-            # Hosts keep working during this flush, which leaves little for the one in the pause.
-            timeout_s = _EARLY_FLUSH_FACTOR * QUIESCE_TIMEOUT_S
-            await _flush(self._disks, flushed, asyncio.get_running_loop().time() + timeout_s)
+            await _flush_early(self._disks, flushed)
             children = await stack.enter_async_context(self._prepared(images, change, name))
             if change is RESTORE:
                 for disk, image in images.items():
@@ -363,29 +364,74 @@ def _ports_at_next_start(config: Config, disk: str) -> list[int]:
     return [port for (target, _), port in ports.items() if disk in config.targets[target].disks]
 
 
+class _StillBusy(ControlError):
+    """A disk's commands or its flush did not end in time."""
+
+    def __init__(self, disk: str) -> None:
+        super().__init__(f'disk "{disk}" {IO_IN_PROGRESS}')
+
+
 @asynccontextmanager
 async def quiesced(
     disks: ServedDisks, names: Sequence[str], flushed: Sequence[str] = ()
-) -> AsyncIterator[float]:
-    """Quiesce the disks in `names` together, and flush those in `flushed`.
+) -> AsyncIterator[None]:
+    """Quiesce all disks in `names`, and flush those in `flushed`. Raises ControlError.
 
-    Initiators are waiting, so one deadline covers both steps for all disks. It is yielded, as an
-    event loop time, so that the caller's work can respect it too. Raises ControlError.
+    Initiators are waiting, so both steps together may pause a disk for `QUIESCE_TIMEOUT_S` at most.
+    Slow disks go first. The others can meanwhile begin long commands or fill their caches, so as
+    a last resort, all disks wait together.
     """
-    units = disks.units
-    end_s = asyncio.get_running_loop().time() + QUIESCE_TIMEOUT_S
-    async with AsyncExitStack() as stack:
+    served = [disks.by_name[name] for name in names]
+    with closing(Pause()) as pause:
+        if len(served) < 2 or not await _try_slow_first(disks, pause, served, flushed):
+            end_s = monotonic() + QUIESCE_TIMEOUT_S
+            if busy := await pause.quiesce(served, QUIESCE_TIMEOUT_S):
+                raise _StillBusy(busy[0].name)
+            await _flush(disks, flushed, end_s)
+        yield
+
+
+async def _try_slow_first(
+    disks: ServedDisks, pause: Pause, served: Sequence[ServedDisk], flushed: Sequence[str]
+) -> bool:
+    """Quiesce and flush the disks, slow ones first. If that fails, resume them and return False.
+
+    Raises ControlError instead if pausing all of them together would have failed too.
+    """
+    first_tasks = {disk.name: list(disk.unit.tasks.running()) for disk in served}
+    flushable = set(flushed)
+
+    async def flush_meanwhile(idle: list[ServedDisk]) -> None:
+        """Leave little for the flush in the pause, however long the slow disks take."""
+        names = [disk.name for disk in idle if disk.name in flushable]
+        await _flush(disks, names, slow_end_s)
+
+    for _ in range(_SLOW_FIRST_ATTEMPTS):
+        end_s = monotonic() + QUIESCE_TIMEOUT_S
+        slow_end_s = end_s - QUIESCE_S
         try:
-            await stack.enter_async_context(quiesce_together([units[name].tasks for name in names]))
-        except TimeoutError:
-            slow = [name for name in names if any(units[name].tasks.running())]
-            raise ControlError(f'disk "{[*slow, *names][0]}" {IO_IN_PROGRESS}') from None
-        await _flush(disks, flushed, end_s)
-        yield end_s
+            if not await pause.quiesce_slow_first(served, slow_end_s, flush_meanwhile):
+                await _flush(disks, flushed, end_s)
+                return True
+        except _StillBusy:
+            if not pause.has_found_slow_disk:
+                raise
+        pause.close()
+        await asyncio.sleep(QUIESCE_S)  # the commands that have waited run now
+        for name, tasks in first_tasks.items():
+            if any_running(tasks):
+                raise _StillBusy(name)
+        await _flush_early(disks, flushed)
+    return False
+
+
+async def _flush_early(disks: ServedDisks, names: Sequence[str]) -> None:
+    """Flush the disks while hosts keep working, which leaves little for the flush in the pause."""
+    await _flush(disks, names, monotonic() + _EARLY_FLUSH_FACTOR * QUIESCE_TIMEOUT_S)
 
 
 async def _flush(disks: ServedDisks, names: Sequence[str], end_s: float) -> None:
-    """Flush the disks concurrently, until the event loop time `end_s`. Raises ControlError."""
+    """Flush the disks concurrently, until the monotonic time `end_s`. Raises ControlError."""
     left = [*names]
 
     async def flush(name: str) -> None:
@@ -396,10 +442,10 @@ async def _flush(disks: ServedDisks, names: Sequence[str], end_s: float) -> None
         left.remove(name)
 
     try:
-        async with asyncio.timeout_at(end_s):
+        async with asyncio.timeout(end_s - monotonic()):
             await for_each(names, flush)
     except TimeoutError:
-        raise ControlError(f'disk "{[*left, *names][0]}" {IO_IN_PROGRESS}') from None
+        raise _StillBusy([*left, *names][0]) from None
 
 
 def initiators_of(unit: LogicalUnit) -> list[str]:

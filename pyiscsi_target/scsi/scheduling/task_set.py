@@ -14,8 +14,8 @@ memory and time, and this keeps many such commands from needing more than two do
 """
 
 from asyncio import Future, get_running_loop, sleep, timeout
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 
 from ..sense import ReservationConflict
 from ..task import PART_OF_COPY, Nexus, Task, TaskAborted, TaskAttribute, TaskState
@@ -239,9 +239,34 @@ class TaskSet:
         finally:
             slot.release(task)
 
-    def quiesce(self) -> AbstractAsyncContextManager[None]:
-        """Quiesce this disk; see `quiesce_together`."""
-        return quiesce_together([self])
+    @asynccontextmanager
+    async def quiesce(self) -> AsyncIterator[None]:
+        """Quiesce the disk during the block: wait for its running tasks, and block all others.
+
+        Raises TimeoutError, and resumes the disk, if the running tasks take so long that initiators
+        would time out.
+        """
+        with self.paused():
+            async with timeout(QUIESCE_TIMEOUT_S):
+                await self.stopped(list(self.running()))
+            yield
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Begin a quiesce, without waiting for the running tasks.
+
+        Tasks that arrive during the block run afterwards, whatever their attribute. Two quiesces do
+        not exclude each other.
+        """
+        quiesce = object()
+        self.quiesces += 1
+        self.slow_path.require(Reason.QUIESCE, quiesce)
+        try:
+            yield
+        finally:
+            self.quiesces -= 1
+            self.slow_path.release(Reason.QUIESCE, quiesce)
+            self.wake()
 
     # Stale and outdated writes
 
@@ -344,27 +369,3 @@ class TaskSet:
                 if by is not None and by.aborted:
                     raise TaskAborted
                 await self._watchers.wait()
-
-
-@asynccontextmanager
-async def quiesce_together(task_sets: Sequence[TaskSet]) -> AsyncIterator[None]:
-    """Quiesce disks during the block: wait for their running tasks, and block all others.
-
-    Tasks that arrive meanwhile run afterwards, whatever their attribute. Two quiesces do not
-    exclude each other. Raises TimeoutError, and resumes the disks, if the running tasks take so
-    long that initiators would time out.
-    """
-    quiesce = object()
-    for tasks in task_sets:
-        tasks.quiesces += 1
-        tasks.slow_path.require(Reason.QUIESCE, quiesce)
-    try:
-        async with timeout(QUIESCE_TIMEOUT_S):
-            for tasks in task_sets:
-                await tasks.stopped(list(tasks.running()))
-        yield
-    finally:
-        for tasks in task_sets:
-            tasks.quiesces -= 1
-            tasks.slow_path.release(Reason.QUIESCE, quiesce)
-            tasks.wake()

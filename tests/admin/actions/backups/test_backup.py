@@ -20,6 +20,7 @@ from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.actions.job_worker import run_job
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.handlers import backup as handler
+from pyiscsi_target.admin.handlers import pause
 from pyiscsi_target.admin.jobs.destination import default_format
 from pyiscsi_target.admin.jobs.process import Run
 from pyiscsi_target.backup import verification, writing
@@ -101,7 +102,7 @@ async def test_backup_uses_the_running_config_even_if_the_file_has_changed(tmp_p
 
 @pytest.mark.slow
 async def test_a_hung_disk_stalls_no_other_and_the_rest_is_saved(tmp_path, monkeypatch):
-    monkeypatch.setattr(handler, "QUIESCE_S", 0.05)
+    monkeypatch.setattr(pause, "QUIESCE_S", 0.05)
     monkeypatch.setattr(handler, "SLOW_DISK_S", 0.5)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         peer, held, units = await live.log_in(), live.hold("raw"), live.app._units
