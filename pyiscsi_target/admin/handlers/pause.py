@@ -36,7 +36,7 @@ class Pause:
         awaited, and once more when they are idle.
         """
         wanted = [*disks]
-        slow = [disk for disk in disks if _has_long_command(disk)]
+        slow = [disk for disk in disks if is_busy_since(disk, monotonic() - QUIESCE_S)]
         while True:
             while slow:
                 self.has_found_slow_disk = True
@@ -66,7 +66,7 @@ class Pause:
             async with asyncio.timeout(timeout_s):
                 for disk in disks:
                     await disk.unit.tasks.stopped(running[disk])
-        return [disk for disk in disks if any_running(running[disk])]
+        return [disk for disk in disks if _any_running(running[disk])]
 
     def close(self) -> None:
         """Resume all disks."""
@@ -77,11 +77,11 @@ class Pause:
             self._paused.pop(disk).close()
 
 
-def any_running(tasks: Iterable[Task]) -> bool:
-    """Return whether one of the tasks is still running."""
-    return any(task.state is TaskState.RUNNING for task in tasks)
-
-
-def _has_long_command(disk: ServedDisk) -> bool:
+def is_busy_since(disk: ServedDisk, time_s: float) -> bool:
+    """Return whether the disk's store is working on a command that began by this monotonic time."""
     began_s = disk.unit.tasks.oldest_s()
-    return began_s is not None and monotonic() - began_s > QUIESCE_S
+    return began_s is not None and began_s <= time_s
+
+
+def _any_running(tasks: Iterable[Task]) -> bool:
+    return any(task.state is TaskState.RUNNING for task in tasks)

@@ -53,7 +53,7 @@ from ..control.requests import (
     describe_disks,
 )
 from .live_deletion import LiveDeletion
-from .pause import QUIESCE_S, Pause, any_running
+from .pause import QUIESCE_S, Pause, is_busy_since
 from .snapshot_request import CHANGES, Children, change_labels, change_snapshots
 
 T = TypeVar("T")
@@ -398,7 +398,7 @@ async def _try_slow_first(
 
     Raises ControlError instead if pausing all of them together would have failed too.
     """
-    first_tasks = {disk.name: list(disk.unit.tasks.running()) for disk in served}
+    began_s = monotonic()
     flushable = set(flushed)
 
     async def flush_meanwhile(idle: list[ServedDisk]) -> None:
@@ -418,9 +418,9 @@ async def _try_slow_first(
                 raise
         pause.close()
         await asyncio.sleep(QUIESCE_S)  # the commands that have waited run now
-        for name, tasks in first_tasks.items():
-            if any_running(tasks):
-                raise _StillBusy(name)
+        for disk in served:
+            if is_busy_since(disk, began_s):
+                raise _StillBusy(disk.name)
         await _flush_early(disks, flushed)
     return False
 

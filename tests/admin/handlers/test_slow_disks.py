@@ -41,6 +41,7 @@ class Cluster:
         self.live = live
         self._directory = directory
         self._peers = peers
+        self.held_stores = []
 
     def request(self, request, **arguments):
         state_dir = self._directory / "state"
@@ -56,6 +57,7 @@ class Cluster:
     async def begin_long_write(self, disk):
         """Return a function that lets the write finish."""
         store = self.live.hold(disk)
+        self.held_stores.append(store)
         writing = asyncio.create_task(self.write(disk, b"long"))
         await store.begun.get()
 
@@ -89,7 +91,12 @@ async def serving_cluster(directory):
         for lun, name in enumerate(NAMES):
             peers[name] = await live.log_in(isid=bytes(5) + bytes([lun]))
             await peers[name].ready(lun=lun)
-        yield Cluster(live, directory, peers)
+        cluster = Cluster(live, directory, peers)
+        try:
+            yield cluster
+        finally:
+            for store in cluster.held_stores:  # or a failed test would hang
+                store.gate.set()
 
 
 @pytest.fixture(autouse=True)
@@ -177,20 +184,24 @@ async def test_command_that_begins_after_the_request_does_not_fail_it(
     """The snapshot would have held back this command if it had paused all disks immediately."""
     short_attempts.extend([0] * failed_attempts)
     shortened = pause.Pause.quiesce_slow_first
-    finishers, ended_attempts = [], []
+    finishers = []
+    flushes_by_attempt = []  # at its end
 
     async def begin_write_first(*arguments):
         if not finishers:
             finishers.append(await cluster.begin_long_write("logs"))
-        ended_attempts.append(await shortened(*arguments))
-        return ended_attempts[-1]
+        busy = await shortened(*arguments)
+        flushes_by_attempt.append(quorum.unpaused_flushes)
+        return busy
 
     monkeypatch.setattr(pause.Pause, "quiesce_slow_first", begin_write_first)
     async with serving_cluster(tmp_path) as cluster:
+        quorum = cluster.count_flushes("quorum")
         snapshot = cluster.request("snapshot")
-        await cluster.live.until(lambda: len(ended_attempts) == failed_attempts)
+        await cluster.live.until(lambda: len(flushes_by_attempt) == failed_attempts)
         await cluster.until_paused()
         await cluster.until_paused(*paused)
+        assert quorum.unpaused_flushes > flushes_by_attempt[-1]
         await finishers[0]()
         await snapshot
     assert cluster.first_bytes("@one") == [bytes(4), bytes(4), b"long"]
