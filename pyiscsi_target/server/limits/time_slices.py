@@ -44,17 +44,16 @@ class TimeSlices:
         self._last_until_s = self._previous_until_s = -inf
         self._waiting: deque[tuple[socket.socket, Callable[[], object]]] = deque()
 
-    def record_small_commands(self, host: str, now_s: float) -> None:
+    def record_activity(self, host: str, now_s: float, is_small: bool) -> bool:
+        """Record a host's commands. Return whether another host has recently sent small ones."""
         if host != self._last_host:
+            if not is_small:
+                return now_s < self._last_until_s
             self._last_host = host
             self._previous_until_s = self._last_until_s
-        self._last_until_s = now_s + RECENT_S
-
-    def has_other_small_commands(self, host: str, now_s: float) -> bool:
-        """Return whether a host other than `host` has recently sent small commands."""
-        if host == self._last_host:
-            return now_s < self._previous_until_s
-        return now_s < self._last_until_s
+        if is_small:
+            self._last_until_s = now_s + RECENT_S
+        return now_s < self._previous_until_s
 
     def are_short(self, took_s: float) -> bool:
         """Return whether a time slice must end after `took_s`, because this round is long."""
@@ -117,9 +116,8 @@ class TimeSlice:
         """Begin a time slice, and return the time."""
         now_s = self.began_s = self._loop.time()
         if self.host is not None:
-            if now_s > self._large_until_s:
-                self._slices.record_small_commands(self.host, now_s)
-            self._takes_turns = self._slices.has_other_small_commands(self.host, now_s)
+            is_small = now_s > self._large_until_s
+            self._takes_turns = self._slices.record_activity(self.host, now_s, is_small)
             self.flush_length = LARGE_LENGTH if self._takes_turns else FLUSH_LENGTH
         return now_s
 
