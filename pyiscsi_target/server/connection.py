@@ -294,7 +294,7 @@ class Connection:
         else:
             _HANDLERS[event.__class__](self, event)
 
-    def _flush(self, *, before_close: bool = False) -> None:
+    def _flush(self, before_close: bool = False) -> None:
         """Send the queued responses. Their memory is freed once all of them have been sent.
 
         While large reads take turns, this sends one piece per round, except `before_close`.

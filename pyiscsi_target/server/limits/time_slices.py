@@ -31,6 +31,7 @@ FLUSH_LENGTH = 1024 * 1024  # bytes of data-in above which responses are sent mi
 LARGE_LENGTH = 255 * 1024  # the same while taking turns; a send above this counts as large
 PIECE_LENGTH = 516 * 1024  # a typical read of a scan and its headers; smaller pieces slow it down
 RECENT_S = 0.1  # for how long a small command or a large send counts
+REVIEW_S = 0.001  # between decisions about turns, which would slow down a low queue depth
 
 
 class TimeSlices:
@@ -91,6 +92,7 @@ class TimeSlice:
         "_large_until_s",
         "_loop",
         "_memory",
+        "_review_at_s",
         "_slices",
         "_takes_turns",
         "began_s",
@@ -105,7 +107,7 @@ class TimeSlice:
         self._memory = memory
         self._loop = asyncio.get_running_loop()
         self._takes_turns = False
-        self._large_until_s = -inf
+        self._large_until_s = self._review_at_s = -inf
         self.host: str | None = None  # only in a normal session
         self.began_s = self._loop.time()
         self.flush_length = FLUSH_LENGTH
@@ -115,7 +117,8 @@ class TimeSlice:
     def begin(self) -> float:
         """Begin a time slice, and return the time."""
         now_s = self.began_s = self._loop.time()
-        if self.host is not None:
+        if now_s >= self._review_at_s and self.host is not None:
+            self._review_at_s = now_s + REVIEW_S
             is_small = now_s > self._large_until_s
             self._takes_turns = self._slices.record_activity(self.host, now_s, is_small)
             self.flush_length = LARGE_LENGTH if self._takes_turns else FLUSH_LENGTH

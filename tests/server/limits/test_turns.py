@@ -15,7 +15,13 @@ from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import TaskManagement
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.server.limits import time_slices
-from pyiscsi_target.server.limits.time_slices import PIECE_LENGTH, RECENT_S, TimeSlice, TimeSlices
+from pyiscsi_target.server.limits.time_slices import (
+    PIECE_LENGTH,
+    RECENT_S,
+    REVIEW_S,
+    TimeSlice,
+    TimeSlices,
+)
 from pyiscsi_target.server.transport.sendmsg import send_nothing
 from pyiscsi_target.storage.filters import FilterStore
 from pyiscsi_target.util.event_loop import running_reactor
@@ -35,6 +41,7 @@ def _without_time_limits(monkeypatch):
     monkeypatch.setattr(time_slices, "TIME_SLICE_S", inf)
     monkeypatch.setattr(time_slices, "SHORT_SLICE_S", inf)
     monkeypatch.setattr(time_slices, "RECENT_S", inf)
+    monkeypatch.setattr(time_slices, "REVIEW_S", 0.0)
 
 
 class MissingStore(FilterStore):
@@ -224,6 +231,7 @@ async def test_a_discovery_session_is_not_another_host(tmp_path):
 
 async def test_turns_end_when_the_other_host_also_scans_or_falls_silent(monkeypatch):
     monkeypatch.setattr(time_slices, "RECENT_S", RECENT_S)
+    monkeypatch.setattr(time_slices, "REVIEW_S", REVIEW_S)
     slices = TimeSlices()
     clock = SimpleNamespace(now_s=0.0, time=lambda: clock.now_s)
     first, second = TimeSlice(slices, None), TimeSlice(slices, None)
