@@ -5,12 +5,16 @@ import errno
 import os
 import random
 import shutil
+from unittest.mock import Mock
 
 import pytest
 
 from pyiscsi_target.admin.actions.backups import restore_existing
+from pyiscsi_target.admin.jobs.destination import check_destination
 from pyiscsi_target.backup import pruning
+from pyiscsi_target.backup.output_file import FileSystem
 from pyiscsi_target.backup.restore import in_place
+from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks import restore_marker
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.open import open_image
@@ -328,3 +332,16 @@ def test_dry_run_counts_whole_blocks_on_a_drive_without_sparse_files(tmp_path, o
         assert restore(lab, *options).count("may need up to") == 1
         (restored,) = mounted.glob("*.vhdx")
         assert read_image(restored) == data
+
+
+def test_a_job_advises_deleting_the_oldest_backup_if_nothing_fits(tmp_path, monkeypatch):
+    """As on a full exFAT drive, which has no sparse files."""
+    lab = lab_with_data(tmp_path, MIB)
+    for _ in range(2):
+        lab.back_up()
+    full = StorageError(StorageFault.OUT_OF_SPACE, "No space left on device")
+    monkeypatch.setattr(FileSystem, "probe", Mock(side_effect=full))
+    problem = check_destination(load_config(lab.config), str(lab.config), lab.destination)[
+        "problem"
+    ]
+    assert problem.endswith(f"backups delete {min(lab.destination.glob('2*'))}")

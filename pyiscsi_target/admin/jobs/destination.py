@@ -3,6 +3,7 @@
 import asyncio
 import os
 import sys
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from ...backup.writing import remembered_format
 from ...config.model import Config
 from ...linux import debian_service
 from ...linux.mount_table import missing_mount, why_unmounted
-from ...storage.base import StorageError
+from ...storage.base import StorageError, StorageFault
 from ...util.os_errors import VOLUME
 from ...util.permissions import is_on_share
 from ...util.shell import quote
@@ -69,9 +70,23 @@ def check_destination(config: Config, file: str, destination: Path) -> Json:
             "allows_sparse_vhdx": file_system.allows_sparse_vhdx,
         }
     except StorageError as error:
+        if error.fault is StorageFault.OUT_OF_SPACE:
+            return _unusable(
+                f"the server cannot write to {error}; {_how_to_make_room(destination)}"
+            )
         has_job = any(job.destination == destination for job in config.backup_jobs.values())
         remedy = _remedy(file, destination, has_job=has_job)
         return _unusable(f"the server cannot write to {error}{remedy and '; '}{remedy}")
+
+
+def _how_to_make_room(destination: Path) -> str:
+    backups = []
+    with suppress(StorageError):
+        backups = backups_in(destination)
+    if len(backups) < 2:
+        return "free some space on its drive"
+    delete = command_line("backups", "delete", str(backups[-1].path))
+    return f"free some space on its drive, or delete the oldest backup: {delete}"
 
 
 def _unusable(problem: str) -> Json:

@@ -466,7 +466,10 @@ def _with_ways_out(
     # One command releases all earlier disks that had a name.
     texts = [*dict.fromkeys(f"{one['reason']} {one['remedy']}" for one in kept)]
     if len(backups) > 1:
-        texts.append("A lower --keep removes older backups first.")
+        texts.append(
+            "A lower --keep removes older backups first. If that fails too, delete the oldest"
+            " one with `backups delete`."
+        )
     return StorageError(error.fault, f"{error}. {' '.join(texts)}") if texts else error
 
 
