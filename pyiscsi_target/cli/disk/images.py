@@ -48,7 +48,7 @@ from ...storage.vhdx.journal.file import discard_journal
 from ...util.durability import sync_directory
 from ...util.files import remove, require_closed
 from ..common import completion
-from ..common.backup_guard import protect_images
+from ..common.backup_guard import protect_images, reject_original
 from ..common.config_file import image_config_argument
 from ..common.options import (
     DISK_SIZE,
@@ -596,6 +596,7 @@ def merge(config: Path | None, child: str, parent_folders: tuple[Path, ...]) -> 
     still intact; run the command again.
     """
     image = find_image(child, config, parent_folders)
+    reject_original(image.path)  # before an error about its parent suggests a way to continue
     with mapped_errors(image.path):
         parents = ancestors(image.path, image.parent_folders)
     protect_images(image.path, *parents[:1])
