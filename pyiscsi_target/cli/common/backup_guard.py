@@ -1,6 +1,6 @@
 """Keeps commands from writing to a backup, whose file modes do not protect it from root.
 
-A copy of a backup may be somebody's server, which must keep working. A directory with a manifest
+A copy of a backup may be in use as a server, which must keep working. A directory with a manifest
 therefore counts as an original only if it has a backup's name, is in a destination, and has no
 state files other than those that its manifest lists. A write to any other one gets a warning.
 

@@ -9,7 +9,7 @@ reads. Large reads therefore *take turns* while another host sends small command
 their connection sends one piece of its responses, and stops at the next read that the cache serves.
 Cache misses are still submitted, so that the drive stays busy.
 
-Turns cost throughput, so they are not taken where nobody would gain: between the connections of
+Turns cost throughput, so they are not taken where no host would gain: between the connections of
 one host, which is an initiator name, or between hosts that all read large amounts.
 """
 
