@@ -344,4 +344,4 @@ def test_a_job_advises_deleting_the_oldest_backup_if_nothing_fits(tmp_path, monk
     problem = check_destination(load_config(lab.config), str(lab.config), lab.destination)[
         "problem"
     ]
-    assert problem.endswith(f"backups delete {min(lab.destination.glob('2*'))}")
+    assert problem.endswith("delete the oldest backup")

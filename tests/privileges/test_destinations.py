@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.admin.hosting.grants import backups as backup_grants
+from pyiscsi_target.backup.destination import backups_in
 from pyiscsi_target.linux.accounts import Account
 from pyiscsi_target.linux.debian_service import NAME
 from tests.privileges.sandbox import PRIVATE, SERVICE, in_sandbox
@@ -45,7 +46,9 @@ def test_a_job_continues_the_backups_that_root_has_made(sandbox, is_setting):
         if is_setting:
             sandbox.run(add_job)
         for _ in range(2):
-            assert "shared with earlier backups" in sandbox.run("schedule run nightly").output
+            sandbox.run("schedule run nightly")
+            newest = backups_in(DESTINATION)[0]
+            assert newest.images["data"].entry.family != newest.manifest.id, "it starts a new chain"
         assert not first.exists()
         assert "wrong drive" not in sandbox.run("status", status=None).output
 

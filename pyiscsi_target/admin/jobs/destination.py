@@ -85,8 +85,7 @@ def _how_to_make_room(destination: Path) -> str:
         backups = backups_in(destination)
     if len(backups) < 2:
         return "free some space on its drive"
-    delete = command_line("backups", "delete", str(backups[-1].path))
-    return f"free some space on its drive, or delete the oldest backup: {delete}"
+    return "free some space on its drive, or use this program to delete the oldest backup"
 
 
 def _unusable(problem: str) -> Json:

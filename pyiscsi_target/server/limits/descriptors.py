@@ -54,8 +54,8 @@ def descriptor_shortage(disks: int, in_chains: int) -> str | None:
     if limit == resource.RLIM_INFINITY or needed <= limit:
         return None
     return (
-        f"the disks and their snapshots need {needed} open files, but the limit is {limit}; raise"
-        f" it to at least {needed + RESERVED} (ulimit -Hn, systemd's LimitNOFILE= or docker's"
+        f"{disks} disks need {needed} open files with their snapshots, but the limit is {limit};"
+        f" raise it to at least {needed + RESERVED} (ulimit -Hn, systemd's LimitNOFILE= or docker's"
         " --ulimit nofile=)"
     )
 

@@ -18,6 +18,7 @@ from pyiscsi_target.server.limits.descriptors import (
     room_for_connections,
 )
 from pyiscsi_target.storage.base import IoRoute
+from pyiscsi_target.storage.file.engine.page_cache import direct_alignment
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest
 from tests.support.servers.server import TARGET, Setup, events, serving
@@ -80,9 +81,13 @@ def test_check_counts_the_files_that_snapshots_take_here(tmp_path, monkeypatch, 
     with open_store(str(setup.disks["disk"]["path"]), request):
         needed = descriptors._FOR_SERVER_MIN + len(os.listdir("/dev/fd")) - before
     assert check(monkeypatch, config, needed).exit_code == 0
-    result = check(monkeypatch, config, needed - 2)
+    too_few = needed - 2
+    with config.open("rb") as file:
+        if not direct_alignment(file.fileno()):  # `check` then counts one for each of the 4 files
+            too_few = descriptors._FOR_SERVER_MIN + 3
+    result = check(monkeypatch, config, too_few)
     assert result.exit_code == 1
-    assert f"the limit is {needed - 2};" in result.output
+    assert f"the limit is {too_few};" in result.output
 
 
 def test_check_ignores_the_snapshots_of_a_closed_disk(tmp_path, monkeypatch):

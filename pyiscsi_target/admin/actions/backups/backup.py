@@ -467,8 +467,8 @@ def _with_ways_out(
     texts = [*dict.fromkeys(f"{one['reason']} {one['remedy']}" for one in kept)]
     if len(backups) > 1:
         texts.append(
-            "A lower --keep removes older backups first. If that fails too, delete the oldest"
-            " one with `backups delete`."
+            "A lower --keep removes older backups first. If that fails too, use this program to"
+            " delete the oldest backup."
         )
     return StorageError(error.fault, f"{error}. {' '.join(texts)}") if texts else error
 
