@@ -246,16 +246,16 @@ def _describe(
         "disks": [
             {
                 "url": str(url),
-                "commands_per_second": round(one.per_second, 1),
-                "bytes_per_second": round(one.per_second * load.block_bytes),
+                "commands_per_second": round(result.per_second, 1),
+                "bytes_per_second": round(result.per_second * load.block_bytes),
                 "latency_s": {
-                    f"p{format_number(percent)}": round(one.latencies.percentile_s(percent), 9)
+                    f"p{format_number(percent)}": round(result.latencies.percentile_s(percent), 9)
                     for percent in _PERCENTILES
                 },
                 "range_bytes": disk.range_bytes,
-                "client_limited": one.is_client_limited(load),
+                "client_limited": result.is_client_limited(load),
             }
-            for url, disk, one in zip(urls, disks, results, strict=True)
+            for url, disk, result in zip(urls, disks, results, strict=True)
         ],
     }
 
@@ -271,18 +271,18 @@ def _print(measured: Results, urls: Sequence[TargetUrl], disks: Sequence[DiskInf
     titles = ["Load", "IOPS", "Throughput", "Median", "p99", "p99.9"]
     rows: list[list[str]] = []
     for load, results in measured.items():
-        for number, one in enumerate(results):
+        for number, result in enumerate(results):
             cells = [
                 "" if number else load.title,
-                f"{one.per_second:,.0f}",
-                f"{format_size(round(one.per_second * load.block_bytes))}/s",
-                *(_latency(one.latencies.percentile_s(percent)) for percent in _PERCENTILES),
+                f"{result.per_second:,.0f}",
+                f"{format_size(round(result.per_second * load.block_bytes))}/s",
+                *(_latency(result.latencies.percentile_s(percent)) for percent in _PERCENTILES),
             ]
-            if one.is_client_limited(load):
+            if result.is_client_limited(load):
                 cells[1] += "*"
                 has_footnote = True
             if len(urls) > 1:
-                ratio = one.per_second / results[0].per_second
+                ratio = result.per_second / results[0].per_second
                 cells[1:1] = [chr(ord("A") + number)]
                 cells.append(f"{ratio:.2f}x" if number else "")
             rows.append(cells)

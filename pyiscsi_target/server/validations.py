@@ -39,7 +39,9 @@ class Validations:
     def announce(self, peer: str) -> None:
         """Expect the validator to log in from an address and port."""
         now_s = time.monotonic()
-        self._announced = {one: end_s for one, end_s in self._announced.items() if end_s > now_s}
+        self._announced = {
+            address: end_s for address, end_s in self._announced.items() if end_s > now_s
+        }
         self._announced[peer] = now_s + ANNOUNCED_S
 
     def mark(self, peer: Peer) -> None:

@@ -70,7 +70,10 @@ async def validate(
         _ignore_cancellation()
     if not cluster.refused:
         left = checks[len(results) :]
-        results += [CheckResult(one, Verdict.SKIP, "interrupted", prevented=True) for one in left]
+        results += [
+            CheckResult(skipped_check, Verdict.SKIP, "interrupted", prevented=True)
+            for skipped_check in left
+        ]
     on_progress(clean_up, None)
     results.append(await _run_clean_up(cluster))
     on_progress(results[-1].check, results[-1])
@@ -80,7 +83,10 @@ async def validate(
             NodeFacts(
                 node.number,
                 node.initiator_name,
-                tuple(NexusFacts(str(it.portal), it.initiator.isid.hex()) for it in node.nexuses),
+                tuple(
+                    NexusFacts(str(nexus.portal), nexus.initiator.isid.hex())
+                    for nexus in node.nexuses
+                ),
             )
             for node in cluster.nodes
         ],

@@ -91,7 +91,11 @@ class ConfiguredTargets:
         """Return the initiator's CHAP settings at each visible target that requires CHAP."""
         visible = self.visible_targets(initiator_name, address)
         found = (self.authentication(name, initiator_name, address) for name in visible)
-        return [one for one in found if one is not None and one.chap]
+        return [
+            authentication
+            for authentication in found
+            if authentication is not None and authentication.chap
+        ]
 
     def may_use(self, initiator_name: str, disk: str) -> bool:
         """Return whether any rule gives the initiator access to the disk, from any address."""

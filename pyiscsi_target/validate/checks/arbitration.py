@@ -213,7 +213,9 @@ async def simultaneous_failover(cluster: Cluster) -> str:
         for contender in contenders:
             await pr.register(contender)
         owner.drop()
-        won = await asyncio.gather(*(_preempt(cluster, one, owner.key) for one in contenders))
+        won = await asyncio.gather(
+            *(_preempt(cluster, contender, owner.key) for contender in contenders)
+        )
         winner = await _expect_one_winner(contenders, won)
         await pr.expect_keys(winner, *(contender.key for contender in contenders))
         winners.append(winner)

@@ -61,7 +61,7 @@ async def register_all(cluster: Cluster) -> str:
     for nexus in cluster.members:
         await pr.register(nexus)
     for nexus in cluster.members:
-        await pr.expect_keys(nexus, *(one.key for one in cluster.members))
+        await pr.expect_keys(nexus, *(member.key for member in cluster.members))
     return f"{len(cluster.nodes)} keys, visible to every node"
 
 

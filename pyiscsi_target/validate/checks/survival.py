@@ -72,7 +72,7 @@ async def loss_everybody(cluster: Cluster) -> str:
     await cluster.disconnect(*cluster.members)
     for nexus in cluster.members:
         await nexus.connect()
-    await pr.expect_keys(owner, *(one.key for one in cluster.members))
+    await pr.expect_keys(owner, *(member.key for member in cluster.members))
     await pr.expect_holder(cluster.members[1], owner.key)
     for nexus in cluster.members:
         await expect_writable(cluster, nexus)

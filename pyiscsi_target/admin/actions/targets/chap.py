@@ -343,11 +343,12 @@ def _warn_of_lockout(context: ActionContext, config: Config, target: str) -> Non
     """Warn in place of the server, which cannot preview a secret that is not in its file yet."""
     targets, status = ConfiguredTargets(config), current_status(config)
     initiators = {
-        one["initiator"]
-        for one in host_sessions(status["sessions"] if status else ())
-        if one["target"] == target
+        session["initiator"]
+        for session in host_sessions(status["sessions"] if status else ())
+        if session["target"] == target
         # Other initiators have their own secret.
-        and targets.authentication(target, one["initiator"], address_of(one)) is targets.get(target)
+        and targets.authentication(target, session["initiator"], address_of(session))
+        is targets.get(target)
     }
     if initiators:
         context.inform(

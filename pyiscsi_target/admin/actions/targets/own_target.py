@@ -170,6 +170,6 @@ def _largest_group(
         if (luns := targets.luns_for(target, name, host)) is not None:
             required = targets.authentication(target, name, host)
             assert required is not None
-            secrets = tuple((one.name, one.secret) for one in credentials(required))
+            secrets = tuple((chap.name, chap.secret) for chap in credentials(required))
             groups[secrets, frozenset(luns.items())].append(name)
     return max(map(tuple, groups.values()), key=len, default=())

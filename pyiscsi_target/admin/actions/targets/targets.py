@@ -83,7 +83,7 @@ class AddTarget(Action):
 
 def require_unused_name(config: Config, path: Path, name: str, but: str | None = None) -> None:
     """Raise ConfigError if `name` already refers to a target other than `but`."""
-    abbreviated = [one for one in config.targets if normalise(name) == display_name(one, None)]
+    abbreviated = [iqn for iqn in config.targets if normalise(name) == display_name(iqn, None)]
     for other in (*targets_called(config, name), *abbreviated):
         if other != but:
             raise config_error(path, ("targets", other), "already exists", ErrorKind.EXISTS)
@@ -121,7 +121,9 @@ def sessions_on(config: Config, target: str) -> Iterator[str]:
     """Yield a reason for `require_unused` if initiators are logged in to the target."""
     status = current_status(config)
     sessions = status["sessions"] if status else []
-    initiators = sorted({reported_name_of(one) for one in sessions if one["target"] == target})
+    initiators = sorted(
+        {reported_name_of(session) for session in sessions if session["target"] == target}
+    )
     if initiators:
         yield f"target {target} is in use by {listed(initiators)}; log out first"
 
@@ -173,7 +175,7 @@ class RemoveTarget(Action):
         with context.edit() as edit:
             config = edit.config
             target = require_target(config, context.file, self.name)
-            others = [one.disks for name, one in config.targets.items() if name != target]
+            others = [settings.disks for name, settings in config.targets.items() if name != target]
             disks = sorted(config.targets[target].disks.difference(*others))
             harmful: tuple[str, ...] = ()
             mapped = config.targets[target].disks

@@ -94,8 +94,14 @@ async def _validate(options: Options, context: ActionContext) -> Report:
 def _outcome(report: Report) -> Outcome:
     problems = (Verdict.FAIL, Verdict.WARN)
     findings = (
-        *(f"{one.check.title}: {one.seen}" for one in report.results if one.verdict in problems),
-        *dict.fromkeys(one.seen for one in report.results if one.leaves_doubt),
+        *(
+            f"{check_result.check.title}: {check_result.seen}"
+            for check_result in report.results
+            if check_result.verdict in problems
+        ),
+        *dict.fromkeys(
+            check_result.seen for check_result in report.results if check_result.leaves_doubt
+        ),
     )
     result = json.loads(as_json(report))
     if report.conclusion is Conclusion.READY:

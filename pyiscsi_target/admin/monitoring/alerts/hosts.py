@@ -242,12 +242,16 @@ def _chap_remedy(login: DeniedLogin, running: RunningConfig) -> str | None:
         return None
     else:
         needed = targets.visible_authentications(login.initiator, login.address)
-    with_chap = [one for one in needed if one is not None and one.chap]
+    with_chap = [
+        authentication
+        for authentication in needed
+        if authentication is not None and authentication.chap
+    ]
     what = "discovery" if is_discovery else "this target"
     if login.reason == CHAP_NOT_CONFIGURED:
         return None if with_chap else f"Turn off CHAP for {what} on the initiator."
     if login.reason == MUTUAL_NOT_CONFIGURED:
-        if all(one.mutual_chap for one in with_chap):
+        if all(authentication.mutual_chap for authentication in with_chap):
             return None
         return f"Turn off mutual CHAP for {what} on the initiator, or enable it on the server."
     if not with_chap:
