@@ -158,7 +158,7 @@ class Catalog:
         same_disk = (record for record in current.values() if record.seed == copy.seed)
         record = next(same_disk, self.records[disk])
         earlier_disks = self.earlier_disks(disk, copy.entry.was, record)
-        if any(one.is_certain and _has_survived(one.copy, current) for one in earlier_disks):
+        if any(other.is_certain and _has_survived(other.copy, current) for other in earlier_disks):
             yield f'This backup is of a blank disk that was served in place of disk "{disk}".'
             return
         for earlier in earlier_disks[:_EARLIER_DISKS_SHOWN]:
@@ -250,7 +250,9 @@ def all_backups(destinations: Collection[Path], roots: Iterable[Path | None]) ->
         with suppress(ExpectedError, OSError, ValueError):  # a path from a backup is untrusted
             real_path = os.path.realpath(folder)
             if real_path not in by_real_path and not is_backup(folder):
-                by_real_path[real_path] = [one for one in backups_in(folder) if one.manifest]
+                by_real_path[real_path] = [
+                    backup for backup in backups_in(folder) if backup.manifest
+                ]
     return newest_first(by_real_path.values())
 
 
@@ -310,7 +312,11 @@ Absent = dict[Path, float | None]
 def without_backups(folders: Iterable[Path], backups: Sequence[Backup]) -> list[Path]:
     """Return the directories that contain none of these backups."""
     seen = {backup.path.parent for backup in backups}
-    return [folder for folder in folders if not any(one.is_relative_to(folder) for one in seen)]
+    return [
+        folder
+        for folder in folders
+        if not any(destination.is_relative_to(folder) for destination in seen)
+    ]
 
 
 def absent_warnings(absent: Absent, copy: Image | None) -> Iterator[str]:

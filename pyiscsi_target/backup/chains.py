@@ -89,7 +89,7 @@ def depends_on(file: Path, parent: Path) -> bool:
 
 def _is_unrelated(file: Path, parent: Path) -> bool:
     """Return whether the manifests show that an unreadable image is not a descendant."""
-    child, other = (Backup.load(one.parents[1]).images.get(one.stem) for one in (file, parent))
+    child, other = (Backup.load(path.parents[1]).images.get(path.stem) for path in (file, parent))
     if child is None:
         return False
     if child.entry.family == child.manifest.id:

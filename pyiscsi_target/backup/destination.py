@@ -295,7 +295,7 @@ def is_named_after_its_time(backup: Backup) -> bool:
 def directories_in(destination: Path) -> list[Path]:
     """Return the directories of all backups, newest first. Raises StorageError."""
     try:
-        found = [one for one in destination.iterdir() if has_backup_name(one)]
+        found = [path for path in destination.iterdir() if has_backup_name(path)]
     except OSError as error:
         raise open_error(error, str(destination)) from error
     return sorted(found, reverse=True)
@@ -324,7 +324,12 @@ def backups_in(directory: Path) -> list[Backup]:
 def mount_point(path: Path) -> str:
     """Return the mount point of the file system that has, or would have, a path."""
     real = Path(os.path.realpath(path))
-    return str(next((one for one in (real, *real.parents) if os.path.ismount(one)), real.anchor))
+    return str(
+        next(
+            (directory for directory in (real, *real.parents) if os.path.ismount(directory)),
+            real.anchor,
+        )
+    )
 
 
 # Changing a destination

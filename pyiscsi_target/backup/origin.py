@@ -20,7 +20,9 @@ def origin_of(image: Path | None, image_format: ImageFormat) -> Origin:
             origin.modified_ns = image.stat().st_mtime_ns
             # Other parents, such as a golden image, also belong to other disks.
             resolved = image.resolve()
-            snapshots = (one for one in parents_of(image) if snapshot_name(resolved, one.name))
+            snapshots = (
+                parent for parent in parents_of(image) if snapshot_name(resolved, parent.name)
+            )
             origin.file_marks = [*filter(None, map(file_mark, (image, *snapshots)))]
             if image_format is ImageFormat.VHDX:
                 with unlocked(image) as file:

@@ -131,13 +131,13 @@ def _tables_with_secrets(value: object) -> Iterator[MutableMapping[str, Any]]:
             yield value
         value = [*value.values()]
     if isinstance(value, list):
-        for one in value:
-            yield from _tables_with_secrets(one)
+        for element in value:
+            yield from _tables_with_secrets(element)
 
 
 def portable_state(state: Mapping[str, Document]) -> dict[str, Document]:
     """Return the documents that belong to the disks, not to the old server."""
-    return {name: one for name, one in state.items() if name not in LOCAL_DOCUMENTS}
+    return {name: document for name, document in state.items() if name not in LOCAL_DOCUMENTS}
 
 
 def with_new_images(identities: Document, records: Mapping[str, DiskRecord]) -> Document:

@@ -81,7 +81,9 @@ def changing(destination: Path) -> Iterator[None]:
 def has_unfinished(destination: Path) -> bool:
     """Return whether a killed command has left files that `remove_unfinished` would remove."""
     is_destination = os.path.exists(destination / LOCK)
-    return is_destination and any(os.path.isdir(destination / one) for one in (UNFINISHED, REMOVED))
+    return is_destination and any(
+        os.path.isdir(destination / name) for name in (UNFINISHED, REMOVED)
+    )
 
 
 def remove_unfinished(destination: Path) -> None:
@@ -121,7 +123,7 @@ class Pruner:
         reserves: Reserves,
     ) -> None:
         self._backups = backups
-        self._images = {one.path: one for backup in backups for one in backup.images.values()}
+        self._images = {image.path: image for backup in backups for image in backup.images.values()}
         self._configured = configured
         self._inform = inform
         self.reserves = reserves
@@ -177,7 +179,9 @@ class Pruner:
 
         Returns the families in which that is damaged. Raises StorageError (BUSY).
         """
-        kept = {one.entry.family for one in images if one.backup not in old or one is images[0]}
+        kept = {
+            image.entry.family for image in images if image.backup not in old or image is images[0]
+        }
         return {
             child.entry.family
             for child, parent in pairwise(images)
@@ -259,7 +263,7 @@ class Pruner:
                     remove(file)
 
     def _forget(self, path: Path) -> None:
-        for backup in [one for one in self._backups if one.path == path]:
+        for backup in [listed for listed in self._backups if listed.path == path]:
             self._backups.remove(backup)
             for image in backup.images.values():
                 del self._images[image.path]

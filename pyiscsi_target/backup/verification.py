@@ -42,11 +42,11 @@ def verify_images(
     `read_image`.
     """
     oldest_first = sorted(images, key=lambda image: image.path)
-    checks = {one: one.check for one in oldest_first if one.check is not None}
-    done = {one for one, check in checks.items() if since_s <= check.time_s <= time.time()}
-    parents = [one for one in done if checks[one].problem is None]
+    checks = {image: image.check for image in oldest_first if image.check is not None}
+    done = {image for image, check in checks.items() if since_s <= check.time_s <= time.time()}
+    parents = [image for image in done if checks[image].problem is None]
     asyncio.run(
-        _verify([one for one in oldest_first if one not in done], parents, inform, progress)
+        _verify([image for image in oldest_first if image not in done], parents, inform, progress)
     )
 
 
@@ -124,9 +124,9 @@ def recheck(
     images = [images[0], *(image for image in images[1:] if not image.why_denied())]
     good, chains = [image for image in images if image.is_good], Chains()
     doubtful = [
-        one
-        for one in images
-        if one.was_modified() or (one.is_good and (one in due or chains.missing_file(one)))
+        copy
+        for copy in images
+        if copy.was_modified() or (copy.is_good and (copy in due or chains.missing_file(copy)))
     ]
     if images[0] in good and images[0] not in doubtful and not _can_be_base(images[0]):
         doubtful.append(images[0])

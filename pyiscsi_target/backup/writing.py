@@ -84,7 +84,10 @@ class Job:
     def destination_id(self) -> str:
         """What identifies the destination, even if another drive is mounted at the same path."""
         manifests = (backup.manifest for backup in self.earlier)
-        return next((one.destination for one in manifests if one and one.destination), self.id)
+        return next(
+            (manifest.destination for manifest in manifests if manifest and manifest.destination),
+            self.id,
+        )
 
     @property
     def is_incremental(self) -> bool:
@@ -216,7 +219,7 @@ class Job:
             f" {then.host}); use another directory"
         )
         records = load_records(StateReader(self.config.server.state_dir)).values()
-        if has_same_disks or any(not seeds.isdisjoint(one.former_seeds) for one in records):
+        if has_same_disks or any(not seeds.isdisjoint(record.former_seeds) for record in records):
             if self.destination.resolve().is_relative_to(base_dir_of(self.config_file).resolve()):
                 return
             message += " for this copy of that server"

@@ -147,7 +147,9 @@ async def change_snapshots(
     def report() -> SnapshotResponse:
         response = SnapshotResponse(snapshot=name, disks=[*images])
         if reservations:
-            response.reservations = {disk: one.compare() for disk, one in reservations.items()}
+            response.reservations = {
+                disk: restore.compare() for disk, restore in reservations.items()
+            }
         return response
 
     if request.dry_run:
@@ -250,7 +252,9 @@ async def _delete(
     done = changed.done
 
     def progress(done_bytes: int, total_bytes: int) -> None:
-        others = {other: one.total_bytes for other, one in deletions.items() if other != disk}
+        others = {
+            other: planned.total_bytes for other, planned in deletions.items() if other != disk
+        }
         report(
             done_bytes + sum(others[other] for other in done), total_bytes + sum(others.values())
         )
@@ -334,7 +338,9 @@ async def _apply(
         done = changed.done
         if (undo := change.undo) is not None:
             done = [
-                one for one in done if not await _undo(disks, one, partial(undo, images[one], name))
+                changed_disk
+                for changed_disk in done
+                if not await _undo(disks, changed_disk, partial(undo, images[changed_disk], name))
             ]
         disk, error = next(iter(errors.items()))
         others = f"; disks already changed: {', '.join(done)}" if done else ""

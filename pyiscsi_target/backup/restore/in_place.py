@@ -43,11 +43,11 @@ class Estimate:
     def __init__(self, store: BackingStore, room: Room | None) -> None:
         self.need_bytes = 0  # the peak, because space is also freed on the way
         self._store, self._net_bytes, self._last_unit = store, 0, -1
-        image = next((one for one in layers(store) if isinstance(one, BlockImage)), None)
+        image = next((layer for layer in layers(store) if isinstance(layer, BlockImage)), None)
         # The metadata of a dynamic image can make its file as large as the disk.
         is_fixed = isinstance(image, VhdxDisk) and image.metadata.leave_block_allocated
         self._is_allocated = room is not None and room.is_allocated and (image is None or is_fixed)
-        self._raw = next((one for one in layers(store) if isinstance(one, RawStore)), None)
+        self._raw = next((layer for layer in layers(store) if isinstance(layer, RawStore)), None)
         self._child = image if image and image.parent else None
         self._image = image if image and not image.has_holes else None  # allocates whole blocks
         self.unit_bytes = max(BLOCK_BYTES, self._image.block_bytes if self._image else 0)

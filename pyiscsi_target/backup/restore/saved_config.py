@@ -95,7 +95,7 @@ class SavedConfig:
                         exclude_unset=True
                     )
         except ConfigError as error:  # its line numbers are those of the permitted tables
-            problems = "; ".join(f"{one.key}: {one.message}" for one in error.problems)
+            problems = "; ".join(f"{problem.key}: {problem.message}" for problem in error.problems)
             raise ExpectedError(f"{file}: {problems}") from error
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
             raise ExpectedError(f"{file}: is not a valid config") from None
@@ -171,11 +171,15 @@ def _permitted(value: Any, keys: Table | None, at: KeyPath, left_out: dict[KeyPa
     if keys is None or not isinstance(value, dict | list):
         return value
     if isinstance(value, list):
-        return [_permitted(one, keys, (*at, index), left_out) for index, one in enumerate(value)]
+        return [
+            _permitted(element, keys, (*at, index), left_out) for index, element in enumerate(value)
+        ]
     kept = {}
-    for key, one in value.items():
+    for key, setting in value.items():
         if key in keys or _ANY_NAME in keys:
-            kept[key] = _permitted(one, keys.get(key, keys.get(_ANY_NAME)), (*at, key), left_out)
+            kept[key] = _permitted(
+                setting, keys.get(key, keys.get(_ANY_NAME)), (*at, key), left_out
+            )
         else:
-            left_out[*at, key] = one
+            left_out[*at, key] = setting
     return kept

@@ -29,7 +29,7 @@ def copies_of(disk: str, seed: str | None, backups: Sequence[Backup]) -> list[Im
     same, named = [], []
     for backup in backups:
         images, seeds = backup.images, backup.seeds
-        if own := [one for name, one in images.items() if seed and seeds.get(name) == seed]:
+        if own := [image for name, image in images.items() if seed and seeds.get(name) == seed]:
             same.append(own[0])
         elif disk in images:
             named.append(images[disk])
@@ -67,12 +67,19 @@ def candidates_in(source: Path, disks: Sequence[str], inform: Inform) -> list[Ca
     backups = _readable(source, inform)
     if not disks:
         saved = {key for backup in backups for key in _names_and_seeds(backup)}
-        return [Candidate(one, [*one.images.values()], [*_gaps(one, saved)]) for one in backups]
+        return [
+            Candidate(readable, [*readable.images.values()], [*_gaps(readable, saved)])
+            for readable in backups
+        ]
     copies = {name: _copies_by_backup(name, backups, source) for name in disks}
     candidates = []
     for backup in backups:
         assert backup.manifest is not None
-        images = {one[backup].disk: one[backup] for one in copies.values() if backup in one}
+        images = {
+            by_backup[backup].disk: by_backup[backup]
+            for by_backup in copies.values()
+            if backup in by_backup
+        }
         gaps = [
             _missing(name, backup.manifest.missing.get(name, "it was not backed up"))
             for name, found in copies.items()

@@ -195,7 +195,9 @@ class _ImageRestore:
                     for problem in problems:
                         text = f"{candidate.backup.path}: skipped, because {problem}"
                         self._inform(logging.WARNING, text)
-            self._inspector.inspect([image for one in candidates for image in one.images])
+            self._inspector.inspect(
+                [image for considered in candidates for image in considered.images]
+            )
             best = max(candidates, key=self._rank)
         self._write(best, strict=False)
         result = self._result(best, candidates)
@@ -243,11 +245,11 @@ class _ImageRestore:
 
         images, original = candidate.images, options.original_format
         new = new_images(images, self._file_system, self._space, note, original_format=original)
-        wanted = {image.disk: one for image, one in zip(images, new, strict=True)}
-        copies = [(it, wanted[it.disk]) for it in images if self._is_wanted(it)]
+        wanted = {image.disk: output for image, output in zip(images, new, strict=True)}
+        copies = [(copy, wanted[copy.disk]) for copy in images if self._is_wanted(copy)]
         require_space(self._space, copies, self._file_system, note)
-        formats = {name: usual_format(one, original) for name, one in backup.images.items()}
-        formats |= {name: one.format for name, one in wanted.items()}
+        formats = {name: usual_format(copy, original) for name, copy in backup.images.items()}
+        formats |= {name: output.format for name, output in wanted.items()}
         config = _write_small_files(self._new, options, backup, formats, note)
         disks = config.disks
         for text in (*_cautions(backup, config, options), *_alternatives(candidate, note)):
@@ -291,7 +293,9 @@ def _in_the_way(options: RestoreOptions, source: Path) -> list[Path]:
     into = options.into
     found = [into / name for name in (CONFIG, STATE, SECRETS, DISKS)]
     found = [path for path in found if os.path.lexists(path)]
-    if is_backup(into) or any(source.resolve().is_relative_to(one.resolve()) for one in found):
+    if is_backup(into) or any(
+        source.resolve().is_relative_to(existing.resolve()) for existing in found
+    ):
         raise UsageError(f"{into}: restoring there would change the backup; use another directory")
     if found and not options.replaces:
         message = "already exists; restore into another directory, or use --force to move it away"

@@ -49,10 +49,16 @@ class FormerImage:
         cls, backup: Backup, disk: str, copy: Image | None, survived: IdentityRecord | None = None
     ) -> "FormerImage":
         """`backup` is the newest one, and `survived` is the disk's record in a surviving state."""
-        records = [one for one in (survived, backup.records.get(disk)) if one and one.was_served]
-        paths = [one.last_image.path for one in records]
-        formats = [FORMATS.get(one.format or "") for one in records]
-        marks = {one.last_image.file: FORMATS.get(one.format or "") for one in reversed(records)}
+        records = [
+            served
+            for served in (survived, backup.records.get(disk))
+            if served and served.was_served
+        ]
+        paths = [served.last_image.path for served in records]
+        formats = [FORMATS.get(served.format or "") for served in records]
+        marks = {
+            served.last_image.file: FORMATS.get(served.format or "") for served in reversed(records)
+        }
         if copy is not None:
             paths.append(copy.entry.was)
             formats.append(FORMATS[copy.entry.original_format])
@@ -123,12 +129,12 @@ class SurvivingState:
         self.directory = directory
         self._reader = StateReader(directory)
         self.records = load_records(self._reader)
-        served = {name: one for name, one in self.records.items() if one.was_served}
-        self._by_seed = {one.seed: name for name, one in served.items()}
+        served = {name: record for name, record in self.records.items() if record.was_served}
+        self._by_seed = {record.seed: name for name, record in served.items()}
         self._by_mark = {  # not those whose identity only replaces one that was lost
-            one.last_image.file: name
-            for name, one in served.items()
-            if one.created or not one.unconfirmed
+            record.last_image.file: name
+            for name, record in served.items()
+            if record.created or not record.unconfirmed
         }
 
     def name_of(self, seed: str | None, image: Survivor | None = None) -> str | None:
@@ -160,7 +166,7 @@ class SurvivingState:
 
     def reservations(self, seed: str | None) -> Document | None:
         """Return the stored reservations of an identity, if any. Blocking. Raises StateError."""
-        name = next((name for name, one in self.records.items() if one.seed == seed), None)
+        name = next((name for name, record in self.records.items() if record.seed == seed), None)
         return None if name is None else self._reader.load(document_name(name))
 
 

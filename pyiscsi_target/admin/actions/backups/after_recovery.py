@@ -111,10 +111,11 @@ def found_backups(config: Config) -> Iterator[FoundBackup]:
     This server may have made them itself, if it has lost its config but not its state.
     """
     folders, known = with_subdirectories(config.server.backup_folder), known_destinations(config)
-    for folder in filter(lambda one: is_permitted(config, one), folders):
+    for folder in filter(lambda directory: is_permitted(config, directory), folders):
         with suppress(ExpectedError):
             backup = next(
-                (it for it in map(Backup.load, directories_in(folder)) if it.manifest), None
+                (loaded for loaded in map(Backup.load, directories_in(folder)) if loaded.manifest),
+                None,
             )
             if backup is None or (manifest := backup.manifest) is None:
                 continue

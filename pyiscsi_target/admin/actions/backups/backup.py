@@ -464,7 +464,9 @@ def _with_ways_out(
         backups = backups_in(folder)
     kept = kept_backups(config, context.file, folder, backups)
     # One command releases all earlier disks that had a name.
-    texts = [*dict.fromkeys(f"{one['reason']} {one['remedy']}" for one in kept)]
+    texts = [
+        *dict.fromkeys(f"{kept_backup['reason']} {kept_backup['remedy']}" for kept_backup in kept)
+    ]
     if len(backups) > 1:
         texts.append(
             "A lower --keep removes older backups first. If that fails too, use this program to"

@@ -113,12 +113,12 @@ def release_disk(context: ActionContext, config: Config, folder: Path, disk: str
                 break
         if context.dry_run:
             details = [Predicate(f'will no longer be kept for the removed disk "{disk}"')]
-            changes = [change("changed", f"backup {one.backup.path}", details) for one in images]
+            changes = [change("changed", f"backup {copy.backup.path}", details) for copy in images]
             return Outcome(changes=tuple(changes)).with_result(folder=str(folder))
         for image in images:
             write_private(image.release_marker, b"")
             sync_directory(image.backup.path)
-    lines = [f'Released the copy of disk "{disk}" in {one.backup.path}.' for one in images]
+    lines = [f'Released the copy of disk "{disk}" in {copy.backup.path}.' for copy in images]
     lines.append("The next backup with --keep removes the backups that no other disk needs.")
     return Outcome(tuple(lines)).with_result(folder=str(folder))
 

@@ -81,7 +81,7 @@ class VerifyBackups(Action):
         folder = local_directory(self.folder)
         backups = existing_backups(folder)
         if context.dry_run:
-            changes = tuple(change("verified", f"backup {one.path}") for one in backups)
+            changes = tuple(change("verified", f"backup {backup.path}") for backup in backups)
             return Outcome(changes=changes).with_result(folder=str(folder), damaged=[])
         return _verify(context, config, folder, backups, since_s)
 
@@ -112,7 +112,7 @@ def _verify(
             problems += [f"{name} has changed{harmless}" for name in changed_files(backup)]
         lines += [f"{backup.path}: {text}" for text in problems] or [f"{backup.path} is intact."]
         damaged += [backup.path.name] if problems else []
-    if any(one.entry.format == "vhdx" and one.check and one.check.is_damaged for one in images):
+    if any(copy.entry.format == "vhdx" and copy.check and copy.check.is_damaged for copy in images):
         text = "A restore may recover damaged VHDX images; `restore --dry-run` shows what is lost."
         context.inform(logging.INFO, text)
     summary = f"verification found damage in {', '.join(damaged)}" if damaged else None

@@ -55,7 +55,10 @@ class RestoreIdentity(Action):
                 f"no backup in a known destination has a lost identity of {which}; if"
                 " the backups are elsewhere, connect their drive or set backup_folder"
             )
-        identities = {name: {} if self.keep_current else one.entry for name, one in lost.items()}
+        identities = {
+            name: {} if self.keep_current else lost_identity.entry
+            for name, lost_identity in lost.items()
+        }
         response = context.ask(
             config,
             "restore_identity",
@@ -74,8 +77,8 @@ class RestoreIdentity(Action):
                 context.inform(logging.WARNING, text)
         action, which = ("kept", "current") if self.keep_current else ("changed", "former")
         lines, changes = [], []
-        for name, one in lost.items():
-            identity = one.current if self.keep_current else one.former
+        for name, lost_identity in lost.items():
+            identity = lost_identity.current if self.keep_current else lost_identity.former
             text = (
                 f"its {which} serial number {identity.serial} and WWN {identity.logical_unit_name}"
             )

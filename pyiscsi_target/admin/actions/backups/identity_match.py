@@ -73,7 +73,9 @@ class IdentityMatch:
             return None
         backup = self._copy.backup
         # The other backups in its destination may reveal a wrong clock.
-        others = [one for one in all_backups([backup.path.parent], []) if one.path != backup.path]
+        others = [
+            other for other in all_backups([backup.path.parent], []) if other.path != backup.path
+        ]
         catalog = Catalog([backup, *others], self._records)
         return catalog.orders(self._disk, self._settings.path, self._record).get(self._copy.seed)
 

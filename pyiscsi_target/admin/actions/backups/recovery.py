@@ -87,27 +87,29 @@ def choose_copy(
     A command reads a copy with recorded damage, because it may recover all of its data. The web UI
     must restore what it has previewed without reading, so it prefers the others.
     """
-    intact, problems = [one for one in copies if not inspector.known_problems(one)], []
-    chosen = min(intact, key=lambda one: context.from_web_ui and not one.is_good, default=None)
+    intact, problems = [copy for copy in copies if not inspector.known_problems(copy)], []
+    chosen = min(intact, key=lambda copy: context.from_web_ui and not copy.is_good, default=None)
     if chosen is None and copies:
-        chosen = next((one for one in copies if damaged and not inspector.is_lost(one)), None)
+        chosen = next((copy for copy in copies if damaged and not inspector.is_lost(copy)), None)
         problems = [*inspector.known_problems(chosen or copies[0])]
         problems += (
             [] if damaged else ["damaged and incomplete disks are restored only with --damaged"]
         )
     notes = [
-        f"{one.backup.path}: skipped, because {problem}"
-        for one in (copies[: copies.index(chosen)] if chosen else ())
-        for problem in inspector.known_problems(one) or problems_of(one)
+        f"{copy.backup.path}: skipped, because {problem}"
+        for copy in (copies[: copies.index(chosen)] if chosen else ())
+        for problem in inspector.known_problems(copy) or problems_of(copy)
     ]
     return Choice(chosen, notes, problems)
 
 
 def old_directory(former: FormerImage, config: Path, permitted: Iterable[Path]) -> Path | None:
     """Return the one of the `permitted` directories that had a disk's image. Blocking."""
-    by_real_path = {os.path.realpath(one): one for one in permitted}
-    old = (os.path.realpath(one.parent) for one in former.locations(config.absolute().parent))
-    return next((by_real_path[one] for one in old if one in by_real_path), None)
+    by_real_path = {os.path.realpath(directory): directory for directory in permitted}
+    old = (
+        os.path.realpath(location.parent) for location in former.locations(config.absolute().parent)
+    )
+    return next((by_real_path[real_path] for real_path in old if real_path in by_real_path), None)
 
 
 def image_directories(config: Config, file: Path, named: Iterable[Path] = ()) -> list[Path]:
@@ -153,13 +155,15 @@ class Additions:
 
     def add_disk(self, disk: str, name: str, table: Table) -> Path:
         """Add the plan's `disk` with the settings in `table`, and return the path of its image."""
-        keys = {key: one for key, one in table.items() if key not in ("path", "block_size")}
+        keys = {key: value for key, value in table.items() if key not in ("path", "block_size")}
         block_size = table.get("block_size", 512)
         if (kept := self.plan.kept.get(disk)) is not None:
             path, image_format = kept.path, kept.format
             self.left_out.pop(("disks", disk, "differencing_of"), None)  # it keeps its parent
             # A parent in another directory must be permitted.
-            if parent := next((it for it in parents_of(path) if it.parent != path.parent), None):
+            if parent := next(
+                (ancestor for ancestor in parents_of(path) if ancestor.parent != path.parent), None
+            ):
                 keys["differencing_of"] = relative_path(parent, self.context.file)
             modified = f", last modified {local_time(kept.modified_s)}" if kept.modified_s else ""
             self.sources[name] = f"its existing image{modified}"
@@ -213,7 +217,7 @@ class Additions:
         self._states[name] = state
 
     def _unused_path(self, directory: Path, name: str, image_format: ImageFormat) -> Path:
-        paths = (directory / f"{name}{one}{image_format.value}" for one in numbers())
+        paths = (directory / f"{name}{number}{image_format.value}" for number in numbers())
         used = {disk.path for disk in self.edit.config.disks.values()} | {*map(str, self._moves)}
         while self._exists(path := next(paths)) or str(path) in used:
             self.context.inform(logging.WARNING, f"{path} already exists and is not replaced.")
@@ -324,7 +328,9 @@ class Recovery:
                     leftovers += [
                         image for image in self._leftovers if image.parent == directory.resolve()
                     ]
-                    reserves[device] -= sum(space_used(one, one.stat()) for one in leftovers)
+                    reserves[device] -= sum(
+                        space_used(leftover, leftover.stat()) for leftover in leftovers
+                    )
             space = SpacePlan(first, "the restored disks", reserves)
             if len(disks) > 1:
                 how = context.wording(cli="with --directory DISK=DIR", web="in disk_folders")
@@ -426,7 +432,7 @@ class Recovery:
             assert outcome.config is not None
             warn_of_space_limits(context, outcome.config, additions.sources)
         errors = (f"{plan.backup.path}: {problem}" for problem in dict.fromkeys(plan.problems))
-        changes = tuple(_with_source(one, additions.sources) for one in outcome.changes)
+        changes = tuple(_with_source(change, additions.sources) for change in outcome.changes)
         outcome = replace(outcome, errors=(*errors, *outcome.errors), changes=changes)
         return outcome.with_result(backup=str(plan.backup.path), **result.result)
 

@@ -123,7 +123,7 @@ class RestoreDisk(Action):
         if self.name and not self.as_copy:  # another disk may have taken the deleted disk's name
             current = current_seeds(config)
             if deleted := [
-                it for it in copies_of(self.disk, None, backups) if is_removed(it, current)
+                copy for copy in copies_of(self.disk, None, backups) if is_removed(copy, current)
             ]:
                 return deleted
         record = load_records(StateReader(config.server.state_dir)).get(self.disk, IdentityRecord())

@@ -50,7 +50,7 @@ def _restore(
     add: Callable[[Additions], Outcome],
     damaged: bool,
 ) -> Outcome:
-    copies = [one for one in images if one.seed == images[0].seed]
+    copies = [image for image in images if image.seed == images[0].seed]
     config = context.load()
     permitted = directories_for_new_images(config, context.file)
 
@@ -70,7 +70,7 @@ def _restore(
             problems=choice.problems,
         )
 
-    return Recovery(context, plan, add).run(one.backup for one in copies)
+    return Recovery(context, plan, add).run(copy.backup for copy in copies)
 
 
 def _image(new: Additions, name: str) -> Image:
@@ -82,7 +82,9 @@ def _image(new: Additions, name: str) -> Image:
 def _add_disk(new: Additions, disk: str, name: str, reach: Reach) -> Path:
     """Add the backup's `disk` with its keys that have this `reach`. Returns its image's path."""
     keys = keys_reaching(reach, DiskConfig)
-    table = {key: one for key, one in new.plan.saved.tables["disks"][disk].items() if key in keys}
+    table = {
+        key: value for key, value in new.plan.saved.tables["disks"][disk].items() if key in keys
+    }
     path = new.add_disk(disk, name, table)
     if left_out := [spell(key) for key in new.left_out if key[:2] == ("disks", disk)]:
         new.context.inform(logging.WARNING, f"These settings are left out: {', '.join(left_out)}")

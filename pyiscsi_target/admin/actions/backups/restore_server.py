@@ -106,7 +106,7 @@ class RestoreServer(Action):
     def for_web_ui(self, context: ActionContext) -> Self:
         config, folder, choices = context.load(), Path(self.folder), self._choices(context)
         is_destination = is_permitted(config, folder) and not is_backup(folder)
-        for backup in [one.path for one in backups_in(folder)] if is_destination else [folder]:
+        for backup in [found.path for found in backups_in(folder)] if is_destination else [folder]:
             require_permitted_backup(config, backup, self.command)
         for directory in (*choices.permitted, *choices.directories.values()):
             usable_directory(config, context.file, str(directory))
@@ -127,7 +127,9 @@ class RestoreServer(Action):
             if not os.path.exists(file):
                 raise UsageError(f"{file}: no such file").of_kind(ErrorKind.NOT_FOUND)
         facts = ServerFacts(context, local_directory(self.folder), choices)
-        files += [one / "image" for one in (*choices.permitted, *choices.directories.values())]
+        files += [
+            directory / "image" for directory in (*choices.permitted, *choices.directories.values())
+        ]
         named = {path: access for file in files for path, access in image_needs(file).items()}
         add = partial(_add_server, state=facts.state)
         planner = Planner(context, facts, choices)
@@ -163,7 +165,7 @@ def _answer(source: str) -> Use | Path:
 def _require_empty(config: Config, file: Path) -> None:
     if config.disks or config.targets:
         parts = [f'disk "{name}"' for name in config.disks] + [
-            f"target {it}" for it in config.targets
+            f"target {target}" for target in config.targets
         ]
         raise UsageError(
             f"{file}: already has {listed(parts)}, but a server can be restored only into an empty"
@@ -190,9 +192,9 @@ def _add_server(new: Additions, state: SurvivingState) -> Outcome:
         text = f"These settings of the old server are left out: {', '.join(sorted(left_out))}"
         context.inform(logging.WARNING, text)
     lines = [f"Restored the disks and targets with the config of {plan.backup.path}."]
-    for name, one in sources.items():
-        how = f"was restored from {one['backup']} to" if one["backup"] else "keeps its image"
-        lines.append(f'Disk "{name}" {how} {one["path"]}.')
+    for name, source in sources.items():
+        how = f"was restored from {source['backup']} to" if source["backup"] else "keeps its image"
+        lines.append(f'Disk "{name}" {how} {source["path"]}.')
     restored = {disk: name for disk, name in names.items() if name in sources}
     jobs = [*old_jobs(plan.backup, new.edit.config, restored)]
     had_notifications = not {"notifications", "server.on_problem"}.isdisjoint(left_out)
@@ -314,8 +316,8 @@ def _add_targets(new: Additions, names: Mapping[str, str]) -> list[str]:
             secret_files[value] = _add_secret(new, value, reserved=secret_files.values())
         if isinstance(value, dict):
             table = tomlkit.inline_table()
-            for name, one in value.items():
-                table[name] = names[one] if key == "luns" else converted(one, name)
+            for name, member in value.items():
+                table[name] = names[member] if key == "luns" else converted(member, name)
             return table
         if isinstance(value, list):
             array = tomlkit.array()
@@ -327,7 +329,9 @@ def _add_targets(new: Additions, names: Mapping[str, str]) -> list[str]:
         document.setdefault("server", tomlkit.table())[key] = converted(value)
     for name, table in saved.tables["targets"].items():
         add_target(document, name, ())
-        document["targets"][name].update({key: converted(one, key) for key, one in table.items()})
+        document["targets"][name].update(
+            {key: converted(setting, key) for key, setting in table.items()}
+        )
     own = document.unwrap().get("server", {}) | {"state_dir": STATE}
     same: dict[object, object] = {("server", key): value for key, value in own.items()}
     left_out = [spell(key) for key, value in new.left_out.items() if same.get(key) != value]

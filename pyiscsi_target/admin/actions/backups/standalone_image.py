@@ -30,7 +30,7 @@ def require_room(
     require_creatable(file, base_dir_of(context.file))
     require_possible(file, wanted := _new_image(disk, image, size_bytes))
     space = _restore_space(config, file)
-    drive = FileSystem.probe(next(one for one in file.parents if one.is_dir()))
+    drive = FileSystem.probe(next(parent for parent in file.parents if parent.is_dir()))
     reserve_bytes = space.reserves.get(drive.device, 0)
     if disk.image_format is ImageFormat.RAW and not drive.fits_raw(size_bytes, reserve_bytes):
         raise ExpectedError(

@@ -82,7 +82,7 @@ def disks_by_device(config: Config, file: Path) -> dict[int | None, list[str]]:
 
 def device_of(path: Path) -> int | None:
     """Identify the file system that has, or would have, a path. Blocking."""
-    for one in (path, *path.parents):
+    for location in (path, *path.parents):
         with suppress(OSError):
-            return one.stat().st_dev
+            return location.stat().st_dev
     return None
