@@ -47,8 +47,10 @@ def adopt_identity(
     """
     record = parse_record(name, identity)
     # A detached disk knows of the initiators that have turned its cache off since the backup.
-    same = [one for one in load_records(state).values() if one.seed == record.seed]
-    record = record.with_cache_off_by({who for one in (record, *same) for who in one.cache_off_by})
+    same = [stored for stored in load_records(state).values() if stored.seed == record.seed]
+    record = record.with_cache_off_by(
+        {who for known in (record, *same) for who in known.cache_off_by}
+    )
     release_name(state, name, taken)
     for other in [other for other, seed in seeds_of(state).items() if seed == identity["seed"]]:
         if other in taken:

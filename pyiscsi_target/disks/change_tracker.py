@@ -156,8 +156,8 @@ class ChangeTracker:
 
     def forget(self, destination: str | None) -> None:
         """Stop tracking changes for a destination, or for all of them."""
-        for one in [*self._bitmaps] if destination is None else [destination]:
-            self._bitmaps.pop(one, None)
+        for forgotten in [*self._bitmaps] if destination is None else [destination]:
+            self._bitmaps.pop(forgotten, None)
         self._end_copy()
 
     def invalidate(self, reason: str) -> None:
@@ -302,20 +302,20 @@ async def _modification_of(store: BackingStore) -> tuple[int, int] | None:
 
 def _hides_writes(store: BackingStore) -> bool:
     """Return whether Windows could mount and change the image without a trace. See `_guids`."""
-    is_vhd = any(isinstance(one, VhdDisk | FixedVhd) for one in layers(store))
+    is_vhd = any(isinstance(layer, VhdDisk | FixedVhd) for layer in layers(store))
     return is_vhd and sys.platform == "win32"
 
 
 def _parents(store: BackingStore) -> list[str]:
     """Return the paths of an image's parents, nearest first."""
     images = [
-        one
-        for one in layers(store)
-        if isinstance(one, RawStore | BlockImage) and not isinstance(one, OverlayStore)
+        layer
+        for layer in layers(store)
+        if isinstance(layer, RawStore | BlockImage) and not isinstance(layer, OverlayStore)
     ]
     return [os.path.abspath(image.file.name) for image in images[1:]]
 
 
 def _guids(store: BackingStore) -> list[str]:
     """Return the DataWriteGuids. Windows may write to a mounted VHDX without updating its times."""
-    return [str(one.data_write_guid) for one in layers(store) if isinstance(one, VhdxDisk)]
+    return [str(layer.data_write_guid) for layer in layers(store) if isinstance(layer, VhdxDisk)]

@@ -53,42 +53,46 @@ class DiskChanges:
         self._disks = disks
         self._config = config
         self._accepts_loss = force and reopen is None  # only `reload --force` may discard writes
-        self._removed = [one for name, one in disks.by_name.items() if name not in config.disks]
-        self.abandoned = [one for one in self._removed if one.is_file_lost]
+        self._removed = [disk for name, disk in disks.by_name.items() if name not in config.disks]
+        self.abandoned = [disk for disk in self._removed if disk.is_file_lost]
         """The removed disks that have lost a file."""
-        kept = [one for name, one in disks.by_name.items() if name in config.disks]
-        changed = [one for one in kept if one.config != config.disks[one.name]]
-        reopened = {one for one in changed if reopens(one.config, config.disks[one.name])}
-        self.failed = [one for one in kept if one.has_failed and one in reopened]
+        kept = [disk for name, disk in disks.by_name.items() if name in config.disks]
+        changed = [disk for disk in kept if disk.config != config.disks[disk.name]]
+        reopened = {disk for disk in changed if reopens(disk.config, config.disks[disk.name])}
+        self.failed = [disk for disk in kept if disk.has_failed and disk in reopened]
         """The disks whose file has failed, and that are reopened."""
         unchanged = [
-            one for one in kept if one not in reopened and (reopen is None or one.name in reopen)
+            disk
+            for disk in kept
+            if disk not in reopened and (reopen is None or disk.name in reopen)
         ]
-        self.left_failed = [one for one in unchanged if one.has_failed and not force]
-        self._failed_only = [one for one in unchanged if one.has_failed and force]
+        self.left_failed = [disk for disk in unchanged if disk.has_failed and not force]
+        self._failed_only = [disk for disk in unchanged if disk.has_failed and force]
         self.failed += self._failed_only
-        reopened.update(one for one in unchanged if one.is_replaced and not one.has_failed)
-        self.new_files = {one.name for one in reopened if one.is_replaced or one.has_failed}
+        reopened.update(disk for disk in unchanged if disk.is_replaced and not disk.has_failed)
+        self.new_files = {disk.name for disk in reopened if disk.is_replaced or disk.has_failed}
         """The reopened disks whose path no longer leads to a working, open file."""
         self._offline = config.offline_disks
         self._released = [  # offline, but needed now, at least to apply their changes
-            one
-            for one in kept
-            if is_released(one)
-            and (one.name not in self._offline or one.config != config.disks[one.name])
+            disk
+            for disk in kept
+            if is_released(disk)
+            and (disk.name not in self._offline or disk.config != config.disks[disk.name])
         ]
         reopened.update(self._released)
-        self._reopened = [one for one in kept if one in reopened]
+        self._reopened = [disk for disk in kept if disk in reopened]
         self.superseded = [disk for disk in self._reopened if _has_only_current_copy(disk)]
         """The reopened disks whose open image may have writes that their next one lacks."""
         self._exchanged = {
-            one
-            for one in reopened
-            if replaces(one.config, config.disks[one.name], is_new_file=one.name in self.new_files)
+            disk
+            for disk in reopened
+            if replaces(
+                disk.config, config.disks[disk.name], is_new_file=disk.name in self.new_files
+            )
         }
-        self._changed = [one for one in changed if one not in reopened]
+        self._changed = [disk for disk in changed if disk not in reopened]
         self._new = [name for name in config.disks if name not in disks.by_name]
-        expanded = [one for one in kept if one.was_extended or _is_too_small(one)]
+        expanded = [disk for disk in kept if disk.was_extended or _is_too_small(disk)]
         affected = (*self._removed, *self._reopened, *self._changed, *self.failed, *expanded)
         # Other operations may be running on all other disks, so these must be left alone.
         self.names = frozenset({*self._new, *(disk.name for disk in affected)})
@@ -359,7 +363,9 @@ class DiskChanges:
     async def grow(self) -> list[str]:
         """Expand disks to their configured size. Return an error message for each failure."""
         errors = []
-        for disk in [one for one in self._disks.by_name.values() if one.name in self.names]:
+        for disk in [
+            served for served in self._disks.by_name.values() if served.name in self.names
+        ]:
             try:
                 await disk.grow(is_requested=disk.config.size_bytes is not None)
             except StorageError as error:

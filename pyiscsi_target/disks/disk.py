@@ -512,7 +512,7 @@ class ServedDisk:
     async def end(self) -> None:
         """Close the disk once its running writes have finished."""
         await self.stop_opening()
-        await self.unit.tasks.ended([one for one in self.unit.tasks.running() if one.row.writes])
+        await self.unit.tasks.ended([task for task in self.unit.tasks.running() if task.row.writes])
         await self.close()
 
     async def close(self) -> None:

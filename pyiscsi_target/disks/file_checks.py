@@ -89,7 +89,12 @@ def require_right_file(
         if _is_device(image):
             raise StorageError(StorageFault.MISSING, f"{image}: no such device")
         similar = next(
-            (one for one in (names or SimilarNames()).of(image) if not _is_in_use(one, locks)), None
+            (
+                similar_path
+                for similar_path in (names or SimilarNames()).of(image)
+                if not _is_in_use(similar_path, locks)
+            ),
+            None,
         )
         if similar is not None:
             message = (

@@ -167,7 +167,9 @@ class OpenFiles:
         if lost.is_parent or Path(os.path.realpath(path)) == image.real_path:
             return False
         original, copy = os.fstat(lost.file.fd), path.stat()
-        resolution_ns = next(one for one in _TIME_RESOLUTIONS_NS if copy.st_mtime_ns % one == 0)
+        resolution_ns = next(
+            step_ns for step_ns in _TIME_RESOLUTIONS_NS if copy.st_mtime_ns % step_ns == 0
+        )
         return original.st_mtime_ns >= copy.st_mtime_ns + resolution_ns
 
 

@@ -49,7 +49,9 @@ class OfflineDisks:
                 await (self._close(disk) if disk.name in self.names else self._open(disk))
 
         disks = self._by_name.values()
-        await for_each([one for one in disks if self._is_idle(one) or self._is_due(one)], update)
+        await for_each(
+            [disk for disk in disks if self._is_idle(disk) or self._is_due(disk)], update
+        )
 
     @asynccontextmanager
     async def opened(self, scope: Scope) -> AsyncIterator[None]:

@@ -68,7 +68,9 @@ class OperationLocks:
 
     def holder(self, scope: Scope) -> Operation | None:
         """Return the oldest operation that holds a part of `scope`."""
-        return next((one for one in self._running if one.scope.overlaps(scope)), None)
+        return next(
+            (operation for operation in self._running if operation.scope.overlaps(scope)), None
+        )
 
     @contextmanager
     def hold_now(self, scope: Scope, activity: str) -> Iterator[None]:

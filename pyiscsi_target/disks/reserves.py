@@ -37,11 +37,13 @@ async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk
     wanted: dict[int, int] = {}
     allocated: set[ServedDisk] = set()
 
-    def measure(directory: Path, some: Sequence[ServedDisk]) -> None:
+    def measure(directory: Path, disks_there: Sequence[ServedDisk]) -> None:
         with suppress(OSError):
-            if not some or any(disk.is_file_lost for disk in some):  # hosts still write there
+            if not disks_there or any(
+                disk.is_file_lost for disk in disks_there
+            ):  # hosts still write there
                 totals[directory.stat().st_dev] = shutil.disk_usage(directory).total
-        for disk in some:
+        for disk in disks_there:
             with suppress(OSError):
                 if disk.path is None or not disk.path.is_file():
                     continue

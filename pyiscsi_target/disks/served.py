@@ -172,7 +172,7 @@ class ServedDisks:
         self._state.locate_disks(config)
         identities = identities_of(config.disks, self._state)
         records = load_records(self._state)  # once, rather than in `make` for each disk
-        self._cache_off_by = {name: one.cache_off_by for name, one in records.items()}
+        self._cache_off_by = {name: record.cache_off_by for name, record in records.items()}
         return identities
 
     def not_ready(self) -> dict[str, str]:

@@ -57,7 +57,9 @@ class StateRouter(StateStore):
                 )
         self._moves = config.server.moves
         self._locations.update(locations)
-        self._owners = {document_name(disk): one for disk, one in self._locations.items() if one}
+        self._owners = {
+            document_name(disk): owner for disk, owner in self._locations.items() if owner
+        }
 
     def take_former(self, path: str, names: Sequence[str]) -> "StateRouter":
         """Forget the location of disks that are not served, so that new ones can be anywhere.
@@ -75,8 +77,8 @@ class StateRouter(StateStore):
 
     def require_free(self) -> None:
         """Raise StateError if another server owns any of the Ceph state objects."""
-        for one in self._objects():
-            one.require_free()
+        for pool_object in self._objects():
+            pool_object.require_free()
 
     def locked(self, name: str) -> AbstractContextManager[object]:
         return self.local.locked(name)
@@ -93,7 +95,9 @@ class StateRouter(StateStore):
             if name == DOCUMENT:
                 document = self._load_identities()
             else:
-                document = next(filter(None, (one.load(name) for one in self._all())), None)
+                document = next(
+                    filter(None, (location.load(name) for location in self._all())), None
+                )
             if document is not None:
                 self.save(name, document)
             return document
@@ -128,8 +132,8 @@ class StateRouter(StateStore):
             elif name == DOCUMENT:
                 self._save_identities(document)
             else:
-                for one in self._all():
-                    _save_changed(one, name, document)
+                for location in self._all():
+                    _save_changed(location, name, document)
 
     @property
     def is_shared(self) -> bool:
@@ -154,29 +158,35 @@ class StateRouter(StateStore):
         return [self.local, *self._objects()]
 
     def _objects(self) -> list[ObjectReader]:
-        return sorted(set(filter(None, self._locations.values())), key=lambda one: one.where)
+        return sorted(
+            set(filter(None, self._locations.values())), key=lambda location: location.where
+        )
 
     # The identities document, which covers all disks
 
     def _load_identities(self) -> Document | None:
         document = self.local.load(DOCUMENT)
         shared: dict[str, Any] = {}
-        for one in self._objects():
-            entries = entries_in(one.load(DOCUMENT))
-            shared.update((name, entries[name]) for name in self._disks_at(one) & entries.keys())
+        for pool_object in self._objects():
+            entries = entries_in(pool_object.load(DOCUMENT))
+            shared.update(
+                (name, entries[name]) for name in self._disks_at(pool_object) & entries.keys()
+            )
         return {"disks": {**entries_in(document), **shared}} if shared else document
 
     def _save_identities(self, document: Document) -> None:
         disks = entries_in(document)
-        for one in self._objects():
-            known = entries_in(one.load(DOCUMENT))  # includes disks from earlier configs
+        for pool_object in self._objects():
+            known = entries_in(pool_object.load(DOCUMENT))  # includes disks from earlier configs
             known = {name: entry for name, entry in known.items() if name not in self._former}
-            own = {name: disks[name] for name in self._disks_at(one) & disks.keys()}
-            _save_changed(one, DOCUMENT, {"disks": {**known, **own}})
+            own = {name: disks[name] for name in self._disks_at(pool_object) & disks.keys()}
+            _save_changed(pool_object, DOCUMENT, {"disks": {**known, **own}})
         _save_changed(self.local, DOCUMENT, document)
 
     def _disks_at(self, location: ObjectReader) -> set[str]:
-        return {disk for disk, one in self._locations.items() if one is location}
+        return {
+            disk for disk, disk_location in self._locations.items() if disk_location is location
+        }
 
 
 def cluster_of(server: ServerConfig) -> Cluster:

@@ -101,8 +101,8 @@ class PoolObjects:
                 closing(SharedCluster.open(self._cluster.conf, self._cluster.user)) as client,
                 closing(client.cluster.pool(*name)) as pool,
             ):
-                for each in (self._cluster.name, CLAIMS):
-                    SharedObject(pool, each).read("owner")
+                for object_name in (self._cluster.name, CLAIMS):
+                    SharedObject(pool, object_name).read("owner")
         except StorageError as error:
             answered.set_exception(error)
         else:
@@ -114,13 +114,13 @@ class PoolObjects:
         for image in images:
             by_pool.setdefault((image.pool, image.namespace), []).append(image)
         login, own = Login(self._cluster.conf, self._cluster.user), self._cluster.name
-        for name, its_images in by_pool.items():
+        for name, pool_images in by_pool.items():
             try:
                 with closing(self.client.cluster.pool(*name)) as pool:
-                    claims = claims_in(pool, [image.image for image in its_images])
+                    claims = claims_in(pool, [image.image for image in pool_images])
             except StorageError as error:
                 raise NoPool(str(error), name) from error
-            for image in its_images:
+            for image in pool_images:
                 found = claims.get(image.image)
                 if (
                     found is None

@@ -170,8 +170,8 @@ def changing_records(state: StateStore) -> Iterator[Records]:
         before = load_records(state)
         yield (records := dict(before))
         if records.keys() != before.keys() or any(
-            one is not before[name] and one.stored() != before[name].stored()
-            for name, one in records.items()
+            record is not before[name] and record.stored() != before[name].stored()
+            for name, record in records.items()
         ):
             save_records(state, records)
 
@@ -183,7 +183,7 @@ def seeds_of(state: StateReader) -> dict[str, str]:
 
 def seeds_in(records: Mapping[str, IdentityRecord]) -> dict[str, str]:
     """Return the identity seed of each record that has one."""
-    return {name: one.seed for name, one in records.items() if one.seed}
+    return {name: record.seed for name, record in records.items() if record.seed}
 
 
 def records_in(document: Document | None) -> Records:
@@ -213,4 +213,4 @@ def entries_in(document: Document | None) -> dict[str, Any]:
 
 def document_of(records: Mapping[str, IdentityRecord]) -> Document:
     """Return the stored form of the document."""
-    return {"disks": {name: one.stored() for name, one in records.items()}}
+    return {"disks": {name: record.stored() for name, record in records.items()}}

@@ -44,7 +44,7 @@ def identities_of(
     StateError, including when a configured `naa` equals the WWN of another disk.
     """
     with changing_records(store) as stored:
-        uncached = [one for one in stored.values() if one.write_cache_off]
+        uncached = [known for known in stored.values() if known.write_cache_off]
         for name in [name for name in disks if name not in stored]:
             image = describe_image(
                 NO_DISC if disks[name].cdrom else disks[name].path, store.directory

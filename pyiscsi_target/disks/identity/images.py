@@ -51,10 +51,14 @@ def assign_images(records: Records, images: Mapping[str, ImageRecord]) -> None:
     """Assign images to disks, taking each away from any disk that had it before."""
     owners = {image.file: name for name, image in images.items() if image.file}
     for other, record in records.items():
-        its = record.image
-        if its and its.file and (owner := owners.get(its.file, other)) != other:
-            records[other] |= IdentityRecord(image=ImageRecord(path=its.path, now=owner))
-            if record.created and has_same_path(its, images[owner]):  # see `detached`
+        other_image = record.image
+        if (
+            other_image
+            and other_image.file
+            and (owner := owners.get(other_image.file, other)) != other
+        ):
+            records[other] |= IdentityRecord(image=ImageRecord(path=other_image.path, now=owner))
+            if record.created and has_same_path(other_image, images[owner]):  # see `detached`
                 records[owner] |= IdentityRecord(created=True)
     for name, image in images.items():
         records[name] |= IdentityRecord(image=image)
@@ -68,10 +72,10 @@ def cache_off_for_image(path: str, state_dir: Path, records: Iterable[IdentityRe
     here = describe_image(path, state_dir)
     return {
         initiator
-        for one in records
-        if has_same_path(one.last_image, here)  # only then is the image accessed
-        and _is_same(one.last_image, mark_image(path, state_dir))
-        for initiator in one.cache_off_by
+        for record in records
+        if has_same_path(record.last_image, here)  # only then is the image accessed
+        and _is_same(record.last_image, mark_image(path, state_dir))
+        for initiator in record.cache_off_by
     }
 
 
@@ -101,7 +105,7 @@ class KnownDisks:
     def names_of(self, image: Path) -> list[str]:
         """Return the names of the disks that were served from this image. Blocking."""
         now = mark_image(resolve_path(str(image), Path.cwd()), self._state_dir)
-        names = [name for name, one in self._disks.items() if _is_same(one.last_image, now)]
+        names = [name for name, record in self._disks.items() if _is_same(record.last_image, now)]
         return names or self._name_without_image(image)
 
     def records_of(self, image: Path) -> list[IdentityRecord]:

@@ -116,7 +116,9 @@ class DiskRecords:
         """Return the disks that were last served from this device. Blocking. Raises StateError."""
         with self._lock:
             entries = load_records(self.store).items()
-        return [name for name, one in entries if device.matches(one.last_image.device_identity)]
+        return [
+            name for name, record in entries if device.matches(record.last_image.device_identity)
+        ]
 
     def change(self, disk: str, changes: IdentityRecord) -> None:
         """Update a disk's entry, now or with its batch. Blocking. Raises StateError."""
@@ -158,6 +160,8 @@ class DiskRecords:
                     f'{self.store.directory}/{DOCUMENT}.json: the entry of disk "{missing[0]}"'
                 )
                 raise StateError(f"{message} is missing; restore the file from a backup")
-            for name, one in changes.items():
-                disks[name] |= one.without("image")
-            assign_images(disks, {name: one.image for name, one in changes.items() if one.image})
+            for name, change in changes.items():
+                disks[name] |= change.without("image")
+            assign_images(
+                disks, {name: record.image for name, record in changes.items() if record.image}
+            )

@@ -86,7 +86,9 @@ class Difference:
     """The same facts with labels and units, which only the sentences use."""
 
     def __str__(self) -> str:
-        entries = [f"-{one.text}" for one in self.removed] + [f"+{one.text}" for one in self.added]
+        entries = [f"-{entry.text}" for entry in self.removed] + [
+            f"+{entry.text}" for entry in self.added
+        ]
         entries += map(str, self.inner)
         if entries:
             return f"{self.key}: {', '.join(entries)}"
@@ -101,8 +103,8 @@ class Difference:
         if self.label is None:
             setting = _SETTING_NAMES.get(self.key, setting)
         if self.worded or self.inner:
-            for one in self.worded or self.inner:
-                yield from one.sentences(be)
+            for difference in self.worded or self.inner:
+                yield from difference.sentences(be)
         elif self.removed or self.added:
             added, removed = _ENTRY_SENTENCES.get(self.key, _OTHER_ENTRY_SENTENCES)
             for sentence, entries in ((removed, self.removed), (added, self.added)):
@@ -179,14 +181,16 @@ class Change:
             "sessions": [*self.sessions],
             "kind": named and named.kind,
             "name": named and named.name,
-            "differences": [_plain(one) for one in self.details if isinstance(one, Difference)],
+            "differences": [
+                _plain(detail) for detail in self.details if isinstance(detail, Difference)
+            ],
             "description": self.description(be),
         }
 
 
 def _plain(difference: Difference) -> dict[str, Any]:
-    def entries(some: tuple[Entry, ...]) -> list[dict[str, str | None]]:
-        return [{"key": one.key, "value": one.value} for one in some]
+    def entries(listed: tuple[Entry, ...]) -> list[dict[str, str | None]]:
+        return [{"key": entry.key, "value": entry.value} for entry in listed]
 
     changed = {"removed": entries(difference.removed), "added": entries(difference.added)}
     return {key: getattr(difference, key) for key in ("key", "before", "after")} | changed
@@ -254,19 +258,22 @@ def _difference(key: str, before: object, after: object) -> Difference:
     if old is None or new is None:
         return Difference(key, _value(before), _value(after))
     removed = tuple(entry for entry in old if entry not in new)
-    return Difference(key, removed=removed, added=tuple(one for one in new if one not in old))
+    return Difference(key, removed=removed, added=tuple(entry for entry in new if entry not in old))
 
 
 def _entries(value: object) -> dict[Entry, None] | None:
     """Return the entries of a list or table as an ordered set, or None for any other value."""
     if isinstance(value, dict):
-        return {Entry(f"{key} = {one}", str(key), str(one)): None for key, one in value.items()}
+        return {
+            Entry(f"{key} = {element}", str(key), str(element)): None
+            for key, element in value.items()
+        }
     if isinstance(value, list | tuple):
         return dict.fromkeys(
-            Entry(str(one), one.user, str(one.secret.path))
-            if isinstance(one, ChapConfig)
-            else Entry(str(one), None, str(one))
-            for one in value
+            Entry(str(element), element.user, str(element.secret.path))
+            if isinstance(element, ChapConfig)
+            else Entry(str(element), None, str(element))
+            for element in value
         )
     return None
 

@@ -55,7 +55,7 @@ def without_pool(pool: tuple[str, ...] | None, config: Config) -> Config:
         if image is not None and prefix == (image.pool, image.namespace, image.image)[: len(prefix)]
     }
     disks = {name: disk for name, disk in config.disks.items() if name not in lost}
-    targets = {name: one for name, one in config.targets.items() if not one.disks & lost}
+    targets = {name: target for name, target in config.targets.items() if not target.disks & lost}
     return config.model_copy(update={"disks": disks, "targets": targets})
 
 

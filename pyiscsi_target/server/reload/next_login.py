@@ -140,7 +140,7 @@ class _Rehearsal:
         server = self._running.config.server
         if self._connection_count + len(host.peers) > (server.max_connections or CONNECTIONS_MAX):
             return "the connected hosts need more connections than max_connections allows"
-        needed = sum(one.address == peer.address for one in host.peers)
+        needed = sum(other_peer.address == peer.address for other_peer in host.peers)
         if self._connections[peer.address] + needed > server.max_connections_per_address:
             return "it needs more connections than max_connections_per_address allows"
         by_name = self._sessions[host.target, host.login.initiator_name]

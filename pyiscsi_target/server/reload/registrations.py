@@ -80,7 +80,9 @@ class Registrations:
                 targets_of[disk].append(name)
         acls = {name: Acl(target) for name, target in layout.config.targets.items()}
         server = layout.config.server
-        portals = [one for one in layout.portals if not server.is_disabled(one.endpoint.host)]
+        portals = [
+            portal for portal in layout.portals if not server.is_disabled(portal.endpoint.host)
+        ]
         causes = {}
         for disk, state in self.by_disk.items():
             targets = targets_of[disk]
@@ -90,7 +92,10 @@ class Registrations:
             if not any(map(state.is_holder, allowed)):
                 for holder in filter(state.is_holder, state.registrations):
                     causes[disk, holder] = _DENIED
-            losses = {one: self._loss(state, one, targets, portals, layout) for one in allowed}
+            losses = {
+                registrant: self._loss(state, registrant, targets, portals, layout)
+                for registrant in allowed
+            }
             kept = [nexus for nexus, loss in losses.items() if loss is None]
             for nexus, loss in losses.items():
                 if loss and not (loss.is_path_gone and self._has_other_path(state, nexus, kept)):
@@ -116,7 +121,7 @@ class Registrations:
         if old is not None and has_target:
             targets = [old.target]
         address = self.sessions.get(nexus) or (old and old.endpoint)
-        reached = [one for one in portals if address and _reaches(address, one.endpoint)]
+        reached = [portal for portal in portals if address and _reaches(address, portal.endpoint)]
         valid = [portal for portal in reached or portals if keeps_access(portal)]
         if valid and (valid == reached or not reached):  # it can be set up for another portal
             return None

@@ -98,7 +98,9 @@ class Reloader:
         """Return what this config would do to the next login of connected or registered hosts."""
         sessions = self.connections.sessions.by_key.values()
         hosts = [
-            ConnectedHost.of(one) for one in sessions if one.nexus and not one.nexus.is_validator
+            ConnectedHost.of(session)
+            for session in sessions
+            if session.nexus and not session.nexus.is_validator
         ]
         before = Layout.planned(self.running.config, self.portals, self.running)
         after = Layout.planned(config, self.portals, self.running)
@@ -133,7 +135,9 @@ class Reloader:
         ]
         if (kept := self.running.validator_access_under(config)) is not None:
             sessions = [
-                one for one in sessions if not one.is_validator or one.target != kept.target
+                session
+                for session in sessions
+                if not session.is_validator or session.target != kept.target
             ]
         return make_plan(
             served.config,

@@ -71,7 +71,9 @@ class Results:
         """Return a copy with the ID that the destination has now. With None, any ID may follow."""
         expected = self.expected_ids or [*filter(None, [self.id])]
         if id is not None and (accept or self.expects(id)):
-            expected = [*(one for one in expected if one != id), id][-_MAX_DESTINATIONS:]
+            expected = [*(other_id for other_id in expected if other_id != id), id][
+                -_MAX_DESTINATIONS:
+            ]
         is_moved_away = self.is_changed and id not in (*expected, self.id)
         return replace(self, id=id, expected_ids=expected, is_moved_away=is_moved_away)
 
@@ -82,7 +84,7 @@ def load_results(state: StateReader) -> dict[str, Results]:
         document = state.load(_DOCUMENT) or {}
         if "folder" in document:  # older versions knew only the last destination
             return {document["folder"]: Results(document["times_s"], document.get("error"))}
-        names = {one.name for one in fields(Results)}
+        names = {result_field.name for result_field in fields(Results)}
         return {
             folder: Results(**{key: value for key, value in known.items() if key in names})
             for folder, known in document.get("destinations", {}).items()
@@ -96,7 +98,7 @@ def destinations_of(config: Config, results: Mapping[str, Results]) -> dict[Path
         config.server.backup_folder,
         *(job.destination for job in config.backup_jobs.values()),
     )
-    known = {Path(folder): one for folder, one in results.items()}
+    known = {Path(folder): result for folder, result in results.items()}
     return dict(sorted({**dict.fromkeys(filter(None, configured), Results()), **known}.items()))
 
 
@@ -226,7 +228,9 @@ class LastBackups:
     def last_success(self) -> str | None:
         """Return when the last successful backup to any destination ended."""
         limit_s = time.time() + _DAY_S  # a time from a wrong clock must not hide the real ones
-        times_s = [at_s for one in self._results.values() for at_s in one.times_s if at_s < limit_s]
+        times_s = [
+            at_s for results in self._results.values() for at_s in results.times_s if at_s < limit_s
+        ]
         return iso_time(max(times_s)) if times_s else None
 
     def save(self) -> None:
@@ -235,7 +239,7 @@ class LastBackups:
             self._save()
 
     def _save(self) -> None:
-        results = {name: asdict(one) for name, one in self._results.items()}
+        results = {name: asdict(known) for name, known in self._results.items()}
         document = {"times_s": [], "destinations": results, "job_errors": self.job_errors}
         self._store.save(_DOCUMENT, document)
 
