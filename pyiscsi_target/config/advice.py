@@ -190,7 +190,7 @@ def _large_vhds(config: Config) -> Iterator[Message]:
 def _stale_jobs(config: Config) -> Iterator[Message]:
     remedy = "so its runs will fail; correct the job with `schedule change`"
     for name, job in config.snapshot_jobs.items():
-        for disk in (one for one in job.disks if one not in config.disks):
+        for disk in (listed for listed in job.disks if listed not in config.disks):
             yield ("snapshot_jobs", name, "disks"), f'lists the unknown disk "{disk}", {remedy}'
         if job.target is not None and job.target not in config.targets:
             yield ("snapshot_jobs", name, "target"), f"is an unknown target, {remedy}"

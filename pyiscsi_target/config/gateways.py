@@ -68,12 +68,15 @@ def gateway_errors(config: Config) -> Iterator[Message]:
             ("server", "disabled_addresses"),
             "cannot be used with gateways, which redirect logins to each other; edit their portals",
         )
-    (one, first), (other, second) = gateways.items()
+    (first_name, first), (other, second) = gateways.items()
     if len(first.portals) != len(second.portals):
-        yield ("gateways", other, "portals"), f'needs as many addresses as gateway "{one}"'
+        yield ("gateways", other, "portals"), f'needs as many addresses as gateway "{first_name}"'
     for portal in second.portals:
         if portal in first.portals:
-            yield ("gateways", other, "portals"), f'{portal} is also a portal of gateway "{one}"'
+            yield (
+                ("gateways", other, "portals"),
+                f'{portal} is also a portal of gateway "{first_name}"',
+            )
     for name, gateway in gateways.items():
         for portal in gateway.portals:
             if not portal.port or portal.host in ("0.0.0.0", "::"):

@@ -192,7 +192,7 @@ def _load(path: Path, text: str, context: LoadContext) -> Config:
     try:
         config = Config.model_validate(_with_tuples(data), context=context)
     except ValidationError as error:
-        messages += (explain(one, data) for one in _causes(error.errors(include_url=False)))
+        messages += (explain(cause, data) for cause in _causes(error.errors(include_url=False)))
     else:
         messages += gateway_errors(config)
     if messages:

@@ -97,7 +97,7 @@ class Config(Section):
         targets = self.targets.values()
         closed = {disk for target in targets if not target.enabled for disk in target.disks}
         closed.update(name for name, disk in self.disks.items() if disk.close_when_unmapped)
-        return closed.difference(*(one.disks for one in targets if closed and one.enabled))
+        return closed.difference(*(target.disks for target in targets if closed and target.enabled))
 
     @field_validator("snapshot_jobs")
     @classmethod

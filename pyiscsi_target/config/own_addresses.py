@@ -53,4 +53,4 @@ def is_tentative(host: str) -> bool:
         return False
     digits = address.packed.hex()
     flags = [int(words[4], 16) for line in lines if (words := line.split())[0] == digits]
-    return any(one & _TENTATIVE and not one & _DUPLICATE for one in flags)
+    return any(bits & _TENTATIVE and not bits & _DUPLICATE for bits in flags)

@@ -136,10 +136,10 @@ class ChapAuthenticator:
         if not matching and why_unavailable is not None:
             raise SecretUnavailable("CHAP secret", why_unavailable)
         if not matching:
-            doubts = {f"; {one.doubt}" for one in self._credentials if one.doubt is not None}
+            doubts = {f"; {known.doubt}" for known in self._credentials if known.doubt is not None}
             raise AuthenticationFailure("wrong CHAP name or secret" + "".join(sorted(doubts)))
         # In discovery, several targets may share a secret, and only some may have mutual CHAP.
-        chosen = min(matching, key=lambda one: one.mutual_secret is None)
+        chosen = min(matching, key=lambda match: match.mutual_secret is None)
         answer = self._answer_challenge(pairs, chosen)
         self.user = chosen.name
         self.credentials = chosen if answer else Credentials(chosen.name, chosen.secret)

@@ -79,20 +79,20 @@ class Digests:
             if self.disks.get(key) != other.disks.get(key)
         ]
         passwords = self.passwords, other.passwords
-        for own, its in (self.others, other.others), passwords:
-            if own is None or its is None:
+        for own, theirs in (self.others, other.others), passwords:
+            if own is None or theirs is None:
                 continue
             found += [
                 Difference(key, is_harmful=False)
-                for key in sorted({*own, *its})
-                if own.get(key) != its.get(key)
+                for key in sorted({*own, *theirs})
+                if own.get(key) != theirs.get(key)
             ]
-        return min(found, key=lambda one: not one.is_harmful, default=None)
+        return min(found, key=lambda difference: not difference.is_harmful, default=None)
 
     def _is_harmful(self, key: str, other: Self) -> bool:
         """Return whether both configs define the key or its disk. A missing disk is harmless."""
         disk = f"{key.rpartition('.')[0]}.path"
-        return any(one in self.disks and one in other.disks for one in (key, disk))
+        return any(name in self.disks and name in other.disks for name in (key, disk))
 
 
 def random_key() -> str:
@@ -123,16 +123,18 @@ def _values(dotted: str, value: Any, is_of_disks: bool) -> Iterator[tuple[str, A
             below = is_of_disks or name in _OF_DISKS
             yield from _values(f"{dotted}.{name}", getattr(value, name), below)
     elif isinstance(value, dict):
-        for name, one in value.items():
-            yield from _values(f"{dotted}.{name}", one, is_of_disks)
-    elif isinstance(value, tuple) and any(hasattr(one, "model_fields_set") for one in value):
-        for index, one in enumerate(value):
-            yield from _values(f"{dotted}[{index}]", one, is_of_disks)
+        for name, nested in value.items():
+            yield from _values(f"{dotted}.{name}", nested, is_of_disks)
+    elif isinstance(value, tuple) and any(
+        hasattr(element, "model_fields_set") for element in value
+    ):
+        for index, element in enumerate(value):
+            yield from _values(f"{dotted}[{index}]", element, is_of_disks)
     elif not isinstance(value, Path):
         yield dotted, _plain(value), is_of_disks
 
 
 def _plain(value: Any) -> Any:
     if isinstance(value, tuple):
-        return [_plain(one) for one in value]
+        return [_plain(element) for element in value]
     return str(value) if isinstance(value, Endpoint | IPv4Network | IPv6Network) else value

@@ -59,11 +59,13 @@ class Gateway:
 
     def __init__(self, config: Config, name: str, cluster: Cluster) -> None:
         self.name = name
-        self.other = next(one for one in config.gateways if one != name)
+        self.other = next(gateway_name for gateway_name in config.gateways if gateway_name != name)
         self.is_active = False
         self.is_leaving = False  # no longer accepting initiators
         self.why_waiting: str | None = None  # set while the cluster is not responding
-        self._portals = {each: one.portals for each, one in config.gateways.items()}
+        self._portals = {
+            gateway_name: gateway.portals for gateway_name, gateway in config.gateways.items()
+        }
         # Both gateways take the pools in the same order.
         pools = {pool_of(disk.path) for disk in config.disks.values()}
         self._pool_names = sorted(filter(None, pools))
@@ -268,7 +270,7 @@ class Gateway:
                 self._seen[name] = now_s
             else:
                 self._seen.pop(name, None)
-        for old in [one for one, seen_s in self._seen.items() if now_s - seen_s > RETURN_S]:
+        for old in [host for host, seen_s in self._seen.items() if now_s - seen_s > RETURN_S]:
             del self._seen[old]
         silent = frozenset(name for name, is_reached in reached.items() if not is_reached)
         seen = {name: round(now_s - seen_s, 1) for name, seen_s in self._seen.items()}

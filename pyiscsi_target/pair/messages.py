@@ -75,6 +75,6 @@ def difference(asked: Mapping[str, Any], own: Digests) -> Difference | None:
     knows_passwords = None not in (passwords, own.passwords)
     if asked["digest"] == own.sum and not (knows_passwords and passwords != own.sum_of_passwords):
         return None
-    if (its := asked.get("digests")) is None:
+    if (theirs := asked.get("digests")) is None:
         return UNKNOWN
-    return own.difference(Digests(its["disks"], its["others"], asked.get("password_digests")))
+    return own.difference(Digests(theirs["disks"], theirs["others"], asked.get("password_digests")))

@@ -106,7 +106,9 @@ class Standby:
     def redirect(self, name: str, now_s: float) -> bool:
         """Record a redirect, and return whether the active server should hand over."""
         all_sent = self._redirected
-        for old in [one for one, sent in all_sent.items() if now_s - sent.last_s > RETURN_S]:
+        for old in [
+            initiator for initiator, sent in all_sent.items() if now_s - sent.last_s > RETURN_S
+        ]:
             del all_sent[old]
         sent = all_sent.setdefault(name, _Redirects(now_s, now_s, now_s))
         sent.again(now_s)
@@ -125,5 +127,7 @@ class Standby:
 
     def cut_off(self, now_s: float) -> list[str]:
         """Return the initiators that were redirected but did not reach the active server."""
-        recent = [name for name, one in self._redirected.items() if now_s - one.last_s <= RETURN_S]
+        recent = [
+            name for name, sent in self._redirected.items() if now_s - sent.last_s <= RETURN_S
+        ]
         return sorted(name for name in recent if self._is_lost(name, now_s))

@@ -230,7 +230,7 @@ class LogicalUnit:
     @property
     def hosts(self) -> set[str]:
         """The names of the connected initiators, except the validator."""
-        return {one.initiator_name for one in self.attentions.nexuses if not one.is_validator}
+        return {nexus.initiator_name for nexus in self.attentions.nexuses if not nexus.is_validator}
 
     def attach(self, nexus: Nexus, attention: Asc) -> None:
         """Let a nexus use the logical unit; `attention` is its first unit attention."""
@@ -335,7 +335,7 @@ class LogicalUnit:
             ending = self._abort_preempted(result.aborts, task) + self._fenced_tasks()
             self.tasks.mark_stale(ending)
             self.monitor.reserved_out(task.nexus, request, before, result.state)
-        await self.tasks.stopped([it for it in ending if not it.is_stale_read], by=task)
+        await self.tasks.stopped([fenced for fenced in ending if not fenced.is_stale_read], by=task)
         return Result()
 
     async def purge_registrations(self, initiator: str) -> State:
@@ -401,7 +401,7 @@ class LogicalUnit:
         """
         if not preempted:
             return []
-        chosen = self.tasks.select(lambda it: it is not by and it.nexus.key in preempted)
+        chosen = self.tasks.select(lambda task: task is not by and task.nexus.key in preempted)
         self.abort(chosen, by=by.nexus if by is not None else None)
         self.prevented_by -= {nexus for nexus in self.prevented_by if nexus.key in preempted}
         return chosen

@@ -77,7 +77,7 @@ class Tokens:
     def revoke(self, first: int, end: int) -> None:
         """Revoke the tokens that represent any of these blocks."""
         if self.overlap(first, end):
-            affected = [one for one in self._by_value.values() if one.overlaps(first, end)]
+            affected = [token for token in self._by_value.values() if token.overlaps(first, end)]
             self.invalidate(affected, Asc.TOKEN_REVOKED)
 
     def revoke_all(self) -> None:
@@ -94,7 +94,9 @@ class Tokens:
             self._update_index()
 
     def _update_index(self) -> None:
-        ranges = sorted(one for token in self._by_value.values() for one in token.ranges)
+        ranges = sorted(
+            block_range for token in self._by_value.values() for block_range in token.ranges
+        )
         self.starts = [first for first, _ in ranges]
         self._reach = [*accumulate((end for _, end in ranges), max)]
         self._changed()

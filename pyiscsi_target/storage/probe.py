@@ -157,7 +157,7 @@ def _require_no_archive(path: Path, head: bytes, option: str) -> None:
     """Raise StorageError (INVALID) if the file is an archive, which would appear blank."""
     if not path.is_file() or any(head.startswith(magic, at) for at, magic in _DISK_SIGNATURES):
         return
-    found = next((one for one in _ARCHIVES if head.startswith(one.magic)), None)
+    found = next((archive for archive in _ARCHIVES if head.startswith(archive.magic)), None)
     found = found or (_TAR if _is_tar(head) else None)
     if found is None:
         return

@@ -93,7 +93,9 @@ _MOST_SHIFT = 6  # of ext: blocks have at most 64 KiB
 
 def _fat_bytes(head: bytes) -> int:
     """Return the size of a FAT file system. Small ones use the older 16-bit sector count."""
-    sector_bytes, few, many = (_number(*one)(head) for one in (("<H", 11), ("<H", 19), ("<I", 32)))
+    sector_bytes, few, many = (
+        _number(*field)(head) for field in (("<H", 11), ("<H", 19), ("<I", 32))
+    )
     return (few or many) * sector_bytes
 
 

@@ -61,7 +61,7 @@ def _missing_volume(file: Path) -> Path | None:
 
 
 def _mount_point(path: Path) -> Path:
-    return next(one for one in (path, *path.parents) if os.path.ismount(one))
+    return next(ancestor for ancestor in (path, *path.parents) if os.path.ismount(ancestor))
 
 
 def _device_remedy(device: os.stat_result) -> str:
@@ -78,7 +78,7 @@ def _other_owner(filename: str | bytes) -> str:
         return access_advice(Path(os.fsdecode(filename)))
     path = Path(os.fsdecode(filename)).absolute()
     # If the file is missing, the nearest existing directory determines access.
-    nearest = next(one for one in (path, *path.parents) if os.access(one, os.F_OK))
+    nearest = next(ancestor for ancestor in (path, *path.parents) if os.access(ancestor, os.F_OK))
     own, owner = os.getuid(), nearest.stat().st_uid
     if own == owner:
         return ""

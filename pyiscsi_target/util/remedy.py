@@ -74,12 +74,12 @@ class Remedy:
             if name in _SECRET_OPTIONS:
                 words.append(_SECRET_OPTIONS[name])
                 continue
-            for one in value if isinstance(value, list) else [value]:
+            for argument in value if isinstance(value, list) else [value]:
                 words.append(f"--{name.replace('_', '-')}")
-                if name == "set" and "=" not in one:
-                    words.append(f"{one}=VALUE")
-                elif one is not True:
-                    words.append(name.upper() if one is None else str(one))
+                if name == "set" and "=" not in argument:
+                    words.append(f"{argument}=VALUE")
+                elif argument is not True:
+                    words.append(name.upper() if argument is None else str(argument))
         return join(words)
 
     def report(self) -> dict[str, Any]:

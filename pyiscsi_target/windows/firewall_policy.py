@@ -76,7 +76,7 @@ class Policy:
         wanted |= {"profile": [network.profile], "iftype": [network.interface_type]}
         is_merged = settings.get("AllowLocalPolicyMerge", 1)
         local = self.local_rules if is_merged else ()
-        rules = [one for one in (*self.managed_rules, *local) if _applies(one, port, wanted)]
+        rules = [known for known in (*self.managed_rules, *local) if _applies(known, port, wanted)]
         for rule in rules:
             if rule.get("action") == ["block"] and {"ra4", "la4", "if"}.isdisjoint(rule):
                 cause = Cause.MANAGED_BLOCK_RULE if rule in self.managed_rules else Cause.BLOCK_RULE
@@ -92,9 +92,11 @@ class Policy:
 
 def _applies(rule: Rule, port: int, wanted: Mapping[str, Sequence[str]]) -> bool:
     ranges = [value.split("-") for key in _PORTS for value in rule.get(key, ())]
-    numeric = [one for one in ranges if all(map(str.isdecimal, one))]  # not keywords such as RPC
+    numeric = [
+        bounds for bounds in ranges if all(map(str.isdecimal, bounds))
+    ]  # not keywords such as RPC
     return (
         _FOR_APPS.isdisjoint(rule)
         and all({*rule.get(key, values)} & {*values} for key, values in wanted.items())
-        and (not ranges or any(int(one[0]) <= port <= int(one[-1]) for one in numeric))
+        and (not ranges or any(int(bounds[0]) <= port <= int(bounds[-1]) for bounds in numeric))
     )

@@ -63,7 +63,9 @@ class SystemDirectories:
     def includes(self, path: PurePath) -> bool:
         """Return whether a resolved path is a drive's root or overlaps with a system directory."""
         code, shared = set(self.code), set(self.shared)
-        for profile in (one for one in (path, *path.parents) if one.parent == self.profiles):
+        for profile in (
+            ancestor for ancestor in (path, *path.parents) if ancestor.parent == self.profiles
+        ):
             code.update(profile / below for below in _CODE_IN_A_PROFILE)
             shared.update(profile / below for below in _SHARED_IN_A_PROFILE)
             if path.name.lower() == "documents":  # also in OneDrive
@@ -71,8 +73,8 @@ class SystemDirectories:
         return (
             path == path.parent
             or not _POWERSHELL.isdisjoint(part.lower() for part in path.parts)
-            or any(one.is_relative_to(path) for one in code | shared)
-            or any(path.is_relative_to(one) for one in code)
+            or any(directory.is_relative_to(path) for directory in code | shared)
+            or any(path.is_relative_to(directory) for directory in code)
         )
 
     def is_unfit_root(self, root: PurePath, names: Collection[str]) -> bool:

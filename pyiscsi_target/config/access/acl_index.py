@@ -156,11 +156,11 @@ def _intersection(rule: InitiatorRule, other: InitiatorRule) -> InitiatorRule | 
     return InitiatorRule.model_construct(name=name, address=address)
 
 
-def _patterns_may_overlap(one: str, other: str) -> bool:
+def _patterns_may_overlap(pattern: str, other: str) -> bool:
     """Return whether both are patterns, and their literal prefixes and suffixes agree."""
-    if not (is_pattern(one) and is_pattern(other)):
+    if not (is_pattern(pattern) and is_pattern(other)):
         return False
-    beginning, *_, end = _WILDCARDS.split(one)
+    beginning, *_, end = _WILDCARDS.split(pattern)
     other_beginning, *_, other_end = _WILDCARDS.split(other)
     if not (beginning.startswith(other_beginning) or other_beginning.startswith(beginning)):
         return False

@@ -88,7 +88,7 @@ def _general_notes(
             f"skipped because no initiator can access them: {', '.join(unused)}; to serve one, use"
             " `disk attach`"
         )
-    if addresses := dict.fromkeys(one for target in targets for one in target.addresses):
+    if addresses := dict.fromkeys(address for target in targets for address in target.addresses):
         yield (
             f"initiators connect to {', '.join(addresses)}; assign one of these addresses to this"
             " server, or point the initiators to its address"
@@ -217,7 +217,9 @@ class _SecretFiles:
         every = [discovery]
         for target in targets:
             every += [target.logins, *(client.logins for client in target.clients)]
-        self._forbidden = {one.initiator.password for one in every if one.initiator is not None}
+        self._forbidden = {
+            logins.initiator.password for logins in every if logins.initiator is not None
+        }
 
     def chap(self, logins: Logins, owner: str) -> list[str]:
         """Return the TOML lines for `chap` and `mutual_chap`, where they apply."""

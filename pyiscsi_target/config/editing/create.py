@@ -232,7 +232,7 @@ def unused_secret_file(config: Path, use: str = "chap", reserved: Collection[Pat
     would then be valid there too.
     """
     names = {file.name for file in reserved}
-    names.update(one.secret.path.name for one in secret_uses(load_config(config)))
+    names.update(secret_use.secret.path.name for secret_use in secret_uses(load_config(config)))
     files = (secret_file(config, f"{config.stem}.{use}-secret{suffix}") for suffix in numbers())
     return next(file for file in files if file.name not in names and not os.path.lexists(file))
 

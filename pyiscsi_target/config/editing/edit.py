@@ -294,8 +294,10 @@ def _luns_of(
 
     The caller may modify the map.
     """
-    for one in [target_table(document, target)] if target else document.get("targets", {}).values():
-        for table in (one, *one.get("initiators", [])):
+    for settings in (
+        [target_table(document, target)] if target else document.get("targets", {}).values()
+    ):
+        for table in (settings, *settings.get("initiators", [])):
             luns = table.get("luns", {}) if isinstance(table, Mapping) else {}
             for lun in [lun for lun, name in luns.items() if name == disk]:
                 yield luns, lun

@@ -32,7 +32,7 @@ def replace_disk_in_jobs(document: TOMLDocument, disk: str, new: str | None) -> 
     """Rename a disk in the snapshot jobs that list it, or with None remove it from them."""
     for name, job in [*document.get(SNAPSHOT_JOBS, {}).items()]:
         if disk in job.get("disks", ()):
-            disks = (new if one == disk else str(one) for one in job["disks"])
+            disks = (new if listed == disk else str(listed) for listed in job["disks"])
             set_job_disks(document, name, [*filter(None, disks)])
 
 

@@ -100,7 +100,9 @@ class _Url:
 def settings_of(url: str) -> dict[str, Any]:
     """Return the `service` of a stored URL and its fields, except the secrets."""
     service = parse_url(url).service.key
-    fields = {name: it for name, it in _read(service, url).items() if name not in SECRETS and it}
+    fields = {
+        name: value for name, value in _read(service, url).items() if name not in SECRETS and value
+    }
     return {"service": service, **fields}
 
 
@@ -118,7 +120,10 @@ def _read(service: str, url: str) -> dict[str, Any]:
     if why_ambiguous(url):  # a part of the password could appear in another field
         return {}
     parts = _Url.parse(url)
-    query, segments = parts.query, [unquote(one) for one in parts.path.split("/") if one]
+    query, segments = (
+        parts.query,
+        [unquote(segment) for segment in parts.path.split("/") if segment],
+    )
     listed = [*segments, *filter(None, re.split(r"\s*,\s*", query.get("to", "")))]
     verify = "no" if query.get("verify", "").lower()[:2] in _FALSE else "yes"
     if service == "email":
@@ -129,7 +134,9 @@ def _read(service: str, url: str) -> dict[str, Any]:
         return {
             "server": query.get("smtp") or parts.host,
             "port": parts.port,
-            "security": next((name for name, it in _MODES.items() if it == mode), "starttls"),
+            "security": next(
+                (name for name, url_mode in _MODES.items() if url_mode == mode), "starttls"
+            ),
             "verify": verify,
             "user": user,
             "password": password or (parts.user if "user" in query else ""),
@@ -216,7 +223,7 @@ def _email(url: _Url, settings: Settings, changed: Settings) -> _Url:
         ("sender", [changed.get("sender")]),
         ("recipient", changed.get("recipient", ())),
     ):
-        if not all(_is_address(one) for one in addresses if one):
+        if not all(_is_address(address) for address in addresses if address):
             raise SettingError(name, "must be an address such as admin@example.com")
     if "server" in changed:
         host = _host(changed["server"])
@@ -294,7 +301,7 @@ def _telegram(stored: _Url, settings: Settings, changed: Settings) -> _Url:
         raise SettingError("password", "must be a bot token such as 123456:ABC-DEF")
     if not all(map(_CHAT.fullmatch, settings["recipient"])):
         raise SettingError("recipient", "must be a chat ID such as 12345678, or @channel")
-    path = "/".join(quote(one, "") for one in settings["recipient"])
+    path = "/".join(quote(chat, "") for chat in settings["recipient"])
     return _Url("tgram", host=token, path=path, query=stored.query).with_query({"to": None})
 
 

@@ -119,7 +119,7 @@ class Setting:
     def choices(self) -> list[str]:
         """The values that it can have, if they are few."""
         values = (True, False) if bool in self.types else self.types
-        return [as_text(one) for one in values if isinstance(one, str | int)]
+        return [as_text(value) for value in values if isinstance(value, str | int)]
 
     def value_in(self, table: object) -> Any:
         """Return its value in a validated table."""
@@ -144,7 +144,7 @@ class Setting:
     def _parse(self, text: str) -> object:
         if bool in self.types or (Endpoint in self.types and not self.is_list):
             return _BOOLEANS.get(text.lower(), text)
-        if any(one in (int, float) or isinstance(one, int) for one in self.types):
+        if any(kind in (int, float) or isinstance(kind, int) for kind in self.types):
             if re.fullmatch("-?[0-9]{1,18}", text):
                 return int(text)
             if re.fullmatch(r"-?[0-9]{0,18}\.[0-9]+", text):
@@ -196,7 +196,7 @@ def settings_of(model: type[BaseModel]) -> Mapping[str, Setting]:
             continue
         if isinstance(kind, type) and issubclass(kind, BaseModel):
             inner = settings_of(kind).items()
-            found |= {key: Setting((name, *one.path), one.field) for key, one in inner}
+            found |= {key: Setting((name, *setting.path), setting.field) for key, setting in inner}
         else:
             found[name] = Setting((name,), field)
     return found

@@ -33,7 +33,7 @@ def parse_toml(text: str) -> TOMLDocument:
     lines: list[str] = []
     for line in text.split("\n"):
         if _HEADER_LINE.fullmatch(line) and (start := _start_of_comment(lines)) < len(lines):
-            above = "".join(f"{one}\n" for one in lines[start:])
+            above = "".join(f"{comment}\n" for comment in lines[start:])
             lines[start:] = [f"{line}#{_ABOVE}{above.encode().hex()};"]
         else:
             lines.append(line)

@@ -35,7 +35,7 @@ def parse_days(value: object) -> tuple[Weekday, ...] | Weekday | None:
     """Return one day, or several days in the order of the week. Raises ValueError."""
     if value is None:
         return None
-    given = {str(one).lower() for one in (value if isinstance(value, list | tuple) else [value])}
+    given = {str(word).lower() for word in (value if isinstance(value, list | tuple) else [value])}
     days = tuple(day for day in WEEKDAYS if day in given)
     if not days or len(days) < len(given):
         raise ValueError("must be a day of the week, such as 'monday', or a list of days")

@@ -69,7 +69,9 @@ SERVICES = (
     Service("telegram", "Telegram", ("tgram",), ("to", "topic", "silent")),
     WEBHOOK,
 )
-_BY_SCHEME: Mapping[str, Service] = {scheme: one for one in SERVICES for scheme in one.schemes}
+_BY_SCHEME: Mapping[str, Service] = {
+    scheme: service for service in SERVICES for scheme in service.schemes
+}
 
 
 class Recipient(NamedTuple):
@@ -91,7 +93,7 @@ def parse_url(url: str) -> Recipient:
     scheme, found, rest = url.partition("://")
     scheme, (address, _, query) = scheme.lower(), rest.partition("?")
     if not (found and address and scheme in ("http", "https", *_BY_SCHEME)):
-        known = ", ".join(f"{one}://" for one in ("https", "http", *_BY_SCHEME))
+        known = ", ".join(f"{supported}://" for supported in ("https", "http", *_BY_SCHEME))
         raise ValueError(f"is not supported; it must begin with one of {known}")
     service, path = _BY_SCHEME.get(scheme) or _service_at(url), None
     if service.parameters is _JSON and scheme.startswith("http"):
@@ -103,7 +105,7 @@ def parse_url(url: str) -> Recipient:
     for pair in filter(None, re.split("[&;]", query)):  # as Apprise splits it
         key = unquote(pair.partition("=")[0]).lower()
         if {key, key[:1]}.isdisjoint(("verify", *service.parameters)):
-            allowed = ", ".join(one if one[1:] else f"{one}NAME" for one in service.parameters)
+            allowed = ", ".join(name if name[1:] else f"{name}NAME" for name in service.parameters)
             raise ValueError(
                 f"has an unsupported parameter; {service.name} accepts only {allowed} and verify."
                 " Percent-encode any ?, & or ; in a password"
@@ -122,7 +124,10 @@ def _service_at(url: str) -> Service:
         host = urlsplit(url).hostname or ""
     except ValueError:  # its message may quote the URL
         raise ValueError("has an invalid host") from None
-    return next((one for one in SERVICES if one.hosts and re.fullmatch(one.hosts, host)), WEBHOOK)
+    return next(
+        (service for service in SERVICES if service.hosts and re.fullmatch(service.hosts, host)),
+        WEBHOOK,
+    )
 
 
 def why_ambiguous(url: str) -> str | None:

@@ -337,7 +337,7 @@ class TargetLogin:
         if len(methods) > 1 or self._chap is not None or self._authenticated:
             raise ProtocolError("AuthMethod must be sent only once in a login")
         offered = methods[0].split(",")
-        self._auth_methods = ",".join(one for one in ("CHAP", "None") if one in offered)
+        self._auth_methods = ",".join(known for known in ("CHAP", "None") if known in offered)
         credentials = self._options.credentials
         if not credentials and "CHAP" in offered and "None" not in offered:
             credentials = self._options.fallback_credentials()

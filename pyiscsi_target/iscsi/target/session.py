@@ -81,7 +81,9 @@ class TargetSession:
             for command in self.commands.values()
             if command.credit and not precedes(command.cmd_sn, request.cmd_sn)
         }
-        return [one for one in self.commands.values() if not (one in later and self.is_early(one))]
+        return [
+            task for task in self.commands.values() if not (task in later and self.is_early(task))
+        ]
 
     def abort(self, command: Command) -> None:
         """Remove a command without a response, and free its slot in the window."""
@@ -153,5 +155,7 @@ class TargetSession:
     def early_length(self, cid: int) -> int:
         """Return the bytes of data held by a connection's commands that have not been delivered."""
         queued = [*self.window.early.values(), *(self.queue.immediate if self.queue else ())]
-        commands = (one for one in queued if isinstance(one, Command) and one.cid == cid)
+        commands = (
+            request for request in queued if isinstance(request, Command) and request.cid == cid
+        )
         return sum(len(piece) for command in commands for piece in command.data)

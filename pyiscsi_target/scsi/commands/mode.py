@@ -244,7 +244,7 @@ async def _select_caching(
     # The host will never flush again. Flush even if the cache was already off, because this may be
     # the retry of a command that was interrupted.
     if not wants_cache and lu.store.is_ready:
-        await lu.tasks.stopped([one for one in lu.tasks.running() if one.row.writes], by=task)
+        await lu.tasks.stopped([other for other in lu.tasks.running() if other.row.writes], by=task)
         await flush(lu)
     return result
 

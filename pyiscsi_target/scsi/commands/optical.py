@@ -41,7 +41,9 @@ def get_configuration(lu: LogicalUnit, task: Task) -> Result:
     profile = DVD_ROM if lu.block_count > _CD_BLOCKS_MAX else CD_ROM
     if lu.why_not_ready():
         profile = NO_PROFILE
-    profiles = b"".join(struct.pack(">HBx", one, one == profile) for one in (DVD_ROM, CD_ROM))
+    profiles = b"".join(
+        struct.pack(">HBx", number, number == profile) for number in (DVD_ROM, CD_ROM)
+    )
     readable = struct.pack(">IH2x", lu.block_size, 16 if profile == DVD_ROM else 1)
     features = (  # code, flags and data
         (0x00, _ALWAYS_CURRENT, profiles),  # Profile List

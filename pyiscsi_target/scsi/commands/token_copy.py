@@ -132,7 +132,9 @@ def write_using_token(lu: LogicalUnit, task: Task) -> Outcome:
     parts = [*_pair(source, token, offset * size, lu, extents)]
     if extents and not parts:
         raise invalid_parameter_field(8, 7)
-    steps = [(partial(copy, task, one, before_read=use_token), one.length_bytes) for one in parts]
+    steps = [
+        (partial(copy, task, part, before_read=use_token), part.length_bytes) for part in parts
+    ]
     delete = partial(tokens.invalidate, [token] if flags & DEL_TKN else [], Asc.TOKEN_DELETED)
     return _write(lu, task, steps, total_bytes, result, delete)
 

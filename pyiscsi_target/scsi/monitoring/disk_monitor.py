@@ -167,7 +167,9 @@ class DiskMonitor:
         watch = self.failover_watch
         nexuses = [nexus for nexus in self._attentions.nexuses if not nexus.is_validator]
         now_s = monotonic()
-        sessions = [_times_of(one, now_s) for one in nexuses if one.initiator_name == watch.user]
+        sessions = [
+            _times_of(session, now_s) for session in nexuses if session.initiator_name == watch.user
+        ]
         watch.reservations_changed(before, now, by, now_s, sessions)
         self.writing_hosts.last = None  # the next write tells who uses the disk now
         if now.reservation is not None:

@@ -68,7 +68,9 @@ class WritingHosts:
         """Record that the last session of a host has ended."""
         if host in self._hosts:
             self._hosts.remove(host)
-        self._pairs = {one: other for one, other in self._pairs.items() if host not in (one, other)}
+        self._pairs = {
+            writer: other for writer, other in self._pairs.items() if host not in (writer, other)
+        }
         if self.last == host:
             self.last = None
 

@@ -119,7 +119,7 @@ class RateLimits:
 
     def apply_to(self, task: Task) -> bool:
         """Return whether the task's initiator is limited on this disk."""
-        return any(one.max_iops or one.max_throughput for one in self._of(task))
+        return any(limit.max_iops or limit.max_throughput for limit in self._of(task))
 
     def try_acquire(self, task: Task, length: int) -> bool:
         """Charge the command and return True if it may run now."""

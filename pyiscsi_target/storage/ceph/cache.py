@@ -26,7 +26,7 @@ def settings_of(image: c_void_p, name: str) -> dict[str, str]:
     while (result := rbd.rbd_config_image_list(image, options, byref(count))) == -errno.ERANGE:
         options = (_Option * count.value)()
     check(result, name)
-    found = {one.name.decode(): one.value.decode() for one in options[: count.value]}
+    found = {option.name.decode(): option.value.decode() for option in options[: count.value]}
     rbd.rbd_config_image_list_cleanup(options, count)
     return found
 

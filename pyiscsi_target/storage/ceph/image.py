@@ -166,7 +166,7 @@ class Image:
             )
             raise StorageError(StorageFault.BUSY, message)
         if is_primary and self.can_be_locked:  # rbd-mirror keeps it open, but never locks it
-            found &= {one.address for one in lockers}
+            found &= {locker.address for locker in lockers}
         if found:
             message = (
                 f"{self.name}: is in use by {', '.join(sorted(found))}; stop the virtual machine,"
@@ -186,12 +186,13 @@ class Image:
     def require_no_manual_lock(self) -> None:
         """Raise StorageError if the image has a manual lock, for which `lock` would wait."""
         with self._open() as handle:
-            locks = [one for one in users.lockers(handle, self.name) if one.is_manual]
-        for one in locks:
-            command = self.command("lock", "remove", arguments=[one.lock, one.client])
+            locks = [locker for locker in users.lockers(handle, self.name) if locker.is_manual]
+        for locker in locks:
+            command = self.command("lock", "remove", arguments=[locker.lock, locker.client])
             message = (
-                f"{self.name}: {one.client} at {one.address} has locked it with `rbd lock add`, as"
-                f' "{one.lock}"; if that client is no longer using it, run: {command}'
+                f"{self.name}: {locker.client} at {locker.address} has locked it with"
+                f' `rbd lock add`, as "{locker.lock}"; if that client is no longer using it, run:'
+                f" {command}"
             )
             raise StorageError(StorageFault.BUSY, message)
 

@@ -71,7 +71,8 @@ def lockers(image: c_void_p, name: str) -> list[Locker]:
             break
     check(count, name)
     return [
-        Locker(*one) for one in zip(*(_texts(text.raw, count) for text in texts[1:]), strict=True)
+        Locker(*fields)
+        for fields in zip(*(_texts(text.raw, count) for text in texts[1:]), strict=True)
     ]
 
 

@@ -46,12 +46,12 @@ class Device:
 
     @property
     def partitions(self) -> Iterator["Device"]:
-        return (Device(one.parent) for one in sorted(self.folder.glob("*/partition")))
+        return (Device(attribute.parent) for attribute in sorted(self.folder.glob("*/partition")))
 
     @property
     def holders(self) -> Iterator["Device"]:
         """The devices stacked on top of this one, such as logical volumes and RAID arrays."""
-        return (Device(one.resolve()) for one in sorted(self.folder.glob("holders/*")))
+        return (Device(link.resolve()) for link in sorted(self.folder.glob("holders/*")))
 
 
 def device_at(path: Path) -> Device | None:
@@ -70,5 +70,5 @@ def all_devices() -> Iterator[Device]:
 
     Hidden devices, such as the NVMe path `nvme0c0n1`, are omitted because they have no node.
     """
-    devices = (Device(one.resolve()) for one in sorted((ROOT / "sys/class/block").glob("*")))
+    devices = (Device(link.resolve()) for link in sorted((ROOT / "sys/class/block").glob("*")))
     return (device for device in devices if device.read("hidden") != "1")

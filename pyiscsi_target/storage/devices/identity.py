@@ -79,12 +79,14 @@ def is_device(identity: DeviceIdentity, device: Device) -> bool:
     if current.primary is not None:
         return identity.matches(current)
     # Earlier releases recorded a hub's serial number for a USB device that has none.
-    return identity.primary in [_with_offset(one, device) for one in _usb_serials(device.disk)]
+    return identity.primary in [
+        _with_offset(serial, device) for serial in _usb_serials(device.disk)
+    ]
 
 
 def device_with(identity: DeviceIdentity) -> Device | None:
     """Return the device that has this identity, or None if it is missing or ambiguous."""
-    found = [one for one in all_devices() if identity.matches(identity_of(one))]
+    found = [device for device in all_devices() if identity.matches(identity_of(device))]
     return found[0] if len(found) == 1 else None
 
 
@@ -102,8 +104,8 @@ def persistent_link(device: Device) -> Path | None:
     """
     links = _links(device, _LINK_DIRECTORIES)
     if shared_id(device) is not None:
-        serials = [one.replace(" ", "_") for one in identity_of(device).serials]
-        links = [link for link in links if any(one in link.name for one in serials)]
+        serials = [serial.replace(" ", "_") for serial in identity_of(device).serials]
+        links = [link for link in links if any(serial in link.name for serial in serials)]
         links = links or _links(device, ["disk/by-path"])
     return min(
         links, key=lambda link: (not link.name.startswith(_PREFERRED_LINKS), link), default=None
@@ -130,7 +132,7 @@ def _ids(disk: Device) -> list[str]:
     values = [disk.read(attribute).removesuffix(" (deleted)") for attribute in _ID_ATTRIBUTES]
     values.append(disk.read("device/vpd_pg80")[_VPD_HEADER_BYTES:].strip())  # SCSI serial number
     values.append(next(_usb_serials(disk), ""))
-    usable = (one for one in values if one.strip("0- ") and _FROM_DEVICE_NUMBER not in one)
+    usable = (value for value in values if value.strip("0- ") and _FROM_DEVICE_NUMBER not in value)
     return list(dict.fromkeys(usable))
 
 
@@ -148,7 +150,7 @@ def _unshared(ids: Sequence[str]) -> list[str]:
     directory = ROOT / "sys/class/block"
     names = frozenset(os.listdir(directory)) if directory.is_dir() else frozenset()
     counts = _id_counts(directory, names, monotonic() // _SCAN_LIFETIME_S)
-    return [one for one in ids if counts[one] < 2 and one not in _PLACEHOLDER_WWNS]
+    return [disk_id for disk_id in ids if counts[disk_id] < 2 and disk_id not in _PLACEHOLDER_WWNS]
 
 
 @lru_cache(maxsize=1)
@@ -160,7 +162,9 @@ def _id_counts(*cache_key: object) -> Counter[str]:
     owners: set[tuple[str, Device]] = set()
     for disk in all_devices():
         if disk.disk is disk:
-            multipath = (one for one in disk.holders if one.read("dm/uuid").startswith("mpath-"))
+            multipath = (
+                holder for holder in disk.holders if holder.read("dm/uuid").startswith("mpath-")
+            )
             owner = next(multipath, disk)
-            owners.update((one, owner) for one in _ids(disk))
-    return Counter(one for one, _ in owners)
+            owners.update((disk_id, owner) for disk_id in _ids(disk))
+    return Counter(disk_id for disk_id, _ in owners)

@@ -35,11 +35,11 @@ class Use:
 
 def together(uses: Iterable[Use]) -> Use:
     """Combine several uses into one, whose command stops them in the given order."""
-    each = [*uses]
+    all_uses = [*uses]
     return Use(
-        ", and ".join(use.text for use in each if use.text),
-        " && ".join(use.command for use in each if use.command),
-        "; ".join(use.advice for use in each if use.advice),
+        ", and ".join(use.text for use in all_uses if use.text),
+        " && ".join(use.command for use in all_uses if use.command),
+        "; ".join(use.advice for use in all_uses if use.advice),
     )
 
 

@@ -56,8 +56,10 @@ def _scan() -> list[_Writer]:
 def _uses_of(image: Path, writers: list[_Writer]) -> Use | None:
     name = image.resolve().name if writers else ""
     # Compare names first, because the file systems of unrelated files may hang.
-    found = [one for one in writers if Path(one[0]).name == name and _is_same(one[0], image)]
-    return together(_use(*one) for one in found) if found else None
+    found = [
+        writer for writer in writers if Path(writer[0]).name == name and _is_same(writer[0], image)
+    ]
+    return together(_use(*writer) for writer in found) if found else None
 
 
 def _is_same(path: str, image: Path) -> bool:

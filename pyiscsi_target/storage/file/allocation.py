@@ -416,7 +416,9 @@ def discard_granularity_bytes(fd: int) -> int:
     disk = SYSFS / f"{os.major(number)}:{os.minor(number)}"
     if not (disk / "queue").is_dir():  # a partition uses the queue of its disk
         disk /= ".."
-    frees = all(_queue_limit(disk, it) for it in ("discard_max_bytes", "write_zeroes_max_bytes"))
+    frees = all(
+        _queue_limit(disk, limit) for limit in ("discard_max_bytes", "write_zeroes_max_bytes")
+    )
     return _queue_limit(disk, "discard_granularity") if frees and _unmaps_zeroes(disk) else 0
 
 

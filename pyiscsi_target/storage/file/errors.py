@@ -28,7 +28,7 @@ _UNREACHABLE = (
 
 OPEN_FAULTS: dict[int, StorageFault] = {
     # An unreachable network file system. Windows lacks some of these names.
-    **{getattr(errno, it): StorageFault.MISSING for it in _UNREACHABLE if hasattr(errno, it)},
+    **{getattr(errno, name): StorageFault.MISSING for name in _UNREACHABLE if hasattr(errno, name)},
     errno.ENOENT: StorageFault.MISSING,
     errno.ENOTDIR: StorageFault.MISSING,
     errno.ENXIO: StorageFault.MISSING,

@@ -48,7 +48,7 @@ def data_bytes_at_most(image: Path | None, size_bytes: int, *, block_bytes: int 
                 # Each of a child's small blocks may be the only one in a block of the copy.
                 factor = max(1, block_bytes // DEFAULT_BLOCK_BYTES[ImageKind.DIFFERENCING])
                 return min(size_bytes, root_bytes + factor * sum(children_bytes))
-            return min(size_bytes, sum(space_used(one, one.stat()) for one in chain))
+            return min(size_bytes, sum(space_used(file, file.stat()) for file in chain))
     return size_bytes
 
 
@@ -74,10 +74,10 @@ def estimate_data_bytes(store: BackingStore) -> int:
 def describe_chain(store: BackingStore) -> list[ImageDescription]:
     """Describe the image and each of its parents, nearest first."""
     found: list[ImageDescription] = []
-    one: BackingStore | None = store
-    while one is not None:
-        found.append(_describe(one))
-        one = getattr(one, "parent", None)
+    layer: BackingStore | None = store
+    while layer is not None:
+        found.append(_describe(layer))
+        layer = getattr(layer, "parent", None)
     return found
 
 

@@ -239,7 +239,7 @@ class Merge:
 
 
 def _data_bytes(batch: Iterable[Extent]) -> int:
-    return sum(one.length_bytes for one in batch if one.state is Provisioning.MAPPED)
+    return sum(extent.length_bytes for extent in batch if extent.state is Provisioning.MAPPED)
 
 
 def _chunks(extent: Extent) -> Iterator[Extent]:
@@ -304,7 +304,11 @@ async def _extents_of(
     image: BlockImage | FixedVhd, pieces: Sequence[tuple[int, Piece]]
 ) -> list[Extent]:
     """Return the extents of pieces at these offsets of the disk."""
-    stored = [(one.at_bytes, one.length_bytes) for _, one in pieces if one.source is Source.FILE]
+    stored = [
+        (stored_piece.at_bytes, stored_piece.length_bytes)
+        for _, stored_piece in pieces
+        if stored_piece.source is Source.FILE
+    ]
     ranges = [(start, start + length) for start, length in stored]
     in_file = iter(await image.file.extents(ranges, sum(n for _, n in stored)) if ranges else ())
     found: list[Extent] = []

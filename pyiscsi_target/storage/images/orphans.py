@@ -165,7 +165,7 @@ def _vhdx_origin(file: ImageFile) -> _Origin | None:
     if not metadata.has_parent:
         return None
     fits = partial(metadata.fits_parent, header.data_write_guid)
-    return metadata.parent_paths, lambda it: fits(read_headers(it).current.data_write_guid)
+    return metadata.parent_paths, lambda parent: fits(read_headers(parent).current.data_write_guid)
 
 
 _ORIGINS: Mapping[ImageFormat, Callable[[ImageFile], _Origin | None]] = {

@@ -99,6 +99,6 @@ def _link_vhdx(child: ImageFile, parent: ImageFile) -> None:
 
 def _link_vhd(child: ImageFile, parent: ImageFile) -> None:
     own, parents = (
-        read_origin(one.read_blocking, one.size_bytes, one.name) for one in (child, parent)
+        read_origin(file.read_blocking, file.size_bytes, file.name) for file in (child, parent)
     )
     record_parent(child, own, parents.footer)

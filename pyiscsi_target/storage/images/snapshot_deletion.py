@@ -210,11 +210,11 @@ def plan_deletion(image: Path, name: str, reserves: Reserves | None = None) -> D
 def _explain_branches(image: Path, name: str) -> str:
     parents = snapshot_parents(image, list_snapshots(image))
     branches: dict[str, list[str]] = {}  # by their first snapshot
-    for one in parents:
-        if name in (line := line_of(parents, one))[1:]:
-            branches.setdefault(line[line.index(name) - 1], []).append(one)
+    for snapshot in parents:
+        if name in (line := line_of(parents, snapshot))[1:]:
+            branches.setdefault(line[line.index(name) - 1], []).append(snapshot)
     others = [branch for branch in branches.values() if NOW not in branch]
-    lists = [", ".join(f'"{one}"' for one in branch) for branch in others]
+    lists = [", ".join(f'"{snapshot}"' for snapshot in branch) for branch in others]
     remedy = (
         f"the branches that the disk is not on: {', '.join(lists)}"
         if len(others) < len(branches)
@@ -253,7 +253,7 @@ def _children(image: Path, snapshot: Path) -> list[Path]:
     """
     if not (supports_differencing(image) and snapshot.exists()):
         return []
-    relatives = [*(one.path for one in list_snapshots(image) if one.path != snapshot), image]
+    relatives = [*(other.path for other in list_snapshots(image) if other.path != snapshot), image]
     children = []
     for relative in relatives:
         try:

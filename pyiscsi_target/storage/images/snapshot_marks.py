@@ -148,7 +148,9 @@ def snapshots_among(image: Path, candidates: Collection[Path]) -> list[Path]:
     @cache
     def chain() -> set[Path]:
         """The candidates that are ancestors of the image."""
-        return {one.resolve() for one in parents_of(image)} & {one.resolve() for one in files}
+        return {parent.resolve() for parent in parents_of(image)} & {
+            file.resolve() for file in files
+        }
 
     def is_snapshot(path: Path) -> bool:
         status = path.stat()
@@ -160,7 +162,7 @@ def snapshots_among(image: Path, candidates: Collection[Path]) -> list[Path]:
             found = _is_chmodded_copy(image, status)
         else:  # after a restore, newer snapshots are on a branch that the image has left
             found = path.resolve() in chain() or not chain().isdisjoint(
-                one.resolve() for one in parents_of(path)
+                parent.resolve() for parent in parents_of(path)
             )
         return found or not keeps_modes(path.parent)
 

@@ -30,13 +30,15 @@ def snapshot_parents(image: Path, snapshots: Sequence[Snapshot]) -> Parents:
     if not snapshots:
         return {NOW: None}
     if supports_differencing(image):
-        names = {identity(one.path): one.name for one in snapshots}
-        files = {one.name: _parent_of_snapshot(one.path) for one in snapshots}
+        names = {identity(snapshot.path): snapshot.name for snapshot in snapshots}
+        files = {snapshot.name: _parent_of_snapshot(snapshot.path) for snapshot in snapshots}
         files[NOW] = parent_of(image)
         return {name: names.get(identity(file)) if file else None for name, file in files.items()}
-    times_s = {**{one.name: one.taken_s for one in snapshots}, NOW: inf}
+    times_s = {**{snapshot.name: snapshot.taken_s for snapshot in snapshots}, NOW: inf}
     return {
-        name: next((one.name for one in snapshots[:index][::-1] if _leads_to(one, time_s)), None)
+        name: next(
+            (older.name for older in snapshots[:index][::-1] if _leads_to(older, time_s)), None
+        )
         for index, (name, time_s) in enumerate(times_s.items())
     }
 
@@ -55,13 +57,13 @@ def record_restore(image: Path, name: str) -> None:
     with suppress(OSError, StorageError):
         snapshots = [] if supports_differencing(image) else list_snapshots(image)
         line = line_of(snapshot_parents(image, snapshots), name)
-        for one in snapshots:
-            if (one.name in line) != _leads_to(one, inf):
+        for snapshot in snapshots:
+            if (snapshot.name in line) != _leads_to(snapshot, inf):
                 switches_s: set[float] = set()  # two between the same snapshots cancel out
-                for time_s in (*one.label.switches_s, inf):
+                for time_s in (*snapshot.label.switches_s, inf):
                     before_s = (other.taken_s for other in snapshots if other.taken_s <= time_s)
-                    switches_s ^= {max(before_s, default=one.taken_s)}
-                replace_label(one.path, one.label._replace(switches_s=(*switches_s,)))
+                    switches_s ^= {max(before_s, default=snapshot.taken_s)}
+                replace_label(snapshot.path, snapshot.label._replace(switches_s=(*switches_s,)))
 
 
 def _leads_to(snapshot: Snapshot, time_s: float) -> bool:

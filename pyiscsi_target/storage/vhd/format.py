@@ -326,7 +326,7 @@ def unicode_name(name: str) -> bytes:
 
 def locator_table(locators: list[Locator]) -> bytes:
     """Encode the `parent_locators` field."""
-    return b"".join(_LOCATOR.pack(*one) for one in locators).ljust(_LOCATORS_BYTES, b"\0")
+    return b"".join(_LOCATOR.pack(*locator) for locator in locators).ljust(_LOCATORS_BYTES, b"\0")
 
 
 def bitmap_bytes(block_size: int) -> int:

@@ -58,7 +58,7 @@ def _is_by_this_program(footer: Footer, header: Header) -> bool:
     return (
         footer.creator_application == CREATOR_APPLICATION
         and header.parent_time_stamp != 0
-        and all(one.data_space - one.data_length < SECTOR for one in header.locators)
+        and all(locator.data_space - locator.data_length < SECTOR for locator in header.locators)
     )
 
 

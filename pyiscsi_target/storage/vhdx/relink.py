@@ -57,7 +57,7 @@ async def renew_parent(
     await own.log.flush()
     await parents.headers.update(data_write_guid=new)
     await own.link(new)
-    return {one.first_header: one.headers.current for one in (own, parents)}
+    return {image.first_header: image.headers.current for image in (own, parents)}
 
 
 class _Editor:

@@ -52,9 +52,9 @@ class DetachedImages:
         # A disk that was removed from the file is served until the next reload. If its target is
         # disabled, it is not even locked.
         configs = (config, running_config(file, config.server.state_dir, config))
-        self._disks = [disk for one in configs for disk in one.disks.values()]
+        self._disks = [disk for version in configs for disk in version.disks.values()]
         used = {path for disk in self._disks if (path := image_path(disk.path, file.parent))}
-        names = {name for one in configs for name in one.disks}
+        names = {name for version in configs for name in version.disks}
         self._used_ids = used_ids = set(map(orphans.identity, used))
         self.by_name = {
             image.name: image
@@ -85,7 +85,9 @@ class DetachedImages:
     def _has_only_snapshots(self, image: DetachedImage) -> bool:
         with suppress(StorageError):
             if self._neighbors.named_like_snapshots(image.path):
-                return not self.why_kept(image, [one.path for one in list_snapshots(image.path)])
+                return not self.why_kept(
+                    image, [snapshot.path for snapshot in list_snapshots(image.path)]
+                )
         return False
 
     def why_kept(self, image: DetachedImage, snapshots: Sequence[Path] = ()) -> str | None:
@@ -100,10 +102,10 @@ class DetachedImages:
             return "this server has no record of having detached it"
         if not snapshots and self._neighbors.named_like_snapshots(path):
             return "it has snapshots; use --snapshots to delete them too"
-        files = {orphans.identity(one): one for one in (path, *snapshots)}
+        files = {orphans.identity(file): file for file in (path, *snapshots)}
         if not self._used_ids.isdisjoint(files):
             return "one of its snapshots is configured as a disk"
-        found = (child for one in files.values() for child in self._children(one))
+        found = (child for file in files.values() for child in self._children(file))
         if children := [child for child in found if orphans.identity(child) not in files]:
             return f"it is the parent of {orphans.listed(children)}"
         if image.is_modified:
