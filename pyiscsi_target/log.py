@@ -133,7 +133,9 @@ def configure(
 
 def writes_json() -> bool:
     """Return whether this process writes its log as JSON."""
-    return any(isinstance(it.formatter, JsonFormatter) for it in logging.getLogger().handlers)
+    return any(
+        isinstance(handler.formatter, JsonFormatter) for handler in logging.getLogger().handlers
+    )
 
 
 class _ToThread(QueueHandler):

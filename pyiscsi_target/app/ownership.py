@@ -227,7 +227,8 @@ class DiskOwnership:
             if session.nexus is not None:
                 name = session.login_result.initiator_name
                 answers = any(
-                    one.silent_s < silence_limit_s for one in session.connections.values()
+                    connection.silent_s < silence_limit_s
+                    for connection in session.connections.values()
                 )
                 reached[name] = answers or reached.get(name, False)
         return reached

@@ -41,7 +41,7 @@ class _BackupCommand(click.Command):
 
     def _arguments(self, words: list[str]) -> Iterator[str]:
         """Yield the words that are not the value of an option."""
-        options = [one for one in self.params if isinstance(one, click.Option)]
+        options = [param for param in self.params if isinstance(param, click.Option)]
         with_value = {name for option in options if not option.is_flag for name in option.opts}
         for previous, word in zip(("", *words), words, strict=False):
             if previous not in with_value:

@@ -82,8 +82,8 @@ def check(config: Path, config_only: bool) -> None:
     of_servable = () if problems else (*of_state, changing, incomplete, expiring, unsuitable)
     boot_order = partial(boot_order_warnings, file=config)
     for find in (*of_servable, partial(_windows, file=config), boot_order):
-        for one in warnings_of(loaded, config, find):
-            echo(f"{one.describe(config)} [warning]", err=True)
+        for config_warning in warnings_of(loaded, config, find):
+            echo(f"{config_warning.describe(config)} [warning]", err=True)
     if unsaved := volume_warning(loaded, base_dir):
         echo(f"[warning] {unsaved}", err=True)  # it ends with a command
     wrong = {problem.key for problem in problems}

@@ -96,7 +96,7 @@ def _full_name(config: Path, initiator: str | None) -> str | None:
     if initiator is None or (initiator.startswith(PREFIXES) and "," not in initiator):
         return initiator
     loaded = load_config(config)
-    names = [one["name"] for one in list_initiators(loaded, current_status(loaded))]
+    names = [known["name"] for known in list_initiators(loaded, current_status(loaded))]
     name = full_initiator_name(initiator, names, loaded)
     if name not in names and ("," in name or not name.startswith(PREFIXES)):
         advice = "--initiator takes one name, not an address or a list"
@@ -122,7 +122,14 @@ def list_faults(config: Path, as_json: bool) -> None:
     if as_json:
         echo_json(faults)
     elif faults:
-        rows = [(str(one["fault"]), describe_fault(one), str(one["commands"])) for one in faults]
+        rows = [
+            (
+                str(active_fault["fault"]),
+                describe_fault(active_fault),
+                str(active_fault["commands"]),
+            )
+            for active_fault in faults
+        ]
         print_table(("Fault", "Options", "Commands affected"), rows)
     else:
         echo("There are no injected faults.")

@@ -48,4 +48,6 @@ def _is_active(name: str, directory: Path) -> bool:
         report: Json = ask(directory, "status")
     except ControlError:  # this gateway is restarting
         return False
-    return any(one["name"] == name and one["state"] == "active" for one in report["gateways"])
+    return any(
+        gateway["name"] == name and gateway["state"] == "active" for gateway in report["gateways"]
+    )

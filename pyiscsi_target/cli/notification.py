@@ -36,24 +36,29 @@ def list_notifications(config: Path, as_json: bool) -> None:
     loaded = load_config(config)
     status = current_status(loaded)
     running = [] if status is None else status.get("notifications", [])
-    reports: dict[str, Mapping[str, Any]] = {one["name"]: one for one in running}
+    reports: dict[str, Mapping[str, Any]] = {report["name"]: report for report in running}
     entries: list[Json] = [
         {
             "name": name,
-            "service": one.service_name,
-            "server": (settings := stored_settings(one)).get("server"),
+            "service": configured.service_name,
+            "server": (settings := stored_settings(configured)).get("server"),
             "recipients": [*settings.get("recipient", ())],
             **{key: reports.get(name, {}).get(key) for key in _DELIVERY},
-            "warning": one.warning,
+            "warning": configured.warning,
         }
-        for name, one in loaded.notifications.items()
+        for name, configured in loaded.notifications.items()
     ]
     if as_json:
         echo_json({"running": status is not None, "notifications": entries})
     elif entries:
         table = [
-            (one["name"], one["service"], ", ".join(one["recipients"]) or "-", _last_delivery(one))
-            for one in entries
+            (
+                entry["name"],
+                entry["service"],
+                ", ".join(entry["recipients"]) or "-",
+                _last_delivery(entry),
+            )
+            for entry in entries
         ]
         print_table(("Notification", "Service", "Recipients", "Last delivery"), table)
     else:

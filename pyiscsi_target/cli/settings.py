@@ -43,9 +43,9 @@ def settings_list(
         echo_json({"settings": found})
         return
     rows = []
-    for one in found:
-        value = ", ".join(one["values"]) + (" (default)" if one["is_default"] else "")
-        rows.append((one["key"], value.lstrip(), _EFFECTS[one["effect"]]))
+    for setting in found:
+        value = ", ".join(setting["values"]) + (" (default)" if setting["is_default"] else "")
+        rows.append((setting["key"], value.lstrip(), _EFFECTS[setting["effect"]]))
     print_table(("Setting", "Value", "A change"), rows)
 
 

@@ -105,8 +105,8 @@ def print_status(report: Json, console: Console) -> None:
     def line(text: str = "") -> None:
         console.print(plain(text), soft_wrap=True)
 
-    for one in report.get("gateways", ()):
-        line(f"Gateway {one['name']} ({', '.join(one['portals'])}): {one['state']}")
+    for gateway in report.get("gateways", ()):
+        line(f"Gateway {gateway['name']} ({', '.join(gateway['portals'])}): {gateway['state']}")
     if report["disks"]:
         _print_disks(report["disks"], names, _silent_hosts(report), console)
     elif not report.get("gateways"):
@@ -139,7 +139,7 @@ def print_status(report: Json, console: Console) -> None:
         for action in problem.get("actions", ()):
             if action["command"] != problem["command"] and action["command"] not in text:
                 line(f"  {action['label']}: {action['command']}")
-    for failover in {one["disk"]: one for one in report["failovers"]}.values():
+    for failover in {reported["disk"]: reported for reported in report["failovers"]}.values():
         line(_failover(failover, names))
     for fault in report["faults"]:
         line(f"Injected fault {fault['fault']}: {describe_fault(fault)}")
@@ -177,8 +177,8 @@ def _host_sessions(report: Json) -> list[Json]:
 def _silent_hosts(report: Json) -> set[str]:
     """Return the hosts that are logged in, but respond on none of their sessions."""
     sessions = _host_sessions(report)
-    responding = {one["initiator"] for one in sessions if one.get("responding", True)}
-    return {one["initiator"] for one in sessions} - responding
+    responding = {session["initiator"] for session in sessions if session.get("responding", True)}
+    return {session["initiator"] for session in sessions} - responding
 
 
 def _expected_hosts(report: Json, with_lost_path: set[str]) -> set[str]:
@@ -187,7 +187,9 @@ def _expected_hosts(report: Json, with_lost_path: set[str]) -> set[str]:
     for session in _host_sessions(report):
         if session.get("responding", True):
             in_use |= {lun["disk"] for lun in session["known_luns"]}
-    hosts = {one["from"] for one in report["failovers"] if one["disk"] in in_use} & with_lost_path
+    hosts = {
+        failover["from"] for failover in report["failovers"] if failover["disk"] in in_use
+    } & with_lost_path
     for disk in report["disks"]:
         for registration in disk["reservations"]["registrations"]:
             is_validator = registration["initiator_port"] in disk.get("validator_ports", ())
@@ -207,8 +209,8 @@ def _print_disks(
     for disk in disks:
         registrations = disk["reservations"]["registrations"]
         name_of = partial(_name_of_port, disk, labels)
-        owners = [one for one in registrations if one["holder"]]
-        others = [one for one in registrations if not one["holder"]]
+        owners = [registration for registration in registrations if registration["holder"]]
+        others = [registration for registration in registrations if not registration["holder"]]
         reserved_by = disk["reservations"]["reserved_by"]
         is_ready = disk.get("ready", not disk["problem"])
         size = "no disc" if disk.get("has_disc") is False else format_size(disk["size_bytes"])
@@ -228,7 +230,9 @@ def _print_disks(
     titles = ("Disk", "Size", "Used", "Free", "Latency", "Owner", "Registered")
     print_table(titles, rows, console, borders=False)
     for disk in disks:
-        if hosts := ", ".join(names.get(one, one) for one in disk.get("write_cache_off_by", ())):
+        if hosts := ", ".join(
+            names.get(initiator, initiator) for initiator in disk.get("write_cache_off_by", ())
+        ):
             text = f'The write cache of disk "{disk["name"]}" was turned off by {hosts}.'
             console.print(plain(text), soft_wrap=True)
 
@@ -242,9 +246,9 @@ def _name_of_port(disk: Json, names: Mapping[str, str], port: str) -> str:
 def _nodes(registrations: Iterable[Json], name_of: Callable[[str], str]) -> str:
     """List the registered nodes, each once even if it has several paths."""
     connected: dict[str, bool] = {}
-    for one in registrations:
-        node = name_of(one["initiator_port"])
-        connected[node] = connected.get(node, False) or one["connected"]
+    for registration in registrations:
+        node = name_of(registration["initiator_port"])
+        connected[node] = connected.get(node, False) or registration["connected"]
     return ", ".join(node if here else f"{node} (offline)" for node, here in connected.items())
 
 
@@ -261,7 +265,8 @@ def _print_sessions(sessions: list[Json], names: Mapping[str, str], console: Con
         (
             _node_of(session, names),
             ", ".join(
-                one["address"].rpartition(":")[0] for one in session.get("connections", [session])
+                connection["address"].rpartition(":")[0]
+                for connection in session.get("connections", [session])
             ),
             _age(session["started"]),
             str(session["in_flight"]),
@@ -337,10 +342,12 @@ def _short_names(report: Json) -> dict[str, str]:
     """Return the short names of the initiators and targets, which older servers do not report."""
     names = set(report["missing"]) | {target["name"] for target in report["targets"]}
     names |= {session["initiator"] for session in report["sessions"]}
-    names |= {one[end] for one in report["failovers"] for end in ("from", "to") if one[end]}
+    names |= {
+        failover[end] for failover in report["failovers"] for end in ("from", "to") if failover[end]
+    }
     for disk in report["disks"]:
         reservations = disk["reservations"]
-        names |= {one["initiator"] for one in reservations["registrations"]}
+        names |= {registration["initiator"] for registration in reservations["registrations"]}
         names |= {_initiator(reservations["reserved_by"] or "")}
     return short_names(names, report.get("aliases", {}))
 
@@ -368,7 +375,7 @@ def _failover_time(failover: Json) -> str:
 
 
 def _event(event: Json, names: Mapping[str, str]) -> str:
-    about: dict[str, Field] = {key: names.get(str(it), it) for key, it in event.items()}
+    about: dict[str, Field] = {key: names.get(str(value), value) for key, value in event.items()}
     for key in ("number", "time", "level", "event"):
         del about[key]
     about.pop("summary", None)  # repeats the other fields, for the web UI

@@ -108,7 +108,11 @@ def unit_of(config: Config, path: Path) -> str:
     needed = [path.parent.resolve(), config.server.state_dir.resolve()]
     known = mounts()
     required = [mount for directory in needed if (mount := mount_of(directory, known))]
-    wanted = [one for one in mounts_of_images(config, path.parent, known) if one not in required]
+    wanted = [
+        image_mount
+        for image_mount in mounts_of_images(config, path.parent, known)
+        if image_mount not in required
+    ]
     user = _user_for(path)
     writable = " ".join(_quote(directory, "-") for directory in _writable(config, path.parent))
     program = Path(sysconfig.get_path("scripts"), "pyiscsi-target")

@@ -21,7 +21,10 @@ def uninstall(dry_run: bool) -> None:
     system = windows()
     with system.installing():
         uninstallation = Uninstallation(system)
-        kept = [{"name": one.name, "config": str(one.config)} for one in uninstallation.services]
+        kept = [
+            {"name": uninstalled.name, "config": str(uninstalled.config)}
+            for uninstalled in uninstallation.services
+        ]
         add_result(services=kept)
         perform(uninstallation.plan, dry_run=dry_run)
     if dry_run:

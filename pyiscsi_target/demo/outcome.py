@@ -68,33 +68,41 @@ _KEPT = {
 }
 
 
-def _describe(it: Takeover | Kept) -> list[str]:
-    if isinstance(it, Kept):
-        return [_KEPT[it.incident].format(owner=it.owner, other=it.other)]
+def _describe(outcome: Takeover | Kept) -> list[str]:
+    if isinstance(outcome, Kept):
+        return [_KEPT[outcome.incident].format(owner=outcome.owner, other=outcome.other)]
     lines = [
-        f"Failover: {it.gap_s:.1f} s without writes, from node {it.old} to node {it.new}",
-        f"  {it.noticed_s:6.2f} s  until node {it.new} detected the missing heartbeats",
-        f"  {it.challenge_s:6.2f} s  waiting for the old owner to defend the disk",
-        f"  {it.target_s:6.2f} s  on the target: PREEMPT, reading all records, first write",
+        f"Failover: {outcome.gap_s:.1f} s without writes,"
+        f" from node {outcome.old} to node {outcome.new}",
+        f"  {outcome.noticed_s:6.2f} s  until node {outcome.new} detected the missing heartbeats",
+        f"  {outcome.challenge_s:6.2f} s  waiting for the old owner to defend the disk",
+        f"  {outcome.target_s:6.2f} s  on the target: PREEMPT, reading all records, first write",
     ]
-    if it.unfinished:
-        lines.append(_unfinished(it))
-    lines.append(f"After the takeover, node {it.old} tried to write. The disk rejected the write.")
+    if outcome.unfinished:
+        lines.append(_unfinished(outcome))
+    lines.append(
+        f"After the takeover, node {outcome.old} tried to write. The disk rejected the write."
+    )
     return lines
 
 
-def _paragraph(it: Takeover | Kept) -> str:
-    if isinstance(it, Kept):
-        return _describe(it)[0]
+def _paragraph(outcome: Takeover | Kept) -> str:
+    if isinstance(outcome, Kept):
+        return _describe(outcome)[0]
     return (
-        f"Failover: node {it.new} took over after {it.gap_s:.1f} s without writes"
-        f" ({it.noticed_s:.1f} s to detect the failure, {it.challenge_s:.1f} s for the challenge,"
-        f" {it.target_s:.2f} s on the target). The disk then rejected a write from node {it.old}."
+        f"Failover: node {outcome.new} took over after {outcome.gap_s:.1f} s without writes"
+        f" ({outcome.noticed_s:.1f} s to detect the failure,"
+        f" {outcome.challenge_s:.1f} s for the challenge,"
+        f" {outcome.target_s:.2f} s on the target)."
+        f" The disk then rejected a write from node {outcome.old}."
     )
 
 
-def _unfinished(it: Takeover) -> str:
-    number = it.last_record + 1
-    if it.first_record > number:
-        return f"Record {number} reached the disk just before node {it.old} lost power."
-    return f"Node {it.old} lost power before record {number} reached the disk or was acknowledged."
+def _unfinished(takeover: Takeover) -> str:
+    number = takeover.last_record + 1
+    if takeover.first_record > number:
+        return f"Record {number} reached the disk just before node {takeover.old} lost power."
+    return (
+        f"Node {takeover.old} lost power before record {number} reached the disk"
+        " or was acknowledged."
+    )

@@ -117,8 +117,8 @@ class WebDemo:
             ],
             "owner": scene.owner,
             "story": [
-                {"at_s": it.at_s, "node": it.node, "type": it.type, "text": it.sentence}
-                for it in self._story
+                {"at_s": event.at_s, "node": event.node, "type": event.type, "text": event.sentence}
+                for event in self._story
             ],
             "actions": self._actions(),
             "outcome": self._outcome,

@@ -37,5 +37,5 @@ class CutCable:
         """Resume the connections that the server has not closed meanwhile."""
         for connection in self._connections:
             connection.thaw()
-        for one in (*self._connections.values(), *self._logins):
-            one.close()
+        for sock in (*self._connections.values(), *self._logins):
+            sock.close()

@@ -310,7 +310,7 @@ class Commands:
     def terminate(self) -> None:
         """Abort the commands of this connection, which leaves a session that continues."""
         commands = self._engine.session.commands_of(self._engine.cid)
-        tags, luns = {one.itt for one in commands}, [one.lun for one in commands]
+        tags, luns = {command.itt for command in commands}, [command.lun for command in commands]
         self.device.abort_tasks(self.nexus, luns, lambda task: task.tag in tags)
         self.set_in_doubt(False)
 

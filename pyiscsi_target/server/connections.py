@@ -328,7 +328,7 @@ class Connections:
 
         Returns the number of affected connections, which excludes those without data digests.
         """
-        return sum(one.corrupt_next_data() for one in self._connections_of(initiator))
+        return sum(connection.corrupt_next_data() for connection in self._connections_of(initiator))
 
     def freeze(self, initiator: str) -> Callable[[], None]:
         """Simulate a cut cable for an initiator. Returns the function that ends the fault."""
@@ -351,7 +351,7 @@ class Connections:
     def _connections_where(self, wanted: Callable[[Session], bool]) -> list[Connection]:
         """Return the connections of the sessions that are `wanted`."""
         sessions = filter(wanted, self.sessions.by_tsih.values())
-        return [one for session in sessions for one in session.connections.values()]
+        return [connection for session in sessions for connection in session.connections.values()]
 
     # Timers
 
@@ -380,7 +380,11 @@ class Connections:
 
         That shows within seconds whether a path, a host or the whole cluster has gone.
         """
-        sessions = [one for one in self.sessions.by_tsih.values() if one.nexus is not None]
+        sessions = [
+            open_session
+            for open_session in self.sessions.by_tsih.values()
+            if open_session.nexus is not None
+        ]
         suspects = [session for session in sessions if not session.is_responding]
         hosts = {suspect.login_result.initiator_name for suspect in suspects}
         devices = {suspect.device for suspect in suspects}
@@ -409,7 +413,11 @@ class Connections:
 
     async def end_sessions(self, sessions: Iterable[Session], reason: str) -> None:
         """Request logouts, close the sessions that remain, and wait for all their commands."""
-        ending = {one for session in sessions for one in session.connections.values()}
+        ending = {
+            open_connection
+            for session in sessions
+            for open_connection in session.connections.values()
+        }
         for connection in ending:
             connection.request_logout(round(LOGOUT_TIMEOUT_S))
         await self.wait_until_ended(LOGOUT_TIMEOUT_S, ending)

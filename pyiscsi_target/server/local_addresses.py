@@ -71,17 +71,23 @@ def serves(portal: Endpoint, host: str) -> bool:
 
 def is_local(host: str) -> bool:
     """Return whether this machine has the address. A link-local one needs no `%` zone."""
-    return has_address(host) or any(str(one.ip) == host for one in _interfaces())
+    return has_address(host) or any(str(interface.ip) == host for interface in _interfaces())
 
 
 def specific_endpoints(portals: Sequence[Endpoint]) -> list[Endpoint]:
     """Return the portals with each wildcard replaced by this machine's addresses, loopback last."""
-    local = sorted(_interfaces(), key=lambda one: (one.is_loopback, one.is_link_local))
+    local = sorted(
+        _interfaces(), key=lambda interface: (interface.is_loopback, interface.is_link_local)
+    )
     endpoints: list[Endpoint] = []
     for portal in portals:
-        hosts = [str(one.ip) for one in local if one.version == ip_address(portal.host).version]
+        hosts = [
+            str(interface.ip)
+            for interface in local
+            if interface.version == ip_address(portal.host).version
+        ]
         endpoints += (
-            [Endpoint(one, portal.port) for one in hosts] if is_wildcard(portal) else [portal]
+            [Endpoint(host, portal.port) for host in hosts] if is_wildcard(portal) else [portal]
         )
     return [*dict.fromkeys(endpoints)]
 
@@ -91,7 +97,9 @@ def enabled_portals(server: ServerConfig, portals: Sequence[Endpoint]) -> Sequen
     if not server.disabled_addresses:
         return portals
     return [
-        one for one in specific_endpoints(portals) if not server.is_disabled(one.host)
+        endpoint
+        for endpoint in specific_endpoints(portals)
+        if not server.is_disabled(endpoint.host)
     ] or portals
 
 

@@ -61,7 +61,11 @@ class PeerPolicy:
         found = targets.visible_authentications(initiator_name, address)
         if not found and not targets.visible_targets(initiator_name, address):
             raise LoginError(LoginStatus.AUTHORIZATION_FAILURE, _NOT_ALLOWED)
-        return tuple(dict.fromkeys(each for one in found for each in credentials(one)))
+        return tuple(
+            dict.fromkeys(
+                credential for authentication in found for credential in credentials(authentication)
+            )
+        )
 
     def target_options(self, initiator_name: str, target_name: str) -> LoginOptions:
         """Return the options of a target that allows the initiator. Raises LoginError."""
@@ -98,7 +102,11 @@ class PeerPolicy:
         """Return the initiator's allowed targets and their addresses (RFC 7143 appendix C)."""
         visible = self._running.targets.visible_targets(initiator_name, self._peer.address)
         is_disabled = self._running.config.server.is_disabled
-        addresses = [f"{one},{tag}" for one, tag in self.addresses() if not is_disabled(one.host)]
+        addresses = [
+            f"{endpoint},{tag}"
+            for endpoint, tag in self.addresses()
+            if not is_disabled(endpoint.host)
+        ]
         if not visible:
             self._report_empty(initiator_name)
         elif target_name is None:
@@ -187,7 +195,9 @@ class PeerPolicy:
         by_port = {portal.endpoint.port: portal.group_tag for portal in portals}
         version = self._local_address().version
         same = [
-            one for one in server.advertise if ipaddress.ip_address(one.host).version == version
+            advertised
+            for advertised in server.advertise
+            if ipaddress.ip_address(advertised.host).version == version
         ]
         for endpoint in same or server.advertise:
             if endpoint in tags or endpoint not in server.portals:

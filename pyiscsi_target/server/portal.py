@@ -106,11 +106,15 @@ class PortalError(Exception):
         self.refused = refused
 
 
-def overlaps(one: Endpoint, other: Endpoint) -> bool:
+def overlaps(endpoint: Endpoint, other: Endpoint) -> bool:
     """Return whether listeners on these endpoints would accept some of the same connections."""
-    if not one.port or one.port != other.port or (":" in one.host) != (":" in other.host):
+    if (
+        not endpoint.port
+        or endpoint.port != other.port
+        or (":" in endpoint.host) != (":" in other.host)
+    ):
         return False
-    hosts = {parse_host(one.host), parse_host(other.host)}
+    hosts = {parse_host(endpoint.host), parse_host(other.host)}
     return len(hosts) == 1 or not hosts.isdisjoint(("0.0.0.0", "::"))
 
 
@@ -165,12 +169,12 @@ def _sharing_port(sockets: Sequence[socket.socket]) -> Iterator[None]:
         yield
         return
     try:
-        for one in sockets:
-            one.setsockopt(socket.SOL_SOCKET, option, 1)
+        for sock in sockets:
+            sock.setsockopt(socket.SOL_SOCKET, option, 1)
         yield
     finally:  # otherwise other processes could share the port
-        for one in sockets:
-            one.setsockopt(socket.SOL_SOCKET, option, 0)
+        for sock in sockets:
+            sock.setsockopt(socket.SOL_SOCKET, option, 0)
 
 
 class Portals:
@@ -196,7 +200,7 @@ class Portals:
         """
         self._require_open()
         wanted = dict(zip(distinct_keys(endpoints), endpoints, strict=True))
-        leaving = [one.socket for key, one in self.listeners.items() if key not in wanted]
+        leaving = [listener.socket for key, listener in self.listeners.items() if key not in wanted]
         refused: dict[Endpoint, str] = {}
         missing: dict[Endpoint, str] = {}
         for key, endpoint in wanted.items():
@@ -258,7 +262,11 @@ class Portals:
             if key in self._prepared:
                 self._listen(key, self._prepared.pop(key))
         wanted = {portal.endpoint for portal in self._wanted.values()}
-        self.missing = {one: why for one, why in self.missing.items() if one in wanted}
+        self.missing = {
+            missing_endpoint: why
+            for missing_endpoint, why in self.missing.items()
+            if missing_endpoint in wanted
+        }
         self.refresh()
         return self.open
 

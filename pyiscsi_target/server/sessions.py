@@ -58,7 +58,7 @@ class Session:
         """How long the initiator has sent nothing on any connection."""
         if self.has_hung_up:
             return 0.0
-        received_at_s = max(one.received_at_s for one in self.connections.values())
+        received_at_s = max(connection.received_at_s for connection in self.connections.values())
         return asyncio.get_running_loop().time() - received_at_s
 
     @property
@@ -174,7 +174,7 @@ class SessionRegistry:
         if session.nexus is None or (old is None and len(session.connections) >= limit):
             message = f"MaxConnections is {limit}; see connections_per_session of the target"
             raise LoginError(LoginStatus.TOO_MANY_CONNECTIONS, message)
-        if any(one.closing for one in session.connections.values()):
+        if any(connection.closing for connection in session.connections.values()):
             raise LoginError(LoginStatus.SESSION_DOES_NOT_EXIST, "its session is closing")
         luns = self.running.luns_for(login.options.name or "", login.initiator_name, address)
         if luns != session.nexus.luns:

@@ -103,7 +103,7 @@ def _with_firewall(find: Callable[[Policy, Mapping[str, Network]], Iterator[T]])
     from ..windows import firewall
 
     policy = firewall.read_policy()
-    if any(one.get("EnableFirewall") for one in policy.settings.values()):
+    if any(settings.get("EnableFirewall") for settings in policy.settings.values()):
         with suppress(OSError, subprocess.SubprocessError):  # the networks are unknown
             yield from find(policy, firewall.read_networks())
 
@@ -114,8 +114,8 @@ def find_blocked(
     """Yield a warning for each cause that blocks some addresses of a portal."""
     for index, portal in enumerate(config.server.portals):
         endpoints = local_addresses.specific_endpoints([portal]) if portal.port else ()
-        addresses = [one.host.partition("%")[0] for one in endpoints]
-        enabled = [one for one in addresses if not config.server.is_disabled(one)]
+        addresses = [endpoint.host.partition("%")[0] for endpoint in endpoints]
+        enabled = [address for address in addresses if not config.server.is_disabled(address)]
         for what, remedy in _blocks(enabled, portal.port, services, policy, networks):
             yield ("server", "portals", index), f"{what}; if initiators connect there, {remedy}"
 
@@ -153,6 +153,8 @@ def _blocks(
         if is_remote and (block := policy.block_of(network, port, owner)):
             found.setdefault(block, {})[address] = network.profile
     for (cause, rule), blocked in found.items():
-        where = ", ".join(f"{address} ({one} network)" for address, one in blocked.items())
+        where = ", ".join(
+            f"{address} ({blocked_network} network)" for address, blocked_network in blocked.items()
+        )
         remedy = _REMEDIES[cause].format(port=port, addresses=",".join(blocked), rule=rule)
         yield f"Windows Firewall blocks port {port} on {where}", remedy

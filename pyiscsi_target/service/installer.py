@@ -290,7 +290,7 @@ class Installation:
 
 def services_of(system: System, program: ProgramDirectory) -> list[InstalledService]:
     """Return the services that run an installed copy."""
-    return [one for one in system.installed_services() if program.copy_of(one.python)]
+    return [service for service in system.installed_services() if program.copy_of(service.python)]
 
 
 def autoload_removal(program: ProgramDirectory) -> list[Step]:

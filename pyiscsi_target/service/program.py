@@ -74,7 +74,7 @@ class Tree:
         if not (directory / MANIFEST).exists():
             return False
         try:
-            return all(_read(self.root / one) == _read(directory / one) for one in self.files)
+            return all(_read(self.root / file) == _read(directory / file) for file in self.files)
         except OSError:
             return False
 
@@ -87,7 +87,14 @@ class Tree:
             (directory / parent).mkdir(parents=True, exist_ok=True)
         pool = ThreadPoolExecutor(_THREADS)
         try:
-            list(pool.map(lambda one: _write(directory / one, _read(self.root / one)), self.files))
+            list(
+                pool.map(
+                    lambda relative_path: _write(
+                        directory / relative_path, _read(self.root / relative_path)
+                    ),
+                    self.files,
+                )
+            )
         finally:
             pool.shutdown(cancel_futures=True)
 

@@ -16,7 +16,11 @@ def with_directory(value: str, directory: Path, expand: Expand) -> str:
         if _is(entry, directory, expand):
             return value
         if entry and os.path.isfile(Path(_expanded(entry, expand), LAUNCHER)):
-            rest = [one for one in entries[index:] if not _is(one, directory, expand)]
+            rest = [
+                later_entry
+                for later_entry in entries[index:]
+                if not _is(later_entry, directory, expand)
+            ]
             return ";".join([*entries[:index], str(directory), *rest])
     return f"{value}{directory};" if value.endswith(";") else ";".join([*entries, str(directory)])
 

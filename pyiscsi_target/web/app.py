@@ -293,7 +293,7 @@ async def _invalid(request: Request, error: Any) -> Response:
     """Respond to a body that is not valid JSON or has invalid values."""
     # Omit "body" and the action's name from the error's location.
     skipped = 2 if request.url.path == ACTIONS else 1
-    errors = [{**one, "loc": one["loc"][skipped:]} for one in error.errors()]
+    errors = [{**problem, "loc": problem["loc"][skipped:]} for problem in error.errors()]
     body: Json = {"detail": describe_error(errors)}
     if request.url.path == ACTIONS:
         name, message = first_error(errors)

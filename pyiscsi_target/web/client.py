@@ -48,7 +48,7 @@ def is_secure(scope: Scope) -> bool:
     if not is_encrypted and not is_loopback(_peer(scope)):
         return False
     # Behind a proxy, the proxy or the browser reports the scheme of the first hop.
-    schemes = {one.strip() for one in _values(headers, "x-forwarded-proto")}
+    schemes = {scheme.strip() for scheme in _values(headers, "x-forwarded-proto")}
     if origin := headers.get("origin"):
         schemes.add(origin.partition(":")[0])
     if not schemes:

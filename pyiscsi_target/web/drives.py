@@ -73,7 +73,7 @@ def _images(config: Config, file: Path) -> Iterator[_Use]:
         disk, total = config.disks[info["name"]], info["allocated_bytes"]
         if total is None or (image := image_path(disk.path, base_dir_of(file))) is None:
             continue
-        snapshots = [one["file_bytes"] for one in info["snapshots"]]
+        snapshots = [snapshot["file_bytes"] for snapshot in info["snapshots"]]
         own, size = total - sum(snapshots), info["size_bytes"] or 0
         # A snapshot takes over the image file, but deleting it would not free the disk's data.
         largest = max([own, *snapshots])
@@ -86,7 +86,11 @@ def _backups(config: Config) -> Iterator[_Use]:
     for folder in known_destinations(config):
         with suppress(StorageError):
             families, total = set(), 0
-            for image in (one for old in backups_in(folder)[::-1] for one in old.images.values()):
+            for image in (
+                backup_image
+                for old in backups_in(folder)[::-1]
+                for backup_image in old.images.values()
+            ):
                 family = (image.disk, image.entry.family or image.backup.path)
                 with suppress(OSError):
                     total += image.used_bytes(has_base=family in families)

@@ -148,7 +148,7 @@ def _list_backups(context: ActionContext) -> BackupList:
     config = context.load()
     folder = config.server.backup_folder
     report, disks = backup_report(config, file=context.file), disks_by_device(config, context.file)
-    paths = [Path(one["folder"]) for one in report["destinations"]]
+    paths = [Path(destination["folder"]) for destination in report["destinations"]]
     return {
         **report,
         "backup_folder": None if folder is None else str(folder),

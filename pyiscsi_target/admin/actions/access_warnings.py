@@ -54,7 +54,9 @@ def access_warnings(
         former_name = name
         if name not in before.targets:  # the command has renamed it
             (former_name,) = before.targets.keys() - after.targets.keys()
-        connected = [one for one in host_sessions(sessions) if one["target"] == former_name]
+        connected = [
+            session for session in host_sessions(sessions) if session["target"] == former_name
+        ]
         change = _TargetChange(
             context, name, before.targets[former_name], after.targets[name], connected
         )

@@ -218,8 +218,8 @@ class Action(BaseModel, ABC):
                 options += [flags.options[value][0]] if value in flags.options else []
             elif value != field.default:
                 is_flag = value is True or annotation_of(field, FromStdin) is not None
-                for one in value if isinstance(value, tuple) else [value]:
-                    options += [option] if is_flag else [option, str(one)]
+                for single_value in value if isinstance(value, tuple) else [value]:
+                    options += [option] if is_flag else [option, str(single_value)]
         if has_config_option(type(self)):
             return command_line(*self.command.split(), *arguments, "--config", str(file), *options)
         return command_line(*self.command.split(), str(file), *arguments, *options)
@@ -249,12 +249,15 @@ def has_config_option(action: type[Action]) -> bool:
 
 def fields_of(action: type[Action]) -> Iterator[tuple[str, FieldInfo]]:
     """Return the fields that the user provides."""
-    return ((name, one) for name, one in action.model_fields.items() if name != "action")
+    return ((name, field) for name, field in action.model_fields.items() if name != "action")
 
 
 def annotation_of(field: FieldInfo, mark: type[T]) -> T | None:
     """Return the field's last annotation of type `mark`, if it has one."""
-    return next((one for one in reversed(field.metadata) if isinstance(one, mark)), None)
+    return next(
+        (annotation for annotation in reversed(field.metadata) if isinstance(annotation, mark)),
+        None,
+    )
 
 
 def option_of(name: str, field: FieldInfo) -> str | None:

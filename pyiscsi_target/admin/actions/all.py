@@ -108,6 +108,8 @@ def action_of(request: Mapping[str, object]) -> Action:
     try:
         action: Action = TypeAdapter(AnyAction).validate_python(request)
     except ValidationError as error:
-        errors = [{**one, "loc": one["loc"][1:]} for one in error.errors()]  # drop the action
+        errors = [
+            {**problem, "loc": problem["loc"][1:]} for problem in error.errors()
+        ]  # drop the action
         raise UsageError(describe_error(errors)) from error
     return action

@@ -160,8 +160,13 @@ def _check_next_start(
     after = edited.served
     findings = next_start_findings(before, after, base_dir_of(context.file))
     is_blocked = force is False and not revokes_access(before, after)
-    blocking = [one for one in findings if one.needs_force and is_blocked]
-    _warn(context, edited.with_access_warnings(one.text for one in findings if one not in blocking))
+    blocking = [finding for finding in findings if finding.needs_force and is_blocked]
+    _warn(
+        context,
+        edited.with_access_warnings(
+            finding.text for finding in findings if finding not in blocking
+        ),
+    )
     return [*map(why_force, blocking)]
 
 
@@ -182,7 +187,7 @@ def _preview(
     response, served = edited.response, edited.served
     if response is None or awaits_grants(response, grants):
         unused = dict.fromkeys(edit.config.disks, DiskUse(None))
-        changes = [one.report() for one in make_plan(edit.config, config, unused, ()).changes]
+        changes = [change.report() for change in make_plan(edit.config, config, unused, ()).changes]
         outcome = Outcome(config=config, served=served, changes=tuple(changes))
         if response is None:
             reasons = _check_next_start(context, edit.config, edited, force)
@@ -293,7 +298,10 @@ def effects_on_jobs(before: Config, after: Config) -> list[str]:
     """Return a result line for each snapshot job that a change of disks or targets has affected."""
     if (before.disks, before.targets) == (after.disks, after.targets):
         return []
-    return [f"{'. '.join(one.description('was'))}." for one in snapshot_job_changes(before, after)]
+    return [
+        f"{'. '.join(job_change.description('was'))}."
+        for job_change in snapshot_job_changes(before, after)
+    ]
 
 
 def _describe(problem: Problem) -> str:

@@ -49,7 +49,7 @@ def find_target(config: Config, wanted: str) -> str | None:
 
     `name=TEXT` matches only the display name or the full name, never an abbreviation.
     """
-    aliases = {name: one.alias for name, one in config.targets.items() if one.alias}
+    aliases = {name: target.alias for name, target in config.targets.items() if target.alias}
     if not wanted.startswith(_EXACT):
         return expand_name(wanted, config.targets, aliases)
     matches = targets_called(config, wanted.removeprefix(_EXACT))
@@ -72,7 +72,9 @@ def find_disk(config: Config, disk: str) -> str | None:
     if disk in config.disks:
         return disk
     if is_in_ceph(disk):
-        paths = {without_filters(one.path): name for name, one in config.disks.items()}
+        paths = {
+            without_filters(disk_config.path): name for name, disk_config in config.disks.items()
+        }
         return paths.get(without_filters(disk))
     file = image_path(disk, Path())
     return None if file is None else disks_by_file(config).get(file.resolve())
@@ -84,7 +86,11 @@ def require_disk(config: Config, path: Path, disk: str) -> str:
     if name is None:
         raise no_such_disk(config, path, disk)
     if name != disk:
-        same = [key for key, one in config.disks.items() if one.path == config.disks[name].path]
+        same = [
+            key
+            for key, disk_config in config.disks.items()
+            if disk_config.path == config.disks[name].path
+        ]
         if len(same) > 1:
             message = f"several disks use this file; specify one of: {listed(same)}"
             raise config_error(path, ("disks", disk), message)
@@ -111,7 +117,7 @@ def full_initiator_name(text: str, names: Collection[str], config: Config) -> st
         return text
     try:
         name = initiator_name(text)
-        spellings = {initiator_name(one): one for one in names if one.strip()}
+        spellings = {initiator_name(spelling): spelling for spelling in names if spelling.strip()}
         if name in names or name in spellings:
             return name if name in names else spellings[name]
         if name.startswith(PREFIXES):

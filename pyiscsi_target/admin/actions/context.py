@@ -189,7 +189,7 @@ class ActionContext:
         """Return whether `grants_for` includes a path or an entry of it, without any warnings."""
         quiet = replace(self, inform=lambda level, text: None)
         grants = quiet.grants_for(saved, new, named)
-        return any(resolved(path) in (one.path, one.path.parent) for one in grants)
+        return any(resolved(path) in (grant.path, grant.path.parent) for grant in grants)
 
     def ask(
         self, config: Config, request: str, *, opens: Sequence[str] = (), **arguments: object

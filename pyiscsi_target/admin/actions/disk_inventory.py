@@ -167,7 +167,7 @@ def with_snapshot(disks: list[DiskInfo], snapshot_id: str) -> list[DiskInfo]:
     """Return the disk that has this snapshot, without its other snapshots. Raises UsageError."""
     wanted = snapshot_id.strip().strip("{}").lower()
     for disk in disks:
-        if found := [one for one in disk["snapshots"] if one["id"] == wanted]:
+        if found := [snapshot for snapshot in disk["snapshots"] if snapshot["id"] == wanted]:
             return [{**disk, "snapshots": found}]
     raise UsageError(f"no snapshot has the ID {snapshot_id!r}").of_kind(ErrorKind.NOT_FOUND)
 
@@ -176,7 +176,9 @@ def _identities(config: Config) -> dict[str, Identity]:
     """Return the identities of the disks that have been served, without generating any."""
     state = DryRunStore(config.server.state_dir)
     known = seeds_of(state)
-    return identities_of({name: one for name, one in config.disks.items() if name in known}, state)
+    return identities_of(
+        {name: disk for name, disk in config.disks.items() if name in known}, state
+    )
 
 
 def _configured_disk(
@@ -214,22 +216,24 @@ def _add_image(
         parents = snapshot_parents(image, snapshots)
         info["snapshots"] = [
             {
-                "id": str(uuid5(_SNAPSHOT_IDS, f"{info['name']}@{one.name} {one.taken_s:.3f}")),
-                "name": one.name,
-                "taken": iso_time(one.taken_s),
-                "file_bytes": one.file_bytes,
-                "complete": one.is_intact,
-                "description": one.label.description,
-                "job": one.label.taken_by,
-                "exempt": bool(one.label.exempt_from),
-                "parent": parents[one.name],
-                "current": one.name == parents[NOW],
+                "id": str(
+                    uuid5(_SNAPSHOT_IDS, f"{info['name']}@{snapshot.name} {snapshot.taken_s:.3f}")
+                ),
+                "name": snapshot.name,
+                "taken": iso_time(snapshot.taken_s),
+                "file_bytes": snapshot.file_bytes,
+                "complete": snapshot.is_intact,
+                "description": snapshot.label.description,
+                "job": snapshot.label.taken_by,
+                "exempt": bool(snapshot.label.exempt_from),
+                "parent": parents[snapshot.name],
+                "current": snapshot.name == parents[NOW],
             }
-            for one in snapshots
+            for snapshot in snapshots
         ]
         stat = image.stat()
         allocated_bytes = space_used(image, stat)
-        snapshot_bytes = sum(one["file_bytes"] for one in info["snapshots"])
+        snapshot_bytes = sum(snapshot["file_bytes"] for snapshot in info["snapshots"])
         info["allocated_bytes"] = allocated_bytes + snapshot_bytes
         if disk.image_format is ImageFormat.RAW:
             info["size_bytes"] = stat.st_size

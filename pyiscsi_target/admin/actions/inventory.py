@@ -175,19 +175,21 @@ def list_portals(config: Config, status: StatusReport | None) -> list[PortalInfo
 def list_addresses(config: Config, status: StatusReport | None) -> list[AddressInfo]:
     """List each address that the portals cover or that is disabled, followed by the wildcards."""
     server = config.server
-    portals = [Endpoint(one["address"], one["port"]) for one in list_portals(config, status)]
+    portals = [
+        Endpoint(portal["address"], portal["port"]) for portal in list_portals(config, status)
+    ]
     endpoints = specific_endpoints(portals)
-    listed = {parse_host(one.host) for one in endpoints}
+    listed = {parse_host(endpoint.host) for endpoint in endpoints}
     port = (portals or server.portals)[0].port
     endpoints += [Endpoint(host, port) for host in server.disabled_addresses if host not in listed]
     return [
         {
-            "address": one.host,
-            "port": one.port,
-            "enabled": not server.is_disabled(one.host),
-            "wildcard": is_wildcard(one),
+            "address": endpoint.host,
+            "port": endpoint.port,
+            "enabled": not server.is_disabled(endpoint.host),
+            "wildcard": is_wildcard(endpoint),
         }
-        for one in (*endpoints, *filter(is_wildcard, portals))
+        for endpoint in (*endpoints, *filter(is_wildcard, portals))
     ]
 
 
@@ -317,8 +319,8 @@ def _denied_login(login: Json) -> DeniedLoginInfo:
 def disk_users(config: Config, sessions: Iterable[SessionReport]) -> dict[str, set[str]]:
     """Return the users of these sessions by the disks that `config` gives them."""
     targets, users = ConfiguredTargets(config), defaultdict(set)
-    for one in sessions:
-        luns = targets.luns_for(one["target"], one["initiator"], address_of(one)) or {}
+    for session in sessions:
+        luns = targets.luns_for(session["target"], session["initiator"], address_of(session)) or {}
         for disk in luns.values():
-            users[disk].add(reported_name_of(one))
+            users[disk].add(reported_name_of(session))
     return dict(users)

@@ -68,7 +68,10 @@ def run_job(run: Run, context: ActionContext) -> RunResult:
 
 def _wait_for_other_backups(config: Config, destination: Path) -> None:
     """Wait for backups that were started by hand, because the server serves one at a time."""
-    locks = [running_lock(config.server.state_dir, str(one)) for one in known_destinations(config)]
+    locks = [
+        running_lock(config.server.state_dir, str(known_destination))
+        for known_destination in known_destinations(config)
+    ]
     while any(map(is_locked, [*locks, destination / LOCK])):
         time.sleep(_POLL_S)
 

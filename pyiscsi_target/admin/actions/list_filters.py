@@ -28,7 +28,11 @@ class ListFilter:
         disk = self._disk(config, file)
         disks = set(config.disks)
         if self.target is not None or self.initiator is not None:
-            disks = {one for _, its in self._visible(config, file, None) for one in its}
+            disks = {
+                disk_name
+                for _, visible_disks in self._visible(config, file, None)
+                for disk_name in visible_disks
+            }
         return disks if disk is None else disks & {disk}
 
     def _disk(self, config: Config, file: Path) -> str | None:
@@ -45,7 +49,11 @@ class ListFilter:
         )
         wanted = self._rule(config)
         found = ((name, _disks_of(config.targets[name], wanted)) for name in names)
-        return [(name, its) for name, its in found if its is not None and disk in (None, *its)]
+        return [
+            (name, visible_disks)
+            for name, visible_disks in found
+            if visible_disks is not None and disk in (None, *visible_disks)
+        ]
 
     def _rule(self, config: Config) -> InitiatorRule | None:
         if self.initiator is None:
@@ -64,7 +72,11 @@ def _disks_of(target: TargetConfig, wanted: InitiatorRule | None) -> frozenset[s
     is_one_address = wanted.address is not None and wanted.address.num_addresses == 1
     address = wanted.address.network_address if wanted.address and is_one_address else None
     name = wanted.name if wanted.name and not is_pattern(wanted.name) else ""
-    same = (one for one in target.initiators if str(wanted) in (str(one), one.name))
+    same = (
+        listed_rule
+        for listed_rule in target.initiators
+        if str(wanted) in (str(listed_rule), listed_rule.name)
+    )
     rule = RuleIndex(target.initiators).first(name, address) or next(same, None)
     if rule is None:
         return None

@@ -328,7 +328,7 @@ class SendTestNotification(Action):
             subjects: list[Subject | str] = [Subject("notification", name) for name in names]
             subjects += ["the on_problem program"] * bool(has_program and config.server.on_problem)
             detail = [Predicate("will be sent a test message")]
-            return Outcome(changes=tuple(change("tested", one, detail) for one in subjects))
+            return Outcome(changes=tuple(change("tested", subject, detail) for subject in subjects))
         outcome = _test_program(config) if has_program else Outcome()
         lines, errors, results = [*outcome.lines], [*outcome.errors], {}
         for name in names:

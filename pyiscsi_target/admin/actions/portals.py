@@ -58,7 +58,7 @@ class DisablePortal(Action):
             )
         assert outcome.config is not None
         addresses = list_addresses(outcome.config, None)
-        if not any(one["enabled"] and not one["wildcard"] for one in addresses):
+        if not any(address["enabled"] and not address["wildcard"] for address in addresses):
             context.inform(logging.WARNING, "No address is enabled, so no host can connect.")
         return outcome.with_result(address=host)
 
@@ -85,7 +85,9 @@ class EnablePortal(Action):
                     raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
                 result = f"{host} is no longer disabled."
                 context.inform(logging.WARNING, f"The server does not listen on {host}.")
-            _set_disabled(edit, [one for one in server.disabled_addresses if one != host])
+            _set_disabled(
+                edit, [address for address in server.disabled_addresses if address != host]
+            )
             return apply_edit(context, edit, result).with_result(address=host)
 
 

@@ -98,7 +98,11 @@ class ChangeServer(Action):
         )
         if not (changes or chap.is_given or mutual.is_given):
             raise nothing_to_change(context)
-        deferred = tuple(one.key for one in changes if Effect.RESTARTS in one.field.metadata)
+        deferred = tuple(
+            changed_setting.key
+            for changed_setting in changes
+            if Effect.RESTARTS in changed_setting.field.metadata
+        )
         with ExitStack() as files, context.edit() as edit:
             server, table = edit.config.server, edit.document.setdefault("server", tomlkit.table())
             write_changes(table, changes)
@@ -113,7 +117,11 @@ class ChangeServer(Action):
             if keys.get("chap"):
                 text = "Initiators will need this secret for discovery. Logins are not affected."
                 context.inform(logging.WARNING, text)
-            named = {one: need for path in paths for one, need in directory_needs(path).items()}
+            named = {
+                directory: need
+                for path in paths
+                for directory, need in directory_needs(path).items()
+            }
             context = replace(context, deferred_keys=deferred)
             return apply_edit(
                 context,

@@ -216,7 +216,11 @@ def list_settings(
         table, written = config.server, data.get("server", {})
     fixed = FIXED_FOR_DRIVES if isinstance(table, DiskConfig) and table.cdrom else ()
     settings = settings_of(type(table)).values()
-    return [_describe(config, one, table, written) for one in settings if one.key not in fixed]
+    return [
+        _describe(config, setting, table, written)
+        for setting in settings
+        if setting.key not in fixed
+    ]
 
 
 def require_rule(config: Config, file: Path, target: str, text: str) -> InitiatorRule:
@@ -253,7 +257,10 @@ def _describe(config: Config, setting: Setting, table: BaseModel, written: Any) 
         "help": display.help,
         "unit": display.unit,
         "description": re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", field.description or ""),
-        "values": ["***" if setting.key in SECRET_KEYS else as_text(one) for one in values],
+        "values": [
+            "***" if setting.key in SECRET_KEYS else as_text(single_value)
+            for single_value in values
+        ],
         "text": "***" if value and setting.key in SECRET_KEYS else display.text(value),
         "default": [as_text(entry) for entry in _entries(default)],
         "default_text": display.text(default),
@@ -261,6 +268,8 @@ def _describe(config: Config, setting: Setting, table: BaseModel, written: Any) 
         "is_list": setting.is_list,
         "choices": setting.choices,
         "example": next(map(as_text, _entries((field.examples or [None])[0])), None),
-        "effect": next((one.name.lower() for one in Effect if one in field.metadata), None),
+        "effect": next(
+            (effect.name.lower() for effect in Effect if effect in field.metadata), None
+        ),
         "why_not_in_web_ui": NOT_IN_WEB_UI.get(setting.key),
     }

@@ -52,7 +52,7 @@ def error_response(error: ExpectedError) -> Json:
     if (kind := kind_of(error)) is not ErrorKind.FAILED:
         response["error_kind"] = kind
     if remedies := remedies_of(error):
-        response["remedies"] = [asdict(one) for one in remedies]
+        response["remedies"] = [asdict(remedy) for remedy in remedies]
     return response
 
 
@@ -60,9 +60,12 @@ def answer_in(line: bytes) -> Json:
     """Parse a response. Raises ControlError if the request was rejected."""
     response: Json = json.loads(line)
     if "error" in response:
-        kind = next((one for one in ErrorKind if one == response.get("error_kind")), None)
+        kind = next(
+            (known_kind for known_kind in ErrorKind if known_kind == response.get("error_kind")),
+            None,
+        )
         error = ControlError(str(response["error"])).of_kind(kind or ErrorKind.FAILED)
         remedies = response.get("remedies", ())
-        error.remedies = [Remedy(**one) for one in remedies if one["action"] in COMMANDS]
+        error.remedies = [Remedy(**remedy) for remedy in remedies if remedy["action"] in COMMANDS]
         raise error
     return response

@@ -258,7 +258,11 @@ def new_target_name(text: str, existing: Collection[str], *, like_microsoft: boo
     if (name.startswith(PREFIXES) or ":" in name) and not like_microsoft:
         return check_name(name)
     host = re.sub("[^a-z0-9-]+", "-", socket.gethostname().partition(".")[0].lower()).strip("-")
-    authorities = (one.partition(":")[0] for one in existing if one.startswith("iqn."))
+    authorities = (
+        existing_name.partition(":")[0]
+        for existing_name in existing
+        if existing_name.startswith("iqn.")
+    )
     authority, form = next(authorities, f"{DEFAULT_AUTHORITY}.{host or 'server'}"), "{}"
     if like_microsoft:
         authority, form = WINDOWS_AUTHORITY, f"{host or 'server'}-{{}}-target"
@@ -270,7 +274,7 @@ def new_target_name(text: str, existing: Collection[str], *, like_microsoft: boo
     stem = re.sub("[^a-z0-9.]+", "-", letters)[:_MAX_DERIVED].strip("-.") or "target"
     taken = set(map(_suffix, existing))
     suffixes = (form.format(stem if number == 1 else f"{stem}-{number}") for number in count(1))
-    return check_name(f"{authority}:{next(one for one in suffixes if one not in taken)}")
+    return check_name(f"{authority}:{next(suffix for suffix in suffixes if suffix not in taken)}")
 
 
 def display_name(target: str, alias: str | None) -> str:

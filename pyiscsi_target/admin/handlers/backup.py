@@ -104,8 +104,15 @@ class BackupRequests:
         def response(ready: Mapping[ServedDisk, bool], documents: Mapping[str, Document]) -> Json:
             return {
                 "time_s": time(),
-                "disks": [asdict(_describe(one, one in allocated, ready[one])) for one in ready],
-                "not_ready": {one.name: _why_left_out(one) for one in disks if one not in ready},
+                "disks": [
+                    asdict(_describe(ready_disk, ready_disk in allocated, ready[ready_disk]))
+                    for ready_disk in ready
+                ],
+                "not_ready": {
+                    selected.name: _why_left_out(selected)
+                    for selected in disks
+                    if selected not in ready
+                },
                 "state": documents,
                 "config_text": any_disk.full_config.source.text,
                 "reserves": [*reserves.items()],
@@ -113,8 +120,13 @@ class BackupRequests:
 
         if request.dry_run:
             identities = await run_in_thread(partial(_load, state, [DOCUMENT]))
-            answer = response({one: False for one in disks if one.unit.store.is_ready}, identities)
-            changed = {one.name: one.tracker.changed_bytes(request.destination) for one in disks}
+            answer = response(
+                {selected: False for selected in disks if selected.unit.store.is_ready}, identities
+            )
+            changed = {
+                selected.name: selected.tracker.changed_bytes(request.destination)
+                for selected in disks
+            }
             return answer | {"changed_bytes": {k: v for k, v in changed.items() if v is not None}}
         # An image may have been mounted or unmounted on the server since the last probe.
         forget_recent_writers()
@@ -143,7 +155,9 @@ class BackupRequests:
                 for disk in wanted
                 if disk not in busy and disk.unit.store.is_ready
             }
-            answer = response({disk: one.only_changes for disk, one in copies.items()}, documents)
+            answer = response(
+                {disk: disk_copy.only_changes for disk, disk_copy in copies.items()}, documents
+            )
         for disk, copy in copies.items():
             if copy.only_changes and copy.changes is not None:
                 data_bytes[disk.name] = min(data_bytes[disk.name], copy.changes.blocks_bytes())
@@ -161,7 +175,7 @@ class BackupRequests:
                 raise unknown_disk(name, served)
             if served[name].config.cdrom:
                 raise ControlError(f'disk "{name}" is a DVD drive, whose disc is not backed up')
-        names = names or [name for name, one in served.items() if one.config.is_backed_up]
+        names = names or [name for name, disk in served.items() if disk.config.is_backed_up]
         names = [name for name in names if name not in request.skip]
         if not served:
             raise ControlError("there is no disk to back up")
@@ -189,7 +203,9 @@ async def _estimate_data(disks: Sequence[ServedDisk]) -> dict[str, int]:
 def _begin_copy(disk: ServedDisk, scratch: ScratchFile, request: BackupRequest) -> _Copy:
     """Return the copy of a quiesced disk."""
     if disk.config.discard_on_exit:  # hosts write to an overlay, so the image never changes
-        overlay = next(one for one in layers(disk.unit.store) if isinstance(one, OverlayStore))
+        overlay = next(
+            layer for layer in layers(disk.unit.store) if isinstance(layer, OverlayStore)
+        )
         assert overlay.parent is not None
         return _Copy(disk.tracker.copy_of_constant(overlay.parent, scratch))
     since, *geometry = (request.since or {}).get(disk.name, [None])

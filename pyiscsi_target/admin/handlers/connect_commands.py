@@ -92,7 +92,11 @@ async def answer_connect(running: RunningConfig, request: ConnectRequest) -> Jso
 
 def suggested_chap(target: TargetConfig) -> tuple[InitiatorRule | None, ChapConfig | None]:
     """Return the newest secret of the target, or else of the first rule that has one."""
-    rule = None if target.chap else next((one for one in target.initiators if one.chap), None)
+    rule = (
+        None
+        if target.chap
+        else next((allowed for allowed in target.initiators if allowed.chap), None)
+    )
     return rule, next(reversed((rule or target).chap), None)
 
 
@@ -144,7 +148,8 @@ def _instructions(
             f" addresses: {', '.join(others)}"
         )
     allows_qemu = any(
-        one.address or is_pattern(one.name or "") or one.name == _QEMU for one in target.initiators
+        allowed.address or is_pattern(allowed.name or "") or allowed.name == _QEMU
+        for allowed in target.initiators
     )
     windows = _windows(name, portal, login, has_two_gateways)
     linux = _linux(name, location, login, has_two_gateways)

@@ -201,10 +201,12 @@ class ActiveFaults:
 
     def clear(self, number: int | None = None) -> list[int]:
         """Clear one fault, or all of them. Return the numbers of the cleared faults."""
-        cleared = [one for one in self._active if number in (None, one)]
-        for one in cleared:
-            self._active.pop(one).end.close()
-            log_event(_log, logging.WARNING, "fault_ended", fault=one)
+        cleared = [
+            active_number for active_number in self._active if number in (None, active_number)
+        ]
+        for cleared_number in cleared:
+            self._active.pop(cleared_number).end.close()
+            log_event(_log, logging.WARNING, "fault_ended", fault=cleared_number)
         return cleared
 
     @property

@@ -80,13 +80,15 @@ class LiveDeletion:
 
     async def _served_child(self) -> BlockImage | None:
         """Return the snapshot's child if it is a part of the open chain."""
-        images = [one for one in layers(self._disk.unit.store) if isinstance(one, BlockImage)]
+        images = [layer for layer in layers(self._disk.unit.store) if isinstance(layer, BlockImage)]
         if (child := self._deletion.child) is None:
             return None
 
         def find() -> BlockImage | None:
             wanted = identity(child)
-            return next((one for one in images if identity(Path(one.file.name)) == wanted), None)
+            return next(
+                (image for image in images if identity(Path(image.file.name)) == wanted), None
+            )
 
         return await run_in_thread(find)
 
@@ -161,7 +163,7 @@ class LiveDeletion:
     async def _back_out(self) -> None:
         """Make the snapshot read-only again, and release its lock."""
         store = self._disk.unit.store
-        if any(not one.capabilities.read_only for one in _parents(store)):
+        if any(not parent.capabilities.read_only for parent in _parents(store)):
             async with self._paused(store.flush):
                 await self._reopen(lambda locks: None)
         await in_thread(self._deletion.back_out)
@@ -205,5 +207,5 @@ class LiveDeletion:
 
 def _parents(store: BackingStore) -> list[BackingStore]:
     """Return the parents of the image behind a store."""
-    images = (one for one in layers(store) if isinstance(one, BlockImage))
-    return [one.parent for one in images if one.parent is not None]
+    images = (layer for layer in layers(store) if isinstance(layer, BlockImage))
+    return [image.parent for image in images if image.parent is not None]

@@ -65,7 +65,9 @@ def next_start_findings(
             wait([results[key]], NEXT_CHECK_S)
     finished, _ = wait(results.values(), max(0.0, deadline_s - time.monotonic()))
 
-    findings = [one for result in results.values() if result in finished for one in result.result()]
+    findings = [
+        finding for result in results.values() if result in finished for finding in result.result()
+    ]
     if late := [key for key, result in results.items() if result not in finished]:
         findings.append(_unchecked(late))
     return findings

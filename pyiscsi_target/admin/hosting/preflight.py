@@ -156,7 +156,9 @@ def try_portals(server: ServerConfig, own: Sequence[Endpoint]) -> tuple[list[Mes
     For a port of the running server (`own`), only the address is tested.
     """
     ports = {endpoint.port for endpoint in own}
-    tried = [Endpoint(one.host, 0) if one.port in ports else one for one in server.portals]
+    tried = [
+        Endpoint(portal.host, 0) if portal.port in ports else portal for portal in server.portals
+    ]
     portals, can_start = Portals(), True
     try:
         wrong = portals.prepare(tried)
@@ -272,7 +274,9 @@ def _require_usable(disk: ServedDisk, served: Mapping[str, Json]) -> int | None:
     try:
         return disk.backend.require_usable()
     except StorageError as error:
-        files = {os.path.realpath(one["path"]): one for one in served.values()}
+        files = {
+            os.path.realpath(served_disk["path"]): served_disk for served_disk in served.values()
+        }
         own = files.get(os.path.realpath(disk.path or disk.config.path))
         if error.fault is not StorageFault.BUSY or own is None:
             raise

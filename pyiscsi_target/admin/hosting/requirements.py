@@ -53,7 +53,7 @@ def secret_files(config: Config) -> set[Path]:
         sections += [target, *target.initiators]
     chaps = (chap for section in sections for chap in (*section.chap, section.mutual_chap))
     files = [chap.secret.path for chap in chaps if chap is not None]
-    files += (one.secret.path for one in config.notifications.values())
+    files += (notification.secret.path for notification in config.notifications.values())
     files += filter(None, (config.server.web_certificate, config.server.web_private_key))
     return {file.resolve() for file in files}
 

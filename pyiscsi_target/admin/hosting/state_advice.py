@@ -46,7 +46,11 @@ class _ServedImages:
     def __init__(self, state_dir: Path) -> None:
         self.records = load_records(StateReader(state_dir))
         self._state_dir, self._known = state_dir, KnownDisks(state_dir)
-        self._served = {name: one for name, one in self.records.items() if one.was_served}
+        self._served = {
+            name: disk_record
+            for name, disk_record in self.records.items()
+            if disk_record.was_served
+        }
         self._by_mark: dict[str | None, str] = {}
         self._paths: set[str | None] = set()
         for name, record in self._served.items():
@@ -63,7 +67,14 @@ class _ServedImages:
         image = Path(str(here.path))
         former = self._by_mark.get(file_mark(image))  # its file may have been renamed too
         if former is None and self._paths & {here.path, here.relative}:
-            former = next((one for one in self._known.names_of(image) if one in self._served), None)
+            former = next(
+                (
+                    known_name
+                    for known_name in self._known.names_of(image)
+                    if known_name in self._served
+                ),
+                None,
+            )
         if former is None or name not in self.records:
             return former
         return None if self.records[name].seed == self.records[former].seed else former

@@ -258,7 +258,10 @@ class WebProcess:
         """Return Popen options for a new process group, so that Ctrl-C reaches only the server."""
         if sys.platform == "win32":
             return {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
-        return {"process_group": 0, "pass_fds": [it.fileno() for it in self._sockets.values()]}
+        return {
+            "process_group": 0,
+            "pass_fds": [listener.fileno() for listener in self._sockets.values()],
+        }
 
     def _first_line(self, pid: int) -> bytes:
         """Return the settings and the sockets as a line of JSON."""

@@ -171,7 +171,9 @@ def covering(
         if changes is None:
             fits = (blocks.start, piece.mask) == (following, ALL_CHUNKS)
         else:
-            fits = all((one, piece.mask) == (next(dirty, end), changes.mask(one)) for one in blocks)
+            fits = all(
+                (block, piece.mask) == (next(dirty, end), changes.mask(block)) for block in blocks
+            )
         if not fits:
             break
         following = stop

@@ -188,7 +188,7 @@ def kept_backups(
             about = f'disk "{last.disk}", of which the newest backup has no good copy'
             remedy = "They expire when the disk is backed up again."
         if kept := [
-            one.backup.path.name for one in best_copies(images, keep) if one.backup is not newest
+            copy.backup.path.name for copy in best_copies(images, keep) if copy.backup is not newest
         ]:
             reason = f"Retention keeps the last copies of {about}."
             with suppress(StateError):
@@ -252,10 +252,12 @@ def backup_report(
     """
     known = {} if config is None else known_destinations(config)
     destinations = []
-    for one in known if folder is None else [folder]:
-        results = known.get(one, Results())
-        running = config is not None and is_locked(running_lock(config.server.state_dir, str(one)))
-        destinations.append(_destination(config, file, one, results, running))
+    for destination in known if folder is None else [folder]:
+        results = known.get(destination, Results())
+        running = config is not None and is_locked(
+            running_lock(config.server.state_dir, str(destination))
+        )
+        destinations.append(_destination(config, file, destination, results, running))
     return {"destinations": destinations}
 
 
@@ -271,7 +273,9 @@ def _destination(
     lock = (folder.parent if is_backup(folder) else folder) / VERIFY_LOCK
     return {
         "folder": str(folder),
-        "format": remembered_format(backups) if any(one.manifest for one in backups) else None,
+        "format": remembered_format(backups)
+        if any(stored_backup.manifest for stored_backup in backups)
+        else None,
         "running": running or is_locked(lock),
         "error": INTERRUPTED
         if results.running and not running
@@ -289,11 +293,15 @@ def _backup(backup: Backup, chains: Chains) -> OneBackupReport:
     missing = {} if manifest is None else manifest.missing
     denied = backup.why_denied()
     problems = [denied or str(backup.error)] if denied or manifest is None else []
-    broken = {one.disk: text for one in images if one.is_good and (text := chains.problem(one))}
+    broken = {copy.disk: text for copy in images if copy.is_good and (text := chains.problem(copy))}
     problems += broken.values()
     problems += [problem for image in images for problem in problems_of(image)]
     problems += [f'disk "{name}" is missing: {why}' for name, why in missing.items()]
-    is_damaged = (manifest is None and not denied) or broken or any(it.is_damaged for it in checks)
+    is_damaged = (
+        (manifest is None and not denied)
+        or broken
+        or any(verification.is_damaged for verification in checks)
+    )
     status: Status = "unreadable" if denied else "incomplete" if problems else "ok"
     day, _, clock = backup.path.name.partition("T")
     return {

@@ -60,7 +60,7 @@ def load_histories(state: StateReader) -> dict[str, JobHistory]:
 
 def document_of(histories: Mapping[str, JobHistory]) -> Document:
     """Return the state document that `load_histories` reads."""
-    return {"jobs": {name: one.model_dump() for name, one in histories.items()}}
+    return {"jobs": {name: history.model_dump() for name, history in histories.items()}}
 
 
 def history_for(job: JobConfig, stored: JobHistory | None, now_s: float) -> JobHistory:

@@ -69,11 +69,13 @@ class LongOperations:
         self._is_stopping, operations, self._by_id = True, self._by_id, {}
         for operation in operations.values():
             operation.task.cancel()
-        await asyncio.gather(*(one.task for one in operations.values()), return_exceptions=True)
+        await asyncio.gather(
+            *(pending.task for pending in operations.values()), return_exceptions=True
+        )
 
     async def _start(self, request: StartOperationRequest) -> Json:
         """Run a web UI `action` in a worker process, unless its `id` is already in use."""
-        finished = [key for key, one in self._by_id.items() if one.task.done()]
+        finished = [key for key, operation in self._by_id.items() if operation.task.done()]
         if self._is_stopping:
             raise ControlError("the server is stopping; nothing was changed")
         if len(self._by_id) - len(finished) >= RUNNING_MAX:
@@ -88,7 +90,7 @@ class LongOperations:
 
     async def _list(self, request: Request) -> Json:
         """Return the `summaries` of all operations."""
-        return {"summaries": [one.summary for one in self._by_id.values()]}
+        return {"summaries": [operation.summary for operation in self._by_id.values()]}
 
     async def _report(self, request: OperationRequest) -> Json:
         """Return the `progress` and the `result` of an operation, or `is_gone`."""

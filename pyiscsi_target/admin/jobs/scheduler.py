@@ -153,7 +153,7 @@ class Scheduler:
         if not self._histories:
             return None
         due_s = () if self._running else self._due_s().values()
-        return max(0.0, min([CLOCK_CHECK_S, *(one - time.time() for one in due_s)]))
+        return max(0.0, min([CLOCK_CHECK_S, *(time_s - time.time() for time_s in due_s)]))
 
     async def _tick(self) -> None:
         self._refresh()
@@ -262,7 +262,9 @@ class Scheduler:
             return
         errors = {**self._results.job_errors, self._histories[name].destination: error}
         self._results.job_errors = {
-            folder: one for folder, one in errors.items() if one is not None
+            folder: folder_error
+            for folder, folder_error in errors.items()
+            if folder_error is not None
         }
 
     # Requests

@@ -89,20 +89,20 @@ def _delete_expired(
 ) -> None:
     """Delete each disk's expired snapshots in their order, with as few requests as possible."""
 
-    def delete(some: list[str], snapshot: str) -> None:
+    def delete(disk_names: list[str], snapshot: str) -> None:
         try:
-            request(some, snapshot)
+            request(disk_names, snapshot)
         except ControlError as error:
-            what = f'snapshot "{snapshot}" of disk "{some[0]}"'
-            if len(some) > 1:  # one disk must not keep the snapshots of the others
-                for disk in some:
+            what = f'snapshot "{snapshot}" of disk "{disk_names[0]}"'
+            if len(disk_names) > 1:  # one disk must not keep the snapshots of the others
+                for disk in disk_names:
                     retry(disk, snapshot)
             elif error.kind in (ErrorKind.INVALID, ErrorKind.IN_USE):  # something depends on it
                 result.output.append(f"Kept {what}: {error}")
             else:
                 result.errors.append(f"{what} was not deleted: {error}")
             return
-        for disk in some:
+        for disk in disk_names:
             result.output.append(f'Deleted snapshot "{snapshot}" of disk "{disk}".')
 
     def retry(disk: str, snapshot: str) -> None:
@@ -113,25 +113,27 @@ def _delete_expired(
     for disk in disks:
         for position, snapshot in enumerate(expired_of(disk)):
             rounds.setdefault((position, snapshot), []).append(disk)
-    for (_, snapshot), some in sorted(rounds.items()):
-        delete(some, snapshot)
+    for (_, snapshot), disk_names in sorted(rounds.items()):
+        delete(disk_names, snapshot)
 
 
 def _take(disks: list[str], request: Callable[..., None], errors: list[str]) -> bool:
     """Take one snapshot of all the disks that can have one, and return whether there were any."""
 
-    def why_not(some: list[str], **options: bool) -> str | None:
+    def why_not(disk_names: list[str], **options: bool) -> str | None:
         try:
-            request(some, **options)
+            request(disk_names, **options)
         except ExpectedError as error:
             return str(error)
         return None
 
     why = why_not(disks) if disks else None
     if why and len(disks) > 1:  # one disk must not cost the others their snapshots
-        failed = {disk: its for disk in disks if (its := why_not([disk], dry_run=True))}
-        for disk, its in failed.items():
-            reason = its.removeprefix(f'disk "{disk}": ')
+        failed = {
+            disk: disk_error for disk in disks if (disk_error := why_not([disk], dry_run=True))
+        }
+        for disk, disk_error in failed.items():
+            reason = disk_error.removeprefix(f'disk "{disk}": ')
             errors.append(f'disk "{disk}" was skipped: {reason}')
         if failed:
             disks = [disk for disk in disks if disk not in failed]
@@ -159,7 +161,7 @@ def _new_name(job: str, existing: list[Snapshot]) -> str:
 
 def _expired(name: str, job: SnapshotJobConfig, snapshots: list[Snapshot]) -> list[str]:
     """Return the job's partly deleted snapshots, and those beyond `keep`, oldest first."""
-    own = [one for one in snapshots if one.label.job == name]
+    own = [snapshot for snapshot in snapshots if snapshot.label.job == name]
     own.sort(key=_position)
-    kept = [one for one in own if one.is_intact][-job.keep :]
-    return [one.name for one in own if one not in kept]
+    kept = [snapshot for snapshot in own if snapshot.is_intact][-job.keep :]
+    return [snapshot.name for snapshot in own if snapshot not in kept]

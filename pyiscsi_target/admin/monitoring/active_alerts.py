@@ -43,12 +43,20 @@ class ActiveAlerts:
 
     def find(self) -> list[Alert]:
         """Return the current alerts, in the order of `KINDS`."""
-        found = [one for disk in self._disks.by_name.values() for one in self._of_disks.of(disk)]
+        found = [
+            disk_alert
+            for disk in self._disks.by_name.values()
+            for disk_alert in self._of_disks.of(disk)
+        ]
         found = self.lost_disks.with_backups(found, self.config_file)
         found = [*with_safe_purges(found, self._disks.units.values())]
-        found += [one for source in self._sources for one in source(self.config_file)]
+        found += [
+            source_alert for source in self._sources for source_alert in source(self.config_file)
+        ]
         return sorted(found, key=lambda alert: _ORDER[alert.kind])
 
     def harm(self, disk: ServedDisk) -> str | None:
         """Return why a disk is unusable or its data is at risk, or None if it is healthy."""
-        return next((one.harm for one in self._of_disks.of(disk) if one.harm is not None), None)
+        return next(
+            (alert.harm for alert in self._of_disks.of(disk) if alert.harm is not None), None
+        )

@@ -85,19 +85,21 @@ def _use_exact_addresses(service: Any, parts: Mapping[str, Any]) -> None:
     if PLAIN_ADDRESS.fullmatch(sender) and service.from_addr[1] != sender:
         service.from_addr = (False, sender)
     if not parts["fullpath"] and all(map(PLAIN_ADDRESS.fullmatch, recipients)):
-        service.targets = [(False, one) for one in recipients]
+        service.targets = [(False, recipient) for recipient in recipients]
 
 
 def _targets(service: Any) -> tuple[str | None, dict[str, Any]]:
     """Return the attribute that lists the service's targets, and those by name."""
     if hasattr(service, "bcc"):  # Apprise would send these a copy for each other recipient
         known = {address for _, address in service.targets}
-        service.targets += [(False, one) for one in sorted({*service.cc, *service.bcc} - known)]
+        service.targets += [
+            (False, copied_to) for copied_to in sorted({*service.cc, *service.bcc} - known)
+        ]
         service.cc, service.bcc = set(), set()
-        return "targets", {one[1]: one for one in service.targets}
+        return "targets", {target[1]: target for target in service.targets}
     for attribute in ("topics", "targets", "channels"):
         if found := getattr(service, attribute, None):
-            return attribute, {str(one): one for one in found}
+            return attribute, {str(target): target for target in found}
     return None, {"": None}
 
 
@@ -132,7 +134,11 @@ def send(
         return
     logging.getLogger("apprise").addHandler(diagnosis)
     attribute, targets = _targets(service)
-    due = {name: it for name in targets if (it := messages.get(name) or messages.get(""))}
+    due = {
+        name: target_message
+        for name in targets
+        if (target_message := messages.get(name) or messages.get(""))
+    }
     key: Callable[[str], str] = str if len(targets) > 1 else lambda name: ""
     failures = dict.fromkeys(map(key, due), "")
     for name, message in due.items():

@@ -83,7 +83,10 @@ class Delivery:
 
         Return the targets that have not received theirs, and why.
         """
-        messages = {target: _message(its, self.web_url()) for target, its in entries.items()}
+        messages = {
+            target: _message(target_entries, self.web_url())
+            for target, target_entries in entries.items()
+        }
         request = {"url": recipient.url, "path": recipient.path}
         if recipient.service.schemes != ("slack",):  # Apprise formats those for Slack itself
             request["format"] = recipient.service.key
@@ -170,7 +173,7 @@ def _communicate(process: subprocess.Popen[bytes], data: bytes, output: bytearra
 
 def _message(entries: Sequence[Entry], web_url: str | None) -> dict[str, str]:
     """Return a notification in the form that `apprise_process` takes."""
-    shown = [one.text for one in entries[:ENTRIES_MAX]]
+    shown = [entry.text for entry in entries[:ENTRIES_MAX]]
     if len(entries) > ENTRIES_MAX:
         shown.append(f"And {len(entries) - ENTRIES_MAX} more: see `pyiscsi-target status`.")
     first = one_line(shown[0].partition("\n")[0])
@@ -179,7 +182,7 @@ def _message(entries: Sequence[Entry], web_url: str | None) -> dict[str, str]:
     return {
         "title": f"{one_line(socket.gethostname())}: {first}",
         "body": "\n\n".join(shown),
-        "type": max(one.severity for one in entries).name.lower(),
+        "type": max(entry.severity for entry in entries).name.lower(),
         "link": f"Web UI: {web_url}" if web_url else "",
     }
 

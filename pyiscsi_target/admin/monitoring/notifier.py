@@ -66,7 +66,7 @@ class _Queue:
     unclean_stop: str | None = None
 
     def initiators(self) -> set[str]:
-        named = {one.initiator for one in (*self.begun, *self.ended) if one.initiator}
+        named = {alert.initiator for alert in (*self.begun, *self.ended) if alert.initiator}
         return named.union(*self.takeovers)
 
     def entries(self, name: str, names: Mapping[str, str]) -> list[Entry]:
@@ -78,7 +78,11 @@ class _Queue:
             text = f"{new} has taken over {', '.join(what[:ENTRIES_MAX])} from {old}."
             entries.append(Entry(one_line(shorten(text, names)), Severity.WARNING))
         begun, ended = (
-            summary(one for one in queue if (one.kind, one.cause) != (_FAILED, name))
+            summary(
+                queued_alert
+                for queued_alert in queue
+                if (queued_alert.kind, queued_alert.cause) != (_FAILED, name)
+            )
             for queue in (self.begun, self.ended)
         )
         # The first entry becomes the subject.
@@ -133,9 +137,17 @@ class Notifier:
         if not (names := self.recipients()):
             return
         queue, last_run = self._queue, self.last_run
-        begun = [one for one in begun if not (last_run and last_run.is_repeat(one.kind))]
+        begun = [
+            begun_alert
+            for begun_alert in begun
+            if not (last_run and last_run.is_repeat(begun_alert.kind))
+        ]
         for queued, alerts in ((queue.begun, begun), (queue.ended, ended)):
-            queued.extend(one for one in alerts if one.kind != _FAILED or names - {one.cause})
+            queued.extend(
+                new_alert
+                for new_alert in alerts
+                if new_alert.kind != _FAILED or names - {new_alert.cause}
+            )
             del queued[KEPT_MAX:]
         for event in events:
             if event["event"] == "takeover":
@@ -155,7 +167,11 @@ class Notifier:
     def recipients(self) -> set[str]:
         """Return the names of the usable notifications, and "" if there is a program."""
         config = self._config()
-        names = [name for name, one in config.notifications.items() if one.secret.is_available]
+        names = [
+            name
+            for name, notification in config.notifications.items()
+            if notification.secret.is_available
+        ]
         return {*names, *[_PROGRAM] * bool(config.server.on_problem)}
 
     def _follow_config(self) -> None:
@@ -197,16 +213,16 @@ class Notifier:
         """Describe the config's notifications, without their URLs."""
         self._follow_config()
         reports: list[NotificationReport] = []
-        for name, one in self._config().notifications.items():
+        for name, notification in self._config().notifications.items():
             backlog, last = self._backlogs.get(name), self.last_deliveries.get(name)
             reports.append(
                 {
                     "name": name,
-                    "service": one.service_name,
+                    "service": notification.service_name,
                     "error": backlog.failure if backlog else None,
                     "last_attempt": last.time if last else None,
                     "last_error": last.error if last else None,
-                    "warning": one.warning,
+                    "warning": notification.warning,
                 }
             )
         return reports
@@ -222,15 +238,22 @@ class Notifier:
         await asyncio.sleep(COLLECT_S)
         queue, self._queue = self._queue, _Queue()
         if self.last_run is not None:
-            kinds = {one.kind for one in queue.begun}
+            kinds = {alert.kind for alert in queue.begun}
             with suppress(TimeoutError):
                 async with asyncio.timeout(_NOTE_S):
                     queue.unclean_stop = await run_in_thread(partial(self.last_run.report, kinds))
         if self._queue == _Queue():
             self._pending.clear()
         recipients, names = self.recipients(), self.short_names(queue.initiators())
-        await asyncio.gather(*(self._deliver_to(it, queue.entries(it, names)) for it in recipients))
-        self._backlogs = {name: one for name, one in self._backlogs.items() if name in recipients}
+        await asyncio.gather(
+            *(
+                self._deliver_to(recipient, queue.entries(recipient, names))
+                for recipient in recipients
+            )
+        )
+        self._backlogs = {
+            name: backlog for name, backlog in self._backlogs.items() if name in recipients
+        }
         last_s = self._backoff_s
         next_s = 0.0 if last_s is None else min(2 * last_s + INTERVAL_S, RETRY_MAX_S)
         self._backoff_s = next_s if self._backlogs else None
@@ -239,7 +262,11 @@ class Notifier:
     async def _deliver_to(self, name: str, new: list[Entry]) -> None:
         """Send each target of a recipient the new entries and its own backlog."""
         old = {ALL: [], **(self._backlogs[name].entries if name in self._backlogs else {})}
-        if not (entries := {target: [*new, *its] for target, its in old.items() if new or its}):
+        if not (
+            entries := {
+                target: [*new, *backlog] for target, backlog in old.items() if new or backlog
+            }
+        ):
             return
         if not (failures := await self._send(name, entries)):
             self._backlogs.pop(name, None)
@@ -247,7 +274,7 @@ class Notifier:
         failure = reason_of(failures)
         log_event(_log, logging.WARNING, "not_told", notification=name or None, reason=failure)
         since = time.strftime("%Y-%m-%d %H:%M %Z")
-        delayed = [one._replace(text=f"Delayed since {since}: {one.text}") for one in new]
+        delayed = [entry._replace(text=f"Delayed since {since}: {entry.text}") for entry in new]
         failed = old if ALL in failures else failures
         missed = {target: [*delayed, *old.get(target, old[ALL])][:KEPT_MAX] for target in failed}
         self._backlogs[name] = _Backlog(missed, failure)

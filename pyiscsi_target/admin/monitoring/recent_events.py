@@ -116,16 +116,16 @@ class RecentEvents(logging.Handler):
     def _follows_crash(self) -> bool:
         """Return whether the server that is starting has reported an unclean stop."""
         events = reversed(self._groups[_Group.SERVER].values())
-        own = takewhile(lambda one: one["event"] != "ready", events)
-        return any(one["event"] == "unclean_stop" for one in own)
+        own = takewhile(lambda event: event["event"] != "ready", events)
+        return any(event["event"] == "unclean_stop" for event in own)
 
     def important(self) -> Iterable[Event]:
         """Return the events for the history, oldest first. Another thread may iterate over them."""
         events = self.later_than(0)
         return (
-            _for_history(one)
-            for one in events
-            if _group_of(one) is not _Group.ANONYMOUS and one["event"] not in _OF_THIS_RUN
+            _for_history(event)
+            for event in events
+            if _group_of(event) is not _Group.ANONYMOUS and event["event"] not in _OF_THIS_RUN
         )
 
     def later_than(self, number: int) -> list[Event]:
@@ -138,7 +138,9 @@ class RecentEvents(logging.Handler):
             after = number if number <= self._count else 0
             found: list[Event] = []
             for retained in self._groups.values():
-                found += takewhile(lambda one: _number(one) > after, reversed(retained.values()))
+                found += takewhile(
+                    lambda event: _number(event) > after, reversed(retained.values())
+                )
             return sorted(found, key=_number)
         finally:
             self.release()
@@ -175,7 +177,10 @@ def _group_of(event: Event) -> _Group:
 
 
 def _for_history(event: Event) -> Event:
-    kept = {key: it[:_FIELD_LENGTH] if isinstance(it, str) else it for key, it in event.items()}
+    kept = {
+        key: value[:_FIELD_LENGTH] if isinstance(value, str) else value
+        for key, value in event.items()
+    }
     if event["event"] == "not_told" and "notification" not in event:
         kept.pop("reason", None)  # the output of `on_problem` may contain a secret
     return kept

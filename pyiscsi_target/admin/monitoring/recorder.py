@@ -169,7 +169,7 @@ class History:
         self._events.restore(events)
         self._notifier.last_deliveries.update(deliveries)
         times_s = [sample.time_s for _, sample in samples]
-        times_s += (datetime.fromisoformat(str(one["time"])).timestamp() for one in events[-1:])
+        times_s += (datetime.fromisoformat(str(event["time"])).timestamp() for event in events[-1:])
         has_recipients = bool(self._notifier.recipients())
         last_s = await run_in_thread(
             partial(self._last_run.begin, max(times_s, default=0.0), has_recipients=has_recipients)
@@ -235,12 +235,14 @@ class History:
         for disk, unit in self._units.items():
             past = unit.monitor.failover_watch.past
             if past and past[-1] is not self._newest.get(disk):
-                self._failovers.update({(disk, one.takeover): one for one in past})
+                self._failovers.update({(disk, failover.takeover): failover for failover in past})
                 self._newest[disk] = past[-1]
         if len(self._failovers) > FAILOVERS_MAX:
             by_time = sorted(self._failovers.items(), key=lambda item: item[1].takeover.time_s)
             self._failovers = dict(by_time[-FAILOVERS_MAX:])
-        self._newest = {disk: one for disk, one in self._newest.items() if disk in self._units}
+        self._newest = {
+            disk: failover for disk, failover in self._newest.items() if disk in self._units
+        }
 
     def _version(self) -> object:
         return self._events.last_important, {**self._newest}, {**self._notifier.last_deliveries}
@@ -249,5 +251,8 @@ class History:
         return chain(
             (("event", event) for event in self._events.important()),
             _failover_records({**self._failovers}),
-            [("delivery", (name, *one)) for name, one in self._notifier.last_deliveries.items()],
+            [
+                ("delivery", (name, *delivery))
+                for name, delivery in self._notifier.last_deliveries.items()
+            ],
         )

@@ -18,10 +18,12 @@ def if_stopped(
 ) -> RestartReport:
     """Return the effects of a stop, given the connected initiators and all current alerts."""
     lines = [*_hosts(sorted(hosts), disks, gateways), *_reservations(disks), *_memory(disks)]
-    lines += [f"{one.text} A stop will wait for it." for one in alerts if one.kind == "disk_hangs"]
+    lines += [
+        f"{alert.text} A stop will wait for it." for alert in alerts if alert.kind == "disk_hangs"
+    ]
     return {
         "lines": lines,
-        "harmful": [_with_rescue(one) for one in alerts if one.kind in _LOST_BY_STOP],
+        "harmful": [_with_rescue(alert) for alert in alerts if alert.kind in _LOST_BY_STOP],
     }
 
 
@@ -39,7 +41,7 @@ def _hosts(
     named = [f"{host} (has reserved {of})" if of else host for host, of in reserved.items()]
     many = "1 initiator is" if len(hosts) == 1 else f"{len(hosts)} initiators are"
     yield f"{many} connected: {', '.join(named)}."
-    if any(one["state"] == "standby" for one in gateways):
+    if any(gateway["state"] == "standby" for gateway in gateways):
         yield "If this gateway stops, the other one will take over."
     else:
         yield (
@@ -54,8 +56,8 @@ def _reserved_by(host: str, disks: Sequence[DiskReport]) -> list[str]:
         for disk in disks
         if (disk["reservations"]["reserved_by"] or "").partition(",")[0] == host
         or any(
-            one["initiator"] == host and one["holder"]
-            for one in disk["reservations"]["registrations"]
+            registration["initiator"] == host and registration["holder"]
+            for registration in disk["reservations"]["registrations"]
         )
     ]
 

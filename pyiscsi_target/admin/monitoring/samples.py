@@ -59,16 +59,19 @@ class Samples:
 
     def records(self, now_s: float, time_s: float) -> Iterable[object]:
         """Return all samples for `parse`. Another thread may iterate over the result."""
-        spans = {name: one.all(self._counters, now_s, time_s) for name, one in self._spans.items()}
+        spans = {
+            name: span_samples.all(self._counters, now_s, time_s)
+            for name, span_samples in self._spans.items()
+        }
 
         def encode() -> Iterator[object]:
             numbers: dict[str, int] = {}  # a disk's name is spelled out only once
             for span, samples in spans.items():
-                for one in samples:
-                    disks = [numbers.get(disk, disk) for disk in one.disks]
-                    for disk in one.disks:
+                for sample in samples:
+                    disks = [numbers.get(disk, disk) for disk in sample.disks]
+                    for disk in sample.disks:
                         numbers.setdefault(disk, len(numbers))
-                    yield span, one.time_s, disks, b64encode(one.values.tobytes()).decode()
+                    yield span, sample.time_s, disks, b64encode(sample.values.tobytes()).decode()
 
         return encode()
 

@@ -257,7 +257,7 @@ class ServerStatus:
                 for name, target in self._running.config.targets.items()
             ],
             "disks": disks,
-            "sessions": [self._session(one, now_s) for one in self._sessions()],
+            "sessions": [self._session(open_session, now_s) for open_session in self._sessions()],
             "aliases": self._aliases,
             "short_names": {},
             "missing": self._missing(connected),
@@ -326,8 +326,8 @@ class ServerStatus:
             "address": str(peer),
             "portal": str(peer.local_endpoint),
             "connections": [
-                {"address": str(one.peer), "portal": str(one.peer.local_endpoint)}
-                for one in session.connections.values()
+                {"address": str(connection.peer), "portal": str(connection.peer.local_endpoint)}
+                for connection in session.connections.values()
             ],
             "parameters": {
                 **{name: getattr(login_result.parameters, name) for name in _PARAMETERS},
@@ -341,7 +341,7 @@ class ServerStatus:
 
     def _failovers(self) -> list[FailoverReport]:
         disks = self._running.config.disks
-        found = [(name, one) for name, one in self._history.all_failovers() if name in disks]
+        found = [(name, past) for name, past in self._history.all_failovers() if name in disks]
         for name, unit in self._disks.units.items():
             current = unit.monitor.current_failover(unit.reservations)
             # The initiators of a disabled target log out one by one, which looks like a failover.

@@ -36,6 +36,6 @@ def short_names_in(
     for disk in report["disks"]:
         names.update(disk["write_cache_off_by"])
         reservations = disk["reservations"]
-        names.update(one["initiator"] for one in reservations["registrations"])
+        names.update(registration["initiator"] for registration in reservations["registrations"])
         names.add(device_name(reservations["reserved_by"] or ""))
     return short_names({name for name in names if name}, report["aliases"])

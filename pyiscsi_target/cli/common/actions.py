@@ -345,6 +345,9 @@ def print_outcome(outcome: Outcome, *, dry_run: bool) -> None:
 def print_changes(changes: Sequence[Json], *, planned: bool = False) -> None:
     """Print changes and the sessions that they affect. `planned` selects the future tense."""
     tense = "will be " if planned else ""
-    rows = [(it["what"], tense + it["action"], it["details"], it["sessions"]) for it in changes]
+    rows = [
+        (change["what"], tense + change["action"], change["details"], change["sessions"])
+        for change in changes
+    ]
     if rows:
         print_table(("Object", "Change", "Details", "Affected sessions"), rows)

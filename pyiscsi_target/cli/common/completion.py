@@ -60,7 +60,7 @@ def disks_or_files(
     if found := disks(context, param, incomplete):
         with suppress(OSError):
             files = sorted(name for name in os.listdir() if Path(name).suffix in IMAGE_SUFFIXES)
-            return _matching([*(one.value for one in found), *files], incomplete)
+            return _matching([*(completion.value for completion in found), *files], incomplete)
     return found or [CompletionItem(incomplete, type="file")]
 
 
@@ -89,5 +89,7 @@ def snapshots(
         image = image_path(disk.path, directory)
         if image is not None and typed in (None, name):
             with suppress(ExpectedError, OSError):
-                names.update(one.name for one in list_snapshots(Path(os.path.realpath(image))))
+                names.update(
+                    snapshot.name for snapshot in list_snapshots(Path(os.path.realpath(image)))
+                )
     return _matching(sorted(names), incomplete)

@@ -194,11 +194,11 @@ def _has_snapshots(file: str) -> bool:
     from ...storage.images.snapshots import list_snapshots  # imports the image formats
 
     try:
-        suffixes = {one.path.suffix for one in list_snapshots(Path(file))}
+        suffixes = {snapshot.path.suffix for snapshot in list_snapshots(Path(file))}
     except (StorageError, ValueError):  # ValueError: "." has no file name
         return False
     # The snapshot "monday" of data.vhdx looks like a snapshot "monday.vhdx" of the file "data".
-    return any(one not in IMAGE_SUFFIXES and not is_file(file + one) for one in suffixes)
+    return any(suffix not in IMAGE_SUFFIXES and not is_file(file + suffix) for suffix in suffixes)
 
 
 def is_file(word: str) -> bool:
@@ -265,7 +265,7 @@ class ConfigPath(ReadablePath):
 def _may_mean_target(command: click.Command, word: str) -> bool:
     """Return whether the only argument of a command with --target is probably a target's name."""
     return (
-        any("--target" in one.opts for one in command.params)
+        any("--target" in param.opts for param in command.params)
         and _is_only_argument(command)
         and not names_config(word)
         and find_config() is not None
@@ -273,7 +273,7 @@ def _may_mean_target(command: click.Command, word: str) -> bool:
 
 
 def _is_only_argument(command: click.Command) -> bool:
-    return sum(isinstance(one, click.Argument) for one in command.params) == 1
+    return sum(isinstance(param, click.Argument) for param in command.params) == 1
 
 
 def _may_mean_disk(context: click.Context, word: str) -> bool:
@@ -288,7 +288,7 @@ def _explain_argument(context: click.Context, word: str) -> str:
     message = f"The argument of `{command}` is a config file"
     if word not in _default_disks():
         return f"{message}, which you can usually omit."
-    if any("--disk" in one.opts for one in context.command.params):
+    if any("--disk" in param.opts for param in context.command.params):
         return f"{message}. To select the disk, use --disk."
     return f"{message}, not a disk. To show the disk, run: pyiscsi-target disk list --disk {word}"
 
@@ -382,19 +382,19 @@ def looks_like_config(parameters: Sequence[click.Argument], words: Sequence[str]
     """Return whether the first of a command's arguments is CONFIG, but read no file to find out."""
     if not parameters or parameters[0].name != "config":  # `serve`, `validate` and `bench`
         return may_be_config(words[0])
-    if len(words) >= len(parameters) and all(one.nargs == 1 for one in parameters):
+    if len(words) >= len(parameters) and all(parameter.nargs == 1 for parameter in parameters):
         return True
     if isinstance(parameters[0], _ConfigBeforeDisk):
-        is_complete = len(words) > sum(one.required for one in parameters)
+        is_complete = len(words) > sum(parameter.required for parameter in parameters)
         return is_complete and _has_config_suffix(words[0]) and is_file(words[0])
     return names_config(words[0])
 
 
 def _is_complete(context: click.Context, values: Mapping[str, object]) -> bool:
     """Return whether the parser found a value for every required argument."""
-    required = (one for one in context.command.params if isinstance(one, click.Argument))
+    required = (param for param in context.command.params if isinstance(param, click.Argument))
     given = {name for name, value in values.items() if value and isinstance(value, str | tuple)}
-    return all(one.name in given for one in required if one.required)
+    return all(argument.name in given for argument in required if argument.required)
 
 
 def _is_disk(word: str) -> bool:

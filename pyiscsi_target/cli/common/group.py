@@ -91,22 +91,23 @@ def overridden_options(command: click.Command, args: list[str]) -> list[str]:
         subcommand = command.get_command(click.Context(command), args[0])
         if subcommand is not None:
             return overridden_options(subcommand, args[1:])
-    options = [one for one in command.params if isinstance(one, click.Option)]
+    options = [param for param in command.params if isinstance(param, click.Option)]
     probe = click.Command(
         None,
         params=[
-            click.Option([f"o{index}", *one.opts, *one.secondary_opts], is_flag=True)
-            if one.is_flag or one.count
-            else click.Option([f"o{index}", *one.opts], multiple=True, nargs=one.nargs)
-            for index, one in enumerate(options)
+            click.Option([f"o{index}", *option.opts, *option.secondary_opts], is_flag=True)
+            if option.is_flag or option.count
+            else click.Option([f"o{index}", *option.opts], multiple=True, nargs=option.nargs)
+            for index, option in enumerate(options)
         ],
     )
     context = click.Context(probe, resilient_parsing=True, ignore_unknown_options=True)
     given = probe.make_parser(context).parse_args([*args])[0]
     return [
-        max(one.opts, key=len)
-        for index, one in enumerate(options)
-        if not (one.multiple or one.is_flag or one.count) and len({*given.get(f"o{index}", ())}) > 1
+        max(option.opts, key=len)
+        for index, option in enumerate(options)
+        if not (option.multiple or option.is_flag or option.count)
+        and len({*given.get(f"o{index}", ())}) > 1
     ]
 
 

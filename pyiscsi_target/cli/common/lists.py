@@ -107,7 +107,7 @@ def target_list(file: Path, as_json: bool, **wanted: str | None) -> None:
     """List the targets in CONFIG with their LUNs, allowed initiators and CHAP users."""
     config, status, common = served_config(file, as_json)
     names = ListFilter(**wanted).targets(config, file)
-    targets = [one for one in list_targets(config, status) if one["name"] in names]
+    targets = [listed for listed in list_targets(config, status) if listed["name"] in names]
     if as_json:
         echo_json({**common, "portals": list_portals(config, status), "targets": targets})
         return
@@ -128,7 +128,7 @@ def _target_row(target: TargetInfo) -> Row:
     return (
         [target["name"], f'"{target["alias"]}"'] if target["alias"] else target["name"],
         "enabled" if target["enabled"] else "disabled",
-        [f"{one['lun']}: {one['disk']}" for one in target["luns"]] or "none",
+        [f"{mapping['lun']}: {mapping['disk']}" for mapping in target["luns"]] or "none",
         list(map(_describe_rule, target["initiators"])) or "none",
         f"{chap} (mutual)" if target["mutual_chap"] else chap,
     )
@@ -143,7 +143,7 @@ def _describe_rule(rule: AccessRuleInfo) -> str:
     if rule["chap_users"]:
         notes.append(f"CHAP {', '.join(rule['chap_users'])}")
     if rule["luns"] is not None:
-        luns = ", ".join(f"{one['lun']}: {one['disk']}" for one in rule["luns"])
+        luns = ", ".join(f"{mapping['lun']}: {mapping['disk']}" for mapping in rule["luns"])
         notes.append(f"LUNs {luns or 'none'}")
     if rule["warning"] is not None:
         notes.append("see the warning")
@@ -160,10 +160,11 @@ def portal_list(file: Path, as_json: bool) -> None:
         return
     rows = [
         (
-            str(Endpoint(one["address"], one["port"])) + " (all other addresses)" * one["wildcard"],
-            "enabled" if one["enabled"] else "disabled",
+            str(Endpoint(portal["address"], portal["port"]))
+            + " (all other addresses)" * portal["wildcard"],
+            "enabled" if portal["enabled"] else "disabled",
         )
-        for one in portals
+        for portal in portals
     ]
     print_list(("Portal", "State"), rows, "No portals.", running=status is not None)
 
@@ -185,7 +186,7 @@ def initiator_list(file: Path, as_json: bool) -> None:
     allow = command_line("allow", str(file), "INITIATOR")
     hint = f"No initiators are connected or allowed by name. To allow one, run: {allow}"
     print_list(titles, rows, hint, running=status is not None)
-    if status is not None and any(one.get("validator") for one in status["sessions"]):
+    if status is not None and any(session.get("validator") for session in status["sessions"]):
         echo(f"The server also has {VALIDATOR}.")
 
 

@@ -383,7 +383,9 @@ def _print_in_use(file: Path, name: str, *, as_json: bool) -> None:
     """Print what can be known without the allocation tables, which the server is changing."""
     config = load_config(file)
     disk = next(
-        one for one in list_disks(config, file, current_status(config)) if one["name"] == name
+        listed
+        for listed in list_disks(config, file, current_status(config))
+        if listed["name"] == name
     )
     path, size_bytes = disk_path(config.disks[name], file), disk["size_bytes"] or 0
     if as_json:
@@ -548,7 +550,7 @@ def _accept_truncation(path: Path) -> bool:
 def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:
     """Print the findings, and exit with an error if the image is damaged."""
     damaged = any(finding.remedy is not Remedy.COMPACT for finding in found)
-    listed = [{"text": one.text, "remedy": one.remedy.value} for one in found]
+    listed = [{"text": reported.text, "remedy": reported.remedy.value} for reported in found]
     add_result(sound=not damaged, findings=listed)
     if as_json:
         echo_json({"path": str(path), "sound": not damaged, "findings": listed})

@@ -51,7 +51,7 @@ def _disk_row(disk: DiskInfo, targets: dict[str, str]) -> Row:
         _size(disk["size_bytes"]),
         _size(disk["allocated_bytes"]),
         ", ".join(filter(None, kind)),
-        [f"{one['lun']} on {targets[one['target']]}" for one in disk["luns"]] or "none",
+        [f"{mapping['lun']} on {targets[mapping['target']]}" for mapping in disk["luns"]] or "none",
         str(len(disk["snapshots"])) if disk["supports_snapshots"] else "-",
         disk["serial"] or "-",
         disk["wwn"] or "-",

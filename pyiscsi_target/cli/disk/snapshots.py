@@ -108,20 +108,22 @@ def _print(found: dict[str, list[Json]]) -> None:
 
 
 def _rows(found: list[Json]) -> Iterator[tuple[str, ...]]:
-    by_name = {one["name"]: one for one in found}
-    parents = {name: one["parent"] for name, one in by_name.items()}
-    parents[NOW] = next((one["name"] for one in found if one["current"]), None)
+    by_name = {snapshot["name"]: snapshot for snapshot in found}
+    parents = {name: snapshot["parent"] for name, snapshot in by_name.items()}
+    parents[NOW] = next((snapshot["name"] for snapshot in found if snapshot["current"]), None)
     for indent, name in _tree(parents):
-        if (one := by_name.get(name)) is None:
+        if (snapshot := by_name.get(name)) is None:
             yield f"{indent}Now", "", "", "", ""
             continue
-        note = f"(kept) {one['description']}" if one["exempt"] else one["description"]
+        note = (
+            f"(kept) {snapshot['description']}" if snapshot["exempt"] else snapshot["description"]
+        )
         yield (
             f"{indent}{name}",
-            local_time(one["taken"]),
-            "-" if one["size_bytes"] is None else format_size(one["size_bytes"]),
-            format_size(one["file_bytes"]),
-            one_line(note) if one["whole"] else "partly deleted; delete it again",
+            local_time(snapshot["taken"]),
+            "-" if snapshot["size_bytes"] is None else format_size(snapshot["size_bytes"]),
+            format_size(snapshot["file_bytes"]),
+            one_line(note) if snapshot["whole"] else "partly deleted; delete it again",
         )
 
 
@@ -141,7 +143,7 @@ def _describe_all(image: Path, neighbors: Neighbors) -> list[Json]:
     with mapped_errors(image.parent):
         found = list_snapshots(image, entries=neighbors.named_like_snapshots(image))
     sizes, parents = snapshot_sizes(found), snapshot_parents(image, found)
-    return [_describe(one, sizes.get(one.name), parents) for one in found]
+    return [_describe(snapshot, sizes.get(snapshot.name), parents) for snapshot in found]
 
 
 def _describe(snapshot: Snapshot, size_bytes: int | None, parents: Parents) -> Json:

@@ -35,7 +35,11 @@ LOG_LINES = 2000
 
 def system() -> Json:
     """Return the software versions and system resources."""
-    packages = [re.split(r"[^\w.-]", one)[0] for one in requires(_UNIT) or () if "extra" not in one]
+    packages = [
+        re.split(r"[^\w.-]", requirement)[0]
+        for requirement in requires(_UNIT) or ()
+        if "extra" not in requirement
+    ]
     return {
         "pyiscsi-target": __version__,
         "python": sys.version,
@@ -81,7 +85,7 @@ def status(config: Config) -> Json:
 
 def events(config: Config) -> list[str]:
     return [
-        KeyValueFormatter().spell({key: one for key, one in event.items() if key != "number"})
+        KeyValueFormatter().spell({key: value for key, value in event.items() if key != "number"})
         for event in ask(config.server.state_dir, "events", after=0)["events"]
     ]
 
@@ -136,7 +140,7 @@ def image(config: Config, name: str, path: Path) -> Json:
             file, read_only=True, image_format=disk.image_format, parent_folders=folders
         )
         try:
-            found["chain"] = [_plain(one) for one in describe_chain(store)]
+            found["chain"] = [_plain(layer) for layer in describe_chain(store)]
         finally:
             store.close_blocking()
     except StorageError as error:

@@ -75,9 +75,9 @@ class Cleaner:
     def clean(self, value: Any) -> Any:
         """Return a JSON-like `value` with all secrets redacted."""
         if isinstance(value, dict):
-            return {self.clean(key): self.clean(one) for key, one in value.items()}
+            return {self.clean(key): self.clean(member) for key, member in value.items()}
         if isinstance(value, list | tuple):
-            return [self.clean(one) for one in value]
+            return [self.clean(element) for element in value]
         if not isinstance(value, str):
             return value
         longest_first = sorted(self._secrets, key=len, reverse=True)
@@ -85,9 +85,9 @@ class Cleaner:
 
     def _redacted(self, value: Any, path: KeyPath) -> Any:
         if isinstance(value, list) and path[-1] not in SECRET_KEYS:
-            return [self._redacted(one, path) for one in value]
+            return [self._redacted(element, path) for element in value]
         if isinstance(value, dict):
-            return {key: self._redacted(one, (*path, key)) for key, one in value.items()}
+            return {key: self._redacted(member, (*path, key)) for key, member in value.items()}
         *tables, key = path
         table = tables[-1] if tables else None
         if table in _CHAP and key == "user":

@@ -45,7 +45,7 @@ def create_missing_images(config: Config, base_dir: Path) -> None:
         server_can_create = not disk.read_only or disk.differencing_of is not None
         if server_can_create and not was_served:
             continue
-        if any(os.path.realpath(one) not in own for one in similar.of(path)):
+        if any(os.path.realpath(similar_path) not in own for similar_path in similar.of(path)):
             continue
         require_creatable(path, base_dir)
         make_directories_for(path.parent, owner := config.server.state_dir)

@@ -68,7 +68,7 @@ def _log_failure(error: OSError | ExpectedError, *endpoints: Endpoint | None) ->
             hint += f". {ONLY_COPY_WARNING}"
     else:
         file, why, hint = None, str(error), "correct the certificate, and restart the server"
-    address = ", ".join(dict.fromkeys(str(it) for it in endpoints if it))
+    address = ", ".join(dict.fromkeys(str(endpoint) for endpoint in endpoints if endpoint))
     log_event(_log, logging.WARNING, "no_web", address=address, file=file, reason=why, hint=hint)
 
 

@@ -47,7 +47,7 @@ def this_machine() -> Collection[str]:
     """
     if in_container():
         return []
-    return [hashlib.sha256(f"pyiscsi-target {one}".encode()).hexdigest()[:16] for one in _marks()]
+    return [hashlib.sha256(f"pyiscsi-target {mark}".encode()).hexdigest()[:16] for mark in _marks()]
 
 
 def _marks() -> Iterator[str]:

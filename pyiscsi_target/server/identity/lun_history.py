@@ -47,7 +47,8 @@ def remember_luns(config: Config, state: StateStore) -> Mapping[str, LunDisks]:
             _log_exchanged(name, before, others)
     if luns != stored:
         document = {
-            name: {str(lun): disks for lun, disks in its.items()} for name, its in luns.items()
+            name: {str(lun): disks for lun, disks in target_luns.items()}
+            for name, target_luns in luns.items()
         }
         state.save(_DOCUMENT, {"targets": document})
     return exchanged
@@ -59,8 +60,8 @@ def _luns_of(target: TargetConfig) -> dict[int, list[str]]:
         *(rule.luns for rule in target.initiators if rule.luns is not None),
     )
     disks: dict[int, set[str]] = {}
-    for one in maps:
-        for lun, disk in one.items():
+    for lun_map in maps:
+        for lun, disk in lun_map.items():
             disks.setdefault(lun, set()).add(disk)
     return {lun: sorted(names) for lun, names in disks.items()}
 

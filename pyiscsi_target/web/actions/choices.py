@@ -50,15 +50,20 @@ def choices_of(context: ActionContext, disk: str | None) -> Choices:
             "snapshots": [],
             "backup_folder": None if folder is None else str(folder),
             "notifications": {
-                name: stored_settings(it) for name, it in config.notifications.items()
+                name: stored_settings(notification)
+                for name, notification in config.notifications.items()
             },
             "notification_fields": {service: {**fields} for service, fields in FIELDS.items()},
         }
     (image,) = images_with_snapshots(config, context.file, [disk]).values()
     found = reversed(list_snapshots(image))
     snapshots: list[SnapshotReport] = [
-        {"name": one.name, "taken": iso_time(one.taken_s), "file_bytes": one.file_bytes}
-        for one in found
+        {
+            "name": snapshot.name,
+            "taken": iso_time(snapshot.taken_s),
+            "file_bytes": snapshot.file_bytes,
+        }
+        for snapshot in found
     ]
     return {
         "targets": {},

@@ -27,15 +27,15 @@ def forms() -> list[Json]:
     """Return the `Button` and the form `fields` of each action that has a button."""
     return [
         {
-            "action": (name := one.model_fields["action"].default),
-            **asdict(one.button),
+            "action": (name := action.model_fields["action"].default),
+            **asdict(action.button),
             "may_affect_sessions": name in MAY_AFFECT_SESSIONS,
             "edits": name in EDITS,
-            "can_force": "force" in one.model_fields,
-            "fields": _fields(one),
+            "can_force": "force" in action.model_fields,
+            "fields": _fields(action),
         }
-        for one in ACTIONS
-        if one.button is not None
+        for action in ACTIONS
+        if action.button is not None
     ]
 
 
@@ -59,6 +59,9 @@ def _options(field: FieldInfo, form_field: FormField) -> list[tuple[str, str]] |
     for kind in (field.annotation, *get_args(field.annotation)):
         if get_origin(kind) is Literal:
             values = sorted(get_args(kind), key=lambda value: value != field.default)
-            options = [(one, one.upper() if "vhd" in one else one.capitalize()) for one in values]
+            options = [
+                (choice, choice.upper() if "vhd" in choice else choice.capitalize())
+                for choice in values
+            ]
             return [("", form_field.example), *options] if form_field.example else options
     return None

@@ -239,7 +239,7 @@ class Operations:
     def _finished(self, operation: Operation) -> None:
         if not operation.is_detached:
             self._remove(operation)
-        for old in [one for one in self._by_id.values() if one.task.done()][:-FINISHED_MAX]:
+        for old in [known for known in self._by_id.values() if known.task.done()][:-FINISHED_MAX]:
             self._remove(old)
 
     def _remove(self, operation: Operation) -> None:
@@ -252,7 +252,7 @@ class Operations:
 
     def report(self) -> list[OperationReport]:
         """Describe all operations."""
-        oldest_first = sorted(self._by_id.values(), key=lambda one: one.summary.started_s)
+        oldest_first = sorted(self._by_id.values(), key=lambda known: known.summary.started_s)
         return [operation.report() for operation in oldest_first]
 
     def find(self, operation_id: str) -> Operation | None:

@@ -200,7 +200,7 @@ async def refused_action(request: Request, error: Any) -> Response:
     if fields := field_errors(error):
         body["fields"] = fields
     if remedies := remedies_of(error):
-        body["actions"] = [one.report() for one in remedies]
+        body["actions"] = [remedy.report() for remedy in remedies]
     if isinstance(error, RequiresShell):
         body["command"] = error.command
     return JSONResponse(body, status)

@@ -157,7 +157,7 @@ class Attach(Action):
         if self.cdrom:
             return [disk_lock(config, self.name or fresh_name(_DRIVE_NAME, config.disks))]
         name = find_disk(config, self.disk) or disk_name(Path(self.disk))  # as a clone's file has
-        return [disk_lock(config, one) for one in (name, self.name) if one]
+        return [disk_lock(config, disk) for disk in (name, self.name) if disk]
 
     def run(self, context: ActionContext) -> Outcome:
         for field in _NOT_FOR_DRIVES.split() if self.cdrom else ():
@@ -406,7 +406,11 @@ def _warn_of_former_job(context: ActionContext, config: Config, disk: str, image
     if any(disk in config.disks_of_job(job) for job in config.snapshot_jobs.values()):
         return
     with suppress(StorageError):
-        jobs = [one.label.taken_by for one in list_snapshots(image.resolve()) if one.label.taken_by]
+        jobs = [
+            snapshot.label.taken_by
+            for snapshot in list_snapshots(image.resolve())
+            if snapshot.label.taken_by
+        ]
         if jobs:
             text = f'Job "{jobs[-1]}" used to take snapshots of this image, but no job covers'
             context.inform(logging.WARNING, f'{text} disk "{disk}" now. Add it to one to resume.')

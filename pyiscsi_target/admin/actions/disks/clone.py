@@ -166,7 +166,9 @@ class CloneDisk(Action):
         if name in config.disks:
             raise config_error(context.file, ("disks", name), "already exists", ErrorKind.EXISTS)
         disk = config.disks[require_disk(config, context.file, source)]
-        targets = [one for one, target in config.targets.items() if source in target.disks]
+        targets = [
+            target_name for target_name, target in config.targets.items() if source in target.disks
+        ]
         wanted = self.target or (targets[0] if len(targets) == 1 and not self.no_target else None)
         target = chosen_target(config, context.file, wanted, self.lun, no_target=self.no_target)
         # The data of a raw disk may look like an image.

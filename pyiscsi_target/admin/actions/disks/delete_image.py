@@ -65,7 +65,7 @@ class DeleteImage(Action):
                     locks.lock(path)
                     if self._deletable(edit.config, context.file) != files:  # under the lock
                         raise ControlError(f"{path}: not deleted, because it has just been moved")
-                    used_bytes = sum(space_used(one, one.stat()) for one in files)
+                    used_bytes = sum(space_used(file, file.stat()) for file in files)
                     facts = {"disk": self.name, "path": str(path), "freed_bytes": used_bytes}
                     if context.dry_run:
                         return self._preview(path, used_bytes).with_result(**facts)
@@ -91,7 +91,9 @@ class DeleteImage(Action):
                 f'no detached image belongs to a disk "{self.name}"; the detached disks are:'
                 f" {listed(sorted(images.by_name))}"
             ).of_kind(ErrorKind.NOT_FOUND)
-        snapshots = [one.path for one in list_snapshots(image.path)] if self.snapshots else []
+        snapshots = (
+            [snapshot.path for snapshot in list_snapshots(image.path)] if self.snapshots else []
+        )
         if (why := images.why_kept(image, snapshots)) is not None:
             raise ControlError(f"{image.path}: not deleted, because {why}")
         return [image.path, *snapshots]

@@ -83,7 +83,9 @@ class ChangeDisc(Action):
         path, needs = checked_disc(self.image or NO_DISC, config, context)
         status = current_status(config)
         served = (
-            next((one for one in status["disks"] if one["name"] == name), None) if status else None
+            next((disk for disk in status["disks"] if disk["name"] == name), None)
+            if status
+            else None
         )
         if served and served["locked_by"]:
             context.inform(

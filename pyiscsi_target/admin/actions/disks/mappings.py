@@ -69,7 +69,9 @@ def rescan_advice(initiators: Iterable[str]) -> str:
 
 def explain_rescan(outcome: Outcome, context: ActionContext) -> None:
     """Add to the preview how the affected initiators can detect a new LUN."""
-    sessions = [session for one in outcome.changes for session in one["sessions"]]
+    sessions = [
+        session for target_change in outcome.changes for session in target_change["sessions"]
+    ]
     if sessions:
         context.explain(f"If the new disk does not appear, {rescan_advice(sessions)}.")
 
@@ -99,7 +101,9 @@ def map_disk(
     lun = free_lun(edit.config, context.file, target, disk, wanted, context.inform, is_new=is_new)
     add_mapping(context, edit, target, lun, disk)
     rules = edit.config.targets[target].initiators
-    masked = [str(one) for one in rules if one.luns is not None and disk not in one.luns.values()]
+    masked = [
+        str(rule) for rule in rules if rule.luns is not None and disk not in rule.luns.values()
+    ]
     if masked:
         context.inform(
             logging.WARNING,
@@ -162,7 +166,11 @@ class UnmapDisk(Action):
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
             config, disk = edit.config, require_disk(edit.config, context.file, self.disk)
-            mapped = [name for name, one in config.targets.items() if disk in one.disks]
+            mapped = [
+                name
+                for name, target_config in config.targets.items()
+                if disk in target_config.disks
+            ]
             wanted = self.target or (mapped[0] if len(mapped) == 1 else None)
             target = require_target(config, context.file, wanted) if wanted or mapped else None
             if target is None or target not in mapped:
@@ -186,7 +194,7 @@ def ignored_reservations(
     if not is_wanted or (status := current_status(config)) is None:
         return ()
     users = disk_users(config, status["sessions"])
-    reserved = (one["name"] for one in status["disks"] if _is_reserved(one))
+    reserved = (disk_status["name"] for disk_status in status["disks"] if _is_reserved(disk_status))
     unused = tuple(disk for disk in reserved if disk in disks and disk not in users)
     for disk in unused:
         text = f'Disk "{disk}" is reserved, but no initiator is connected to it.'
@@ -204,7 +212,9 @@ def uses_of(
     """Yield reasons for `require_unused` if initiators depend on these disks of the target."""
     if (status := current_status(config)) is None:
         return
-    users = disk_users(config, (one for one in status["sessions"] if one["target"] == target))
+    users = disk_users(
+        config, (session for session in status["sessions"] if session["target"] == target)
+    )
     for report in status["disks"]:
         if (disk := report["name"]) not in disks:
             continue

@@ -153,7 +153,7 @@ def _reject_snapshot(image: Path, config: Path) -> None:
     if parsed is None:
         return
     disk, name = parsed
-    if not any(one.name == name for one in list_snapshots(disk)):
+    if not any(snapshot.name == name for snapshot in list_snapshots(disk)):
         return
     copy = image.with_name(f"{disk.stem}-{name}{image.suffix}")
     create = ["create", str(copy), "--parent", str(image)]
@@ -244,12 +244,18 @@ def directories_for_new_images(config: Config, file: Path) -> list[Path]:
     """Return `disk_folders` and the directories of the writable images, with the default first."""
     writable = (disk for disk in config.disks.values() if not (disk.read_only or disk.is_volatile))
     images = reversed([image_path(disk.path, Path()) for disk in writable])
-    in_use = dict.fromkeys(one.parent for one in images if one and not one.is_relative_to("/dev"))
+    in_use = dict.fromkeys(
+        image.parent for image in images if image and not image.is_relative_to("/dev")
+    )
     own = file.absolute().parent / DEFAULT_DIRECTORY
-    fs_types = {one.point: one.fs_type for one in mount_table()}
+    fs_types = {mount.point: mount.fs_type for mount in mount_table()}
     # One scratch disk must not make later disks temporary too.
     is_scratch_lab = _is_temporary(own, fs_types)
-    persistent = (one for one in in_use if is_scratch_lab or not _is_temporary(one, fs_types))
+    persistent = (
+        directory
+        for directory in in_use
+        if is_scratch_lab or not _is_temporary(directory, fs_types)
+    )
     preferred = [*config.server.disk_folders, *persistent] or [own]
     return [*dict.fromkeys((*preferred, *in_use))]
 

@@ -82,7 +82,7 @@ class PurgeRegistrations(Action):
         context.explain(warning)
         status = current_status(context.load())
         sessions = status["sessions"] if status else []
-        if any(name in (one["initiator"], one["initiator_port"]) for one in sessions):
+        if any(name in (session["initiator"], session["initiator_port"]) for session in sessions):
             context.explain("It is still connected. Its running commands will be aborted.")
         changes = [change("changed", Subject("disk", disk), details[disk]) for disk in details]
         return Outcome(changes=tuple(changes), result=response)
@@ -92,7 +92,11 @@ class PurgeRegistrations(Action):
         config, name = context.load(), initiator_name(self.initiator)
         if not name.startswith(PREFIXES):
             disks = read_reservations(config)[0]
-            names = {one["initiator"] for disk in disks for one in disk["registrations"]}
+            names = {
+                registration["initiator"]
+                for disk in disks
+                for registration in disk["registrations"]
+            }
             name = full_initiator_name(name, names, config)
         response = context.ask(config, "purge", initiator=name, dry_run=context.dry_run)
         return {**response, "initiator": name}
@@ -166,6 +170,8 @@ class ClearLostWrites(Action):
         """Return the initiator's full name, or None if it has no such alert."""
         status = current_status(config)
         problems = status.get("problems", ()) if status else ()
-        names = {str(one["initiator"]) for one in problems if one["kind"] == "writes_lost"}
+        names = {
+            str(problem["initiator"]) for problem in problems if problem["kind"] == "writes_lost"
+        }
         name = full_initiator_name(self.initiator, names, config)
         return name if name in names else None

@@ -92,7 +92,7 @@ class _SnapshotAction(Action):
         if self.advice:
             context.explain(self.advice)
         found = {disk: self._find(image) for disk, image in images.items()}
-        taken_s = {disk: one.taken_s if one else None for disk, one in found.items()}
+        taken_s = {disk: snapshot.taken_s if snapshot else None for disk, snapshot in found.items()}
         changes = tuple(
             self.preview(disk, config, _format_time(taken_s[disk]), response) for disk in images
         )
@@ -161,7 +161,9 @@ class _SnapshotAction(Action):
         return Subject("snapshot", self.snapshot, Subject("disk", disk))
 
     def _find(self, image: Path) -> Snapshot | None:
-        return next((one for one in list_snapshots(image) if one.name == self.snapshot), None)
+        return next(
+            (snapshot for snapshot in list_snapshots(image) if snapshot.name == self.snapshot), None
+        )
 
     def _ask(
         self, context: ActionContext, config: Config, disks: list[str], **options: object
@@ -479,8 +481,10 @@ class DeleteSnapshot(_SnapshotAction):
         return super()._ask(context, config, disks, **options)
 
     def remaining(self, images: dict[str, Path]) -> dict[str, Path]:
-        found = {disk: one for disk, image in images.items() if (one := self._find(image))}
-        is_interrupted = not all(one.is_intact for one in found.values())
+        found = {
+            disk: snapshot for disk, image in images.items() if (snapshot := self._find(image))
+        }
+        is_interrupted = not all(snapshot.is_intact for snapshot in found.values())
         return {disk: images[disk] for disk in found} if is_interrupted else images
 
     def after_ctrl_c(
@@ -579,7 +583,7 @@ def images_with_snapshots(config: Config, path: Path, disks: Sequence[str]) -> d
     disk is a block device.
     """
     images = {}
-    for disk in (require_disk(config, path, one) for one in disks):
+    for disk in (require_disk(config, path, name) for name in disks):
         reject_drive(config, path, disk, "does not support snapshots")
         image = image_path(config.disks[disk].path, base_dir_of(path))
         if image is None:

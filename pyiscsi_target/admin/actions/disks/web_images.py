@@ -48,7 +48,9 @@ def list_directories(config: Config, file: Path) -> list[DirectoryInfo]:
 def _free_bytes(directory: Path, file: Path) -> int | None:
     with suppress(OSError):
         if may_create(directory, file.absolute().parent):
-            existing = next(one for one in (directory, *directory.parents) if one.exists())
+            existing = next(
+                ancestor for ancestor in (directory, *directory.parents) if ancestor.exists()
+            )
             return shutil.disk_usage(existing).free
     return None
 
@@ -59,9 +61,9 @@ def usable_directory(config: Config, file: Path, directory: str) -> Path:
         (file.parent / directory).resolve(),
         directories_for_new_images(config, file),
     )
-    for one in permitted:
-        if one.resolve() == wanted:
-            return one
+    for permitted_directory in permitted:
+        if permitted_directory.resolve() == wanted:
+            return permitted_directory
     raise RequiresShell(
         f"{directory}: the web UI can only create images in {', '.join(map(str, permitted))}; to"
         " permit another directory, add it to disk_folders in the config"
@@ -76,10 +78,12 @@ def usable_image(config: Config, file: Path, image: str) -> Path:
     directories = _directories(config, file)
     parent = file.parent
     if image == os.path.basename(image):
-        candidates = sorted(directories, key=lambda one: one != parent.resolve())
-        parent = next((one for one in candidates if (one / image).exists()), candidates[0])
+        candidates = sorted(directories, key=lambda directory: directory != parent.resolve())
+        parent = next(
+            (directory for directory in candidates if (directory / image).exists()), candidates[0]
+        )
     path = Path(os.path.abspath(parent / image))
-    if any(one.path == path for one in DetachedImages(config, file).by_name.values()):
+    if any(detached.path == path for detached in DetachedImages(config, file).by_name.values()):
         return path
     actual = path.resolve()
     if actual.parent not in directories:
@@ -101,8 +105,12 @@ def require_permitted_directories(
     """Raise RequiresShell if new settings, with their `paths`, leave the permitted directories."""
     permitted = _directories(before, file)
     fallback = (file.parent / DEFAULT_DIRECTORY).resolve()  # once no image is writable
-    outside = [one for one in _directories(after, file) if one not in (*permitted, fallback)]
-    outside += [one for one in paths if not any(map(one.resolve().is_relative_to, permitted))]
+    outside = [
+        directory
+        for directory in _directories(after, file)
+        if directory not in (*permitted, fallback)
+    ]
+    outside += [path for path in paths if not any(map(path.resolve().is_relative_to, permitted))]
     if outside:
         raise RequiresShell(
             f"{outside[0]}: the web UI can only use the directories that the config already uses:"
@@ -118,7 +126,9 @@ def _directories(config: Config, file: Path) -> list[Path]:
     for_new = directories_for_new_images(config, file)
     if (file.parent / DEFAULT_DIRECTORY).is_dir():
         for_new.append(file.parent / DEFAULT_DIRECTORY)
-    return [*dict.fromkeys(one.resolve() for one in (*(in_use or [file.parent]), *for_new))]
+    return [
+        *dict.fromkeys(directory.resolve() for directory in (*(in_use or [file.parent]), *for_new))
+    ]
 
 
 def free_images(config: Config, file: Path) -> list[str]:
@@ -130,7 +140,9 @@ def free_images(config: Config, file: Path) -> list[str]:
 
 def _unused_images(config: Config, file: Path) -> Iterator[Path]:
     discs = (image_path(disk.path, file.parent) for disk in config.disks.values() if disk.cdrom)
-    used = disk_files(file) - {os.path.realpath(one) for one in discs if one}  # drives share them
+    used = disk_files(file) - {
+        os.path.realpath(disc) for disc in discs if disc
+    }  # drives share them
     for directory in _directories(config, file):
         with suppress(OSError), os.scandir(directory) as entries:
             for entry in entries:

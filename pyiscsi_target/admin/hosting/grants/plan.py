@@ -139,7 +139,7 @@ def show_backups(file: Path, destination: Path) -> None:
     way, destination = (destination, *destination.absolute().parents), resolved(destination)
     for sid in map(service_sid, services_of(file) if is_local(destination) else ()):
         with suppress(OSError, ExpectedError):
-            if any(_may_have_linked(sid, one) for one in way):
+            if any(_may_have_linked(sid, ancestor) for ancestor in way):
                 continue
             for tree in (destination, *directories_in(destination)):
                 for path in _excluding(sid, _READ, tree, depth=0 if tree == destination else 1):
@@ -154,7 +154,11 @@ def services_of(file: Path) -> list[str]:
     if sys.platform != "win32":
         return []
     config = resolved(file)
-    return [one.name for one in services.installed_services() if resolved(one.config) == config]
+    return [
+        service.name
+        for service in services.installed_services()
+        if resolved(service.config) == config
+    ]
 
 
 def directory_needs(directory: Path) -> Needs:
@@ -192,7 +196,9 @@ def for_upgrade(
             repairs.append(grant)
         else:
             _warn_of_withheld(grant, file, warn)
-    return [one for one in repairs if not why_unfit(one.path, one.access, is_named=True)]
+    return [
+        repair for repair in repairs if not why_unfit(repair.path, repair.access, is_named=True)
+    ]
 
 
 def for_change(
@@ -213,18 +219,24 @@ def for_change(
     """
     if named and may_grant and root_grants.applies_to(file):
         # Unlike on Windows, a parent inherits nothing from its directory.
-        parents = (resolved(it.differencing_of) for it in new.disks.values() if it.differencing_of)
+        parents = (
+            resolved(disk.differencing_of) for disk in new.disks.values() if disk.differencing_of
+        )
         used = {**dict.fromkeys(parents, _READ), **_needs(new, file)}
         return [*_grants_of(root_grants.lacking(named, used), warn)]
     names = services_of(file)
     if sys.platform != "win32" or not names:
         return []
     running = running_config(file, saved.server.state_dir, saved)
-    before, after = (requirements.writable_directories(one, file.parent) for one in (running, new))
+    before, after = (
+        requirements.writable_directories(config, file.parent) for config in (running, new)
+    )
     for warning in _out_of_reach(after - before):
         warn(warning)
     old, needs = _needs(running, file), _needs(new, file)
-    added = {path: one for path, one in needs.items() if one not in old.get(path, Access(0))}
+    added = {
+        path: access for path, access in needs.items() if access not in old.get(path, Access(0))
+    }
     grants = []
     for name in names:
         if named is None:
@@ -232,7 +244,7 @@ def for_change(
             continue
         asked = _grant_named(name, new, {**named, _secrets(file): _MODIFY}, needs)
         for grant in _lacking(name, new, added, needs):
-            if not any(grant.path.is_relative_to(one.path) for one in asked):
+            if not any(grant.path.is_relative_to(asked_grant.path) for asked_grant in asked):
                 _warn_of_withheld(grant, file, warn)
         grants += asked
     if may_grant and security.is_administrator():
@@ -258,11 +270,11 @@ def _grant_named(service: str, config: Config, named: Needs, needs: Needs) -> li
     """Return what the service lacks of the access that is both `named` and needed."""
     sid, real = service_sid(service), {path: resolved(path) for path in named}
     asked = {real[path]: named[path] & needs[real[path]] for path in named if real[path] in needs}
-    outer = {one for path in asked for one in path.parents if one in needs}
+    outer = {parent for path in asked for parent in path.parents if parent in needs}
     held = {path: needs[path] for path in outer if _allows(path, needs[path], [sid])}
     grants = _permitted(_lacking(service, config, asked, held | asked), asked)
-    for path in (path for path in named if any(real[path] == one.path for one in grants)):
-        if any(_may_have_linked(sid, one) for one in (path, *path.absolute().parents)):
+    for path in (path for path in named if any(real[path] == grant.path for grant in grants)):
+        if any(_may_have_linked(sid, ancestor) for ancestor in (path, *path.absolute().parents)):
             raise ExpectedError(
                 f'{path} leads to {real[path]} through a link that service "{service}" can change;'
                 " if you mean that path, specify it directly"
@@ -273,8 +285,13 @@ def _grant_named(service: str, config: Config, named: Needs, needs: Needs) -> li
 def _may_have_linked(sid: str, path: Path) -> bool:
     if sys.platform != "win32" or not is_link(path):
         return False
-    descriptors = (Descriptor.parse(security.sddl_of(one)) for one in (path, path.parent))
-    return any(sid == one.owner or one.rights.get(sid, 0) & WRITE for one in descriptors)
+    descriptors = (
+        Descriptor.parse(security.sddl_of(checked_path)) for checked_path in (path, path.parent)
+    )
+    return any(
+        sid == descriptor.owner or descriptor.rights.get(sid, 0) & WRITE
+        for descriptor in descriptors
+    )
 
 
 def _warn_of_withheld(grant: Grant, file: Path, warn: Callable[[str], None]) -> None:
@@ -330,12 +347,14 @@ def _lacking(
     with_private_content = {config.server.state_dir, *requirements.backup_directories(config)}
     with_private_content = set(map(resolved, with_private_content))
     for path, access in sorted(needs.items()):
-        outers = (one for one in path.parents if access in inherited.get(one, Access(0)))
-        outer = next((one for one in outers if not grantable.is_root(one)), None)
+        outers = (parent for parent in path.parents if access in inherited.get(parent, Access(0)))
+        outer = next(
+            (outer_path for outer_path in outers if not grantable.is_root(outer_path)), None
+        )
         private: tuple[Path, ...] = ()
         if path in with_private_content:
             found = _excluding(sid, access, path, depth=_BACKUP_DEPTH)
-            private = tuple(one for one in found if one != path)
+            private = tuple(found_path for found_path in found if found_path != path)
         if private or not _is_granted(sid, path, access, outer):
             grants.append(Grant(service, path, access, private))
     return grants
@@ -362,11 +381,13 @@ def _is_granted(sid: str, path: Path, access: Access, outer: Path | None) -> boo
         return True
     if outer is None:
         return False
-    inside = [one for one in (path, *path.parents) if outer in one.parents]
-    inside = [one for one in inside if os.path.exists(one)]
+    inside = [ancestor for ancestor in (path, *path.parents) if outer in ancestor.parents]
+    inside = [inner for inner in inside if os.path.exists(inner)]
     if not inside or _allows(inside[0], access, [sid]):
         return True
-    is_blocked = any(one.is_protected for one in filter(None, map(descriptor_of, inside)))
+    is_blocked = any(
+        descriptor.is_protected for descriptor in filter(None, map(descriptor_of, inside))
+    )
     return not is_blocked and not _allows(outer, access, [sid])
 
 
@@ -377,7 +398,9 @@ def _allows(path: Path, access: Access, sids: Sequence[str]) -> bool:
 
 def _has_access(service: str, path: Path, access: Access) -> bool:
     """Return whether the service can use a path, or create it, if only as a member of a group."""
-    existing = next((one for one in (path, *path.parents) if os.path.exists(one)), path)
+    existing = next(
+        (ancestor for ancestor in (path, *path.parents) if os.path.exists(ancestor)), path
+    )
     return _allows(existing, access, [service_sid(service), *GROUPS_OF_A_SERVICE])
 
 

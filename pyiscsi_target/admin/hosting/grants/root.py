@@ -91,7 +91,9 @@ class RootGrants:
         return [(str(step.path), step.access, step.note) for step in steps]
 
     def _plan_backups(self, directory: Path) -> list[Step]:
-        if not any(Use.GIVE_BACKUPS in it.use and it.path == directory for it in self._scopes):
+        if not any(
+            Use.GIVE_BACKUPS in scope.use and scope.path == directory for scope in self._scopes
+        ):
             return []
         steps = backup_grants.plan(directory, self._account)
         for step in steps:

@@ -108,7 +108,10 @@ class Certificate:
         """Return whether the key belongs to a certificate that is not the first of its file."""
         with suppress(ValueError, TypeError, UnsupportedAlgorithm):
             key = serialization.load_pem_private_key(_content(self.key_file), None).public_key()
-            keys = [it.public_key() for it in x509.load_pem_x509_certificates(_content(self.file))]
+            keys = [
+                certificate.public_key()
+                for certificate in x509.load_pem_x509_certificates(_content(self.file))
+            ]
             return key != keys[0] and key in keys
         return False
 

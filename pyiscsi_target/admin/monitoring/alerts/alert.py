@@ -136,7 +136,9 @@ class Alert:
             "remedy": self.remedy,
             "command": str(self.command) if self.command else None,
             "actions": [
-                one.report() for one in (self.command, *self.others) if isinstance(one, Remedy)
+                remedy.report()
+                for remedy in (self.command, *self.others)
+                if isinstance(remedy, Remedy)
             ],
         }
 
@@ -148,14 +150,21 @@ def critical_first(alerts: Iterable[Alert]) -> list[Alert]:
 def summary(alerts: Iterable[Alert]) -> list[Alert]:
     """Merge alerts that have the same cause and remedy into one entry each."""
     entries: dict[object, list[Alert]] = {}
-    for one in alerts:
-        key: object = id(one)
-        if one.kind == "initiator_refused":  # discovery and logins, over any number of paths
-            key = one.kind, one.initiator
-        elif KINDS[one.kind].spreads:
-            key = one.kind, one.initiator, one.port, one.remedy, str(one.command), one.cause
-            key = key, one.ended_because
-        entries.setdefault(key, []).append(one)
+    for alert in alerts:
+        key: object = id(alert)
+        if alert.kind == "initiator_refused":  # discovery and logins, over any number of paths
+            key = alert.kind, alert.initiator
+        elif KINDS[alert.kind].spreads:
+            key = (
+                alert.kind,
+                alert.initiator,
+                alert.port,
+                alert.remedy,
+                str(alert.command),
+                alert.cause,
+            )
+            key = key, alert.ended_because
+        entries.setdefault(key, []).append(alert)
     return [_merged(same) for same in entries.values()]
 
 
@@ -164,10 +173,10 @@ def _merged(same: list[Alert]) -> Alert:
     if not others:
         return first
     if first.disk is None:  # denied logins: the latest one, preferably at a known target
-        return max(reversed(same), key=lambda one: one.target is not None)
-    names = [f'"{one.disk}"' for one in others]
+        return max(reversed(same), key=lambda alert: alert.target is not None)
+    names = [f'"{other.disk}"' for other in others]
     if len(names) > NAMES_SHOWN:
         names[NAMES_SHOWN:] = [f"and {len(names) - NAMES_SHOWN} more"]
     text = f"{first.text} Also affected: {', '.join(names)}."
-    shared = [remedy for remedy in first.others if all(remedy in one.others for one in others)]
+    shared = [remedy for remedy in first.others if all(remedy in other.others for other in others)]
     return replace(first, disk=None, text=text, others=shared)

@@ -55,7 +55,7 @@ class DestinationWatch:
         """Check until cancelled."""
 
         def pause_s() -> float | None:
-            is_changed = any(one.is_changed for one in backups.results.values())
+            is_changed = any(result.is_changed for result in backups.results.values())
             return ACCESS_CHECK_S if self._denied else RETURN_CHECK_S if is_changed else None
 
         async def check() -> None:
@@ -94,9 +94,9 @@ def _folders_to_read(config: Config) -> Iterator[Path]:
     yield from (job.destination for job in config.backup_jobs.values())
     yield from [root] if root else []
     with suppress(OSError):
-        for one in root.iterdir() if root and not config.disks else ():
-            if one.name[0].isalpha() and one.name not in _SYSTEM_DIRECTORIES:
-                yield one
+        for path in root.iterdir() if root and not config.disks else ():
+            if path.name[0].isalpha() and path.name not in _SYSTEM_DIRECTORIES:
+                yield path
 
 
 def _why_denied(folder: Path) -> str | None:

@@ -52,7 +52,7 @@ class DiskAlerts:
         yield from self._readiness(disk)
         yield from self._local_writers(disk)
         space = [*self._space(disk)]
-        yield from self._io_errors(disk, is_full=any(one.kind == "disk_full" for one in space))
+        yield from self._io_errors(disk, is_full=any(alert.kind == "disk_full" for alert in space))
         yield from space
         yield from self._unreserved_writers(disk)
         yield from self._reservations.of(disk)

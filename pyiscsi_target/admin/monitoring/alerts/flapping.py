@@ -96,7 +96,9 @@ class FlappingPaths:
     def _notice_turned_off(self, sessions: Iterable[Session]) -> None:
         """Update `_turned_off`. A connection stays in it until it responds or is closed."""
         self._turned_off = {
-            one for one in self._turned_off if not (one.closed or one.is_responding)
+            off_session
+            for off_session in self._turned_off
+            if not (off_session.closed or off_session.is_responding)
         }
         by_target: dict[object, list[Session]] = defaultdict(list)
         for session in sessions:

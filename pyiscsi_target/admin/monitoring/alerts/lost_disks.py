@@ -82,9 +82,9 @@ class _Findings:
     @property
     def backups(self) -> set[Backup]:
         """The backups that the alerts rely on."""
-        copies = [one.copy for one in self.images.values() if one.copy is not None]
-        copies += [one.copy for one in self.earlier.values()]
-        of_identities = [one.backup for one in self.identities.values()]
+        copies = [image.copy for image in self.images.values() if image.copy is not None]
+        copies += [earlier_disk.copy for earlier_disk in self.earlier.values()]
+        of_identities = [identity.backup for identity in self.identities.values()]
         return {*self.unplugged, *of_identities, *(copy.backup for copy in copies)}
 
 
@@ -152,7 +152,9 @@ class LostDisks:
     async def dismiss(self, disk: str) -> None:
         """Accept that a disk began empty. Raises ControlError."""
         await self._change_record(disk, IdentityRecord(began_empty=False))
-        others = {name: one for name, one in self._found.earlier.items() if name != disk}
+        others = {
+            name: earlier_disk for name, earlier_disk in self._found.earlier.items() if name != disk
+        }
         self._found = replace(self._found, earlier=others)
         self.search_again()
 
@@ -308,14 +310,22 @@ def _find(
         return replace(last, images={})
 
     backups = all_backups(results, roots)
-    unplugged = [one for one in last.backups if _is_unplugged(one, backups, results, config)]
-    remembered = newest_first([backups, *([one] for one in unplugged)])
+    unplugged = [
+        last_backup
+        for last_backup in last.backups
+        if _is_unplugged(last_backup, backups, results, config)
+    ]
+    remembered = newest_first([backups, *([last_backup] for last_backup in unplugged)])
     absent = absent_destinations(results, backups)
     for backup in remembered:
         if backup in unplugged:
             absent.setdefault(backup.path.parent, time_of(backup))
     # A link may lead to a destination that was read under another name.
-    awaited = [one for one in without_backups(results, backups) if not all_backups([one], roots)]
+    awaited = [
+        directory
+        for directory in without_backups(results, backups)
+        if not all_backups([directory], roots)
+    ]
 
     available = Catalog(backups, records)
     images = {}
@@ -332,7 +342,7 @@ def _find(
     for disk in began_empty:
         if candidates := known.earlier_disks(disk, config.disks[disk].path, records[disk]):
             earlier[disk] = candidates[0]
-    uncertain = [disk for disk, one in earlier.items() if not one.is_certain]
+    uncertain = [disk for disk, earlier_disk in earlier.items() if not earlier_disk.is_certain]
     return _Findings(
         basis,
         images=images,
@@ -352,7 +362,11 @@ def _is_unplugged(
     folder = backup.path.parent
     if folder not in results and folder.parent != config.server.backup_folder:  # it is forgotten
         return False
-    ids = {one.manifest.destination for one in available if one.manifest}
+    ids = {
+        available_backup.manifest.destination
+        for available_backup in available
+        if available_backup.manifest
+    }
     if backup.manifest is None or backup.manifest.destination in ids:
         return False
     # A destination keeps its lock file when its last backup is deleted. A mount point has none.

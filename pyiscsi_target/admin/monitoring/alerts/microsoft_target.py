@@ -28,4 +28,4 @@ def find(config: Config) -> Iterator[Alert]:
 
 def port_conflicts(config: Config) -> Iterator[str]:
     """Yield the alert as one line, for a command's warnings."""
-    return (f"{one.text} {one.remedy} {one.command}" for one in find(config))
+    return (f"{conflict.text} {conflict.remedy} {conflict.command}" for conflict in find(config))

@@ -37,7 +37,7 @@ def read_records(path: Path) -> list[Any]:
 
 def write_records(path: Path, records: Iterable[object]) -> None:
     """Replace a file. Raises OSError."""
-    lines = "\n".join(json.dumps(one, separators=(",", ":")) for one in records)
+    lines = "\n".join(json.dumps(record, separators=(",", ":")) for record in records)
     write_new(path, gzip.compress(lines.encode(), compresslevel=3))
 
 

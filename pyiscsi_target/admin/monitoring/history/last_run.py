@@ -117,7 +117,9 @@ class LastRun:
         with suppress(OSError, OverflowError, *DAMAGE), open_regular(self._path) as file:
             stored, default = json.loads(file.read(_SIZE_BYTES)), _Record()
             stored = {"undismissed": 0, **stored}
-            record = _Record(**{one.name: stored[one.name] for one in fields(_Record)})
+            record = _Record(
+                **{record_field.name: stored[record_field.name] for record_field in fields(_Record)}
+            )
             if [*map(type, asdict(record).values())] == [*map(type, asdict(default).values())]:
                 for time_s in (record.started_s, record.last_activity_s):
                     time.localtime(time_s)  # a damaged time would make every status report fail
