@@ -30,13 +30,14 @@ class _BackupCommand(click.Command):
     """Rejects arguments that were meant as something else, but would become the destination."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        for word in () if ctx.resilient_parsing else self._arguments(args):
-            require_no_pasted_option(word)
-            if word in _BACKUPS_COMMANDS and not os.path.exists(word) and "--help" not in args:
-                raise UsageError(
-                    f"did you mean `pyiscsi-target backups {word}`? To back up to a new directory"
-                    f' with this name, write "./{word}"'
-                )
+        if not ctx.resilient_parsing:
+            for word in self._arguments(args):
+                require_no_pasted_option(word)
+                if word in _BACKUPS_COMMANDS and not os.path.exists(word) and "--help" not in args:
+                    raise UsageError(
+                        f"did you mean `pyiscsi-target backups {word}`? To back up to a new"
+                        f' directory with this name, write "./{word}"'
+                    )
         return super().parse_args(ctx, args)
 
     def _arguments(self, words: list[str]) -> Iterator[str]:

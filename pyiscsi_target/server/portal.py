@@ -213,11 +213,12 @@ class Portals:
                     refused[endpoint] = _reason(endpoint, error)
                 elif key not in self._wanted:
                     missing[endpoint] = _reason(endpoint, error)
-        for key, bound in () if refused else self._prepared.items():
-            try:  # last, so that no initiator reaches a server that is about to exit
-                bound.listen(BACKLOG)
-            except OSError as error:
-                refused[wanted[key]] = _reason(wanted[key], error)
+        if not refused:
+            for key, bound in self._prepared.items():
+                try:  # last, so that no initiator reaches a server that is about to exit
+                    bound.listen(BACKLOG)
+                except OSError as error:
+                    refused[wanted[key]] = _reason(wanted[key], error)
         is_reached = self._prepared or self.listeners.keys() & wanted.keys()
         hint = _LATER if is_reached else _MISSING_HINT
         wrong = {endpoint: f"{why}{hint}" for endpoint, why in missing.items()}

@@ -56,10 +56,11 @@ class Uninstallation:
         program = self.program
         Pending.clear(program)
         program.remove()
-        for _ in range(0 if program.copy_of(Path(sys.executable)) else EXIT_POLLS):
-            if not program.delete_leftovers():
-                break
-            time.sleep(control.POLL_S)
+        if not program.copy_of(Path(sys.executable)):
+            for _ in range(EXIT_POLLS):
+                if not program.delete_leftovers():
+                    break
+                time.sleep(control.POLL_S)
         self.in_use = program.delete_leftovers()
         if self.in_use:  # their names are unique, so a new installation is not affected
             for path in (*self.in_use, program.versions, program.root):

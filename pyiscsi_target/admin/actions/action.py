@@ -218,7 +218,8 @@ class Action(BaseModel, ABC):
                 options += [flags.options[value][0]] if value in flags.options else []
             elif value != field.default:
                 is_flag = value is True or annotation_of(field, FromStdin) is not None
-                for single_value in value if isinstance(value, tuple) else [value]:
+                values = value if isinstance(value, tuple) else [value]
+                for single_value in values:
                     options += [option] if is_flag else [option, str(single_value)]
         if has_config_option(type(self)):
             return command_line(*self.command.split(), *arguments, "--config", str(file), *options)

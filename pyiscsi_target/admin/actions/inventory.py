@@ -199,8 +199,9 @@ def list_addresses(config: Config, status: StatusReport | None) -> list[AddressI
 def list_targets(config: Config, status: StatusReport | None) -> list[TargetInfo]:
     """List the targets in config order."""
     sessions: dict[str, list[SessionReport]] = defaultdict(list)
-    for session in status["sessions"] if status else ():
-        sessions[session["target"]].append(session)
+    if status:
+        for session in status["sessions"]:
+            sessions[session["target"]].append(session)
     aliases = status.get("aliases", {}) if status else {}
     short = short_names(config.targets)
     short_initiators = short_names(named_initiators(config.targets.values()), aliases)
@@ -282,9 +283,10 @@ def list_initiators(config: Config, status: StatusReport | None) -> list[Initiat
         for name in named_initiators([target]):
             targets[name].add(target_name)
     sessions: dict[str, list[SessionReport]] = defaultdict(list)
-    for session in host_sessions(status["sessions"] if status else ()):
-        sessions[session["initiator"]].append(session)
-        targets[session["initiator"]].add(session["target"])
+    if status:
+        for session in host_sessions(status["sessions"]):
+            sessions[session["initiator"]].append(session)
+            targets[session["initiator"]].add(session["target"])
     denied = {login["initiator"]: login for login in denied_logins(config)} if status else {}
     aliases = status.get("aliases", {}) if status else {}
     short = short_names({*targets, *denied}, aliases)

@@ -326,7 +326,8 @@ class SendTestNotification(Action):
         if context.dry_run and (names or config.server.on_problem):  # or it fails below
             require_support(config.server.state_dir)  # only a running server sends messages
             subjects: list[Subject | str] = [Subject("notification", name) for name in names]
-            subjects += ["the on_problem program"] * bool(has_program and config.server.on_problem)
+            if has_program and config.server.on_problem:
+                subjects.append("the on_problem program")
             detail = [Predicate("will be sent a test message")]
             return Outcome(changes=tuple(change("tested", subject, detail) for subject in subjects))
         outcome = _test_program(config) if has_program else Outcome()

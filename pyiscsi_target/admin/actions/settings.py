@@ -65,9 +65,10 @@ def parse_changes(
         if setting in texts:
             raise UsageError(f"{setting.key} cannot be both set and reset")
         changes[setting] = None
-    for setting in changes if context.from_web_ui else ():
-        if (reason := NOT_IN_WEB_UI.get(setting.key)) is not None:
-            raise RequiresShell(f"the web UI cannot change {setting.key}, because {reason}")
+    if context.from_web_ui:
+        for setting in changes:
+            if (reason := NOT_IN_WEB_UI.get(setting.key)) is not None:
+                raise RequiresShell(f"the web UI cannot change {setting.key}, because {reason}")
     return changes
 
 

@@ -186,7 +186,8 @@ class ActiveFaults:
         if wanted.disk is not None and wanted.disk not in self._units:
             raise unknown_disk(wanted.disk, self._units)
         fault = wanted.fault()
-        for unit in self._units.values() if wanted.disk is None else [self._units[wanted.disk]]:
+        units = self._units.values() if wanted.disk is None else [self._units[wanted.disk]]
+        for unit in units:
             unit.faults.add(fault)
             end.callback(unit.faults.remove, fault)
         return fault

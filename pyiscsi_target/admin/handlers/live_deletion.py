@@ -10,7 +10,7 @@ only to reopen the chain, at the beginning and for the final rename, and neither
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from math import inf
@@ -24,9 +24,9 @@ from ...disks.reopening import exchangeable_image
 from ...scsi.scheduling.task_set import QUIESCE_TIMEOUT_S
 from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.blocks.image import BlockImage
-from ...storage.dirty_bitmap import BLOCK_BYTES, runs
+from ...storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap, runs
 from ...storage.file.locks import Locks
-from ...storage.images.merge import Merge, Progress
+from ...storage.images.merge import Merge, Progress, Range
 from ...storage.images.orphans import identity
 from ...storage.images.snapshot_deletion import Deletion, in_thread
 from ...storage.kept_layers import KeptLayers
@@ -116,12 +116,9 @@ class LiveDeletion:
 
         def catch_up() -> Coroutine[Any, Any, None]:
             changes = disk.tracker.take_unmerged()
-            ranges = (
-                (offset + start, offset + end)
-                for block in (changes.blocks() if deletion.child == deletion.image else ())
-                for offset in [block * BLOCK_BYTES]
-                for start, end in runs(changes.mask(block), child.size_bytes - offset)
-            )
+            ranges: Iterable[Range] = ()
+            if deletion.child == deletion.image:  # initiators write to no other child
+                ranges = _changed_ranges(changes, child)
 
             async def work() -> None:
                 await merge.copy(ranges, report)
@@ -203,6 +200,14 @@ class LiveDeletion:
             if work is not None:
                 work.cancel()
                 await asyncio.gather(work, return_exceptions=True)
+
+
+def _changed_ranges(changes: DirtyBitmap, image: BlockImage) -> Iterator[Range]:
+    """Yield the byte ranges of an image that a bitmap marks, in ascending order."""
+    for block in changes.blocks():
+        offset = block * BLOCK_BYTES
+        for start, end in runs(changes.mask(block), image.size_bytes - offset):
+            yield offset + start, offset + end
 
 
 def _parents(store: BackingStore) -> list[BackingStore]:

@@ -256,9 +256,10 @@ def _response(
             log_event(_log, logging.WARNING, "reload_refused", file=file, **asdict(problem))
         for error in errors:
             log_event(_log, logging.ERROR, "reload_unfinished", reason=error)
-        for warning in warnings if applied else ():
+    if logs and applied:
+        for warning in warnings:
             log_event(_log, logging.WARNING, "reload_warning", reason=warning)
-        for change in changes if applied else ():
+        for change in changes:
             log_event(
                 _log,
                 logging.INFO,
@@ -268,8 +269,7 @@ def _response(
                 sessions="; ".join(change.sessions) or None,
                 summary=". ".join(change.description("was")),
             )
-        if applied:
-            log_event(_log, logging.INFO, "reloaded", file=file)
+        log_event(_log, logging.INFO, "reloaded", file=file)
     return ReloadResponse(
         applied=applied,
         changes=[change.report("was" if applied else "will be") for change in changes],

@@ -313,8 +313,9 @@ class _ServedImages:
                     # On a full drive, restoring one disk makes room for the next one's child.
                     if change is not RESTORE or error.fault is not StorageFault.OUT_OF_SPACE:
                         raise ControlError(f'disk "{disk}": {error}') from error
-            for disk in kept if change is RESTORE and len(children) == len(kept) else ():
-                await in_thread(partial(kept[disk].free_last, images[disk]))
+            if change is RESTORE and len(children) == len(kept):
+                for disk in kept:
+                    await in_thread(partial(kept[disk].free_last, images[disk]))
             yield children
 
     async def exchange(

@@ -251,8 +251,9 @@ def backup_report(
     `file` is the path of the config, for the commands that the report suggests.
     """
     known = {} if config is None else known_destinations(config)
+    folders = list(known) if folder is None else [folder]
     destinations = []
-    for destination in known if folder is None else [folder]:
+    for destination in folders:
         results = known.get(destination, Results())
         running = config is not None and is_locked(
             running_lock(config.server.state_dir, str(destination))

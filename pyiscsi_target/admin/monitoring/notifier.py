@@ -167,12 +167,14 @@ class Notifier:
     def recipients(self) -> set[str]:
         """Return the names of the usable notifications, and "" if there is a program."""
         config = self._config()
-        names = [
+        names = {
             name
             for name, notification in config.notifications.items()
             if notification.secret.is_available
-        ]
-        return {*names, *[_PROGRAM] * bool(config.server.on_problem)}
+        }
+        if config.server.on_problem:
+            names.add(_PROGRAM)
+        return names
 
     def _follow_config(self) -> None:
         """Forget the last delivery of a notification that has changed, and retry its backlog."""

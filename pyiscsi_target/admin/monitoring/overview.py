@@ -56,8 +56,9 @@ def _urls(config: Config, portal: str) -> Iterable[str]:
     host, _, port = portal.rpartition(":")
     host = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host)
     for name, target in config.targets.items():
-        for lun in sorted(target.luns) if target.enabled else ():
-            yield f"iscsi://{host}:{port}/{name}/{lun}"
+        if target.enabled:
+            for lun in sorted(target.luns):
+                yield f"iscsi://{host}:{port}/{name}/{lun}"
 
 
 def _luns(

@@ -169,7 +169,8 @@ class History:
         self._events.restore(events)
         self._notifier.last_deliveries.update(deliveries)
         times_s = [sample.time_s for _, sample in samples]
-        times_s += (datetime.fromisoformat(str(event["time"])).timestamp() for event in events[-1:])
+        if events:
+            times_s.append(datetime.fromisoformat(str(events[-1]["time"])).timestamp())
         has_recipients = bool(self._notifier.recipients())
         last_s = await run_in_thread(
             partial(self._last_run.begin, max(times_s, default=0.0), has_recipients=has_recipients)

@@ -158,14 +158,12 @@ def portal_list(file: Path, as_json: bool) -> None:
     if as_json:
         echo_json({**common, "portals": portals})
         return
-    rows = [
-        (
-            str(Endpoint(portal["address"], portal["port"]))
-            + " (all other addresses)" * portal["wildcard"],
-            "enabled" if portal["enabled"] else "disabled",
-        )
-        for portal in portals
-    ]
+    rows = []
+    for portal in portals:
+        label = str(Endpoint(portal["address"], portal["port"]))
+        if portal["wildcard"]:
+            label += " (all other addresses)"
+        rows.append((label, "enabled" if portal["enabled"] else "disabled"))
     print_list(("Portal", "State"), rows, "No portals.", running=status is not None)
 
 

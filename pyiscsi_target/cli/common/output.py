@@ -220,7 +220,8 @@ def _print_records(
             console.print()
         for title, cell in zip(titles, row, strict=True):
             heading = title
-            for line in [cell] if isinstance(cell, str) else cell:
+            lines = [cell] if isinstance(cell, str) else cell
+            for line in lines:
                 if line:
                     start = (f"{heading:{width}}  ", "bold")
                     console.print(Text.assemble(start, plain(line)), soft_wrap=True)

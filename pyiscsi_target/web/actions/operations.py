@@ -173,9 +173,11 @@ class Operations:
 
     async def resume(self) -> None:
         """List the operations that an earlier web process has started. Raises ControlError."""
-        if not self._has_resumed:
-            summaries = (await self._ask("operations"))["summaries"]
-            for summary in summaries if not self._has_resumed else ():  # another call was faster
+        if self._has_resumed:
+            return
+        summaries = (await self._ask("operations"))["summaries"]
+        if not self._has_resumed:  # another call may have been faster
+            for summary in summaries:
                 if summary["id"] not in self._by_id:
                     self.add(Summary(**summary), self._follow).is_detached = True
             self._has_resumed = True

@@ -160,10 +160,11 @@ class Attach(Action):
         return [disk_lock(config, disk) for disk in (name, self.name) if disk]
 
     def run(self, context: ActionContext) -> Outcome:
-        for field in _NOT_FOR_DRIVES.split() if self.cdrom else ():
-            if getattr(self, field):
-                what = context.wording(cli=f"--{field.replace('_', '-')}", web=f"the {field}")
-                raise UsageError(f"{what} does not apply to a DVD drive")
+        if self.cdrom:
+            for field in _NOT_FOR_DRIVES.split():
+                if getattr(self, field):
+                    what = context.wording(cli=f"--{field.replace('_', '-')}", web=f"the {field}")
+                    raise UsageError(f"{what} does not apply to a DVD drive")
         if not self.create and (self.kind or self.block_size):
             raise UsageError("--kind and --block-size require --create")
         if not self._creates_file:

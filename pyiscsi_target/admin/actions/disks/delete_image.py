@@ -99,9 +99,10 @@ class DeleteImage(Action):
         return [image.path, *snapshots]
 
     def _preview(self, path: Path, used_bytes: int) -> Outcome:
+        files = f"{path} with its snapshots" if self.snapshots else str(path)
         details = [
             Predicate("will be deleted permanently"),
-            f"{path}{' with its snapshots' * self.snapshots} uses {format_size(used_bytes)}",
+            f"{files} uses {format_size(used_bytes)}",
         ]
         row = change("deleted", Subject("image of disk", self.name), details)
         return Outcome(changes=(row,), based_on=f"{file_mark(path)} {path.stat().st_mtime_ns}")

@@ -143,8 +143,9 @@ class _Files:
     async def paused(
         self, images: Mapping[str, Path], change: SnapshotChange, name: str
     ) -> AsyncIterator[Children]:
-        for image in images.values() if change is TAKE else ():
-            settle(image, self._locks)
+        if change is TAKE:
+            for image in images.values():
+                settle(image, self._locks)
         yield {}
 
     async def exchange(

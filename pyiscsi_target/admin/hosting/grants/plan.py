@@ -137,7 +137,9 @@ def show_backups(file: Path, destination: Path) -> None:
     if sys.platform != "win32":
         return
     way, destination = (destination, *destination.absolute().parents), resolved(destination)
-    for sid in map(service_sid, services_of(file) if is_local(destination) else ()):
+    if not is_local(destination):
+        return
+    for sid in map(service_sid, services_of(file)):
         with suppress(OSError, ExpectedError):
             if any(_may_have_linked(sid, ancestor) for ancestor in way):
                 continue

@@ -69,10 +69,13 @@ class DestinationWatch:
     def _check(self, backups: LastBackups) -> dict[Path, str]:
         """Record the drives that have returned, and return the denied destinations. Blocking."""
         for folder, known in backups.results.items():
+            if not known.is_changed:
+                continue
             with suppress(StorageError, StateError):
-                for newest in backups_in(Path(folder))[:1] if known.is_changed else ():
-                    if newest.manifest and known.expects(found := newest.manifest.destination):
-                        backups.update({"folder": folder, "id": found}, time.time())
+                newest_first = backups_in(Path(folder))
+                manifest = newest_first[0].manifest if newest_first else None
+                if manifest and known.expects(manifest.destination):
+                    backups.update({"folder": folder, "id": manifest.destination}, time.time())
         folders = _folders_to_read(self._config())
         return {folder: why for folder in folders if (why := _why_denied(folder))}
 
@@ -92,9 +95,13 @@ def _folders_to_read(config: Config) -> Iterator[Path]:
     """Yield the destinations in the config, and those that an empty server may be restored from."""
     root = config.server.backup_folder
     yield from (job.destination for job in config.backup_jobs.values())
-    yield from [root] if root else []
+    if not root:
+        return
+    yield root
+    if config.disks:
+        return
     with suppress(OSError):
-        for path in root.iterdir() if root and not config.disks else ():
+        for path in root.iterdir():
             if path.name[0].isalpha() and path.name not in _SYSTEM_DIRECTORIES:
                 yield path
 
