@@ -15,6 +15,7 @@ from ..config.load import load_config
 from ..config.values import format_size
 from ..privileges.channel import has_root_parent
 from ..util.errors import ExpectedError
+from ..util.long_lists import join_abbreviated
 from .common.actions import dry_run_option, make, print_outcome
 from .common.config_file import default_config, optional_config, optional_config_argument
 from .common.group import Group
@@ -94,8 +95,7 @@ def _print_destination(destination: DestinationReport, *, is_named: bool) -> Non
         for problem in backup["problems"]:
             echo(f"{backup['name']}: {problem}")
     for kept in destination["kept"]:
-        first, *others = kept["backups"]
-        names = f"{first} and {len(others)} more" if others else first
+        names = join_abbreviated(kept["backups"], limit=1)
         echo(f"{names}: {kept['reason']} {kept['remedy']}")
     if destination["unavailable"]:
         echo(destination["unavailable"])

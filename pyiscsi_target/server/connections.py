@@ -9,7 +9,6 @@ for the start of a login.
 import asyncio
 import contextlib
 import logging
-import math
 import secrets
 import socket
 from collections import Counter
@@ -26,6 +25,7 @@ from ..scsi.target_device import TargetDevice
 from ..util import shell
 from ..util.event_loop import running_reactor
 from ..util.memory import keep_heap, trim_heap
+from ..util.rounding import div_round_up
 from ..util.tasks import periodically
 from ..util.threads import run_in_thread
 from .access.denied_logins import ALLOW_HINT
@@ -173,7 +173,7 @@ class Connections:
         needed_bytes = needed_host_bytes(self._running.config.server.memory_limit)
         if host_bytes < needed_bytes:
             # The kernel keeps some RAM, so the total could be what the machine already has.
-            missing_mib = math.ceil((needed_bytes - host_bytes) / MIB)
+            missing_mib = div_round_up(needed_bytes - host_bytes, MIB)
             log_event(
                 _log,
                 logging.WARNING,

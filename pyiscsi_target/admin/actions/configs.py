@@ -12,6 +12,7 @@ from ...linux.accounts import has_own_access
 from ...privileges.channel import has_root_parent
 from ...storage.schemes import image_path, is_in_ceph, without_filters
 from ...util.errors import ErrorKind, UsageError
+from ...util.long_lists import join_abbreviated
 from ...util.remedy import Remedy
 from ..control.config_detection import disks_by_file
 from ..control.names import display_name, expand_name, initiator_name
@@ -130,8 +131,7 @@ def full_initiator_name(text: str, names: Collection[str], config: Config) -> st
 
 def listed(names: Collection[str]) -> str:
     """Join names for a message, abbreviating a long list."""
-    text = ", ".join(list(names)[:_MAX_LISTED]) or "none"
-    return text if len(names) <= _MAX_LISTED else f"{text} and {len(names) - _MAX_LISTED} more"
+    return join_abbreviated(names, _MAX_LISTED) or "none"
 
 
 def disk_path(disk: DiskConfig, config: Path) -> str:

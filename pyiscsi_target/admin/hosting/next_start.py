@@ -19,6 +19,7 @@ from ...config.model import Config
 from ...config.values import Endpoint
 from ...server.reload.plan import Finding, new_findings
 from ...storage.formats import ImageFormat
+from ...util.long_lists import join_abbreviated
 from .certificate_check import inspect_certificate
 from .container_files import data_without_volume
 from .file_advice import Folder, folder_warnings, server_folders, space_limit_warnings
@@ -97,9 +98,7 @@ def _affected_disks(before: Config, after: Config) -> Iterator[str]:
 
 
 def _unchecked(keys: Sequence[KeyPath]) -> Finding:
-    what = spell(keys[0]) or "the config"
-    if len(keys) > 1:
-        what += f" and {len(keys) - 1} more"
+    what = join_abbreviated((spell(key) or "the config" for key in keys), limit=1)
     text = (
         f"The check of {what} timed out, so it is not known whether a restart would work. Run the"
         " `check` command when all drives are responding."

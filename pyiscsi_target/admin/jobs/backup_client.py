@@ -14,6 +14,7 @@ from ...state.store import StateError, StateStore, require_state_dir
 from ...storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, DirtyBitmap
 from ...storage.space import Reserves
 from ...util.permissions import give_to_owner, make_directories_for, make_private_directory
+from ...util.rounding import div_round_up
 from ..control import ControlError, Incoming, Json, NotRunning, ask, require_support
 from ..handlers.offline import ask_for_data, wait_for_server
 from ..handlers.restore import PIECE
@@ -163,10 +164,11 @@ def covering(
 
     Without `changes`, they must be the whole disk.
     """
-    end, following = -(-size_bytes // BLOCK_BYTES), 0
+    end = div_round_up(size_bytes, BLOCK_BYTES)
+    following = 0
     dirty = iter(()) if changes is None else changes.blocks()
     for piece in pieces:
-        stop = -(-(piece.offset_bytes + piece.length_bytes) // BLOCK_BYTES)
+        stop = div_round_up(piece.offset_bytes + piece.length_bytes, BLOCK_BYTES)
         blocks = range(piece.offset_bytes // BLOCK_BYTES, stop)
         if changes is None:
             fits = (blocks.start, piece.mask) == (following, ALL_CHUNKS)

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from math import ceil
 from pathlib import Path
 from threading import Event
 
@@ -20,6 +19,7 @@ from ...storage.base import StorageError
 from ...storage.images.snapshots import Snapshot, list_snapshots
 from ...storage.schemes import image_path
 from ...util.errors import ErrorKind, ExpectedError
+from ...util.rounding import div_round_up
 from ...util.threads import run_in_thread
 from ..control import ControlError, ask
 from ..control.messages import on_progress
@@ -74,7 +74,7 @@ def _run(name: str, config: Config, file: Path, stopped: Event) -> RunResult:
     if _take([*disks], partial(request, "snapshot", snapshot=new), result.errors):
         result.output.append(f'Created snapshot "{new}".')
     delete = partial(request, "delete-snapshot")
-    group_size = max(1, ceil(len(disks) / _DELETION_GROUPS))
+    group_size = max(1, div_round_up(len(disks), _DELETION_GROUPS))
     # Even after an error, because this may be what makes room.
     for start in range(0, len(disks), group_size):
         _delete_expired([*disks][start : start + group_size], expired_of, delete, result)

@@ -23,6 +23,7 @@ from threading import Thread
 from typing import NamedTuple
 
 from ...config.tables.notifications import Recipient
+from ...util.long_lists import abbreviated
 from ...util.printable import one_line
 
 TIMEOUT_S = 60.0  # for a process
@@ -173,9 +174,8 @@ def _communicate(process: subprocess.Popen[bytes], data: bytes, output: bytearra
 
 def _message(entries: Sequence[Entry], web_url: str | None) -> dict[str, str]:
     """Return a notification in the form that `apprise_process` takes."""
-    shown = [entry.text for entry in entries[:ENTRIES_MAX]]
-    if len(entries) > ENTRIES_MAX:
-        shown.append(f"And {len(entries) - ENTRIES_MAX} more: see `pyiscsi-target status`.")
+    texts = [entry.text for entry in entries]
+    shown = abbreviated(texts, ENTRIES_MAX, "And {} more: see `pyiscsi-target status`.")
     first = one_line(shown[0].partition("\n")[0])
     if len(first) > _SUBJECT_LENGTH:
         first = f"{first[:_SUBJECT_LENGTH]}..."

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from ...config.model import Config, DiskConfig, InitiatorRule, TargetConfig
 from ...config.values import Endpoint, format_size
 from ...server.local_addresses import enabled_portals
+from ...util.long_lists import abbreviated
 
 NOBODY = "none"
 _MAX_RULES = 20  # rendering thousands of rows would stall the server for minutes
@@ -80,9 +81,7 @@ def _luns(
 
 def _allowed(target: TargetConfig) -> Iterable[str]:
     rules = target.initiators
-    yield from map(_rule, rules[:_MAX_RULES])
-    if len(rules) > _MAX_RULES:
-        yield f"and {len(rules) - _MAX_RULES:,} more"
+    yield from abbreviated(map(_rule, rules), _MAX_RULES, "and {:,} more")
     if not rules:
         yield NOBODY
 

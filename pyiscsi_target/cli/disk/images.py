@@ -5,6 +5,7 @@ import shutil
 import sys
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from math import ceil
 from pathlib import Path
 
 import click
@@ -47,6 +48,7 @@ from ...storage.vhd.disk import VhdDisk
 from ...storage.vhdx.journal.file import discard_journal
 from ...util.durability import sync_directory
 from ...util.files import remove, require_closed
+from ...util.rounding import round_up
 from ..common import completion
 from ..common.backup_guard import protect_images, reject_original
 from ..common.config_file import image_config_argument
@@ -304,7 +306,7 @@ async def _convert(
 
 
 async def _convert_to_ceph(disk: BackingStore, target: ImageName, login: Login) -> None:
-    size_bytes = -(-disk.size_bytes // SECTOR_BYTES) * SECTOR_BYTES
+    size_bytes = round_up(disk.size_bytes, SECTOR_BYTES)
     async with disk, new_in_ceph(target, login, size_bytes) as copy:
         await _copy(disk, ImageWriter(copy))
 
@@ -314,7 +316,7 @@ def _sized(wanted: NewImage, disk: BackingStore) -> NewImage:
     sector = wanted.sector_bytes
     if sector <= 0:
         raise StorageError(StorageFault.INVALID, "the sector size must be greater than 0")
-    size = -(-disk.size_bytes // sector) * sector
+    size = round_up(disk.size_bytes, sector)
     physical = disk.capabilities.physical_block_bytes
     return NewImage(wanted.format, wanted.kind, size, wanted.block_bytes, sector, physical)
 
@@ -454,7 +456,7 @@ def _allocated(image: ImageDescription) -> str:
 def bar(shares: list[float]) -> str:
     """Return one character per share, darker for larger shares. Only 0 is blank."""
     steps = len(_SHADES) - 1
-    return "".join(_SHADES[min(steps, -int(-share * steps // 1))] for share in shares)
+    return "".join(_SHADES[min(steps, ceil(share * steps))] for share in shares)
 
 
 # Check and repair

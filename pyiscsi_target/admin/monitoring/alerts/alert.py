@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from ....util.long_lists import abbreviated
 from ....util.remedy import Remedy
 from ...control.schema import ProblemReport
 
@@ -174,9 +175,7 @@ def _merged(same: list[Alert]) -> Alert:
         return first
     if first.disk is None:  # denied logins: the latest one, preferably at a known target
         return max(reversed(same), key=lambda alert: alert.target is not None)
-    names = [f'"{other.disk}"' for other in others]
-    if len(names) > NAMES_SHOWN:
-        names[NAMES_SHOWN:] = [f"and {len(names) - NAMES_SHOWN} more"]
+    names = abbreviated((f'"{other.disk}"' for other in others), NAMES_SHOWN)
     text = f"{first.text} Also affected: {', '.join(names)}."
     shared = [remedy for remedy in first.others if all(remedy in other.others for other in others)]
     return replace(first, disk=None, text=text, others=shared)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ....config.messages import KeyPath
 from ....config.model import Config
+from ....util.long_lists import abbreviated
 from ....util.os_errors import VOLUME
 from ....util.remedy import Remedy
 from ....util.restart_command import this_container
@@ -61,9 +62,7 @@ def volume_warning(config: Config, base_dir: Path) -> str | None:
 
 
 def _alert_for(paths: dict[KeyPath, Path]) -> Alert:
-    names = [str(path) for path in paths.values()]
-    if len(paths) > NAMES_SHOWN:
-        names[NAMES_SHOWN:] = [f"and {len(paths) - NAMES_SHOWN} more"]
+    names = abbreviated(map(str, paths.values()), NAMES_SHOWN)
     text = (
         "Removing or recreating this container deletes the state or disk images that are on no"
         f" volume: {', '.join(names)}."
