@@ -187,9 +187,8 @@ def _expected_hosts(report: Json, with_lost_path: set[str]) -> set[str]:
     for session in _host_sessions(report):
         if session.get("responding", True):
             in_use |= {lun["disk"] for lun in session["known_luns"]}
-    hosts = {
-        failover["from"] for failover in report["failovers"] if failover["disk"] in in_use
-    } & with_lost_path
+    hosts = {failover["from"] for failover in report["failovers"] if failover["disk"] in in_use}
+    hosts &= with_lost_path
     for disk in report["disks"]:
         for registration in disk["reservations"]["registrations"]:
             is_validator = registration["initiator_port"] in disk.get("validator_ports", ())
@@ -230,9 +229,8 @@ def _print_disks(
     titles = ("Disk", "Size", "Used", "Free", "Latency", "Owner", "Registered")
     print_table(titles, rows, console, borders=False)
     for disk in disks:
-        if hosts := ", ".join(
-            names.get(initiator, initiator) for initiator in disk.get("write_cache_off_by", ())
-        ):
+        initiators = disk.get("write_cache_off_by", ())
+        if hosts := ", ".join(names.get(initiator, initiator) for initiator in initiators):
             text = f'The write cache of disk "{disk["name"]}" was turned off by {hosts}.'
             console.print(plain(text), soft_wrap=True)
 

@@ -61,11 +61,10 @@ class PeerPolicy:
         found = targets.visible_authentications(initiator_name, address)
         if not found and not targets.visible_targets(initiator_name, address):
             raise LoginError(LoginStatus.AUTHORIZATION_FAILURE, _NOT_ALLOWED)
-        return tuple(
-            dict.fromkeys(
-                credential for authentication in found for credential in credentials(authentication)
-            )
-        )
+        accepted: list[Credentials] = []
+        for authentication in found:
+            accepted += credentials(authentication)
+        return tuple(dict.fromkeys(accepted))
 
     def target_options(self, initiator_name: str, target_name: str) -> LoginOptions:
         """Return the options of a target that allows the initiator. Raises LoginError."""

@@ -108,11 +108,8 @@ class PortalError(Exception):
 
 def overlaps(endpoint: Endpoint, other: Endpoint) -> bool:
     """Return whether listeners on these endpoints would accept some of the same connections."""
-    if (
-        not endpoint.port
-        or endpoint.port != other.port
-        or (":" in endpoint.host) != (":" in other.host)
-    ):
+    is_same_family = (":" in endpoint.host) == (":" in other.host)
+    if not endpoint.port or endpoint.port != other.port or not is_same_family:
         return False
     hosts = {parse_host(endpoint.host), parse_host(other.host)}
     return len(hosts) == 1 or not hosts.isdisjoint(("0.0.0.0", "::"))

@@ -85,16 +85,13 @@ class Tree:
         write_atomically(directory / MANIFEST, names.encode())
         for parent in {file.parent for file in self.files}:
             (directory / parent).mkdir(parents=True, exist_ok=True)
+
+        def copy(file: Path) -> None:
+            _write(directory / file, _read(self.root / file))
+
         pool = ThreadPoolExecutor(_THREADS)
         try:
-            list(
-                pool.map(
-                    lambda relative_path: _write(
-                        directory / relative_path, _read(self.root / relative_path)
-                    ),
-                    self.files,
-                )
-            )
+            list(pool.map(copy, self.files))
         finally:
             pool.shutdown(cancel_futures=True)
 

@@ -86,13 +86,10 @@ def _backups(config: Config) -> Iterator[_Use]:
     for folder in known_destinations(config):
         with suppress(StorageError):
             families, total = set(), 0
-            for image in (
-                backup_image
-                for old in backups_in(folder)[::-1]
-                for backup_image in old.images.values()
-            ):
-                family = (image.disk, image.entry.family or image.backup.path)
-                with suppress(OSError):
-                    total += image.used_bytes(has_base=family in families)
-                    families.add(family)
+            for backup in reversed(backups_in(folder)):
+                for image in backup.images.values():
+                    family = (image.disk, image.entry.family or image.backup.path)
+                    with suppress(OSError):
+                        total += image.used_bytes(has_base=family in families)
+                        families.add(family)
             yield folder, {"backups": total}

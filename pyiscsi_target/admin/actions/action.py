@@ -255,10 +255,10 @@ def fields_of(action: type[Action]) -> Iterator[tuple[str, FieldInfo]]:
 
 def annotation_of(field: FieldInfo, mark: type[T]) -> T | None:
     """Return the field's last annotation of type `mark`, if it has one."""
-    return next(
-        (annotation for annotation in reversed(field.metadata) if isinstance(annotation, mark)),
-        None,
-    )
+    for annotation in reversed(field.metadata):
+        if isinstance(annotation, mark):
+            return annotation
+    return None
 
 
 def option_of(name: str, field: FieldInfo) -> str | None:

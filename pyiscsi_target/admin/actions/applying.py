@@ -161,12 +161,8 @@ def _check_next_start(
     findings = next_start_findings(before, after, base_dir_of(context.file))
     is_blocked = force is False and not revokes_access(before, after)
     blocking = [finding for finding in findings if finding.needs_force and is_blocked]
-    _warn(
-        context,
-        edited.with_access_warnings(
-            finding.text for finding in findings if finding not in blocking
-        ),
-    )
+    warnings = [finding.text for finding in findings if finding not in blocking]
+    _warn(context, edited.with_access_warnings(warnings))
     return [*map(why_force, blocking)]
 
 

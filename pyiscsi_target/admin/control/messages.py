@@ -60,11 +60,8 @@ def answer_in(line: bytes) -> Json:
     """Parse a response. Raises ControlError if the request was rejected."""
     response: Json = json.loads(line)
     if "error" in response:
-        kind = next(
-            (known_kind for known_kind in ErrorKind if known_kind == response.get("error_kind")),
-            None,
-        )
-        error = ControlError(str(response["error"])).of_kind(kind or ErrorKind.FAILED)
+        matching = (kind for kind in ErrorKind if kind == response.get("error_kind"))
+        error = ControlError(str(response["error"])).of_kind(next(matching, ErrorKind.FAILED))
         remedies = response.get("remedies", ())
         error.remedies = [Remedy(**remedy) for remedy in remedies if remedy["action"] in COMMANDS]
         raise error

@@ -120,9 +120,8 @@ class BackupRequests:
 
         if request.dry_run:
             identities = await run_in_thread(partial(_load, state, [DOCUMENT]))
-            answer = response(
-                {selected: False for selected in disks if selected.unit.store.is_ready}, identities
-            )
+            ready_disks = [selected for selected in disks if selected.unit.store.is_ready]
+            answer = response(dict.fromkeys(ready_disks, False), identities)
             changed = {
                 selected.name: selected.tracker.changed_bytes(request.destination)
                 for selected in disks

@@ -92,11 +92,9 @@ async def answer_connect(running: RunningConfig, request: ConnectRequest) -> Jso
 
 def suggested_chap(target: TargetConfig) -> tuple[InitiatorRule | None, ChapConfig | None]:
     """Return the newest secret of the target, or else of the first rule that has one."""
-    rule = (
-        None
-        if target.chap
-        else next((allowed for allowed in target.initiators if allowed.chap), None)
-    )
+    rule = None
+    if not target.chap:
+        rule = next((allowed for allowed in target.initiators if allowed.chap), None)
     return rule, next(reversed((rule or target).chap), None)
 
 

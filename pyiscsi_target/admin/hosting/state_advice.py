@@ -67,14 +67,8 @@ class _ServedImages:
         image = Path(str(here.path))
         former = self._by_mark.get(file_mark(image))  # its file may have been renamed too
         if former is None and self._paths & {here.path, here.relative}:
-            former = next(
-                (
-                    known_name
-                    for known_name in self._known.names_of(image)
-                    if known_name in self._served
-                ),
-                None,
-            )
+            known_names = self._known.names_of(image)
+            former = next((known for known in known_names if known in self._served), None)
         if former is None or name not in self.records:
             return former
         return None if self.records[name].seed == self.records[former].seed else former

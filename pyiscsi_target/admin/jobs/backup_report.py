@@ -272,11 +272,10 @@ def _destination(
         unavailable = str(error)
     chains = Chains()
     lock = (folder.parent if is_backup(folder) else folder) / VERIFY_LOCK
+    has_manifest = any(backup.manifest for backup in backups)
     return {
         "folder": str(folder),
-        "format": remembered_format(backups)
-        if any(stored_backup.manifest for stored_backup in backups)
-        else None,
+        "format": remembered_format(backups) if has_manifest else None,
         "running": running or is_locked(lock),
         "error": INTERRUPTED
         if results.running and not running

@@ -77,14 +77,9 @@ class _Queue:
         for (old, new), what in self.takeovers.items():
             text = f"{new} has taken over {', '.join(what[:ENTRIES_MAX])} from {old}."
             entries.append(Entry(one_line(shorten(text, names)), Severity.WARNING))
-        begun, ended = (
-            summary(
-                queued_alert
-                for queued_alert in queue
-                if (queued_alert.kind, queued_alert.cause) != (_FAILED, name)
-            )
-            for queue in (self.begun, self.ended)
-        )
+        own_failure = _FAILED, name
+        begun = summary(alert for alert in self.begun if (alert.kind, alert.cause) != own_failure)
+        ended = summary(alert for alert in self.ended if (alert.kind, alert.cause) != own_failure)
         # The first entry becomes the subject.
         critical = [_entry_of(alert, names) for alert in begun if alert.level == CRITICAL]
         warnings = [_entry_of(alert, names) for alert in begun if alert.level != CRITICAL]
@@ -137,17 +132,12 @@ class Notifier:
         if not (names := self.recipients()):
             return
         queue, last_run = self._queue, self.last_run
-        begun = [
-            begun_alert
-            for begun_alert in begun
-            if not (last_run and last_run.is_repeat(begun_alert.kind))
-        ]
+        if last_run:
+            begun = [alert for alert in begun if not last_run.is_repeat(alert.kind)]
         for queued, alerts in ((queue.begun, begun), (queue.ended, ended)):
-            queued.extend(
-                new_alert
-                for new_alert in alerts
-                if new_alert.kind != _FAILED or names - {new_alert.cause}
-            )
+            for alert in alerts:
+                if alert.kind != _FAILED or names - {alert.cause}:
+                    queued.append(alert)
             del queued[KEPT_MAX:]
         for event in events:
             if event["event"] == "takeover":
@@ -247,12 +237,10 @@ class Notifier:
         if self._queue == _Queue():
             self._pending.clear()
         recipients, names = self.recipients(), self.short_names(queue.initiators())
-        await asyncio.gather(
-            *(
-                self._deliver_to(recipient, queue.entries(recipient, names))
-                for recipient in recipients
-            )
-        )
+        deliveries = [
+            self._deliver_to(recipient, queue.entries(recipient, names)) for recipient in recipients
+        ]
+        await asyncio.gather(*deliveries)
         self._backlogs = {
             name: backlog for name, backlog in self._backlogs.items() if name in recipients
         }
@@ -264,11 +252,8 @@ class Notifier:
     async def _deliver_to(self, name: str, new: list[Entry]) -> None:
         """Send each target of a recipient the new entries and its own backlog."""
         old = {ALL: [], **(self._backlogs[name].entries if name in self._backlogs else {})}
-        if not (
-            entries := {
-                target: [*new, *backlog] for target, backlog in old.items() if new or backlog
-            }
-        ):
+        entries = {target: [*new, *backlog] for target, backlog in old.items() if new or backlog}
+        if not entries:
             return
         if not (failures := await self._send(name, entries)):
             self._backlogs.pop(name, None)

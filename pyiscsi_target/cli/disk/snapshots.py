@@ -115,9 +115,9 @@ def _rows(found: list[Json]) -> Iterator[tuple[str, ...]]:
         if (snapshot := by_name.get(name)) is None:
             yield f"{indent}Now", "", "", "", ""
             continue
-        note = (
-            f"(kept) {snapshot['description']}" if snapshot["exempt"] else snapshot["description"]
-        )
+        note = snapshot["description"]
+        if snapshot["exempt"]:
+            note = f"(kept) {note}"
         yield (
             f"{indent}{name}",
             local_time(snapshot["taken"]),

@@ -76,13 +76,8 @@ class Previews:
         preview_id = secrets.token_urlsafe()
         self._entries[preview_id] = _Entry(preview)
         if len(self._entries) > PREVIEWS_MAX:
-            del self._entries[
-                next(
-                    key
-                    for key, preview_entry in self._entries.items()
-                    if not preview_entry.is_running
-                )
-            ]
+            oldest = next(key for key, entry in self._entries.items() if not entry.is_running)
+            del self._entries[oldest]
         return preview_id, preview
 
     async def _dry_run(self, action: Action) -> Preview:

@@ -91,9 +91,9 @@ class DeleteImage(Action):
                 f'no detached image belongs to a disk "{self.name}"; the detached disks are:'
                 f" {listed(sorted(images.by_name))}"
             ).of_kind(ErrorKind.NOT_FOUND)
-        snapshots = (
-            [snapshot.path for snapshot in list_snapshots(image.path)] if self.snapshots else []
-        )
+        snapshots = []
+        if self.snapshots:
+            snapshots = [snapshot.path for snapshot in list_snapshots(image.path)]
         if (why := images.why_kept(image, snapshots)) is not None:
             raise ControlError(f"{image.path}: not deleted, because {why}")
         return [image.path, *snapshots]

@@ -82,11 +82,9 @@ class ChangeDisc(Action):
         context = replace(context, reopened_disks=(name,))  # its file may have been overwritten
         path, needs = checked_disc(self.image or NO_DISC, config, context)
         status = current_status(config)
-        served = (
-            next((disk for disk in status["disks"] if disk["name"] == name), None)
-            if status
-            else None
-        )
+        served = None
+        if status:
+            served = next((disk for disk in status["disks"] if disk["name"] == name), None)
         if served and served["locked_by"]:
             context.inform(
                 logging.WARNING,

@@ -55,11 +55,8 @@ class Rename(Action):
         if context.dry_run:
             own = change("changed", Subject("disk", disk), [Difference("name", disk, self.name)])
             plan = make_plan(config, new, dict.fromkeys(config.disks, DiskUse(None)), ())
-            others = (
-                reported
-                for planned in plan.changes
-                if (reported := planned.report())["kind"] != "disk"
-            )
+            reports = [planned.report() for planned in plan.changes]
+            others = [report for report in reports if report["kind"] != "disk"]
             return Outcome(changes=(own, *others), result=facts)
         with renamed(config, disk, self.name) as state, context.edit() as edit:
             rename_disk(edit.document, disk, self.name)

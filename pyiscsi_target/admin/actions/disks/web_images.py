@@ -126,9 +126,8 @@ def _directories(config: Config, file: Path) -> list[Path]:
     for_new = directories_for_new_images(config, file)
     if (file.parent / DEFAULT_DIRECTORY).is_dir():
         for_new.append(file.parent / DEFAULT_DIRECTORY)
-    return [
-        *dict.fromkeys(directory.resolve() for directory in (*(in_use or [file.parent]), *for_new))
-    ]
+    directories = (in_use or [file.parent]) + for_new
+    return [*dict.fromkeys(directory.resolve() for directory in directories)]
 
 
 def free_images(config: Config, file: Path) -> list[str]:
@@ -140,9 +139,8 @@ def free_images(config: Config, file: Path) -> list[str]:
 
 def _unused_images(config: Config, file: Path) -> Iterator[Path]:
     discs = (image_path(disk.path, file.parent) for disk in config.disks.values() if disk.cdrom)
-    used = disk_files(file) - {
-        os.path.realpath(disc) for disc in discs if disc
-    }  # drives share them
+    # Drives can share a disc.
+    used = disk_files(file) - {os.path.realpath(disc) for disc in discs if disc}
     for directory in _directories(config, file):
         with suppress(OSError), os.scandir(directory) as entries:
             for entry in entries:

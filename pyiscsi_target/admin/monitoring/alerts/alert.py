@@ -156,15 +156,9 @@ def summary(alerts: Iterable[Alert]) -> list[Alert]:
         if alert.kind == "initiator_refused":  # discovery and logins, over any number of paths
             key = alert.kind, alert.initiator
         elif KINDS[alert.kind].spreads:
-            key = (
-                alert.kind,
-                alert.initiator,
-                alert.port,
-                alert.remedy,
-                str(alert.command),
-                alert.cause,
-            )
-            key = key, alert.ended_because
+            subject = alert.kind, alert.initiator, alert.port
+            advice = alert.remedy, str(alert.command)
+            key = subject, advice, alert.cause, alert.ended_because
         entries.setdefault(key, []).append(alert)
     return [_merged(same) for same in entries.values()]
 
