@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from pathlib import Path
 from typing import Any, ClassVar, Protocol, Self
 
 from ..util.errors import ErrorKind, ExpectedError
@@ -48,17 +49,33 @@ class ImageKind(Enum):
 class StorageError(ExpectedError):
     """An operation on a store failed. `OSError` never leaves `storage/`.
 
-    `fault` is the reason, and `offset_bytes` its location, if known. The message includes
-    the file name.
+    `fault` classifies the failure, and `offset_bytes` is its location, if known. The message
+    includes the file name. An error of opening, locking or reading a file passes that name as
+    `subject`, so that a report about the file can omit it (`message_about`).
     """
 
     is_permanent = False  # the operation keeps failing until the store is reopened
 
-    def __init__(self, fault: StorageFault, message: str, offset_bytes: int | None = None) -> None:
-        super().__init__(message)
+    def __init__(
+        self,
+        fault: StorageFault,
+        message: str,
+        offset_bytes: int | None = None,
+        *,
+        subject: str | Path | None = None,
+    ) -> None:
+        super().__init__(message if subject is None else f"{subject}: {message}")
+        self._subject = subject
+        self._reason = message
         self.fault = fault
         self.kind = _ERROR_KINDS.get(fault, ErrorKind.FAILED)
         self.offset_bytes = offset_bytes
+
+    def message_about(self, file: str | Path) -> str:
+        """Return the message without its subject if that is `file`. A parent's name is kept."""
+        if self._subject is not None and str(self._subject) == str(file):
+            return self._reason
+        return str(self)
 
 
 class NoThread(StorageError):

@@ -31,11 +31,11 @@ def require_not_partly_deleted(path: Path, child: Path | None) -> None:
         return
     remedy = Remedy("Delete snapshot", "delete-snapshot", {"snapshot": name, "disk": str(image)})
     message = (
-        f"{path}: cannot be used, because this snapshot is partly deleted and may mix two points"
+        "cannot be used, because this snapshot is partly deleted and may mix two points"
         " in time; use another snapshot, and to finish the deletion (with the disk's name instead"
         f" of its file if it is served), run: {remedy}"
     )
-    raise StorageError(StorageFault.INVALID, message).with_remedy(remedy)
+    raise StorageError(StorageFault.INVALID, message, subject=path).with_remedy(remedy)
 
 
 def _belongs_to(child: Path, image: Path) -> bool:

@@ -110,8 +110,9 @@ def require_format(path: Path, image_format: ImageFormat, option: str) -> None:
     if path.suffix.lower() == ".vhds" and image_format is ImageFormat.RAW and path.is_file():
         raise StorageError(
             StorageFault.INVALID,
-            f"{path}: is a VHD Set, which only describes a disk; use the .avhdx file next to it,"
+            "is a VHD Set, which only describes a disk; use the .avhdx file next to it,"
             " which contains the data",
+            subject=path,
         )
     head, tail = _head_and_tail(path)
     found = _container_in(head, tail, image_format)
@@ -121,15 +122,17 @@ def require_format(path: Path, image_format: ImageFormat, option: str) -> None:
         named = image_format.name
         raise StorageError(
             StorageFault.INVALID,
-            f"{path}: is not a {named}, despite its extension; if it is a raw disk, rename it to"
+            f"is not a {named}, despite its extension; if it is a raw disk, rename it to"
             f" end in {ImageFormat.RAW.value} or use {option.format('raw')}; if it was a {named},"
             " it is damaged: restore it from a backup",
+            subject=path,
         )
     if found is None and image_format is ImageFormat.RAW and is_text_file(path):
         raise StorageError(
             StorageFault.INVALID,
-            f"{path}: is a text file, not a disk, and an initiator would overwrite it; if it really"
+            "is a text file, not a disk, and an initiator would overwrite it; if it really"
             f" is a disk, use {option.format('raw')}",
+            subject=path,
         )
     if found is None or found.format is image_format:
         return
@@ -144,8 +147,9 @@ def require_format(path: Path, image_format: ImageFormat, option: str) -> None:
         remedy = f"if it is one, rename it to end in {found.format.value} or use {own}"
     raise StorageError(
         StorageFault.INVALID,
-        f"{path}: looks like a {found.name} image, but its name indicates {expected}; {remedy}; if"
+        f"looks like a {found.name} image, but its name indicates {expected}; {remedy}; if"
         f" it really is {expected}, use {option.format(expected)}",
+        subject=path,
     )
 
 
@@ -164,8 +168,9 @@ def _require_no_archive(path: Path, head: bytes, option: str) -> None:
     remedy = found.remedy.format(path=shell.quote(str(path)), new=shell.quote(str(_unpacked(path))))
     raise StorageError(
         StorageFault.INVALID,
-        f"{path}: is a {found.name}, not a disk, and would appear blank to initiators; {remedy}; if"
+        f"is a {found.name}, not a disk, and would appear blank to initiators; {remedy}; if"
         f" it really is a disk, use {option}",
+        subject=path,
     )
 
 

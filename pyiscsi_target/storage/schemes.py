@@ -138,4 +138,4 @@ def check_scheme(path: str) -> None:
 
 
 def invalid(name: str, message: str) -> StorageError:
-    return StorageError(StorageFault.INVALID, f"{name}: {message}")
+    return StorageError(StorageFault.INVALID, message, subject=name)

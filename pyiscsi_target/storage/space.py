@@ -121,8 +121,8 @@ class SpacePlan:
                 facts += f", and {format_size(reserve_bytes)} must stay free for the server's disks"
             if reserve_bytes > least_reserve_bytes(total_bytes):
                 facts += ", which their setting space_warning decides"
-            message = f"{self.path}: not enough space for {self.purpose}: {facts}; {self.advice}"
-            raise StorageError(StorageFault.OUT_OF_SPACE, message)
+            message = f"not enough space for {self.purpose}: {facts}; {self.advice}"
+            raise StorageError(StorageFault.OUT_OF_SPACE, message, subject=self.path)
 
     def _spend(self, length_bytes: int) -> bool:
         self._credit_bytes -= max(length_bytes, _MIN_WRITE_BYTES)

@@ -135,7 +135,7 @@ def _read_disk_path(value: object, info: ValidationInfo) -> str:
     try:
         schemes.check_scheme(path)
     except StorageError as error:
-        raise ValueError(f"is not a valid path: {str(error).removeprefix(f'{path}: ')}") from None
+        raise ValueError(f"is not a valid path: {error.message_about(path)}") from None
     with _known_home():
         image = schemes.image_path(path, base_dir)
         if image is not None:

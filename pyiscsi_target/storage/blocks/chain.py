@@ -42,8 +42,8 @@ class ParentPaths:
 class MissingParent(StorageError):
     """A child's parent does not exist. `parent` is the first path at which it would be found."""
 
-    def __init__(self, message: str, parent: Path | None) -> None:
-        super().__init__(StorageFault.MISSING, message)
+    def __init__(self, message: str, child: Path, parent: Path | None) -> None:
+        super().__init__(StorageFault.MISSING, message, subject=child)
         self.parent = parent
 
 
@@ -51,7 +51,7 @@ class ForbiddenParent(StorageError):
     """The `parent` of the image `child` exists, but not in an allowed directory."""
 
     def __init__(self, message: str, child: Path, parent: Path) -> None:
-        super().__init__(StorageFault.INVALID, message)
+        super().__init__(StorageFault.INVALID, message, subject=child)
         self.child, self.parent = child, parent
 
 
@@ -92,10 +92,10 @@ class Chain:
         """
         if self.depth >= MAX_DEPTH:
             message = (
-                f"{self.path}: more than {MAX_DEPTH} files in the chain of parents; each snapshot"
+                f"more than {MAX_DEPTH} files in the chain of parents; each snapshot"
                 " adds one: delete an old one, or flatten the disk (`disk convert`)"
             )
-            raise StorageError(StorageFault.INVALID, message)
+            raise StorageError(StorageFault.INVALID, message, subject=self.path)
         tried: list[Path] = []
         forbidden: list[Path] = []
         for candidate in _candidates(self.path, paths):
@@ -111,11 +111,11 @@ class Chain:
         if forbidden:
             raise self._forbidden(forbidden[0])
         if denial := _first_denial(tried):
-            message = f"{self.path}: its parent {paths.name!r} cannot be reached: {denial}"
-            raise StorageError(StorageFault.MISSING, message)
+            message = f"its parent {paths.name!r} cannot be reached: {denial}"
+            raise StorageError(StorageFault.MISSING, message, subject=self.path)
         where = ", ".join(map(str, tried)) or "nowhere: no path is recorded"
-        message = f"{self.path}: its parent {paths.name!r} is missing; looked for {where}"
-        raise MissingParent(message, next(iter(tried), None))
+        message = f"its parent {paths.name!r} is missing; looked for {where}"
+        raise MissingParent(message, self.path, next(iter(tried), None))
 
     def _allows(self, parent: Path) -> bool:
         """Return whether the file, with links resolved, is in an allowed directory."""
@@ -127,7 +127,7 @@ class Chain:
     def _forbidden(self, parent: Path) -> StorageError:
         folder = str(parent.resolve().parent)
         message = (
-            f"{self.path}: its parent {parent} is in a directory where parents are not allowed; if"
+            f"its parent {parent} is in a directory where parents are not allowed; if"
             f" the image may read it, add {folder!r} to parent_folders in the [server] section of"
             f" the config, or pass this to a disk command: --parent-folder {shell.quote(folder)}"
         )
@@ -135,8 +135,8 @@ class Chain:
 
     def _descend(self, parent: Path) -> "Chain":
         if _identity(parent) in self._seen:
-            message = f"{self.path}: its parent {parent} is also one of its children"
-            raise StorageError(StorageFault.INVALID, message)
+            message = f"its parent {parent} is also one of its children"
+            raise StorageError(StorageFault.INVALID, message, subject=self.path)
         chain = copy(self)
         chain.child = self.path
         chain.path, chain._seen = parent, (*self._seen, _identity(parent))

@@ -57,7 +57,7 @@ def storage_error(
     """Return the `StorageError` for a failed `action`, such as "read", on the open image `name`."""
     fault = FAULTS.get(error.errno or 0, StorageFault.MEDIUM)
     where = "" if offset_bytes is None else f" at byte {offset_bytes}"
-    failure = StorageError(fault, f"{name}: {action}{where}: {reason(error)}", offset_bytes)
+    failure = StorageError(fault, f"{action}{where}: {reason(error)}", offset_bytes, subject=name)
     failure.is_permanent = error.errno in (errno.ESTALE, errno.EBADF)  # a share has lost the handle
     return failure
 
@@ -65,6 +65,6 @@ def storage_error(
 def open_error(error: OSError, name: str) -> StorageError:
     """Return the `StorageError` for an image that could not be opened or created."""
     if isinstance(error, OpenedExclusively):
-        return StorageError(StorageFault.BUSY, f"{name}: {_OPENED_EXCLUSIVELY}")
+        return StorageError(StorageFault.BUSY, _OPENED_EXCLUSIVELY, subject=name)
     fault = OPEN_FAULTS.get(error.errno or 0, StorageFault.INVALID)
-    return StorageError(fault, f"{name}: {why_refused(error) or reason(error)}")
+    return StorageError(fault, why_refused(error) or reason(error), subject=name)

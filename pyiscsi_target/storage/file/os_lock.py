@@ -69,7 +69,7 @@ def probe_image(fd: int, name: str) -> None:
 
 
 def _in_use(name: str) -> StorageError:
-    return StorageError(StorageFault.BUSY, f"{name}: in use by another process")
+    return StorageError(StorageFault.BUSY, "in use by another process", subject=name)
 
 
 def try_lock(fd: int, *, shared: bool) -> bool:

@@ -44,7 +44,7 @@ async def check_image(
             locks=locks,
         )
     except StorageError as error:
-        text = str(error).removeprefix(f"{path}: ")
+        text = error.message_about(path)
         if error.fault is StorageFault.READ_ONLY:  # opening it for writing repairs it
             return [Finding(text, Remedy.REPAIR)]
         if error.fault not in _DAMAGE or not path.exists():  # noqa: ASYNC240 (offline command)

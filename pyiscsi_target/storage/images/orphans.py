@@ -140,8 +140,8 @@ def parent_of(
             with unlocked(parent) as file:
                 if fits(file):
                     return parent
-            message = f"{image}: its parent {parent} has changed; {how_to_accept(str(image))}"
-            raise StorageError(StorageFault.INVALID, message)
+            message = f"its parent {parent} has changed; {how_to_accept(str(image))}"
+            raise StorageError(StorageFault.INVALID, message, subject=image)
     return None
 
 

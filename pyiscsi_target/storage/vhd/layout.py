@@ -343,7 +343,7 @@ class _Reader:
     def _invalid(self, what: str, offset: int, message: str, field_offset: int = 0) -> StorageError:
         where = offset + field_offset
         return StorageError(
-            StorageFault.INVALID, f"{self._name}: {what} at byte {where}: {message}", where
+            StorageFault.INVALID, f"{what} at byte {where}: {message}", where, subject=self._name
         )
 
 

@@ -21,10 +21,11 @@ def check_parent(child: Layout, child_name: str, footer: Footer, name: str) -> s
     header = child.header
     if footer.unique_id != header.parent_unique_id:
         message = (
-            f"{child_name}: its parent {name} is a different disk: its unique ID is"
-            f" {UUID(bytes=footer.unique_id)}, not {UUID(bytes=header.parent_unique_id)}"
+            f"its parent {name} is a different disk: its unique ID is"
+            f" {UUID(bytes=footer.unique_id)}, not {UUID(bytes=header.parent_unique_id)};"
+            f" {how_to_accept(child_name)}"
         )
-        raise StorageError(StorageFault.INVALID, f"{message}; {how_to_accept(child_name)}")
+        raise StorageError(StorageFault.INVALID, message, subject=child_name)
     if _time_stamp_matches(header.parent_time_stamp, footer, name):
         return None
     message = (
@@ -32,8 +33,8 @@ def check_parent(child: Layout, child_name: str, footer: Footer, name: str) -> s
         f" {footer.time_stamp}, not {header.parent_time_stamp}), so the data may be inconsistent"
     )
     if _is_by_this_program(child.footer, header):
-        message = f"{child_name}: {message}; {how_to_accept(child_name)}"
-        raise StorageError(StorageFault.INVALID, message)
+        message = f"{message}; {how_to_accept(child_name)}"
+        raise StorageError(StorageFault.INVALID, message, subject=child_name)
     return message
 
 

@@ -117,13 +117,12 @@ def _open_parent(
     file: ImageFile, layout: Layout, find_parent: FindParent | None, *, accepts: bool
 ) -> FixedVhd | VhdDisk:
     if find_parent is None:
-        message = f"{file.name}: its parent {layout.parent_paths.name!r} was not opened"
-        raise StorageError(StorageFault.INVALID, message)
+        message = f"its parent {layout.parent_paths.name!r} was not opened"
+        raise StorageError(StorageFault.INVALID, message, subject=file.name)
     parent = find_parent(layout.parent_paths)
     try:
         if not isinstance(parent, FixedVhd | VhdDisk):
-            message = f"{file.name}: its parent is not a VHD"
-            raise StorageError(StorageFault.INVALID, message)
+            raise StorageError(StorageFault.INVALID, "its parent is not a VHD", subject=file.name)
         if accepts or layout.footer.identity == parent.footer.identity:
             # Equal identities mean that the child was merged into the parent but not yet deleted,
             # so both hold the same data.

@@ -404,15 +404,15 @@ def _open_parent(
     if not metadata.has_parent:
         return None
     if find_parent is None:
-        message = f"{name}: a differencing disk, opened without its parent"
-        raise StorageError(StorageFault.MISSING, message)
+        message = "a differencing disk, opened without its parent"
+        raise StorageError(StorageFault.MISSING, message, subject=name)
     parent = find_parent(metadata.parent_paths)
     guid = tables.headers.current.data_write_guid
     problem = _parent_problem(name, parent, metadata, guid, accepts=accepts)
     if problem:
         parent.close_blocking()
-        message = f"{name}: its parent {metadata.parent_paths.name!r} {problem}"
-        raise StorageError(StorageFault.INVALID, message)
+        message = f"its parent {metadata.parent_paths.name!r} {problem}"
+        raise StorageError(StorageFault.INVALID, message, subject=name)
     return parent
 
 

@@ -78,8 +78,8 @@ def sealed(structure: bytes | bytearray) -> bytes:
 
 def damaged(name: str, structure: str, offset_bytes: int, what: str) -> StorageError:
     """Return the error for an invalid structure in the file `name`."""
-    message = f"{name}: {structure} at byte {offset_bytes}: {what}"
-    return StorageError(StorageFault.INVALID, message, offset_bytes)
+    message = f"{structure} at byte {offset_bytes}: {what}"
+    return StorageError(StorageFault.INVALID, message, offset_bytes, subject=name)
 
 
 # Section 2.2: the header section. Everything else follows it, aligned to 1 MiB.

@@ -240,10 +240,10 @@ def _replay_in_memory(file: ImageFile, log: Log, sequence: ActiveSequence) -> "O
 
 def _too_large(file: ImageFile) -> StorageError:
     message = (
-        f"{file.name}: was not closed cleanly, and its log is too large to be replayed in memory;"
+        "was not closed cleanly, and its log is too large to be replayed in memory;"
         " run `disk repair` on it with write access"
     )
-    return StorageError(StorageFault.READ_ONLY, message)
+    return StorageError(StorageFault.READ_ONLY, message, subject=file.name)
 
 
 class OverlaidFile:
@@ -338,8 +338,8 @@ class OverlaidFile:
     def _length_in_file(self, offset_bytes: int, length_bytes: int) -> int:
         """Return how many bytes of the range are in the file. Raises StorageError (SHORT)."""
         if offset_bytes + length_bytes > self.size_bytes:
-            message = f"{self.name}: ends at byte {self.size_bytes}"
-            raise StorageError(StorageFault.SHORT, message, self.size_bytes)
+            message = f"ends at byte {self.size_bytes}"
+            raise StorageError(StorageFault.SHORT, message, self.size_bytes, subject=self.name)
         return max(0, min(length_bytes, self._file_bytes - offset_bytes))
 
     def _replay(self, offset_bytes: int, into: memoryview) -> None:
@@ -372,7 +372,7 @@ class OverlaidFile:
             await self.read(*read)
 
     def _read_only_error(self) -> StorageError:
-        return StorageError(StorageFault.READ_ONLY, f"{self.name}: opened read-only")
+        return StorageError(StorageFault.READ_ONLY, "opened read-only", subject=self.name)
 
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False

@@ -72,3 +72,13 @@ def test_foreign_child_is_matched_to_its_parent_by_unique_id(tmp_path, caplog, c
     assert "parent_time_differs" in caplog.messages
     change(child, lambda footer, header: (footer, replace(header, parent_unique_id=b"x" * 16)))
     assert "is a different disk" in refused("info", child)
+
+
+def test_check_names_a_damaged_parent_but_does_not_repeat_the_name_of_the_image(chain):
+    parent, child = chain
+    assert f"{child}: {child}" not in disk("check", child).output
+    os.truncate(parent, 100)
+    assert f"{child}: {parent}: " in disk("check", child).output
+    parent.unlink()
+    assert f"{child}: its parent " in disk("check", child).output
+    assert f"{child}: {child}" not in disk("check", child).output

@@ -136,5 +136,5 @@ def _why_locked(path: Path) -> str | None:
     except OSError as error:
         return reason(error)
     except StorageError as error:
-        return str(error).removeprefix(f"{path}: ")
+        return error.message_about(path)
     return None

@@ -157,7 +157,10 @@ class BlockingFile:
             if not count:
                 self._require_intact(offset_bytes, offset_bytes + len(into))
                 raise StorageError(
-                    StorageFault.SHORT, f"{self.name}: ends at byte {offset_bytes}", offset_bytes
+                    StorageFault.SHORT,
+                    f"ends at byte {offset_bytes}",
+                    offset_bytes,
+                    subject=self.name,
                 )
             offset_bytes += count
             into = into[count:]

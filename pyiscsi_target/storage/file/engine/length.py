@@ -62,5 +62,7 @@ class FileLength:
         """Raise StorageError (SHORT) if a part of the range was lost to a truncation."""
         size_bytes = self._truncated_bytes
         if size_bytes is not None and end_bytes > size_bytes:
-            message = f"{self._name}: ends at byte {size_bytes}: it was truncated"
-            raise StorageError(StorageFault.SHORT, message, max(start_bytes, size_bytes))
+            message = f"ends at byte {size_bytes}: it was truncated"
+            raise StorageError(
+                StorageFault.SHORT, message, max(start_bytes, size_bytes), subject=self._name
+            )

@@ -68,10 +68,10 @@ class JournalFile:
 
     def _unusable(self, why: str) -> StorageError:
         message = (
-            f"{self._path}: {why}; this journal may hold the last writes to"
+            f"{why}; this journal may hold the last writes to"
             f" {self._image_path.name}, so correct that, or move it away to do without them"
         )
-        return StorageError(StorageFault.MEDIUM, message)
+        return StorageError(StorageFault.MEDIUM, message, subject=self._path)
 
     async def create(self) -> ImageFile:
         """Replace any journal that was read with an empty one. Raises StorageError."""
@@ -106,7 +106,7 @@ class JournalFile:
             why = "is mounted without its directory"
         else:
             return
-        raise StorageError(StorageFault.INVALID, f"{self._image_path}: {why}")
+        raise StorageError(StorageFault.INVALID, why, subject=self._image_path)
 
     def remove(self) -> None:
         """Delete the file that was read or created, unless it has been replaced. Never raises."""
