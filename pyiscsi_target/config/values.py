@@ -15,6 +15,7 @@ from pathlib import Path
 
 from ..iscsi.constants import ISCSI_PORT
 from ..util.os_errors import reason
+from ..util.rounding import div_round_up, round_up
 from ..util.sizes import format_number
 from ..util.sizes import format_size as format_size
 from ..util.user_text import TextFileError, nonblank_lines, read_text
@@ -93,7 +94,7 @@ def parse_disk_size(value: object, block_bytes: int = 512) -> int:
     size_bytes = parse_size(value)
     if _has_unit(value):
         if size_bytes % block_bytes:
-            return -(-size_bytes // _ROUND_BYTES) * _ROUND_BYTES
+            return round_up(size_bytes, _ROUND_BYTES)
     elif size_bytes < _SMALL_DISK_BYTES and size_bytes % 512:
         raise ValueError(f"has no unit; write '{size_bytes} GiB' or '{size_bytes} MiB'")
     return size_bytes
@@ -140,7 +141,7 @@ def parse_throughput(value: object) -> int:
     except ValueError:
         better = _in_bytes(text) or "50 MiB/s"
         raise ValueError(f"is not a throughput; write a value like {better!r}") from None
-    return -(-amount // 8) if text.endswith(_IN_BITS) else amount
+    return div_round_up(amount, 8) if text.endswith(_IN_BITS) else amount
 
 
 def throughput_warning(value: object) -> str | None:

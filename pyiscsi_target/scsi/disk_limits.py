@@ -5,6 +5,7 @@ rounds the smaller of the maximum transfer length and the maximum WRITE SAME len
 unmap granularity, and aborts if the result is zero.
 """
 
+from ..util.rounding import round_up
 from . import limits
 from .logical_unit import LogicalUnit
 
@@ -42,5 +43,4 @@ def unmap_granularity(lu: LogicalUnit) -> int:
         return 0
     store_unit_bytes = lu.store.capabilities.deallocate_granularity_bytes
     unit_bytes = min(max(store_unit_bytes, lu.block_size), limits.MAXIMUM_TRANSFER_LENGTH_BYTES)
-    units = -(-LEAST_UNMAP_GRANULARITY_BYTES // unit_bytes)
-    return units * unit_bytes // lu.block_size
+    return round_up(LEAST_UNMAP_GRANULARITY_BYTES, unit_bytes) // lu.block_size

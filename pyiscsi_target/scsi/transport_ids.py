@@ -4,6 +4,7 @@ import re
 import struct
 from dataclasses import dataclass
 
+from ..util.rounding import round_up
 from .sense import invalid_parameter_field
 
 _HEADER = struct.Struct(">BxH")  # TPID FORMAT and PROTOCOL IDENTIFIER, ADDITIONAL LENGTH
@@ -34,7 +35,7 @@ def device_name(initiator_port_name: str) -> str:
 def encode(initiator_port_name: str) -> bytes:
     """Encode the name of an initiator port, terminated and padded with zeroes."""
     name = initiator_port_name.encode()
-    length = max(_ADDITIONAL_MINIMUM, (len(name) + 1 + 3) // 4 * 4)
+    length = max(_ADDITIONAL_MINIMUM, round_up(len(name) + 1, 4))
     return _HEADER.pack(_PORT_FORMAT << 6 | _ISCSI, length) + name.ljust(length, b"\0")
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
+from ..util.rounding import div_round_up
 from ..util.sizes import format_number
 from .base import BackingStore, Buffer, Provisioning, StorageError, StorageFault, end_of
 from .blocks.buffers import all_zero, fill_zeroes
@@ -79,7 +80,7 @@ class CopyBeforeWrite:
         self._store = store
         self._scratch = scratch
         self._wanted = wanted
-        self._end = -(-store.size_bytes // BLOCK_BYTES)
+        self._end = div_round_up(store.size_bytes, BLOCK_BYTES)
         self._next = 0  # all earlier blocks have been read
         self._data_end = 0  # no need to look for holes before this block
         # It finds a reserved range before reading ahead into it makes it look like data.

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..util.permissions import give_to_owner
+from ..util.rounding import round_up
 from .base import BackingStore, ImageKind, StorageError, StorageFault
 from .blocks.chain import paths_between
 from .blocks.image_file import ImageFile
@@ -52,7 +53,7 @@ class NewImage:
         if self.format is not ImageFormat.VHDX:
             return self.size_bytes
         block_bytes = self.block_bytes or VHDX_BLOCK_BYTES[ImageKind.FIXED]
-        return -(-self.size_bytes // block_bytes) * block_bytes
+        return round_up(self.size_bytes, block_bytes)
 
 
 def require_possible(path: Path, image: NewImage) -> None:

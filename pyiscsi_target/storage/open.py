@@ -20,6 +20,7 @@ from ..log import log_event
 from ..util import shell
 from ..util.files import open_file
 from ..util.permissions import make_directories_for
+from ..util.rounding import round_up
 from .base import BackingStore, Capabilities, ImageKind, IoRoute, StorageError, StorageFault
 from .blocks.chain import Chain, ParentFolders, ParentPaths
 from .create import NewImage, create_image, require_possible
@@ -402,7 +403,7 @@ def _require_whole_blocks(name: str, size_bytes: int, request: DiskRequest) -> N
     if size_bytes % request.block_size:
         message = f"{size_bytes} bytes are not a multiple of the block size {request.block_size}"
         if os.path.isfile(name):
-            full_bytes = size_bytes + -size_bytes % request.block_size
+            full_bytes = round_up(size_bytes, request.block_size)
             fill = shell.advice(
                 posix=shell.join(["truncate", f"--size=%{request.block_size}", name]),
                 windows=shell.join(["fsutil", "file", "seteof", name, str(full_bytes)]),

@@ -8,6 +8,7 @@ outlive the process.
 from collections.abc import Sequence
 from dataclasses import replace
 
+from ..util.rounding import div_round_up
 from .base import BackingStore, Buffer, OnComplete, OpenFile
 from .blocks.image import BlockImage
 from .blocks.image_file import ImageFile
@@ -35,7 +36,7 @@ class OverlayStore(BlockImage):
             stays_thick=False,
             anchors=file.anchors,
         )
-        block_count = -(-image.size_bytes // BLOCK_BYTES)
+        block_count = div_round_up(image.size_bytes, BLOCK_BYTES)
         file.set_size_blocking(_file_offset(block_count))
         table = BlockTable(block_count, ABSENT)
         super().__init__(file, image.size_bytes, BLOCK_BYTES, capabilities, table, image)

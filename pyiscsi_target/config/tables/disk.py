@@ -20,6 +20,7 @@ from ...scsi.identifiers import (
 from ...storage import schemes
 from ...storage.directories import folders_of
 from ...storage.formats import ImageFormat, format_of
+from ...util.rounding import round_up
 from .display import Display, Group, Unit
 from .fields import (
     ConfigPath,
@@ -447,7 +448,7 @@ class DiskConfig(Section):
         if size_bytes is None and schemes.is_volatile(path):
             raise ValueError("is missing, but a RAM disk needs one; add size = '1 GiB'")
         if size_bytes is not None and size_bytes % block:
-            rounded = -(-size_bytes // block) * block
+            rounded = round_up(size_bytes, block)
             raise ValueError(f"is not a multiple of the block size {block}; use {rounded}")
         return size_bytes
 

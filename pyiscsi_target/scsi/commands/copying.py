@@ -24,6 +24,7 @@ from time import monotonic
 
 from ...storage.base import StorageError
 from ...storage.filters import FilterStore
+from ...util.rounding import div_round_up
 from .. import limits
 from ..logical_unit import LogicalUnit, units_of
 from ..reservations import Access
@@ -229,7 +230,7 @@ class _Side(Task):
         """Set the CDB to a READ or WRITE of the blocks that hold this part of the range."""
         size, start = self.lu.block_size, self.first_byte + offset
         lba = start // size
-        self.cdb = _encode(self.row.opcode, lba, -(-(start + length) // size) - lba)
+        self.cdb = _encode(self.row.opcode, lba, div_round_up(start + length, size) - lba)
 
     async def do(self, offset: int, length: int, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work` on a part of the range once admitted. Raises CopyFailed or TaskAborted."""

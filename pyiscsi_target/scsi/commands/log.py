@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from construct import BitsInteger, BitStruct, Byte, Flag, GreedyBytes, Int16ub, Prefixed, Struct
 
 from ...storage.base import QUICK_EXTENTS, Provisioning, end_of
+from ...util.rounding import div_round_up
 from ..limits import THRESHOLD_SET_BYTES
 from ..logical_unit import LogicalUnit
 from ..sense import invalid_cdb_field
@@ -176,7 +177,7 @@ async def _logical_block_provisioning(lu: LogicalUnit, task: Task) -> Parameters
     The available space is the file system's free space, if the store reports it.
     """
     mapped_bytes = await _mapped_bytes(lu, task)
-    used_sets = -(-min(mapped_bytes, lu.store.size_bytes) // THRESHOLD_SET_BYTES)
+    used_sets = div_round_up(min(mapped_bytes, lu.store.size_bytes), THRESHOLD_SET_BYTES)
     used = _resources(USED_LBA_MAPPING_RESOURCE_COUNT, used_sets, DEDICATED_TO_LOGICAL_UNIT)
     async with lu.tasks.query(task):
         available_bytes = await lu.store.available_bytes()

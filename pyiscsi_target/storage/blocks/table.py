@@ -2,6 +2,8 @@
 
 from array import array
 
+from ...util.rounding import div_round_up
+
 UNKNOWN = 0  # the format has not loaded it yet
 
 PAGE_SHIFT = 16  # 65536 blocks, 512 KiB of table
@@ -71,7 +73,7 @@ class BlockTable:
         """Change the number of blocks. New blocks have the filler value."""
         old = min(self._block_count, block_count)
         values = [page if page is not self._shared else None for page in self.pages]
-        page_count = -(-block_count >> PAGE_SHIFT) if block_count else 0
+        page_count = div_round_up(block_count, 1 << PAGE_SHIFT)
         length = block_count if page_count == 1 else 1 << PAGE_SHIFT
         self._shared = array("q", [self.filler]) * (length if page_count > 1 else 0)
         pages: list[array[int]] = []
@@ -83,5 +85,6 @@ class BlockTable:
             kept = (page or array("q"))[: max(0, old - (number << PAGE_SHIFT))]
             pages.append(kept + array("q", [self.filler]) * (length - len(kept)))
         self.pages[:] = pages
-        self._touched += bytes(max(0, (-(-block_count >> self._group_shift)) - len(self._touched)))
+        group_count = div_round_up(block_count, 1 << self._group_shift)
+        self._touched += bytes(max(0, group_count - len(self._touched)))
         self._block_count = block_count

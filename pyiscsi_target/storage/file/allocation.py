@@ -26,6 +26,7 @@ from itertools import takewhile
 from pathlib import Path
 from struct import Struct
 
+from ...util.rounding import round_up
 from ..base import Extent, Provisioning
 from .file_system import NO_COPY_ON_WRITE, SET_FLAGS, c_library, inode_flags, reports_holes_reliably
 
@@ -133,7 +134,7 @@ def can_punch(fd: int, size_bytes: int, *, becomes_sparse: bool = False) -> bool
     if sys.platform == "win32":
         return windows.is_sparse(fd) or (becomes_sparse and windows.supports_sparse(fd))
     unit = 1 << 20
-    behind = -(-size_bytes // unit) * unit
+    behind = round_up(size_bytes, unit)
     try:
         return allocate_mode(fd, PUNCH, behind, unit)
     except OSError as error:
@@ -222,8 +223,10 @@ def extents(
 
     `data` has the range's `data_runs`, if the caller already knows them.
     """
+    if data is None:
+        data = data_runs(fd, start_bytes, end_bytes)
     position = start_bytes
-    for start, end in data_runs(fd, start_bytes, end_bytes) if data is None else data:
+    for start, end in data:
         yield from _hole_extents(fd, position, start, anchors=anchors)
         yield Extent(start, end - start, Provisioning.MAPPED)
         position = end
@@ -232,11 +235,12 @@ def extents(
 
 def _hole_extents(fd: int, start_bytes: int, end_bytes: int, *, anchors: bool) -> Iterator[Extent]:
     position = start_bytes
-    for start, end in unwritten_runs(fd, start_bytes, end_bytes) if anchors else ():
-        if position < start:
-            yield Extent(position, start - position, Provisioning.DEALLOCATED)
-        yield Extent(start, end - start, Provisioning.ANCHORED)
-        position = end
+    if anchors:
+        for start, end in unwritten_runs(fd, start_bytes, end_bytes):
+            if position < start:
+                yield Extent(position, start - position, Provisioning.DEALLOCATED)
+            yield Extent(start, end - start, Provisioning.ANCHORED)
+            position = end
     if position < end_bytes:
         yield Extent(position, end_bytes - position, Provisioning.DEALLOCATED)
 

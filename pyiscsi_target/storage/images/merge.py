@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from functools import partial
 from pathlib import Path
 
+from ...util.rounding import round_up
 from ...util.tasks import uninterrupted
 from ..base import Extent, Provisioning, StorageError, StorageFault, end_of, whole_blocks
 from ..blocks.chain import ParentFolders
@@ -181,7 +182,8 @@ class Merge:
             extents = _join_holes(extents, self.parent.block_bytes)
         async for extent in extents:
             is_hole = extent.state is Provisioning.DEALLOCATED
-            for part in [extent] if is_hole else _chunks(extent):
+            parts = [extent] if is_hole else _chunks(extent)
+            for part in parts:
                 batch.append(part)
                 if is_hole:
                     hole_bytes += part.length_bytes
@@ -219,7 +221,7 @@ class Merge:
         unit, found = self._unit_bytes, list[Range]()
         for extent in batch:
             start = max(first_bytes, extent.offset_bytes // unit * unit)
-            end = -(-end_of(extent) // unit) * unit
+            end = round_up(end_of(extent), unit)
             if extent.state is not Provisioning.DEALLOCATED and start < end:
                 found.append((start, end))
                 first_bytes = end

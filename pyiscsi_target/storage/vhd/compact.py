@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from itertools import islice
 
+from ...util.rounding import div_round_up, round_up
 from ..blocks.buffers import all_zero
 from ..blocks.content import CHUNK_BYTES, first_data
 from ..blocks.image import BlockImage
@@ -47,10 +48,11 @@ async def compact(
 async def _bring_table_to_front(tables: Tables) -> None:
     """Move the block table in front of all blocks, relocating any blocks that are in the way."""
     per_sector = SECTOR // 4
-    blocks = max(-(-tables.disk_bytes // tables.block_bytes), *tables.blocks_in_file(), 0) + 1
-    entries = min(-(-blocks // per_sector) * per_sector, len(tables.blocks))
+    disk_blocks = div_round_up(tables.disk_bytes, tables.block_bytes)
+    blocks = max(disk_blocks, *tables.blocks_in_file(), 0) + 1
+    entries = min(round_up(blocks, per_sector), len(tables.blocks))
     start = tables.layout.front_bytes()
-    end = start + -(-entries * 4 // SECTOR) * SECTOR
+    end = start + round_up(entries * 4, SECTOR)
     if (at := tables.layout.header.table_offset) < end:
         if entries < len(tables.blocks):  # the disk has shrunk
             await tables.put_table(at, entries)

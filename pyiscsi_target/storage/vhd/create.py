@@ -3,6 +3,7 @@
 from dataclasses import dataclass, replace
 from uuid import uuid4
 
+from ...util.rounding import div_round_up, round_up
 from ..base import StorageError, StorageFault
 from ..blocks.chain import ParentPaths
 from ..formats import VHD_DYNAMIC_MAX_BYTES
@@ -70,16 +71,16 @@ def new_dynamic(
     footer = _new_footer(disk_type, size_bytes, VHD_DYNAMIC_MAX_BYTES)
     if parent and parent.stays_thick:
         footer = replace(footer, creator_version=STAYS_THICK_VERSION)
-    entries = -(-size_bytes // block_bytes)
+    entries = div_round_up(size_bytes, block_bytes)
     _require_blocks(block_bytes, entries)
-    table = b"\xff" * _whole_sectors(entries * 4)
+    table = b"\xff" * round_up(entries * 4, SECTOR)
     pieces = [(0, footer.pack()), (_TABLE_OFFSET, table)]
     end = _TABLE_OFFSET + len(table)
     header = Header(table_offset=_TABLE_OFFSET, max_table_entries=entries, block_size=block_bytes)
     if parent:
         locators: list[Locator] = []
         for code, data in encode_paths(parent.paths).items():
-            space = _whole_sectors(len(data))  # in bytes, like Hyper-V; VHD 1.0 specifies sectors
+            space = round_up(len(data), SECTOR)  # bytes, like Hyper-V; VHD 1.0 specifies sectors
             locators.append(Locator(code, space, len(data), end))
             pieces.append((end, data))
             end += space
@@ -112,7 +113,3 @@ def _require_blocks(block_bytes: int, entries: int) -> None:
             f"the VHD block size must be a power of two from {BLOCK_BYTES_MIN} to {BLOCK_BYTES_MAX}"
             f" bytes, not {block_bytes}",
         )
-
-
-def _whole_sectors(length_bytes: int) -> int:
-    return -(-length_bytes // SECTOR) * SECTOR

@@ -15,6 +15,7 @@ from struct import Struct
 from typing import ClassVar, NamedTuple, Self
 from urllib.parse import unquote, urlsplit
 
+from ...util.rounding import div_round_up
 from ..blocks.chain import ParentPaths
 
 SECTOR = 512
@@ -335,7 +336,7 @@ def bitmap_bytes(block_size: int) -> int:
     VHD 1.0, "Block Allocation Table and Data Blocks".
     """
     bits = block_size // SECTOR
-    return -(-bits // (8 * SECTOR)) * SECTOR
+    return div_round_up(bits, 8 * SECTOR) * SECTOR
 
 
 # Parent path encodings

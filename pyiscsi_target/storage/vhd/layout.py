@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import TypeVar
 
+from ...util.rounding import div_round_up, round_up
 from ..base import StorageError, StorageFault
 from ..blocks.chain import ParentPaths
 from .format import (
@@ -169,7 +170,7 @@ class _Reader:
         self._check_extents(extents)
         self._check_blocks(layout.table, header, extents)
         layout.metadata = tuple(
-            (extent.start_bytes, -(-extent.end_bytes // SECTOR) * SECTOR)
+            (extent.start_bytes, round_up(extent.end_bytes, SECTOR))
             for extent in extents
             if extent.what != "footer"
         )
@@ -236,7 +237,7 @@ class _Reader:
 
     def _table(self, footer: Footer, header: Header) -> array[int]:
         entries = header.max_table_entries
-        blocks = -(-footer.minimum_size_bytes // header.block_size)
+        blocks = div_round_up(footer.minimum_size_bytes, header.block_size)
         if not blocks <= entries <= MAX_BLOCKS:
             message = f"{entries} table entries, expected {blocks} to {MAX_BLOCKS}"
             raise self._header_error(footer, 28, message)
@@ -313,7 +314,7 @@ class _Reader:
     ) -> None:
         """Reject blocks that overlap the extent."""
         first = extent.start_bytes // SECTOR - sectors  # a block that starts here ends before it
-        last = -(-extent.end_bytes // SECTOR)
+        last = div_round_up(extent.end_bytes, SECTOR)
         for start in table:
             if first < start < last and start != UNUSED:
                 raise self._block_error(header, table, start, f"overlaps the {extent.what}")
@@ -367,7 +368,7 @@ def free_offsets(layout: Layout, end_bytes: int) -> list[int]:
                 break
             offsets.append(data_offset)
             position = data_offset + block
-        position = max(position, -(-end // SECTOR) * SECTOR)
+        position = max(position, round_up(end, SECTOR))
     return offsets
 
 

@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable
 
 from ...log import log_event
+from ...util.rounding import round_up
 from ..base import BackingStore, Capabilities, StorageError, StorageFault
 from ..blocks.chain import ParentPaths
 from ..blocks.image_file import ImageFile
@@ -100,7 +101,7 @@ def _repair_footers(file: ImageFile, layout: Layout) -> None:
     if layout.footer_offset is None:
         last = file.size_bytes // SECTOR * SECTOR
         fits = file.size_bytes == last and last - FOOTER_BYTES >= layout.used_end_bytes()
-        offset = last - FOOTER_BYTES if fits else -(-file.size_bytes // SECTOR) * SECTOR
+        offset = last - FOOTER_BYTES if fits else round_up(file.size_bytes, SECTOR)
         file.write_blocking(offset, footer)
         file.flush_blocking()
         layout.footer_offset = offset

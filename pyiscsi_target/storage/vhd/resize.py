@@ -5,6 +5,7 @@ and bitmap bits beyond the old end are therefore cleared, and a larger parent is
 footers receive the new size.
 """
 
+from ...util.rounding import div_round_up
 from ..base import StorageError, StorageFault
 from ..blocks.content import require_no_data
 from ..blocks.image import BlockImage
@@ -20,7 +21,7 @@ _MASK_BATCH_BYTES = 1 << 30  # of parent data to mask; a batch shares its flushe
 def require_size(name: str, size_bytes: int, block_bytes: int) -> None:
     """Raise StorageError (INVALID) if the size is invalid for a disk with this block size."""
     problem = size_problem(size_bytes, VHD_DYNAMIC_MAX_BYTES)
-    blocks = -(-size_bytes // block_bytes)
+    blocks = div_round_up(size_bytes, block_bytes)
     if not problem and blocks > MAX_BLOCKS:
         problem = f"a VHD can have at most {MAX_BLOCKS} blocks, not {blocks}"
     if problem:
@@ -36,8 +37,8 @@ async def resize(
     """
     await require_no_data(disk, disk.file.name, size_bytes, disk.size_bytes)
     # Data beyond the end of the disk must never become visible or keep its space allocated.
-    low, blocks = min(size_bytes, disk.size_bytes), -(-size_bytes // disk.block_bytes)
-    behind = range(-(-low // disk.block_bytes), len(disk.table))
+    low, blocks = min(size_bytes, disk.size_bytes), div_round_up(size_bytes, disk.block_bytes)
+    behind = range(div_round_up(low, disk.block_bytes), len(disk.table))
     if size_bytes > disk.size_bytes:
         await allocator.free(behind)
     async with disk.changing:

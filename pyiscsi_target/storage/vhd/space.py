@@ -10,6 +10,7 @@ of the file is used.
 
 import asyncio
 
+from ...util.rounding import round_up
 from ..base import StorageError, StorageFault
 from ..blocks.image_file import ImageFile
 from .format import FOOTER_BYTES, SECTOR, UNUSED, Footer
@@ -95,7 +96,7 @@ class Space:
         Raises StorageError.
         """
         async with self._lock:
-            at = -(-self._end_bytes // SECTOR) * SECTOR  # other tools may end within a sector
+            at = round_up(self._end_bytes, SECTOR)  # other tools may end within a sector
             end = at + len(structure)
             await self._file.set_size(end + FOOTER_BYTES)
             await self._file.write(end, (self.footer.pack(),))

@@ -14,6 +14,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import replace
 
+from ...util.rounding import round_up
 from ..blocks.image_file import ImageFile
 from ..blocks.layout import Piece, Source
 from ..blocks.table import UNKNOWN, BlockTable
@@ -272,7 +273,7 @@ class Tables:
         Raises StorageError.
         """
         per_sector = SECTOR // 4
-        entries = -(-entries // per_sector) * per_sector
+        entries = round_up(entries, per_sector)
         longer = self._entries + array("I", [UNUSED]) * (entries - len(self._entries))
         at = await self.space.insert(struct.pack(f">{entries}I", *longer))
         header = replace(self.layout.header, table_offset=at, max_table_entries=entries)

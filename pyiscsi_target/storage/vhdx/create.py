@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from uuid import UUID, uuid4
 
 from ... import __version__
+from ...util.rounding import round_up
 from ..base import ImageKind, StorageError, StorageFault
 from ..blocks.chain import ParentPaths
 from ..blocks.image_file import ImageFile
@@ -164,7 +165,7 @@ def create_vhdx(file: ImageFile, disk: NewDisk, *, preallocates: bool = True) ->
     if problem:
         raise StorageError(StorageFault.INVALID, f"{file.name}: {problem}")
     geometry = disk.geometry
-    bat_bytes = -(-geometry.entry_count * BAT_ENTRY_BYTES // MIB) * MIB
+    bat_bytes = round_up(geometry.entry_count * BAT_ENTRY_BYTES, MIB)
     blocks_start = disk.bat_start + bat_bytes
     is_fixed = disk.kind is ImageKind.FIXED
     payload_bytes = geometry.block_count * geometry.block_bytes if is_fixed else 0

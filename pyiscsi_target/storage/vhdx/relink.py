@@ -15,6 +15,7 @@ DataWriteGuid does not change.
 from collections.abc import Mapping
 from uuid import UUID, uuid4
 
+from ...util.rounding import round_up
 from ..base import StorageError, StorageFault
 from ..blocks.image_file import ImageFile
 from .create import pack_locator
@@ -98,7 +99,7 @@ def _new_locator(file: ImageFile, region: Span, locator: bytes) -> list[dict[int
     items, at = read_items(file, region), region.start + METADATA_TABLE_BYTES
     for item in sorted(items, key=lambda item: item.offset):
         if at + len(locator) > item.offset:
-            at = max(at, -(-(item.offset + item.length) // 8) * 8)
+            at = max(at, round_up(item.offset + item.length, 8))
     if at + len(locator) > region.end:
         raise damaged(file.name, region.name, region.start, "has no room for a Parent Locator")
     old = read_metadata(file, region).items[PARENT_LOCATOR_ITEM]

@@ -7,6 +7,7 @@ use. A single log entry then changes the size, along with the BAT's location if 
 
 from dataclasses import replace
 
+from ...util.rounding import div_round_up, round_up
 from ..base import StorageError, StorageFault
 from ..blocks.buffers import all_zero
 from ..blocks.content import require_no_data
@@ -70,7 +71,7 @@ async def _discard_beyond(
 ) -> None:
     """Free the blocks beyond the new end of the disk."""
     blocks: list[int] = []
-    async for block in tables.blocks_with_space(-(-size_bytes // disk.block_bytes)):
+    async for block in tables.blocks_with_space(div_round_up(size_bytes, disk.block_bytes)):
         blocks.append(block)
         if len(blocks) == _BATCH_BLOCKS:
             await allocator.discard(blocks)
@@ -156,7 +157,7 @@ def _set_size(disk: BlockImage, tables: Tables, size_bytes: int) -> None:
 
 async def _mask_parent(tables: Tables, parent_bytes: int, first_block: int) -> None:
     """Make new blocks of a child read as zeroes where a larger parent has data."""
-    parent_blocks = -(-parent_bytes // tables.bat.geometry.block_bytes)
+    parent_blocks = div_round_up(parent_bytes, tables.bat.geometry.block_bytes)
     end_block = min(len(tables.blocks), parent_blocks)
     for first in range(first_block, end_block, _BATCH_BLOCKS):
         blocks = range(first, min(first + _BATCH_BLOCKS, end_block))
@@ -191,7 +192,7 @@ async def _copy_bat(tables: Tables, entry_count: int) -> Span:
 
     The old region is not reused until the file is reopened, because the log may still write to it.
     """
-    length = -(-entry_count * BAT_ENTRY_BYTES // MIB) * MIB
+    length = round_up(entry_count * BAT_ENTRY_BYTES, MIB)
     old, used = tables.bat.region, tables.bat.geometry.entry_count * BAT_ENTRY_BYTES
     data_offset = await tables.space.take(length)
     try:
@@ -215,7 +216,7 @@ async def compact_bat(tables: Tables) -> None:
     Expanding the disk may have moved the BAT to the end of the file. Raises StorageError.
     """
     old, entry_count = tables.bat.region, tables.bat.geometry.entry_count
-    length = -(-entry_count * BAT_ENTRY_BYTES // MIB) * MIB
+    length = round_up(entry_count * BAT_ENTRY_BYTES, MIB)
     gap = await tables.space.take_below(length, old.start)
     if gap is not None:  # `_copy_bat` takes it again, as the first clean range
         tables.space.free(gap, length, clean=True)

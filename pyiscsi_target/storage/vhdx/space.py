@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 
+from ...util.rounding import div_round_up
 from ..base import StorageError
 from ..blocks.image_file import ImageFile
 from .format import MIB
@@ -79,7 +80,7 @@ class SpaceMap:
 
     def cut(self, end_bytes: int) -> None:
         """Drop everything beyond the new end of the file."""
-        del self._map[-(-end_bytes // MIB) :]
+        del self._map[div_round_up(end_bytes, MIB) :]
 
     def gaps(self, end_bytes: int) -> Iterator[tuple[int, int]]:
         """Yield (start, length) of the ranges below `end_bytes` that are neither used nor clean."""

@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 
+from ...util.rounding import div_round_up, round_up
 from ..base import FlushFailed, StorageError, StorageFault
 from ..blocks.image_file import ImageFile
 from ..blocks.layout import Piece, Source
@@ -365,10 +366,10 @@ class Tables:
         """
         header, geometry = self.headers.current, self.bat.geometry
         await self.file.reserve(header.log_offset, header.log_length)
-        bat_bytes = -(-geometry.entry_count * BAT_ENTRY_BYTES // MIB) * MIB
+        bat_bytes = round_up(geometry.entry_count * BAT_ENTRY_BYTES, MIB)
         await self.file.reserve(self.bat.region.start, bat_bytes)
         chunk_bytes = geometry.chunk_ratio * geometry.block_bytes
-        for chunk in range(start_bytes // chunk_bytes, -(-end_bytes // chunk_bytes)):
+        for chunk in range(start_bytes // chunk_bytes, div_round_up(end_bytes, chunk_bytes)):
             if file_offset := self.bitmaps.offsets[chunk]:
                 await self.file.reserve(file_offset, BITMAP_BYTES)
 
@@ -392,7 +393,7 @@ class Tables:
         geometry = self.bat.geometry
         first = geometry.index(geometry.block_count) // ENTRIES_PER_SECTOR
         sectors: dict[int, bytes] = {}
-        for number in range(first, -(-entry_count // ENTRIES_PER_SECTOR)):
+        for number in range(first, div_round_up(entry_count, ENTRIES_PER_SECTOR)):
             at = number * ENTRIES_PER_SECTOR
             offset, sector = self.bat.offset(at), bytearray(LOG_SECTOR_BYTES)
             await self.file.read(offset, memoryview(sector))
