@@ -81,7 +81,9 @@ def advise_values(data: dict[str, Any]) -> Iterator[Message]:
             )
         for index, rule in enumerate(target.get("initiators", ())):
             text = rule.get("name", "") if isinstance(rule, dict) else rule
-            for pattern in iscsi_names.copied_names(text) if ":.*" in text else ():
+            if ":.*" not in text:
+                continue
+            for pattern in iscsi_names.copied_names(text):
                 if pattern.endswith(":.*"):
                     yield (
                         ("targets", name, "initiators", index),
@@ -149,7 +151,9 @@ def _notification_program(words: tuple[str, ...]) -> Iterator[Message]:
 
 
 def _cached_despite_failover(config: Config) -> Iterator[Message]:
-    for name, disk in config.disks.items() if config.server.moves else ():
+    if not config.server.moves:
+        return
+    for name, disk in config.disks.items():
         if disk.write_cache and not (disk.read_only or disk.is_volatile):
             yield (
                 ("disks", name, "write_cache"),
@@ -190,8 +194,9 @@ def _large_vhds(config: Config) -> Iterator[Message]:
 def _stale_jobs(config: Config) -> Iterator[Message]:
     remedy = "so its runs will fail; correct the job with `schedule change`"
     for name, job in config.snapshot_jobs.items():
-        for disk in (listed for listed in job.disks if listed not in config.disks):
-            yield ("snapshot_jobs", name, "disks"), f'lists the unknown disk "{disk}", {remedy}'
+        for disk in job.disks:
+            if disk not in config.disks:
+                yield ("snapshot_jobs", name, "disks"), f'lists the unknown disk "{disk}", {remedy}'
         if job.target is not None and job.target not in config.targets:
             yield ("snapshot_jobs", name, "target"), f"is an unknown target, {remedy}"
 

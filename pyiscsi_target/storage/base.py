@@ -173,8 +173,10 @@ def whole_blocks(extents: Sequence[Extent], block_bytes: int, end_bytes: int) ->
     """
     end = end_of(extents[-1])
     rest = Extent(end, min(-end % block_bytes, end_bytes - end), Provisioning.MAPPED)
+    if rest.length_bytes:
+        extents = (*extents, rest)
     found: list[Extent] = []
-    for extent in (*extents, rest) if rest.length_bytes else extents:
+    for extent in extents:
         start = extent.offset_bytes // block_bytes * block_bytes
         if found and start < end_of(found[-1]):
             start = _settle_shared(found, extent, start)

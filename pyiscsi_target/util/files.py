@@ -258,7 +258,8 @@ def _change(attempt: Callable[[], object], source: Path, target: Path, timeout_s
         retry(attempt, timeout_s)
     except OSError as error:
         if _code(error) in (_ACCESS_DENIED, *_IN_USE):
-            for path in target.rglob("*") if target.is_dir() else (target,):
+            files = target.rglob("*") if target.is_dir() else (target,)
+            for path in files:
                 if _is_open(path):
                     raise FileInUse(path) from error
         if _code(error) in _IN_USE:

@@ -74,7 +74,8 @@ class Remedy:
             if name in _SECRET_OPTIONS:
                 words.append(_SECRET_OPTIONS[name])
                 continue
-            for argument in value if isinstance(value, list) else [value]:
+            arguments = value if isinstance(value, list) else [value]
+            for argument in arguments:
                 words.append(f"--{name.replace('_', '-')}")
                 if name == "set" and "=" not in argument:
                     words.append(f"{argument}=VALUE")

@@ -22,7 +22,8 @@ class SimilarNames:
         """Yield the existing paths whose names resemble the missing `path`. Blocking."""
         if os.path.lexists(path) or path == path.parent:  # an unavailable drive or share
             return
-        for folder in [path.parent] if path.parent.is_dir() else self.of(path.parent):
+        folders = [path.parent] if path.parent.is_dir() else self.of(path.parent)
+        for folder in folders:
             for name in self._names_in(folder).get(_folded(path.name), ()):
                 if os.path.lexists(folder / name):
                     yield folder / name

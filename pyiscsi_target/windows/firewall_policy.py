@@ -92,9 +92,8 @@ class Policy:
 
 def _applies(rule: Rule, port: int, wanted: Mapping[str, Sequence[str]]) -> bool:
     ranges = [value.split("-") for key in _PORTS for value in rule.get(key, ())]
-    numeric = [
-        bounds for bounds in ranges if all(map(str.isdecimal, bounds))
-    ]  # not keywords such as RPC
+    # A port can also be a keyword, such as RPC.
+    numeric = [bounds for bounds in ranges if all(map(str.isdecimal, bounds))]
     return (
         _FOR_APPS.isdisjoint(rule)
         and all({*rule.get(key, values)} & {*values} for key, values in wanted.items())

@@ -147,8 +147,11 @@ def _pairs(text: str) -> list[str]:
 
 def _mask(text: str) -> int:
     mask = 0
-    for part in [int(text, 16)] if text.startswith("0x") else map(_right, _pairs(text)):
-        mask |= part
+    if text.startswith("0x"):
+        mask = int(text, 16)
+    else:
+        for pair in _pairs(text):
+            mask |= _right(pair)
     for generic, specific in _GENERIC.items():
         if mask & generic:
             mask |= specific

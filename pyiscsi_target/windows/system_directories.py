@@ -63,11 +63,10 @@ class SystemDirectories:
     def includes(self, path: PurePath) -> bool:
         """Return whether a resolved path is a drive's root or overlaps with a system directory."""
         code, shared = set(self.code), set(self.shared)
-        for profile in (
-            ancestor for ancestor in (path, *path.parents) if ancestor.parent == self.profiles
-        ):
-            code.update(profile / below for below in _CODE_IN_A_PROFILE)
-            shared.update(profile / below for below in _SHARED_IN_A_PROFILE)
+        for ancestor in (path, *path.parents):
+            if ancestor.parent == self.profiles:
+                code.update(ancestor / below for below in _CODE_IN_A_PROFILE)
+                shared.update(ancestor / below for below in _SHARED_IN_A_PROFILE)
             if path.name.lower() == "documents":  # also in OneDrive
                 return True
         return (

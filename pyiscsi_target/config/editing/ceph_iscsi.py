@@ -92,7 +92,8 @@ class Target:
     @property
     def images(self) -> Iterator[Image]:
         """The images that any initiator can access, in LUN order and possibly repeated."""
-        for luns in [self.luns] if self.is_open else [client.luns for client in self.clients]:
+        lun_maps = [self.luns] if self.is_open else [client.luns for client in self.clients]
+        for luns in lun_maps:
             yield from (luns[lun] for lun in sorted(luns))
 
 

@@ -294,9 +294,8 @@ def _luns_of(
 
     The caller may modify the map.
     """
-    for settings in (
-        [target_table(document, target)] if target else document.get("targets", {}).values()
-    ):
+    targets = [target_table(document, target)] if target else document.get("targets", {}).values()
+    for settings in targets:
         for table in (settings, *settings.get("initiators", [])):
             luns = table.get("luns", {}) if isinstance(table, Mapping) else {}
             for lun in [lun for lun, name in luns.items() if name == disk]:

@@ -91,8 +91,9 @@ class _Url:
     def __str__(self) -> str:
         login = ":".join(quote(part, "") for part in (self.user, self.password) if part)
         query = "&".join(f"{quote(key)}={quote(value, ',')}" for key, value in self.query.items())
+        port = f":{self.port}" if self.port else ""
         return (
-            f"{self.scheme}://{login and f'{login}@'}{self.host}{f':{self.port}' * bool(self.port)}"
+            f"{self.scheme}://{login and f'{login}@'}{self.host}{port}"
             f"{self.path and f'/{self.path}'}{query and f'?{query}'}"
         )
 
@@ -120,10 +121,8 @@ def _read(service: str, url: str) -> dict[str, Any]:
     if why_ambiguous(url):  # a part of the password could appear in another field
         return {}
     parts = _Url.parse(url)
-    query, segments = (
-        parts.query,
-        [unquote(segment) for segment in parts.path.split("/") if segment],
-    )
+    query = parts.query
+    segments = [unquote(segment) for segment in parts.path.split("/") if segment]
     listed = [*segments, *filter(None, re.split(r"\s*,\s*", query.get("to", "")))]
     verify = "no" if query.get("verify", "").lower()[:2] in _FALSE else "yes"
     if service == "email":

@@ -137,9 +137,11 @@ def _forget_headers(item: object) -> None:
 def _mark_removed(item: object) -> None:
     if isinstance(item, Table):
         item.comment(item.trivia.comment + _REMOVED)
-    if isinstance(item, Table | AoT):
-        for inner in item.values() if isinstance(item, Table) else item:
+        for inner in item.values():
             _mark_removed(inner)
+    elif isinstance(item, AoT):
+        for table in item:
+            _mark_removed(table)
 
 
 def _without_removed(text: str) -> str:

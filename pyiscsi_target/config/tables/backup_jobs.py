@@ -27,7 +27,10 @@ def parse_time_of_day(value: object) -> str:
     if found := re.fullmatch(r"([01]?[0-9]|2[0-3]):([0-5][0-9])(:00)?", text):
         return f"{found[1]:0>2}:{found[2]}"
     if found := re.fullmatch(r"(0?[1-9]|1[0-2])(?::([0-5][0-9]))? ?([ap])m", text):
-        return f"{int(found[1]) % 12 + 12 * (found[3] == 'p'):02}:{found[2] or '00'}"
+        hour = int(found[1]) % 12
+        if found[3] == "p":
+            hour += 12
+        return f"{hour:02}:{found[2] or '00'}"
     raise ValueError("is not a time of day, such as '03:00', '22:30' or '2am'")
 
 
@@ -35,7 +38,8 @@ def parse_days(value: object) -> tuple[Weekday, ...] | Weekday | None:
     """Return one day, or several days in the order of the week. Raises ValueError."""
     if value is None:
         return None
-    given = {str(word).lower() for word in (value if isinstance(value, list | tuple) else [value])}
+    words = value if isinstance(value, list | tuple) else [value]
+    given = {str(word).lower() for word in words}
     days = tuple(day for day in WEEKDAYS if day in given)
     if not days or len(days) < len(given):
         raise ValueError("must be a day of the week, such as 'monday', or a list of days")

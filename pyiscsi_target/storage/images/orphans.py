@@ -14,6 +14,7 @@ from types import MappingProxyType
 
 from ...util import shell
 from ...util.files import open_file
+from ...util.long_lists import join_abbreviated
 from ..base import IoRoute, StorageError, StorageFault
 from ..blocks.chain import MAX_DEPTH, Chain, ParentPaths, how_to_accept
 from ..blocks.image_file import ImageFile
@@ -101,8 +102,7 @@ def require_no_orphans(
 
 def listed(children: Sequence[Path]) -> str:
     """Return the first few paths, for a message."""
-    names = ", ".join(map(str, children[:_NAMED]))
-    return names if len(children) <= _NAMED else f"{names} and {len(children) - _NAMED} more"
+    return join_abbreviated(map(str, children), _NAMED)
 
 
 def children_by_parent(folder: Path, image_format: ImageFormat) -> dict[FileId, list[Path]]:

@@ -148,9 +148,8 @@ def snapshots_among(image: Path, candidates: Collection[Path]) -> list[Path]:
     @cache
     def chain() -> set[Path]:
         """The candidates that are ancestors of the image."""
-        return {parent.resolve() for parent in parents_of(image)} & {
-            file.resolve() for file in files
-        }
+        ancestors = {parent.resolve() for parent in parents_of(image)}
+        return ancestors & {file.resolve() for file in files}
 
     def is_snapshot(path: Path) -> bool:
         status = path.stat()

@@ -85,9 +85,8 @@ class DetachedImages:
     def _has_only_snapshots(self, image: DetachedImage) -> bool:
         with suppress(StorageError):
             if self._neighbors.named_like_snapshots(image.path):
-                return not self.why_kept(
-                    image, [snapshot.path for snapshot in list_snapshots(image.path)]
-                )
+                snapshots = [snapshot.path for snapshot in list_snapshots(image.path)]
+                return not self.why_kept(image, snapshots)
         return False
 
     def why_kept(self, image: DetachedImage, snapshots: Sequence[Path] = ()) -> str | None:
