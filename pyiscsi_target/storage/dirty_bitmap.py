@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import compress
 
+# `DirtyBitmap.mark` and `TrackingStore.write_now` repeat these sizes as literal shifts and masks,
+# which saves each WRITE the lookups. tests/storage/test_dirty_bitmap.py checks that they agree.
 CHUNK_BYTES = 1 << 14
 BLOCK_BYTES = 1 << 20
 BLOCK_CHUNKS = BLOCK_BYTES // CHUNK_BYTES

@@ -23,6 +23,7 @@ class TrackingStore(FilterStore):
         self.was_resized = False
 
     def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
+        # The literals repeat CHUNK_BYTES, BLOCK_CHUNKS and PAGE_BLOCKS of `dirty_bitmap`.
         chunk = offset_bytes >> 14
         if len(data) == 1 and offset_bytes + len(data[0]) - 1 >> 14 == chunk and self.copy is None:
             # `DirtyBitmap.mark` for one chunk, inlined because this is the fast path
