@@ -155,7 +155,5 @@ class TargetSession:
     def early_length(self, cid: int) -> int:
         """Return the bytes of data held by a connection's commands that have not been delivered."""
         queued = [*self.window.early.values(), *(self.queue.immediate if self.queue else ())]
-        commands = (
-            request for request in queued if isinstance(request, Command) and request.cid == cid
-        )
+        commands = (task for task in queued if isinstance(task, Command) and task.cid == cid)
         return sum(len(piece) for command in commands for piece in command.data)
