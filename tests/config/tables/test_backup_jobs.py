@@ -5,6 +5,7 @@ import os
 import pytest
 
 from pyiscsi_target.config.load import ConfigError, load_config
+from pyiscsi_target.config.tables.backup_jobs import parse_time_of_day
 from pyiscsi_target.pair.digests import Difference, Digests
 
 
@@ -65,3 +66,8 @@ def test_gateways_notice_that_only_one_has_a_job(tmp_path):
     without = Digests.of(config.model_copy(update={"backup_jobs": {}}))
     expected = Difference("backup_jobs.nightly", is_harmful=False)
     assert Digests.of(config).difference(without) == expected
+
+
+def test_twelve_hour_times_are_converted():
+    times = ("12am", "2am", "12pm", "1:30 pm")
+    assert [*map(parse_time_of_day, times)] == ["00:00", "02:00", "12:00", "13:30"]
