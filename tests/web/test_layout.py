@@ -113,3 +113,19 @@ async def test_layout_check_finds_each_kind_of_problem(browser):
             await page.set_content(html)
             [problem] = await layout_problems(page)
             assert expected in problem
+
+
+@pytest.mark.exhaustive
+async def test_unmapped_disk_needs_no_more_lines_than_the_others(tmp_path, browser):
+    disks = {f"disk{lun}": {"path": "ram:", "size": "1 MiB"} for lun in range(3)}
+    with serving(Setup(disks, server={"web": "127.0.0.1:0"}), tmp_path) as server:
+        node = Node(server, "node1", 1)
+        await node.join()
+        config = tmp_path / "config.toml"
+        await succeeds("disk", "add", config, "practice-restore", "150GiB", "--no-target")
+        async with open_page(browser, f"http://{server.web()}/", viewport=LAPTOP) as page:
+            rows = page.locator(".shelf .row")
+            await expect(rows.filter(has_text="Not mapped")).to_be_visible()
+            heights = await rows.evaluate_all("(rows) => rows.map((row) => row.offsetHeight)")
+            assert max(heights) < 1.5 * min(heights)
+        await node.session.close()
