@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.guide import later
 from tests.docs.guide.chapters import BLOCKS, CHAPTERS, ELSEWHERE, SERVE, TEXTS, commands_of
 from tests.support.servers.server import ROOT
 from tests.support.servers.shipped_configs import shipped_config
@@ -89,6 +90,13 @@ class Reader:
             )
             self._server.wait_for_line(r"event\W+ready", timeout_s=TIMEOUT_S)
 
+    def follow(self, page):
+        for language, text in BLOCKS[page]:
+            if language == "toml" and (name := FILE_NAME.match(text)):
+                self.write(name[1], text)
+            if language == "sh" and not ELSEWHERE.match(text):
+                self.run(text)
+
     def stop_server(self):
         if self._server is not None:
             self._server.stop()
@@ -111,11 +119,21 @@ WITH_SERVER = [page for page in TEXTS if page not in CHAPTERS and SERVE.search(c
 def test_commands_of_each_page_succeed(reader, page):
     if page in EXISTING_IMAGES:
         reader.write(EXISTING_IMAGES[page], "x" * MIB)
-    for language, text in BLOCKS[page]:
-        if language == "toml" and (name := FILE_NAME.match(text)):
-            reader.write(name[1], text)
-        if language == "sh" and not ELSEWHERE.match(text):
-            reader.run(text)
+    reader.follow(page)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(2 * TIMEOUT_S)
+def test_network_boot_can_reset_a_machine_after_an_update(reader, tmp_path):
+    page = "how-to/network-boot.md"
+    reader.follow(page)
+    config = tmp_path / "diskless.toml"
+    text = config.read_text(encoding="utf-8").replace("golden.vhdx", "golden2.vhdx")
+    config.write_text(re.sub(r"(room\d)\.vhdx", r"\1-v2.vhdx", text), encoding="utf-8")
+    reader.run(later.inline(TEXTS[page], "reload diskless.toml"))
+    reader.run(later.block(TEXTS[page], "On the server, after the reload"))
+    (reset,) = (text for _, text in BLOCKS[page] if "disk restore" in text)
+    reader.run(reset)
 
 
 @pytest.mark.slow

@@ -114,6 +114,7 @@ class Nodes:
             "connect": self._connect,
             "disconnect": self._disconnect,
             "enter-secret": self._enter_secret,
+            "forget-secret": self._forget_secret,
             "rotate-secret": self._rotate_secret,
             "reserve": self._reserve,
             "intrude": self._intrude,
@@ -146,6 +147,11 @@ class Nodes:
     async def _enter_secret(self):
         await self._disconnect()
         self._credentials = {node: self._newest_credentials(node) for node in NODES}
+        await self._connect()
+
+    async def _forget_secret(self):
+        await self._disconnect()
+        self._credentials = {}
         await self._connect()
 
     async def _rotate_secret(self):

@@ -7,12 +7,16 @@ second machine, has a function in `STORIES`, which takes the commands from the p
 import re
 import shutil
 import textwrap
+import tomllib
 
 from tests.docs.guide.chapters import CHAPTERS, ELSEWHERE, SERVE, STEP, TEXTS, commands_of
 
 
 async def follow_blocks(text, lab):
     """Unless the nodes act next, no block may lock node1 out, even for a while."""
+    # The nodes discover each new disk after its block, so the page's remedy for that must work.
+    for command in re.findall(r"add `--force` to `(disk \w+)`", text):
+        text = text.replace(f"pyiscsi-target {command} ", f"pyiscsi-target {command} --force ")
     steps = list(STEP.finditer(text))
     for step, following in zip(steps, [*steps[1:], None], strict=True):
         if step["action"]:
@@ -81,7 +85,17 @@ async def move_server(text, lab):
     await lab.nodes.perform("disconnect")
     await lab.run(block(text, "On the old server"))
     await lab.run("cd; mkdir old; mv iscsi old")
-    await lab.run(block(text, "On the new server").replace("old:", "old/"))
+    copy = block(text, "On the new server").replace("old:", "~/old/")
+    await lab.run(copy)
+    assert "Nothing was copied" in await lab.run(copy)
+    await lab.run(block(text, "On the same machine"))
+
+
+async def manage_disks(text, lab):
+    await lab.run("pyiscsi-target disk create archive.vhdx --size 1GiB")
+    await lab.run(block(text, "On the server, with your own image"))
+    await lab.run("pyiscsi-target disk detach archive")
+    await follow_blocks(text, lab)
 
 
 async def convert_images(text, lab):
@@ -139,7 +153,8 @@ async def survive_emergencies(text, lab):
     shutil.rmtree(lab.directory / "config.state")
     await follow_blocks(text, lab)  # copies the disk over iSCSI
     await lab.stop()
-    (lab.directory / "saved.vhdx").rename(image)
+    (copy,) = lab.directory.glob("saved-*.vhdx")
+    copy.rename(image)
     await run("serve")
     await run("backup FOLDER")
     await run("backups restore-identity")
@@ -149,6 +164,7 @@ STORIES = {
     "backup.md": recover_lost_server,
     "how-to/emergencies.md": survive_emergencies,
     "how-to/image-files.md": convert_images,
+    "how-to/manage-disks.md": manage_disks,
     "how-to/move-disk.md": move_disk_with_child,
     "how-to/move-server.md": move_server,
     "how-to/recover-files.md": recover_files,
@@ -166,11 +182,21 @@ def uses_finished_lab(page):
 LATER_PAGES = [page for page in TEXTS if uses_finished_lab(page)]
 
 
+def targets_and_limits(lab):
+    """Return the parts of the config that would make other pages fail, or slow the lab down."""
+    text = lab.config.read_text(encoding="utf-8")
+    limits = re.findall(r"\b(?:max_iops|max_throughput|queue_depth) =", text)
+    return list(tomllib.loads(text)["targets"]), limits
+
+
 async def follow_page(page, lab):
     """Follow a page, after which node1 must log in, and find the same disks with the same data."""
+    original = targets_and_limits(lab)
     await lab.start()
     await lab.nodes.write_labels()
     before = await lab.nodes.look_at_disks()
     await STORIES.get(page, follow_blocks)(TEXTS[page], lab)
     after = await lab.nodes.look_at_disks()
     assert after == before, f"{page} has changed node1's disks from {before} to {after}"
+    remaining = targets_and_limits(lab)
+    assert remaining == original, f"{page} leaves the targets and limits {remaining}"
