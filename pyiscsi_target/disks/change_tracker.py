@@ -156,8 +156,10 @@ class ChangeTracker:
 
     def forget(self, destination: str | None) -> None:
         """Stop tracking changes for a destination, or for all of them."""
-        for forgotten in [*self._bitmaps] if destination is None else [destination]:
-            self._bitmaps.pop(forgotten, None)
+        if destination is None:
+            self._bitmaps.clear()
+        else:
+            self._bitmaps.pop(destination, None)
         self._end_copy()
 
     def invalidate(self, reason: str) -> None:

@@ -88,14 +88,8 @@ def require_right_file(
     if not _exists(image):
         if _is_device(image):
             raise StorageError(StorageFault.MISSING, f"{image}: no such device")
-        similar = next(
-            (
-                similar_path
-                for similar_path in (names or SimilarNames()).of(image)
-                if not _is_in_use(similar_path, locks)
-            ),
-            None,
-        )
+        similar_paths = (names or SimilarNames()).of(image)
+        similar = next((other for other in similar_paths if not _is_in_use(other, locks)), None)
         if similar is not None:
             message = (
                 f"{str(image)!r}: no such file, but there is {str(similar)!r}; correct the path"

@@ -49,9 +49,8 @@ class OfflineDisks:
                 await (self._close(disk) if disk.name in self.names else self._open(disk))
 
         disks = self._by_name.values()
-        await for_each(
-            [disk for disk in disks if self._is_idle(disk) or self._is_due(disk)], update
-        )
+        to_update = [disk for disk in disks if self._is_idle(disk) or self._is_due(disk)]
+        await for_each(to_update, update)
 
     @asynccontextmanager
     async def opened(self, scope: Scope) -> AsyncIterator[None]:

@@ -39,9 +39,8 @@ async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk
 
     def measure(directory: Path, disks_there: Sequence[ServedDisk]) -> None:
         with suppress(OSError):
-            if not disks_there or any(
-                disk.is_file_lost for disk in disks_there
-            ):  # hosts still write there
+            has_lost_file = any(disk.is_file_lost for disk in disks_there)
+            if not disks_there or has_lost_file:  # hosts still write there
                 totals[directory.stat().st_dev] = shutil.disk_usage(directory).total
         for disk in disks_there:
             with suppress(OSError):
@@ -62,8 +61,10 @@ async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk
     state_dirs = {disk.backend.records.store.directory for disk in disks.by_name.values()}
     groups = [*((directory, ()) for directory in state_dirs), *by_directory.items()]
     tasks = [asyncio.create_task(run_in_thread(partial(measure, *group))) for group in groups]
-    for task in (await asyncio.wait(tasks, timeout=_TIMEOUT_S))[1] if tasks else ():
-        task.cancel()
+    if tasks:
+        _, hung_tasks = await asyncio.wait(tasks, timeout=_TIMEOUT_S)
+        for task in hung_tasks:
+            task.cancel()
     reserves = {
         device: max(least_reserve_bytes(total), min(wanted.get(device, 0), total // 4))
         for device, total in dict(totals).items()

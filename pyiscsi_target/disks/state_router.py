@@ -95,9 +95,8 @@ class StateRouter(StateStore):
             if name == DOCUMENT:
                 document = self._load_identities()
             else:
-                document = next(
-                    filter(None, (location.load(name) for location in self._all())), None
-                )
+                copies = (location.load(name) for location in self._all())
+                document = next(filter(None, copies), None)
             if document is not None:
                 self.save(name, document)
             return document
@@ -158,9 +157,8 @@ class StateRouter(StateStore):
         return [self.local, *self._objects()]
 
     def _objects(self) -> list[ObjectReader]:
-        return sorted(
-            set(filter(None, self._locations.values())), key=lambda location: location.where
-        )
+        objects = set(filter(None, self._locations.values()))
+        return sorted(objects, key=lambda pool_object: pool_object.where)
 
     # The identities document, which covers all disks
 
@@ -169,9 +167,8 @@ class StateRouter(StateStore):
         shared: dict[str, Any] = {}
         for pool_object in self._objects():
             entries = entries_in(pool_object.load(DOCUMENT))
-            shared.update(
-                (name, entries[name]) for name in self._disks_at(pool_object) & entries.keys()
-            )
+            for name in self._disks_at(pool_object) & entries.keys():
+                shared[name] = entries[name]
         return {"disks": {**entries_in(document), **shared}} if shared else document
 
     def _save_identities(self, document: Document) -> None:

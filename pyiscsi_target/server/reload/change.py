@@ -86,9 +86,8 @@ class Difference:
     """The same facts with labels and units, which only the sentences use."""
 
     def __str__(self) -> str:
-        entries = [f"-{entry.text}" for entry in self.removed] + [
-            f"+{entry.text}" for entry in self.added
-        ]
+        entries = [f"-{entry.text}" for entry in self.removed]
+        entries += [f"+{entry.text}" for entry in self.added]
         entries += map(str, self.inner)
         if entries:
             return f"{self.key}: {', '.join(entries)}"

@@ -20,7 +20,8 @@ def reopenings(changes: DiskChanges, *, applied: bool) -> Iterator[Change]:
 def failure_warnings(changes: DiskChanges, *, applied: bool) -> Iterator[str]:
     """Yield a warning for each failed disk that is left alone, or that loses data."""
     for disk in changes.abandoned:
-        for lost in disk.lost_files[:1]:
+        if disk.lost_files:
+            lost = disk.lost_files[0]
             yield (
                 f'{lost}. Unless you still have that file, the data of disk "{disk.name}" is lost'
                 " with its removal."

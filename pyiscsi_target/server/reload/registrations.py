@@ -13,6 +13,7 @@ from ...config.iscsi_names import normalise
 from ...config.values import Endpoint
 from ...scsi.reservations import NexusKey, State
 from ...scsi.transport_ids import device_name
+from ...util.long_lists import join_abbreviated
 from ..access.acl import Acl
 from ..identity.port_numbers import TargetPort
 from ..portal import Portal, overlaps
@@ -171,7 +172,5 @@ def _can_replace(state: State, new: NexusKey, old: NexusKey) -> bool:
 
 def name_disks(names: Sequence[str]) -> str:
     """Return the first few disks for a message."""
-    listed = ", ".join(f'"{name}"' for name in names[:_DISKS_NAMED])
-    if len(names) > _DISKS_NAMED:
-        listed += f" and {len(names) - _DISKS_NAMED} more"
+    listed = join_abbreviated((f'"{name}"' for name in names), _DISKS_NAMED)
     return f"disk {listed}" if len(names) == 1 else f"disks {listed}"
