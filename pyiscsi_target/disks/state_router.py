@@ -18,8 +18,8 @@ from socket import gethostname
 from typing import Any
 
 from ..config.model import Config, ServerConfig
-from ..state.owned_object import ObjectReader, Server
-from ..state.pools import Cluster, OwnedObjects, PoolObjects
+from ..state.owned_object import DryRunObject, OwnedObject, Server
+from ..state.pools import Cluster, DryRunObjects, OwnedObjects
 from ..state.store import DamagedState, Document, DryRunStore, StateError, StateStore
 from ..storage.ceph.image_name import ImageName
 from ..storage.images.in_ceph import name_in_ceph
@@ -27,17 +27,21 @@ from ..storage.schemes import pool_of, without_filters
 from .identity.document import DOCUMENT, entries_in
 from .reservations import document_name, is_per_disk, read_boot_id
 
+_PoolObject = OwnedObject | DryRunObject
+
 
 class StateRouter(StateStore):
     """A state store that combines the state directory (`local`) and Ceph objects (`pools`)."""
 
-    def __init__(self, local: StateStore, pools: PoolObjects, former: Sequence[str] = ()) -> None:
+    def __init__(
+        self, local: StateStore, pools: OwnedObjects | DryRunObjects, former: Sequence[str] = ()
+    ) -> None:
         self.directory = local.directory
         self.local = local
         self._pools = pools
         self._former = former  # the only disks whose identities may be deleted from a pool
-        self._locations: dict[str, ObjectReader | None] = {}  # by disk; None: the state directory
-        self._owners: dict[str, ObjectReader] = {}  # by name, for per-disk documents
+        self._locations: dict[str, _PoolObject | None] = {}  # by disk; None: the state directory
+        self._owners: dict[str, _PoolObject] = {}  # by name, for per-disk documents
         self._moves = False  # the state directory fails over between two machines
 
     def locate_disks(self, config: Config) -> None:
@@ -150,13 +154,13 @@ class StateRouter(StateStore):
     def close(self) -> None:
         self.local.close()
 
-    def _all(self) -> list[StateStore | ObjectReader]:
+    def _all(self) -> list[StateStore | _PoolObject]:
         """Return all locations, the authoritative one first."""
         if all(self._locations.values()):
             return [*self._objects(), self.local]
         return [self.local, *self._objects()]
 
-    def _objects(self) -> list[ObjectReader]:
+    def _objects(self) -> list[_PoolObject]:
         objects = set(filter(None, self._locations.values()))
         return sorted(objects, key=lambda pool_object: pool_object.where)
 
@@ -180,7 +184,7 @@ class StateRouter(StateStore):
             _save_changed(pool_object, DOCUMENT, {"disks": {**known, **own}})
         _save_changed(self.local, DOCUMENT, document)
 
-    def _disks_at(self, location: ObjectReader) -> set[str]:
+    def _disks_at(self, location: _PoolObject) -> set[str]:
         return {
             disk for disk, disk_location in self._locations.items() if disk_location is location
         }
@@ -194,7 +198,7 @@ def cluster_of(server: ServerConfig) -> Cluster:
 @contextmanager
 def state_to_read(config: Config) -> Iterator[StateRouter]:
     """Open the state for a dry run, even while a server is using it. Raises StateError."""
-    pools = PoolObjects(cluster_of(config.server))
+    pools = DryRunObjects(cluster_of(config.server))
     with _closed(StateRouter(DryRunStore(config.server.state_dir), pools)) as state:
         state.locate_disks(config)
         yield state
@@ -231,7 +235,7 @@ def _with_current_boot_id(document: Document) -> Document:
     return {**document, "boot_id": read_boot_id()}
 
 
-def _save_changed(location: StateStore | ObjectReader, name: str, document: Document) -> None:
+def _save_changed(location: StateStore | _PoolObject, name: str, document: Document) -> None:
     with suppress(DamagedState):
         if location.load(name) == document:
             return

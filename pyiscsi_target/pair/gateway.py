@@ -18,7 +18,7 @@ from ..config.values import Endpoint
 from ..iscsi.target.events import LoginHeld
 from ..log import log_event
 from ..server.portal import Peer
-from ..state.owned_object import RESPONSE_TIMEOUT_S, ObjectReader, Owner
+from ..state.owned_object import RESPONSE_TIMEOUT_S, ObjectReader, OwnedObject, Owner
 from ..state.pools import Cluster, NoPool, PoolObjects
 from ..state.store import StateError
 from ..storage.schemes import pool_of
@@ -82,7 +82,7 @@ class Gateway:
         self._seen: dict[str, float] = {}  # when each initiator last responded
         self._answer = Answer(0, {})
         self._differs: Difference | None = None
-        self._remembered: frozenset[ObjectReader] = frozenset()  # objects that have `_last_served`
+        self._remembered: frozenset[OwnedObject] = frozenset()  # objects that have `_last_served`
         self._answered_s = 0.0  # when the cluster last responded
         self._ticked_s = 0.0  # when the event loop last ran
 
@@ -277,7 +277,7 @@ class Gateway:
         self._answer = Answer(len(reached) - len(silent), seen, silent=silent)
         self._ticked_s = now_s
 
-    def remember(self, objects: Iterable[ObjectReader]) -> None:
+    def remember(self, objects: Iterable[OwnedObject]) -> None:
         """Record in every pool what this gateway serves. Blocking. Raises StateError."""
         before, found = self._last_served, frozenset(objects)
         if not found:  # the other gateway won the race

@@ -6,7 +6,7 @@ A gateway that starts while the other is down uses it to check that its own mapp
 from dataclasses import asdict, dataclass
 from typing import Self
 
-from ..state.owned_object import ObjectReader
+from ..state.owned_object import ObjectReader, OwnedObject
 from ..state.store import DamagedState, StateError
 
 _DOCUMENT = "gateway"  # older versions ignore it
@@ -34,6 +34,6 @@ class LastServed:
         except (KeyError, TypeError, ValueError) as error:
             raise StateError(f"{shared.where}: {_DOCUMENT!r} is invalid: {error!r}") from error
 
-    def save(self, shared: ObjectReader) -> None:
+    def save(self, shared: OwnedObject) -> None:
         """Store the record. Raises StateError."""
         shared.save(_DOCUMENT, asdict(self))

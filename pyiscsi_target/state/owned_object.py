@@ -133,8 +133,12 @@ class ObjectReader:
     def _answers(self, owner: Owner) -> bool:
         return any(self.ask(owner, {}) is not None for _ in range(MAX_MISSED_POLLS))
 
+
+class DryRunObject(ObjectReader):
+    """An object that a dry run treats as its own, while a server may own it. See `DryRunStore`."""
+
     def save(self, name: str, document: Document) -> None:
-        """Do nothing, because a reader never saves."""
+        """Discard the document."""
 
 
 class OwnedObject(ObjectReader):

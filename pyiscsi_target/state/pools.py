@@ -1,11 +1,13 @@
 """A server's state objects in Ceph: one in each pool that contains any of its disks."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Thread
+from typing import Generic, TypeVar
 
 from ..storage.base import StorageError
 from ..storage.ceph.claims import CLAIMS, Claim, claims_in
@@ -13,13 +15,15 @@ from ..storage.ceph.image import Image, Login, claimed
 from ..storage.ceph.image_name import ImageName
 from ..storage.ceph.library import SharedCluster
 from ..storage.ceph.objects import SharedObject
-from .owned_object import ObjectReader, OwnedObject, Server
+from .owned_object import DryRunObject, ObjectReader, OwnedObject, Server
 from .state_file import StateError
 
 ANSWER_S = 5.0  # how long to wait for a pool, whose OSD may hang
 
 PoolName = tuple[str, str]
 """A pool and a namespace, which is usually empty."""
+
+_Object = TypeVar("_Object", bound=ObjectReader)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,24 +46,24 @@ class NoPool(StateError):
         self.pool = pool
 
 
-class PoolObjects:
-    """Opens state objects on demand, for reading. All methods block and raise StateError."""
+class _Objects(ABC, Generic[_Object]):
+    """Opens state objects on demand. All methods block and raise StateError."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._client: SharedCluster | None = None
         self._pools = ExitStack()
-        self._objects: dict[PoolName, ObjectReader] = {}
+        self._objects: dict[PoolName, _Object] = {}
         self._asked: dict[PoolName, Future[None]] = {}  # pools that have not responded yet
 
-    def open(self, pools: Iterable[PoolName]) -> dict[PoolName, ObjectReader]:
+    def open(self, pools: Iterable[PoolName]) -> dict[PoolName, _Object]:
         """Open the objects in these pools, in an order that is the same on all servers."""
         for name in sorted(set(pools)):
             if name not in self._objects:
                 self._objects[name] = self._open(name)
         return self._objects
 
-    def _open(self, name: PoolName) -> ObjectReader:
+    def _open(self, name: PoolName) -> _Object:
         client = self.client
         self._require_answer(name)
         try:
@@ -71,8 +75,9 @@ class PoolObjects:
         where = f'the object "{self._cluster.name}" in the Ceph pool {pool_name}'
         return self._make(SharedObject(pool, self._cluster.name), where)
 
-    def _make(self, shared: SharedObject, where: str) -> ObjectReader:
-        return ObjectReader(shared, where)
+    @abstractmethod
+    def _make(self, shared: SharedObject, where: str) -> _Object:
+        """Return the state object for a Ceph object that has just been opened."""
 
     def _require_answer(self, name: PoolName) -> None:
         """Raise NoPool if the pool does not respond.
@@ -162,7 +167,21 @@ def _claim_matches(name: ImageName, login: Login, claim: Claim) -> bool:
         return False
 
 
-class OwnedObjects(PoolObjects):
+class PoolObjects(_Objects[ObjectReader]):
+    """Opens objects that can only be read."""
+
+    def _make(self, shared: SharedObject, where: str) -> ObjectReader:
+        return ObjectReader(shared, where)
+
+
+class DryRunObjects(_Objects[DryRunObject]):
+    """Opens objects that discard whatever is saved."""
+
+    def _make(self, shared: SharedObject, where: str) -> DryRunObject:
+        return DryRunObject(shared, where)
+
+
+class OwnedObjects(_Objects[OwnedObject]):
     """Takes ownership of the objects that it opens."""
 
     def __init__(self, cluster: Cluster, server: Server, silent: str | None = None) -> None:
@@ -172,7 +191,7 @@ class OwnedObjects(PoolObjects):
         self._silent = silent
         self._owned: list[OwnedObject] = []
 
-    def _make(self, shared: SharedObject, where: str) -> ObjectReader:
+    def _make(self, shared: SharedObject, where: str) -> OwnedObject:
         self.client.on_lost = self._server.on_lost
         owned = OwnedObject(shared, where, self._server, self.client.cluster.address)
         try:
