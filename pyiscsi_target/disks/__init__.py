@@ -3,7 +3,8 @@
   served          all disks of a server, from opening to closing
   disk            the life cycle of one disk and its logical unit
   backend         what a backend provides; `file`, `memory`, `ceph` and `drive` implement it
-  changes         what a reload does to the disks
+  change_plan     what a reload will do to each disk, and when it reopens one
+  changes         carries out that plan, or rolls it back
   reopening       whether a disk could be opened again if it were closed
   fixed_space     keeps a fixed raw or VHD image allocated
   watch           the periodic probe of files and free space

@@ -1,29 +1,36 @@
-"""Applies the disk changes of a config reload, or rolls them back if any step fails.
+"""Carries out the disk changes of a config reload, or rolls them back if any step fails.
 
-New disks are opened while the old ones are still served. A disk that must be reopened keeps its
-logical unit, and therefore its reservations. It is quiesced meanwhile, and if it was ready before,
-its sessions are closed afterwards, unless they still see the same disk (see `replaces`).
+`change_plan` decides what happens to each disk. A reload then takes these steps, in this order:
+
+  find_obstacles  finds the disks that reopening would lose, and changes nothing
+  prepared        opens and reopens disks while the old config is served; this can be rolled back
+  apply           switches to the new config, and cannot fail
+  close_removed   closes the removed disks once they are idle
+  reopen_failed   opens the disks whose file has failed or is missing
+  grow            expands disks
+
+A disk is quiesced from before it is closed until the switch, so that its commands only wait.
 
 Closing a disk that has lost a file, or its access to one, cannot be rolled back. Such a disk is
 therefore closed last, and only if it is removed or its new config opens.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 from ..config.model import Config, DiskConfig
-from ..config.tables.fields import Effect, Trait, keys_with
 from ..scsi.identifiers import Identity
-from ..scsi.logical_unit import LogicalUnit
 from ..scsi.sense import Asc
 from ..storage.base import StorageError, StorageFault
 from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers
 from ..storage.unavailable import AbsentStore
 from ..util.threads import run_in_thread, shielded
+from .change_plan import DiskPlan, reopening_keys
 from .disk import ServedDisk
 from .failed_files import reopen_failed
 from .in_parallel import for_each
@@ -33,122 +40,91 @@ from .reopening import is_endangered, require_reopenable, would_lose_writes
 from .served import ServedDisks
 
 PREPARE_TIMEOUT_S = 30.0
-CHECK_TIMEOUT_S = 5.0  # for `obstacles`, which a revocation of access waits for
+CHECK_TIMEOUT_S = 5.0  # for `find_obstacles`, which a revocation of access waits for
+
+
+async def find_obstacles(plan: DiskPlan) -> dict[str, str]:
+    """Return why disks could not be reopened now, by their name."""
+    reasons = {}
+
+    async def check(disk: ServedDisk) -> None:
+        try:
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
+                await _require_safe_reopening(disk, plan)
+        except TimeoutError:
+            reasons[disk.name] = f'disk "{disk.name}" cannot be reopened: it is not responding'
+        except StorageError as error:
+            reasons[disk.name] = str(error)
+
+    await for_each(plan.reopened, check)
+    return reasons
+
+
+async def _require_safe_reopening(disk: ServedDisk, plan: DiskPlan) -> None:
+    """Raise StorageError, which names the edit to undo, if reopening could lose the disk."""
+    await _require_new_config_opens(disk, plan.config)
+    if not plan.may_discard_writes:
+        await _require_no_writes_lost(disk, plan.config.disks[disk.name])
+
+
+async def _require_new_config_opens(disk: ServedDisk, config: Config) -> None:
+    after = config.disks[disk.name]
+    try:
+        await run_in_thread(partial(require_reopenable, disk, after, config))
+    except StorageError as error:
+        keys = reopening_keys(disk.config, after)
+        lost = await run_in_thread(disk.find_lost_files)
+        if not (keys and lost) or lost[0].fate is Fate.UNKNOWN:
+            raise StorageError(error.fault, f'disk "{disk.name}": {error}') from error
+        message = (
+            f'disk "{disk.name}" stays open, because {lost[0]}; undo the change of'
+            f" {' and '.join(keys)} in the config, then follow the alert in `status`"
+        )
+        if "path" in keys:
+            message += f". Its new path cannot be opened: {error}"
+        raise StorageError(error.fault, message) from error
+
+
+async def _require_no_writes_lost(disk: ServedDisk, after: DiskConfig) -> None:
+    if await run_in_thread(partial(would_lose_writes, disk, after)):
+        undo = "undo the change of path, and " if after.path != disk.config.path else ""
+        message = (
+            f'disk "{disk.name}" stays open, because its deleted image has newer writes than'
+            f" {after.path}. To keep them, {undo}run `disk rescue {disk.name}`. To discard"
+            " them, use `reload --force`"
+        )
+        raise StorageError(StorageFault.GONE, message)
+
+
+class _FormerConfig(NamedTuple):
+    """What a disk was configured with before the reload closed it."""
+
+    config: DiskConfig
+    full_config: Config
 
 
 class DiskChanges:
-    """The transition from the disks that are being served to those in `config`."""
+    """The execution of one plan. The caller must hold the locks of the disks in `names`."""
 
-    def __init__(
-        self,
-        disks: ServedDisks,
-        config: Config,
-        reopen: Collection[str] | None = None,
-        *,
-        force: bool = False,
-    ) -> None:
-        """`reopen` has the disks that may be reopened although their config is the same, or None
-        for all: those whose file was replaced and, with `force`, those whose file has failed.
-        """
+    def __init__(self, disks: ServedDisks, plan: DiskPlan) -> None:
         self._disks = disks
-        self._config = config
-        self._accepts_loss = force and reopen is None  # only `reload --force` may discard writes
-        self._removed = [disk for name, disk in disks.by_name.items() if name not in config.disks]
-        self.abandoned = [disk for disk in self._removed if disk.is_file_lost]
-        """The removed disks that have lost a file."""
-        kept = [disk for name, disk in disks.by_name.items() if name in config.disks]
-        changed = [disk for disk in kept if disk.config != config.disks[disk.name]]
-        reopened = {disk for disk in changed if reopens(disk.config, config.disks[disk.name])}
-        self.failed = [disk for disk in kept if disk.has_failed and disk in reopened]
-        """The disks whose file has failed, and that are reopened."""
-        unchanged = [
-            disk
-            for disk in kept
-            if disk not in reopened and (reopen is None or disk.name in reopen)
-        ]
-        self.left_failed = [disk for disk in unchanged if disk.has_failed and not force]
-        self._failed_only = [disk for disk in unchanged if disk.has_failed and force]
-        self.failed += self._failed_only
-        reopened.update(disk for disk in unchanged if disk.is_replaced and not disk.has_failed)
-        self.new_files = {disk.name for disk in reopened if disk.is_replaced or disk.has_failed}
-        """The reopened disks whose path no longer leads to a working, open file."""
-        self._offline = config.offline_disks
-        self._released = [  # offline, but needed now, at least to apply their changes
-            disk
-            for disk in kept
-            if is_released(disk)
-            and (disk.name not in self._offline or disk.config != config.disks[disk.name])
-        ]
-        reopened.update(self._released)
-        self._reopened = [disk for disk in kept if disk in reopened]
-        self.superseded = [disk for disk in self._reopened if _has_only_current_copy(disk)]
-        """The reopened disks whose open image may have writes that their next one lacks."""
-        self._exchanged = {
-            disk
-            for disk in reopened
-            if replaces(
-                disk.config, config.disks[disk.name], is_new_file=disk.name in self.new_files
-            )
-        }
-        self._changed = [disk for disk in changed if disk not in reopened]
-        self._new = [name for name in config.disks if name not in disks.by_name]
-        expanded = [disk for disk in kept if disk.was_extended or _is_too_small(disk)]
-        affected = (*self._removed, *self._reopened, *self._changed, *self.failed, *expanded)
-        # Other operations may be running on all other disks, so these must be left alone.
-        self.names = frozenset({*self._new, *(disk.name for disk in affected)})
-        self._added: list[ServedDisk] = []
-        self._in_use: list[ServedDisk] = []  # locked, perhaps by a removed disk that was renamed
-        self._still_missing: list[ServedDisk] = []
-        self._closed: dict[ServedDisk, tuple[DiskConfig, Config]] = {}  # what to roll back to
-        self._closed_bytes: dict[ServedDisk, int] = {}  # the sizes to roll back to
+        self.plan = plan
+        self._config = plan.config
+        self.names = plan.affected_names()
+        # What the preparation has produced
         self._identities: dict[str, Identity] = {}
+        self._added: list[ServedDisk] = []
+        self._in_use: list[ServedDisk] = []  # added, but locked, perhaps under its former name
+        self._still_missing: list[ServedDisk] = []  # reopened, but not yet at its new path
+        # What to roll back to
+        self._closed: dict[ServedDisk, _FormerConfig] = {}
+        self._closed_bytes: dict[ServedDisk, int] = {}
         self._locks = Locks()  # for the disks in `_closed`
-        self._current = ""  # the disk that is being prepared
-        self._opening: dict[str, None] = {}  # new disks that are being opened, oldest first
+        # Which disk to blame for a timeout
+        self._opening: dict[str, None] = {}  # added disks that are being opened, oldest first
+        self._current = ""  # the served disk that is being prepared
 
-    async def obstacles(self) -> dict[str, str]:
-        """Return why disks could not be reopened now, by their name."""
-        reasons = {}
-
-        async def check(disk: ServedDisk) -> None:
-            try:
-                async with asyncio.timeout(CHECK_TIMEOUT_S):
-                    await self._require_reopenable(disk)
-            except TimeoutError:
-                reasons[disk.name] = f'disk "{disk.name}" cannot be reopened: it is not responding'
-            except StorageError as error:
-                reasons[disk.name] = str(error)
-
-        await for_each(self._reopened, check)
-        return reasons
-
-    async def _require_reopenable(self, disk: ServedDisk) -> None:
-        """Raise StorageError, which names the edit to undo, if reopening could lose the disk."""
-        config = self._config.disks[disk.name]
-        try:
-            await run_in_thread(partial(require_reopenable, disk, config, self._config))
-        except StorageError as error:
-            keys = reopening_keys(disk.config, config)
-            lost = await run_in_thread(disk.find_lost_files)
-            if not (keys and lost) or lost[0].fate is Fate.UNKNOWN:
-                raise StorageError(error.fault, f'disk "{disk.name}": {error}') from error
-            message = (
-                f'disk "{disk.name}" stays open, because {lost[0]}; undo the change of'
-                f" {' and '.join(keys)} in the config, then follow the alert in `status`"
-            )
-            if "path" in keys:
-                message += f". Its new path cannot be opened: {error}"
-            raise StorageError(error.fault, message) from error
-        if self._accepts_loss:
-            return
-        if await run_in_thread(partial(would_lose_writes, disk, config)):
-            undo = "undo the change of path, and " if config.path != disk.config.path else ""
-            message = (
-                f'disk "{disk.name}" stays open, because its deleted image has newer writes than'
-                f" {config.path}. To keep them, {undo}run `disk rescue {disk.name}`. To discard"
-                " them, use `reload --force`"
-            )
-            raise StorageError(StorageFault.GONE, message)
+    # Preparing
 
     @asynccontextmanager
     async def prepared(self) -> AsyncIterator[None]:
@@ -159,30 +135,33 @@ class DiskChanges:
         async with AsyncExitStack() as held:
             await held.enter_async_context(self._locks)
             try:
-                try:
-                    async with (
-                        asyncio.timeout(PREPARE_TIMEOUT_S) as timeout,
-                        self._disks.opening_together(self.names),
-                    ):
-                        await self._open_new(timeout)
-                        await self._prepare(held)
-                except TimeoutError:
-                    disk = next(iter(self._opening), self._current)
-                    where = f'disk "{disk}"' if disk else "the state directory"
-                    message = f"{where}: timed out while opening or flushing"
-                    raise StorageError(StorageFault.GONE, message) from None
+                await self._prepare(held)
                 yield
             except BaseException:
                 await self._undo()
                 raise
 
-    async def _open_new(self, limit: asyncio.Timeout) -> None:
-        """Open the added disks. The timeout applies to each, because no initiator is waiting."""
-        config, loop = self._config, asyncio.get_running_loop()
-        self._identities = await run_in_thread(partial(self._disks.identities, config))
-        self._added = await self._disks.make_all(self._new, config, self._identities)
+    async def _prepare(self, held: AsyncExitStack) -> None:
+        try:
+            async with (
+                asyncio.timeout(PREPARE_TIMEOUT_S) as timeout,
+                self._disks.opening_together(self.names),
+            ):
+                await self._open_added(timeout)
+                await self._prepare_served(held)
+        except TimeoutError:
+            name = next(iter(self._opening), self._current)
+            where = f'disk "{name}"' if name else "the state directory"
+            message = f"{where}: timed out while opening or flushing"
+            raise StorageError(StorageFault.GONE, message) from None
 
-        async def open_new(disk: ServedDisk) -> None:
+    async def _open_added(self, limit: asyncio.Timeout) -> None:
+        """Open the added disks. The timeout applies to each, because no initiator is waiting."""
+        loop = asyncio.get_running_loop()
+        self._identities = await run_in_thread(partial(self._disks.identities, self._config))
+        self._added = await self._disks.make_all(self.plan.added, self._config, self._identities)
+
+        async def open_disk(disk: ServedDisk) -> None:
             self._opening[disk.name] = None
             try:
                 await disk.open()
@@ -193,36 +172,55 @@ class DiskChanges:
             del self._opening[disk.name]
             limit.reschedule(loop.time() + PREPARE_TIMEOUT_S)
 
-        await for_each(self._added, open_new)
+        await for_each(self._added, open_disk)
 
-    async def _prepare(self, held: AsyncExitStack) -> None:
-        config = self._config
-        through = [  # switching to write-through
-            disk
-            for disk in self._changed
-            if disk.config.write_cache and not config.disks[disk.name].write_cache
-        ]
-        closing = [*self._removed, *self._reopened] if self._reopened or self._in_use else []
+    async def _prepare_served(self, held: AsyncExitStack) -> None:
+        """Flush, quiesce and reopen served disks. They stay quiesced until `held` is closed."""
+        closing = self._disks_to_close()
+        to_quiesce = [*self._disks_losing_write_cache(), *closing]
+        layers = await self._keep_layers(held)
+        for disk in to_quiesce:  # before quiescing any, because a flush may hang
+            await self._flush(disk)
+        for disk in to_quiesce:
+            await self._quiesce(disk, held)
+        intact, endangered = await self._split_by_risk(closing)
+        await self._reopen(intact, self._in_use, layers)
+        await self._reopen(endangered, (), layers)
+
+    def _disks_to_close(self) -> list[ServedDisk]:
+        """Return the reopened disks, and the removed ones if another disk may need their image."""
+        if self.plan.reopened or self._in_use:
+            return [*self.plan.removed, *self.plan.reopened]
+        return []
+
+    def _disks_losing_write_cache(self) -> list[ServedDisk]:
+        """Return the disks that switch to write-through, so that they must be flushed first."""
+        cached = [disk for disk in self.plan.changed_online if disk.config.write_cache]
+        return [disk for disk in cached if not self._config.disks[disk.name].write_cache]
+
+    async def _keep_layers(self, held: AsyncExitStack) -> dict[ServedDisk, KeptLayers]:
+        """Keep the layers of the disks that get the same image again, to shorten their pause."""
         layers = {}
-        for disk in self._reopened:
-            has_same_path = disk.config.path == config.disks[disk.name].path
-            if has_same_path and disk.name not in self.new_files:
+        for disk in self.plan.reopened:
+            has_same_path = disk.config.path == self._config.disks[disk.name].path
+            if has_same_path and disk.name not in self.plan.new_files:
                 self._current = disk.name
                 layers[disk] = await held.enter_async_context(disk.keeping_layers())
-        for disk in (*through, *closing):  # before quiescing any, because a flush may hang
-            await self._flush(disk)
-        for disk in (*through, *closing):
-            await self._quiesce(disk, held)
-        first, last = [], []
+        return layers
+
+    async def _split_by_risk(
+        self, closing: Sequence[ServedDisk]
+    ) -> tuple[list[ServedDisk], list[ServedDisk]]:
+        """Return the disks whose closing can be undone, and the others. Raises StorageError."""
+        intact, endangered = [], []
         for disk in closing:
             self._current = disk.name
             if not await run_in_thread(partial(is_endangered, disk)):
-                first.append(disk)
-            elif disk.name in config.disks:  # otherwise `close_removed` closes it
-                await self._require_reopenable(disk)
-                last.append(disk)
-        await self._reopen(first, self._in_use, layers)
-        await self._reopen(last, (), layers)
+                intact.append(disk)
+            elif disk.name in self._config.disks:  # otherwise `close_removed` closes it
+                await _require_safe_reopening(disk, self.plan)
+                endangered.append(disk)
+        return intact, endangered
 
     async def _reopen(
         self,
@@ -235,9 +233,9 @@ class DiskChanges:
         reopened = [disk for disk in closing if disk.name in config.disks]
         may_stay_missing = {disk for disk in reopened if self._is_moved_while_not_ready(disk)}
         for disk in closing:
-            if disk in self.failed:
+            if disk in self.plan.failed:
                 self._disks.note_lost_writes(disk)
-            elif disk.unit.store.is_ready and disk.name not in self.new_files:
+            elif disk.unit.store.is_ready and disk.name not in self.plan.new_files:
                 self._closed_bytes[disk] = disk.unit.store.size_bytes
             await self._close(disk)
         for disk in reopened:
@@ -274,63 +272,73 @@ class DiskChanges:
             raise
 
     async def _close(self, disk: ServedDisk) -> None:
-        self._closed.setdefault(disk, (disk.config, disk.full_config))
+        self._closed.setdefault(disk, _FormerConfig(disk.config, disk.full_config))
         await disk.stop_opening()
         if disk.store is not None and not disk.has_failed:
             await run_in_thread(partial(disk.backend.keep_locked, disk.store, self._locks))
         await disk.close()
 
     async def _undo(self) -> None:
+        """Close what the preparation has opened, and open what it has closed."""
         for disk in self._added:
             await disk.close()
         for disk in self._closed:
             await self._close(disk)
-        for disk in self._released:
+        for disk in self.plan.released:
             release(disk)
-        for disk, (config, full_config) in self._closed.items():
-            disk.configure(config, full_config)
+        for disk, former in self._closed.items():
+            disk.configure(former.config, former.full_config)
             if is_released(disk):
                 continue
-            if disk.name in self.new_files:  # the old file cannot be opened again
+            if disk.name in self.plan.new_files:  # the old file cannot be opened again
                 disk.unit.content_replaced()
             with suppress(Exception):  # already logged
                 await disk.open_as_before(self._locks, self._closed_bytes.get(disk))
 
-    def reopened(self) -> list[LogicalUnit]:
-        """Return the disks that were reopened, possibly with a different file or identity."""
-        return [disk.unit for disk in self._reopened if disk in self._exchanged]
+    # Switching
 
     def apply(self) -> None:
         """Start serving the disks of the new config."""
-        self._disks.offline.names = self._offline
-        for disk in self._removed:
-            self._disks.remove(disk)
-            if disk in self._closed:
-                reason = "removed from the config"
-                store = AbsentStore(reason, like=disk.unit.store, fault=StorageFault.GONE)
-                disk.unit.take_store(store, disk.unit.settings)
+        plan = self.plan
+        self._disks.offline.names = plan.offline
+        for disk in plan.removed:
+            self._remove(disk)
         for disk in self._added:
             self._disks.add(disk)
-        for disk in (*self._changed, *self._reopened):
-            revision = self._identities[disk.name].revision
-            if revision != disk.unit.identity.revision:
-                disk.unit.identity = replace(disk.unit.identity, revision=revision)
-                disk.unit.attentions.establish_for_others(Asc.INQUIRY_DATA_HAS_CHANGED)
-        for disk in self._reopened:
+        for disk in (*plan.changed_online, *plan.reopened):
+            self._change_revision(disk)
+        exchanged = set(plan.exchanged)
+        for disk in plan.reopened:
             disk.unit.identity = self._identities[disk.name]
             if disk.config.cdrom:
                 disk.unit.ejected = False
-            if disk.config.cdrom or disk in self._exchanged:
+            if disk.config.cdrom or disk in exchanged:
                 asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
                 disk.unit.attentions.establish_for_others(asc)
         for name, disk in self._disks.by_name.items():
             config = self._config.disks[name] if name in self.names else disk.config
             disk.configure(config, self._config)
 
+    def _remove(self, disk: ServedDisk) -> None:
+        self._disks.remove(disk)
+        if disk in self._closed:
+            reason = "removed from the config"
+            store = AbsentStore(reason, like=disk.unit.store, fault=StorageFault.GONE)
+            disk.unit.take_store(store, disk.unit.settings)
+
+    def _change_revision(self, disk: ServedDisk) -> None:
+        """Apply and announce the product revision, which can change while the disk is open."""
+        revision = self._identities[disk.name].revision
+        if revision != disk.unit.identity.revision:
+            disk.unit.identity = replace(disk.unit.identity, revision=revision)
+            disk.unit.attentions.establish_for_others(Asc.INQUIRY_DATA_HAS_CHANGED)
+
+    # After the switch
+
     async def close_removed(self) -> None:
         """Close the removed disks once their outstanding commands have finished."""
         recorders = {}
-        for disk in self._removed:
+        for disk in self.plan.removed:
             await disk.unit.tasks.ended(list(disk.unit.tasks.unfinished))
             await disk.stop_opening()
             was_available = disk.store is not None or disk in self._closed or is_released(disk)
@@ -341,7 +349,7 @@ class DiskChanges:
         async with self._disks.changing_together(recorders):
             for record in recorders.values():
                 await run_in_thread(record)
-        for disk in self._removed:
+        for disk in self.plan.removed:
             self._disks.removed.remove(disk)
 
     async def reopen_failed(self) -> list[str]:
@@ -357,57 +365,16 @@ class DiskChanges:
             except StorageError as error:
                 errors.append(f'disk "{disk.name}" cannot be opened yet: {error}')
 
-        await for_each([*self._failed_only, *self._still_missing], reopen)
+        await for_each([*self.plan.reopened_afterwards, *self._still_missing], reopen)
         return errors
 
     async def grow(self) -> list[str]:
         """Expand disks to their configured size. Return an error message for each failure."""
         errors = []
-        for disk in [
-            served for served in self._disks.by_name.values() if served.name in self.names
-        ]:
+        affected = [disk for name, disk in self._disks.by_name.items() if name in self.names]
+        for disk in affected:
             try:
                 await disk.grow(is_requested=disk.config.size_bytes is not None)
             except StorageError as error:
                 errors.append(f'disk "{disk.name}" cannot be expanded: {error}')
         return errors
-
-
-def _has_only_current_copy(disk: ServedDisk) -> bool:
-    """Return whether the disk still writes to an image that was deleted or replaced."""
-    for lost in disk.lost_files:
-        if lost.fate is Fate.MISSING and not (lost.file.read_only or disk.has_failed):
-            return lost.is_replaced or lost.moved_to is None
-    return False
-
-
-def _is_too_small(disk: ServedDisk) -> bool:
-    """Return whether an earlier attempt to expand the disk to its configured size has failed."""
-    store = disk.unit.store
-    return store.is_ready and store.size_bytes < (disk.config.size_bytes or 0)
-
-
-def replaces(before: DiskConfig, after: DiskConfig, *, is_new_file: bool) -> bool:
-    """Return whether initiators see a different disk afterwards, so that their sessions must end.
-
-    A DVD drive stays the same when its disc changes.
-    """
-    harmless = {key: getattr(after, key) for key in keys_with(Trait.KEEPS_CONTENT, DiskConfig)}
-    if before.cdrom:
-        harmless["path"] = after.path
-    elif is_new_file or before.image_format is not after.image_format:
-        return True
-    elif before.is_volatile:  # reopening it discards its data
-        harmless = {}
-    return reopens(before.model_copy(update=harmless), after)
-
-
-def reopens(before: DiskConfig, after: DiskConfig) -> bool:
-    """Return whether this config change requires reopening the disk."""
-    return bool(reopening_keys(before, after))
-
-
-def reopening_keys(before: DiskConfig, after: DiskConfig) -> list[str]:
-    """Return the changed keys that require reopening the disk."""
-    keys = keys_with(Effect.REOPENS, DiskConfig)
-    return [key for key in keys if getattr(before, key) != getattr(after, key)]

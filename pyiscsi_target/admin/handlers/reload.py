@@ -18,7 +18,8 @@ from ...config.messages import Message
 from ...config.model import Config
 from ...config.pipe import base_dir_of
 from ...config.secret_uses import reload_findings
-from ...disks.changes import DiskChanges
+from ...disks.change_plan import DiskPlan
+from ...disks.changes import find_obstacles
 from ...log import log_event
 from ...server.portal import PortalError
 from ...server.reload.change import Change
@@ -46,7 +47,7 @@ class _Decision:
     reloader: Reloader
     config: Config
     plan: Plan
-    disk_changes: DiskChanges
+    disk_plan: DiskPlan
     obstacles: list[str]  # why disks that have lost a file cannot be reopened
     blocking: list[Finding]  # these need `force`
     advisory: list[Finding]
@@ -84,9 +85,7 @@ async def _decide(
     running = server.running.config
     requested, wanted = _as_requested(request, server, loaded)
     await server.disks.probe(first=requested.reopen or ())
-    obstacles = await DiskChanges(
-        server.disks, wanted, requested.reopen, force=request.force
-    ).obstacles()
+    obstacles = await find_obstacles(requested.plan_disks(wanted, force=request.force))
     reasons = [*obstacles.values()]
     if revokes_access(running, wanted):
         # A revocation never waits: it leaves those disks alone, and findings are only warnings.
@@ -100,7 +99,7 @@ async def _decide(
         reloader, config = requested, wanted
         may_block = request.offers_force and not request.force
     plan = reloader.plan(config)
-    disk_changes = DiskChanges(server.disks, config, reloader.reopen, force=request.force)
+    disk_plan = reloader.plan_disks(config, force=request.force)
     findings: list[Finding] = []
     if not plan.impossible:
         findings += await reloader.next_logins(config)
@@ -108,7 +107,7 @@ async def _decide(
     blocking = [finding for finding in findings if finding.needs_force and may_block]
     advisory = [finding for finding in findings if finding not in blocking]
     unread = await _unread_files(request, file, running, config)
-    return _Decision(reloader, config, plan, disk_changes, reasons, blocking, advisory, *unread)
+    return _Decision(reloader, config, plan, disk_plan, reasons, blocking, advisory, *unread)
 
 
 def _as_requested(
@@ -149,13 +148,13 @@ async def _report(
     harmful += [(finding.key, why_force(finding)) for finding in decision.blocking]
     clauses = decision.file_warnings if applied else decision.file_warnings + decision.file_errors
     warnings = [f"{clause[0].upper()}{clause[1:]}." for clause in clauses]
-    warnings += failure_warnings(decision.disk_changes, applied=applied)
+    warnings += failure_warnings(decision.disk_plan, applied=applied)
     for finding in decision.advisory:
         if not any(text in finding.text for text in (*result.errors, *clauses)):
             warnings.append(finding.text)
     return _response(
         file,
-        [*plan.changes, *reopenings(decision.disk_changes, applied=applied)],
+        [*plan.changes, *reopenings(decision.disk_plan, applied=applied)],
         problems=await _locate(plan.impossible, decision.config, file),
         harmful=await _locate(harmful, decision.config, file),
         reasons=reasons,

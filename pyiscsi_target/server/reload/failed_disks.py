@@ -2,31 +2,31 @@
 
 from collections.abc import Iterator
 
-from ...disks.changes import DiskChanges
+from ...disks.change_plan import DiskPlan
 from ..validations import reported_name
 from .change import Change, Subject
 
 
-def reopenings(changes: DiskChanges, *, applied: bool) -> Iterator[Change]:
+def reopenings(plan: DiskPlan, *, applied: bool) -> Iterator[Change]:
     """Yield a change for each failed disk that is reopened although its config is the same."""
-    for disk in changes.failed:
+    for disk in plan.failed:
         if applied and (disk.has_failed or not disk.unit.store.is_ready):
             continue  # an error reports why
-        if disk.name not in changes.new_files:
+        if disk.name not in plan.new_files:
             initiators = dict.fromkeys(map(reported_name, disk.unit.attentions.nexuses))
             yield Change("reopened", Subject("disk", disk.name), sessions=tuple(initiators))
 
 
-def failure_warnings(changes: DiskChanges, *, applied: bool) -> Iterator[str]:
+def failure_warnings(plan: DiskPlan, *, applied: bool) -> Iterator[str]:
     """Yield a warning for each failed disk that is left alone, or that loses data."""
-    for disk in changes.abandoned:
+    for disk in plan.abandoned:
         if disk.lost_files:
             lost = disk.lost_files[0]
             yield (
                 f'{lost}. Unless you still have that file, the data of disk "{disk.name}" is lost'
                 " with its removal."
             )
-    for disk in changes.superseded:
+    for disk in plan.superseded:
         tense = "were" if applied else "will be"
         warning = (
             f'Any writes to disk "{disk.name}" that its new file lacks {tense} discarded, such as'
@@ -35,12 +35,12 @@ def failure_warnings(changes: DiskChanges, *, applied: bool) -> Iterator[str]:
         if not applied:
             warning += " To keep them, rescue the disk instead."
         yield warning
-    for disk in changes.left_failed:
+    for disk in plan.left_failed:
         yield (
             f'The storage of disk "{disk.name}" has failed. To reopen the disk, reload the config'
             " with `reload --force`."
         )
-    for disk in changes.failed:
+    for disk in plan.failed:
         if applied and disk.has_failed:
             continue  # its old file is still open
         if not disk.unit.read_only:

@@ -16,6 +16,7 @@ from functools import partial
 from typing import NamedTuple, Self
 
 from ...config.model import Config
+from ...disks.change_plan import DiskPlan, plan_disk_changes
 from ...disks.changes import DiskChanges
 from ...disks.offline_disks import is_released
 from ...disks.operation_locks import Scope
@@ -79,11 +80,15 @@ class Reloader:
     connections: Connections
     state: StateStore
     ignored_reservations: Collection[str] = ()  # the disks whose reservations are no obstacle
-    reopen: Collection[str] | None = None  # see `DiskChanges`
+    reopen: Collection[str] | None = None  # see `selected` of `plan_disk_changes`
 
     def plan(self, config: Config) -> Plan:
         """Return the changes that applying this config would make, as of the last probe."""
-        return self._plan(self._served(DiskChanges(self.disks, config, self.reopen)), config)
+        return self._plan(self._served(self.plan_disks(config)), config)
+
+    def plan_disks(self, config: Config, *, force: bool = False) -> DiskPlan:
+        """Return what applying this config would do to the disks, as of the last probe."""
+        return plan_disk_changes(self.disks, config, self.reopen, force=force)
 
     def leaving_alone(self, names: Collection[str], config: Config) -> tuple[Self, Config]:
         """Return a reloader and a config that neither change nor reopen these disks."""
@@ -116,14 +121,14 @@ class Reloader:
         by_disk = {name: unit.reservations for name, unit in self.disks.units.items()}
         return Registrations(by_disk, target_ports(layout.ports, endpoints), addresses)
 
-    def _served(self, changes: DiskChanges) -> _Served:
+    def _served(self, disk_plan: DiskPlan) -> _Served:
         disks = self.disks.by_name
         configs = {name: disk.config for name, disk in disks.items()}
         usable = [disk for disk in disks.values() if disk.unit.store.is_ready or is_released(disk)]
         return _Served(
             self.running.config.model_copy(update={"disks": configs}),
             {disk.name: disk.unit.store.size_bytes for disk in usable},
-            frozenset(changes.new_files),
+            disk_plan.new_files,
         )
 
     def _plan(self, served: _Served, config: Config) -> Plan:
@@ -156,14 +161,14 @@ class Reloader:
         Busy, HarmfulReload, PortalError, StorageError or StateError, in which case nothing has
         changed. The caller must hold the lock on the config.
         """
-        changes = DiskChanges(self.disks, config, self.reopen, force=force)
+        changes = DiskChanges(self.disks, self.plan_disks(config, force=force))
         with self.disks.locks.hold_now(Scope.of(changes.names), "reloading the config"):
             errors = await self._apply(config, changes, force=force)
         await self.disks.offline.update()
         return errors
 
     async def _apply(self, config: Config, changes: DiskChanges, *, force: bool) -> list[str]:
-        served = self._served(changes)
+        served = self._served(changes.plan)
         try:
             missing = self.portals.prepare(config.server.portals)
             async with changes.prepared():
@@ -178,7 +183,9 @@ class Reloader:
                 portals = self.portals.change(config.server.portals, tags, accept)
                 changes.apply()
                 # Queued and in-flight writes to these disks were meant for the old file.
-                exchanged = {unit for unit in changes.reopened() if unit.name in served.sizes_bytes}
+                exchanged = {
+                    disk.unit for disk in changes.plan.exchanged if disk.name in served.sizes_bytes
+                }
                 self.connections.drop_users(exchanged, "a disk has been exchanged")
                 self.running.change(config, portals, ports, luns)
                 self.connections.close_disabled()
