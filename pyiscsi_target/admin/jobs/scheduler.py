@@ -25,7 +25,7 @@ from ..control import ControlError, Json
 from ..control.origin import Origin
 from ..control.schema import BackupJobReport, ProgressReport, SnapshotJobReport
 from ..monitoring.alerts.alert import Alert
-from ..monitoring.alerts.last_backups import Job, LastBackups
+from ..monitoring.alerts.last_backups import Job, LastBackups, backup_alerts
 from .destination import check_in_thread
 from .history import (
     DOCUMENT,
@@ -350,7 +350,7 @@ class Scheduler:
             for name, history in self._histories.items()
             if history.snapshot_error is not None
         )
-        found = [*self._results.alerts(config_file, time.time(), jobs), *failed]
+        found = [*backup_alerts(self._results, config_file, time.time(), jobs), *failed]
         if self._histories and (problem := time_zone_problem()):
             remedy = (
                 'Set it to a name such as "Europe/Berlin" or remove it, and restart the server.'

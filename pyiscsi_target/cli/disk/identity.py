@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from ...admin.actions.configs import find_disk, no_such_disk
-from ...admin.monitoring.alerts.last_backups import LastBackups, destinations_of
+from ...admin.monitoring.alerts.last_backups import Forgotten, LastBackups, destinations_of
 from ...config.load import load_config
 from ...config.model import Config, DiskConfig
 from ...config.pipe import base_dir_of
@@ -107,7 +107,7 @@ def _separate_from_original(config: Config, base_dir: Path, state: StateRouter) 
         return
     backups = LastBackups(state.local, watches=False)
     for folder in [*backups.results]:
-        backups.update({"folder": folder, "forget": True}, time.time(), watches=False)
+        backups.record(folder, [Forgotten()], time.time())
     for path in _written_paths(config, base_dir):
         if not Path(os.path.realpath(path)).is_relative_to(os.path.realpath(base_dir)):
             echo(f"warning: the original may also use {path}; change it in the config", err=True)

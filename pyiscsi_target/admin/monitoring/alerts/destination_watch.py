@@ -22,7 +22,7 @@ from ...control import Json
 from ...control.dispatcher import Handler
 from ...control.requests import Request
 from .alert import Alert
-from .last_backups import LastBackups
+from .last_backups import DriveFound, LastBackups
 from .lost_disks import LostDisks
 
 RETURN_CHECK_S = 60.0  # only while a destination is on an unexpected drive
@@ -75,7 +75,7 @@ class DestinationWatch:
                 newest_first = backups_in(Path(folder))
                 manifest = newest_first[0].manifest if newest_first else None
                 if manifest and known.expects(manifest.destination):
-                    backups.update({"folder": folder, "id": manifest.destination}, time.time())
+                    backups.record(folder, [DriveFound(manifest.destination)], time.time())
         folders = _folders_to_read(self._config())
         return {folder: why for folder in folders if (why := _why_denied(folder))}
 

@@ -23,6 +23,7 @@ from pyiscsi_target.admin.handlers import backup as handler
 from pyiscsi_target.admin.handlers import pause
 from pyiscsi_target.admin.jobs.destination import default_format
 from pyiscsi_target.admin.jobs.process import Run
+from pyiscsi_target.admin.monitoring.alerts.last_backups import backup_alerts
 from pyiscsi_target.backup import verification, writing
 from pyiscsi_target.backup.destination import backups_in, directories_in
 from pyiscsi_target.client.cdbs import read_16, write_16
@@ -149,7 +150,7 @@ async def test_killed_backup_raises_an_alert_and_leaves_no_partial_backup(tmp_pa
         assert not await alerts(live)
         killed.kill()
         await killed.wait()
-        await live.until(lambda: any(live.app._backups.alerts("", 0)))
+        await live.until(lambda: any(backup_alerts(live.app._backups, "", 0)))
         assert "interrupted" in (await alerts(live))[0]
         assert not directories_in(backups)
         held.gate.set()

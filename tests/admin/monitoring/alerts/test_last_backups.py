@@ -1,9 +1,20 @@
 """Alerts for backups that failed or did not run."""
 
+import threading
+
 import pytest
 
-from pyiscsi_target.admin.monitoring.alerts.last_backups import LastBackups
+from pyiscsi_target.admin.monitoring.alerts.last_backups import (
+    Job,
+    LastBackups,
+    backup_alerts,
+    destinations_of,
+    running_lock,
+    watcher,
+)
+from pyiscsi_target.backup.offline_lock import holding
 from pyiscsi_target.state.store import StateStore
+from tests.support.servers.live import config_of
 
 DAY_S = 86400
 
@@ -17,7 +28,7 @@ def store(tmp_path):
 
 def kinds(store, now_s):
     """Return the kinds of alerts that a newly started server would report."""
-    return [one.kind for one in LastBackups(store).alerts("lab.toml", now_s)]
+    return [one.kind for one in backup_alerts(LastBackups(store), "lab.toml", now_s)]
 
 
 def note(backups, folder, error, now_s):
@@ -28,7 +39,7 @@ def test_a_success_elsewhere_does_not_hide_a_failure(store):
     backups = LastBackups(store)
     note(backups, "/srv/my backups", "no space left.", 0)
     note(backups, "/srv/other", None, 1)
-    (alert,) = backups.alerts("lab.toml", 1)
+    (alert,) = backup_alerts(backups, "lab.toml", 1)
     assert alert.text == "The last backup to /srv/my backups failed: no space left."
     assert str(alert.command) == "pyiscsi-target backup lab.toml '/srv/my backups'"
     note(backups, "/srv/my backups", None, 2)
@@ -36,7 +47,7 @@ def test_a_success_elsewhere_does_not_hide_a_failure(store):
 
 
 def test_backup_killed_while_no_server_ran_raises_an_alert(store):
-    LastBackups(store).update({"folder": "/srv", "began": True}, 0, watches=False)
+    LastBackups(store, watches=False).update({"folder": "/srv", "began": True}, 0)
     assert kinds(store, 1) == ["backup_failed"]
     LastBackups(store).update({"folder": "/srv", "forget": True}, 2)
     assert not kinds(store, 3)
@@ -107,3 +118,134 @@ def test_incomplete_backup_counts_as_written_but_a_failed_one_does_not(store):
     backups.update({"folder": "/srv", "id": "usual"}, 3)
     results = LastBackups(store).results["/srv"]
     assert (results.written_s, results.written_id) == (1, "a")
+
+
+CHANGED = "backup_destination_changed"
+JOBS = {"/srv": Job("nightly", None)}
+
+
+def after(store, *reports):
+    """Return the results of a command that has reported these arguments, a day apart."""
+    backups = LastBackups(store, watches=False)
+    for day, arguments in enumerate(reports):
+        backups.update({"folder": "/srv", **arguments}, day * DAY_S)
+    return backups
+
+
+def alerts(backups, jobs=None, now_s=0):
+    return [*backup_alerts(backups, "lab.toml", now_s, jobs)]
+
+
+@pytest.mark.parametrize(
+    ("ids", "without_job", "with_job"),
+    [
+        (["a", "a"], [], []),
+        (["a", "b"], [CHANGED], [CHANGED]),
+        (["a", "b", "b"], [CHANGED], [CHANGED]),
+        (["a", "b", "a"], [], []),
+        (["a", "b", "c"], [], [CHANGED]),  # a script may move each backup away
+        (["a", None, "b"], [], []),  # all backups were deleted
+    ],
+)
+def test_backup_to_an_unexpected_drive_raises_an_alert(store, ids, without_job, with_job):
+    backups = after(store, *({"id": id} for id in ids))
+    assert [alert.kind for alert in alerts(backups)] == without_job
+    assert [alert.kind for alert in alerts(backups, JOBS)] == with_job
+
+
+def test_accepted_drives_can_alternate(store):
+    backups = after(store, {"id": "a"}, {"id": "b"}, {"id": "b", "accept": True}, {"id": "a"})
+    assert not alerts(backups)
+    assert backups.results["/srv"].expected_ids == ["b", "a"]
+
+
+def test_only_drive_that_an_older_version_has_stored_is_expected(store):
+    store.save("backups", {"destinations": {"/srv": {"id": "a"}}})
+    assert not kinds(store, 0)
+    assert [alert.kind for alert in alerts(after(store, {"id": "b"}))] == [CHANGED]
+
+
+def test_keys_of_a_newer_version_are_ignored(store):
+    store.save("backups", {"destinations": {"/srv": {"error": "no space left", "later": 1}}})
+    assert kinds(store, 0) == ["backup_failed"]
+
+
+def test_job_errors_of_an_older_version_are_loaded(store):
+    jobs = {"a": {"destination": "/a", "error": "full"}, "b": {"destination": "/b", "error": None}}
+    store.save("backup-jobs", {"jobs": jobs})
+    assert LastBackups(store).job_errors == {"/a": "full"}
+
+
+def test_configured_directory_is_a_destination_before_the_first_backup(tmp_path):
+    config = config_of(tmp_path, server={"backup_folder": str(tmp_path / "backups")})
+    assert [*destinations_of(config, {})] == [tmp_path / "backups"]
+
+
+def test_each_alert_appears_once_the_more_urgent_ones_are_cleared(store):
+    backups = after(store, {"error": "ERROR", "damage": "DAMAGE", "mismatch": "MISMATCH"})
+    backups.job_errors = {"/srv": "JOB"}
+
+    def reported():
+        (alert,) = alerts(backups, JOBS)
+        assert "schedule run" in str(alert.command)
+        return [word for word in ("JOB", "ERROR", "DAMAGE", "MISMATCH") if word in alert.text]
+
+    assert reported() == ["JOB"]
+    backups.job_errors = {}
+    assert reported() == ["ERROR", "MISMATCH"]
+    note(backups, "/srv", None, 1)
+    assert reported() == ["DAMAGE", "MISMATCH"]
+    backups.update({"folder": "/srv", "damage": None}, 2)
+    assert reported() == ["MISMATCH"]
+
+
+def test_first_run_of_a_job_is_late_after_a_day(store):
+    backups, jobs = LastBackups(store), {"/srv": Job("nightly", began_s=0)}
+    assert not alerts(backups, jobs, DAY_S)
+    assert [alert.kind for alert in alerts(backups, jobs, DAY_S + 1)] == ["backup_late"]
+
+
+def test_no_backup_is_overdue_if_it_has_a_job_or_is_running(store):
+    backups = after(store, *[{"error": None}] * 3)
+    assert alerts(backups, now_s=9 * DAY_S)
+    assert not alerts(backups, JOBS, 9 * DAY_S)
+    assert not alerts(after(store, {"began": True}), now_s=9 * DAY_S)
+
+
+@pytest.mark.parametrize(
+    ("previous", "reason"), [({"error": "no space"}, "no space"), ({"began": True}, "interrupted")]
+)
+def test_new_backup_does_not_hide_the_failure_of_the_previous_one(store, previous, reason):
+    (alert,) = alerts(after(store, previous, {"began": True}))
+    assert reason in alert.text
+
+
+@pytest.mark.parametrize(("has_ended", "expected"), [(False, ["backup_failed"]), (True, [])])
+def test_released_lock_raises_an_alert_unless_the_backup_has_ended(
+    store, monkeypatch, has_ended, expected
+):
+    monkeypatch.setattr(watcher, "_POLL_S", 0.001)
+    backups, others = LastBackups(store), set(threading.enumerate())
+    with holding(running_lock(store.directory, "/srv")):
+        backups.update({"folder": "/srv", "began": True}, 0)
+        (watch,) = set(threading.enumerate()) - others
+        assert not alerts(backups)
+        if has_ended:
+            note(backups, "/srv", None, 1)
+    watch.join()
+    assert [alert.kind for alert in alerts(backups)] == expected
+
+
+def test_stored_results_are_bounded(store, monkeypatch):
+    monkeypatch.setattr(store, "save", lambda name, document: None)  # each would sync
+    backups = after(store, *[{"error": None}] * 9, {"error": "x" * 601})
+    results = backups.results["/srv"]
+    assert (len(results.times_s), len(results.error)) == (8, 600)
+    for number in range(32):
+        note(backups, f"/{number}", None, 0)
+    assert "/srv" not in backups.results
+
+
+def test_finished_backup_is_not_taken_for_an_interrupted_one_after_a_restart(store):
+    after(store, {"began": True}, {"error": None})
+    assert not kinds(store, DAY_S)

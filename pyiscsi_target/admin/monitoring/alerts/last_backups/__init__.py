@@ -1,0 +1,45 @@
+"""The results of the last backups to each destination, and the alerts that follow from them.
+
+  results  what is known about a destination, and its stored form
+  events   what can happen to a destination, and how that changes what is known
+  store    records the events, in the server or in a command while no server is running
+  watcher  notices that the command of a running backup was killed
+  alerts   the alerts about failed, damaged, late and misdirected backups
+  client   how a command reports events
+
+A command reports when it begins and ends, and holds a lock file in the state directory in between.
+If the lock is released without a result, the command was killed. The scheduler reports the error of
+a job here too, because a job can also fail before its backup has begun or after it has ended.
+"""
+
+from .alerts import Job, backup_alerts
+from .client import report, running_backup, try_report
+from .events import DriveFound, Forgotten
+from .results import (
+    INTERRUPTED,
+    Results,
+    absent_destinations,
+    destinations_of,
+    load_job_errors,
+    load_results,
+)
+from .store import LastBackups
+from .watcher import running_lock
+
+__all__ = [
+    "INTERRUPTED",
+    "DriveFound",
+    "Forgotten",
+    "Job",
+    "LastBackups",
+    "Results",
+    "absent_destinations",
+    "backup_alerts",
+    "destinations_of",
+    "load_job_errors",
+    "load_results",
+    "report",
+    "running_backup",
+    "running_lock",
+    "try_report",
+]

@@ -1,0 +1,43 @@
+"""Reports what a command has done to a destination, whether or not a server is running."""
+
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+
+from .....backup.offline_lock import holding, offline_backup
+from .....state.store import StateError, StateStore
+from ....control import ControlError, ask, require_support
+from ....handlers.offline import wait_for_server
+from .store import LastBackups
+from .watcher import running_lock
+
+
+@contextmanager
+def running_backup(state_dir: Path, folder: Path) -> Iterator[None]:
+    """Report that a backup has begun. It counts as interrupted unless a result is reported."""
+    with holding(running_lock(state_dir, str(folder))):
+        try_report(state_dir, folder, began=True)
+        yield
+
+
+def try_report(state_dir: Path, folder: Path, **arguments: object) -> None:
+    """Like `report`, for a command that must continue even if the report is lost."""
+    with suppress(ControlError, StateError):
+        report(state_dir, folder, **arguments)
+
+
+def report(state_dir: Path, folder: Path, **arguments: object) -> None:
+    """Report to the running server, or store the report for the next one.
+
+    `events.events_in` has the meaning of the `arguments`. Raises ControlError and StateError.
+    """
+    if wait_for_server(state_dir):
+        if "error" not in arguments:  # an older server would record a successful backup
+            require_support(state_dir, "backup_began")
+        request = "backup_began" if arguments.get("began") else "backup_ended"
+        ask(state_dir, request, folder=str(folder), **arguments)
+    elif state_dir.is_dir():
+        with offline_backup(state_dir), closing(StateStore(state_dir)) as store:
+            backups = LastBackups(store, watches=False)
+            backups.update({"folder": str(folder), **arguments}, time.time())

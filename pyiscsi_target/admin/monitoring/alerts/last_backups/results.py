@@ -1,0 +1,138 @@
+"""What is known about the last backups to each destination, and the document that stores it."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, fields, replace
+from pathlib import Path
+from typing import Self
+
+from .....backup.catalog import Absent
+from .....backup.destination import Backup
+from .....config.model import Config
+from .....state.store import Document, StateError, StateReader, StateStore
+
+INTERRUPTED = "it was interrupted before it finished"
+KEPT_TIMES = 8  # in `Results.times_s`
+MAX_DESTINATIONS = 32
+
+_DOCUMENT = "backups"
+
+
+@dataclass(frozen=True, slots=True)
+class Results:
+    """What is known about one destination."""
+
+    times_s: list[float] = field(default_factory=list)  # of the last successful backups
+    error: str | None = None  # of the last backup
+    damage: str | None = None  # found since the last backup, or by it
+    mismatch: str | None = None  # changes that the last backup found, and tracking had missed
+    running: bool = False  # a backup has begun and has not reported a result
+    mount_point: str | None = None  # of the last backup that was written
+    id: str | None = None  # see `Manifest.destination`
+    expected_ids: list[str] = field(default_factory=list)  # the first, and those accepted since
+    is_moved_away: bool = False  # each of the last two backups found another unexpected ID
+    # The end and the destination ID of the last backup that was written, even an incomplete one.
+    # `id` differs from this ID once the usual drive has returned.
+    written_s: float | None = None
+    written_id: str | None = None
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether the last backup went to an unexpected drive, or to an emptied directory."""
+        return self.id is not None and not self.expects(self.id)
+
+    def expects(self, id: str) -> bool:
+        """Return whether a backup to the destination with this ID is where it belongs."""
+        return self.id is None or id in (self.expected_ids or [self.id])  # older versions had none
+
+    def with_id(self, id: str | None, *, accept: bool = False) -> Self:
+        """Return a copy with the ID that the destination has now. With None, any ID may follow."""
+        expected = self.expected_ids
+        if self.id and not expected:  # stored by an older version
+            expected = [self.id]
+        if id is not None and (accept or self.expects(id)):
+            others = [other_id for other_id in expected if other_id != id]
+            expected = [*others, id][-MAX_DESTINATIONS:]
+        is_unfamiliar = id != self.id and id not in expected
+        is_moved_away = self.is_changed and is_unfamiliar
+        return replace(self, id=id, expected_ids=expected, is_moved_away=is_moved_away)
+
+
+# The stored document
+
+
+def load_results(state: StateReader) -> dict[str, Results]:
+    """Return the results by destination. Blocking. A damaged document counts as none."""
+    with suppress(StateError):
+        document = state.load(_DOCUMENT) or {}
+        if "folder" in document:  # older versions knew only the last destination
+            return {document["folder"]: Results(document["times_s"], document.get("error"))}
+        destinations = document.get("destinations", {})
+        return {folder: _parse_results(stored) for folder, stored in destinations.items()}
+    return {}
+
+
+def _parse_results(stored: Document) -> Results:
+    """Ignore the keys that a newer version has added."""
+    names = {result_field.name for result_field in fields(Results)}
+    return Results(**{key: value for key, value in stored.items() if key in names})
+
+
+def load_job_errors(state: StateReader) -> dict[str, str]:
+    """Return why the last run of a job failed, by its destination. Blocking."""
+    with suppress(StateError):
+        document = state.load(_DOCUMENT) or {}
+        if "job_errors" in document:
+            return dict(document["job_errors"])
+    with suppress(StateError, KeyError):  # older versions stored them with the jobs' schedules
+        schedules = state.load("backup-jobs") or {}
+        jobs = schedules.get("jobs", {}).values()
+        return {job["destination"]: job["error"] for job in jobs if job.get("error") is not None}
+    return {}
+
+
+def save_results(
+    state: StateStore, results: Mapping[str, Results], job_errors: dict[str, str]
+) -> None:
+    """Store the results and the errors of jobs, by destination. Blocking. Raises StateError."""
+    destinations = {folder: asdict(known) for folder, known in results.items()}
+    state.save(_DOCUMENT, {"times_s": [], "destinations": destinations, "job_errors": job_errors})
+
+
+# Where the backups are
+
+
+def destinations_of(config: Config, results: Mapping[str, Results]) -> dict[Path, Results]:
+    """Return the destinations that have `results`, and those that the config specifies."""
+    destinations = {}
+    if config.server.backup_folder is not None:
+        destinations[config.server.backup_folder] = Results()
+    for job in config.backup_jobs.values():
+        destinations[job.destination] = Results()
+    for folder, known in results.items():
+        destinations[Path(folder)] = known
+    return dict(sorted(destinations.items()))
+
+
+def absent_destinations(results: Mapping[Path, Results], backups: Sequence[Backup]) -> Absent:
+    """Return the destinations whose last backup is on a drive that has none of these `backups`."""
+    absent: Absent = {}
+    for folder, known in results.items():
+        was_emptied = known.id is None and bool(known.expected_ids)  # by `backups delete`
+        last_s = known.written_s or next(reversed(known.times_s), None)
+        if last_s is None or was_emptied:
+            continue
+        if not any(_is_on_last_drive(backup, folder, known, last_s) for backup in backups):
+            absent[folder] = last_s
+    return absent
+
+
+def _is_on_last_drive(backup: Backup, folder: Path, known: Results, last_s: float) -> bool:
+    """Return whether a backup is on the drive that has received the last backup to `folder`."""
+    assert backup.manifest is not None
+    last_id = known.written_id or known.id
+    if backup.path.parent == folder:
+        return last_id in (None, backup.manifest.destination)
+    # The drive may be mounted elsewhere now, but an outdated mirror has its ID too.
+    previous_s = max((end_s for end_s in known.times_s if end_s < last_s), default=0)
+    return backup.manifest.destination == last_id and backup.manifest.time_s > previous_s

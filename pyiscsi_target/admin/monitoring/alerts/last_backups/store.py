@@ -1,0 +1,119 @@
+"""Records what happens to each backup destination, and keeps the results in the state directory."""
+
+import os
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from threading import Lock
+
+from .....log import iso_time
+from .....state.store import StateError, StateStore
+from .....util.threads import run_in_thread
+from ....control import ControlError, Json
+from ....control.requests import BackupReportRequest
+from .events import Event, Forgotten, events_in, results_after
+from .results import (
+    INTERRUPTED,
+    MAX_DESTINATIONS,
+    Results,
+    load_job_errors,
+    load_results,
+    save_results,
+)
+from .watcher import running_lock, watch_lock
+
+_MAX_CLOCK_ERROR_S = 86400.0
+
+
+class LastBackups:
+    """Keeps the results for a server, or for a command while no server is running."""
+
+    def __init__(self, store: StateStore, *, watches: bool = True) -> None:
+        """Load the results. With `watches`, notice the backups that are killed. Blocking."""
+        self._store = store
+        self._watches = watches
+        self._results = load_results(store)  # other threads read it, so it is only ever replaced
+        self.job_errors = load_job_errors(store)
+        """By destination. Other threads read it, so replace it instead of changing it."""
+        self._lock = Lock()
+        for folder, known in self._results.items():
+            if known.running and watches:
+                self._watch(folder)
+
+    @property
+    def results(self) -> Mapping[str, Results]:
+        """The current results by destination."""
+        return self._results
+
+    def last_success(self) -> str | None:
+        """Return when the last successful backup to any destination ended."""
+        limit_s = time.time() + _MAX_CLOCK_ERROR_S  # a wrong time must not hide the real ones
+        times_s = []
+        for known in self._results.values():
+            times_s += [end_s for end_s in known.times_s if end_s < limit_s]
+        return iso_time(max(times_s)) if times_s else None
+
+    async def answer(self, request: Json) -> Json:
+        """Handle the report of a command. See `update`."""
+        try:
+            await run_in_thread(partial(self.update, request, time.time()))
+        except StateError as failure:
+            raise ControlError(str(failure)) from failure
+        return {}
+
+    async def answer_began(self, request: BackupReportRequest) -> Json:
+        """Handle the report that a backup to a `folder` has begun."""
+        return await self.answer({"folder": request.folder, "began": True})
+
+    def update(self, arguments: Json, now_s: float) -> None:
+        """Like `record`, for the arguments that a command has set in a `BackupReportRequest`."""
+        self.record(arguments["folder"], events_in(arguments), now_s)
+
+    def record(self, folder: str, events: Sequence[Event], now_s: float) -> None:
+        """Apply events to a destination, and store its results. Blocking. Raises StateError."""
+        with self._lock:
+            results = dict(self._results)
+            known = _pop_results(results, folder)
+            for event in events:
+                known = results_after(event, known, now_s)
+            if Forgotten() not in events:
+                results[folder] = known
+            most_recent = [*results.items()][-MAX_DESTINATIONS:]
+            self._results = dict(most_recent)
+            save_results(self._store, self._results, self.job_errors)
+        if known.running and self._watches and folder in self._results:
+            self._watch(folder)
+
+    def save(self) -> None:
+        """Store a change of `job_errors`. Blocking. Raises StateError."""
+        with self._lock:
+            save_results(self._store, self._results, self.job_errors)
+
+    def _watch(self, folder: str) -> None:
+        """Mark the backup to a destination as interrupted as soon as its command is gone.
+
+        Any later event ends this watch. If the backup is still running, `record` starts another.
+        """
+        watched = self._results[folder]
+
+        def is_current() -> bool:
+            return self._results.get(folder) is watched
+
+        def mark_interrupted() -> None:
+            with self._lock:
+                if is_current():
+                    interrupted = replace(watched, running=False, error=INTERRUPTED)
+                    self._results = {**self._results, folder: interrupted}
+
+        lock = running_lock(self._store.directory, folder)
+        watch_lock(lock, is_needed=is_current, on_end=mark_interrupted)
+
+
+def _pop_results(results: dict[str, Results], folder: str) -> Results:
+    """Remove and return the results of a destination, which are empty if it is new."""
+    known = Results()
+    for spelling in [*results]:  # Windows ignores case
+        if os.path.normcase(spelling) == os.path.normcase(folder):
+            known = results.pop(spelling)
+    return known
