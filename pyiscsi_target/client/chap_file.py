@@ -67,7 +67,8 @@ def _credentials(path: Path, keys: dict[str, Any]) -> Credentials:
     if unknown := keys.keys() - {*_REQUIRED, *_MUTUAL}:
         raise ValueError(f"{path}: unknown key {', '.join(sorted(unknown))}; expected {FORM}")
     mutual = any(key in keys for key in _MUTUAL)
-    for key in (*_REQUIRED, *(_MUTUAL if mutual else ())):
+    expected_keys = _REQUIRED + _MUTUAL if mutual else _REQUIRED
+    for key in expected_keys:
         if not isinstance(keys.get(key), str) or not keys[key]:
             raise ValueError(f"{path}: {key} must be a non-empty string; expected {FORM}")
     if mutual and keys["secret"] == keys["target_secret"]:

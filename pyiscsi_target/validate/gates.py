@@ -10,6 +10,7 @@ responding, the first gate to notice raises Failed, and all later gates raise Sk
 
 from ..client import ClientError
 from ..client.answers import decode_luns
+from ..util.rounding import div_round_up
 from . import requests
 from .cluster import KEY_MARK, Cluster, Disk
 from .mode_pages import is_write_protected
@@ -128,7 +129,7 @@ async def _has_data(cluster: Cluster) -> bool:
     if cluster.options.idle:
         return False
     block_size = cluster.disk.block_size
-    block_count = min(cluster.disk.block_count, -(-_FIRST_BYTES // block_size))
+    block_count = min(cluster.disk.block_count, div_round_up(_FIRST_BYTES, block_size))
     request = requests.read(0, block_count, block_size)
     return any((await cluster.first.good(request)).data)
 

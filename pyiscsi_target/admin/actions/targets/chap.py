@@ -342,9 +342,11 @@ def _turn_off(context: ActionContext, target: str) -> Outcome:
 def _warn_of_lockout(context: ActionContext, config: Config, target: str) -> None:
     """Warn in place of the server, which cannot preview a secret that is not in its file yet."""
     targets, status = ConfiguredTargets(config), current_status(config)
+    if not status:
+        return
     initiators = {
         session["initiator"]
-        for session in host_sessions(status["sessions"] if status else ())
+        for session in host_sessions(status["sessions"])
         if session["target"] == target
         # Other initiators have their own secret.
         and targets.authentication(target, session["initiator"], address_of(session))

@@ -78,7 +78,9 @@ def find_access(
     portals = list(_local_portals(enabled_portals(config.server, listening)))
     targets = ConfiguredTargets(config)
     caveats = tuple(_caveats(config, target))
-    choices = [names, *(_allowed_names(config.targets[target], len(names)) if may_rename else ())]
+    choices = [names]
+    if may_rename:
+        choices += _allowed_names(config.targets[target], len(names))
     for choice in choices:
         for portal in portals:
             source = source_address_for(portal)

@@ -189,7 +189,9 @@ class ChangeTarget(Action):
             yield from sessions_on(config, target)
         # A registration belongs to a target port, whose name includes the IQN.
         disks = config.targets[target].disks
-        for disk in read_reservations(config)[0] if name != target and disks else ():
+        if name == target or not disks:
+            return
+        for disk in read_reservations(config)[0]:
             if disk["disk"] in disks and disk["registrations"]:
                 yield (
                     f'disk "{disk["disk"]}" has registrations, which may not be valid under another'
