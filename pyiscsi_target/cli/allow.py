@@ -15,6 +15,8 @@ from ..config.model import Config
 from ..iscsi.constants import LoginStatus
 from ..iscsi.target.login import NO_TARGET
 from ..server.access.acl import ConfiguredTargets
+from ..server.access.denied_logins import name_correction
+from ..util.errors import UsageError
 from ..util.printable import one_line
 from .common import completion
 from .common.actions import dry_run_option, make, run_action
@@ -76,12 +78,13 @@ def _allow_last(context: ActionContext, target: str | None, *, yes: bool) -> Non
     if target is not None:
         target = require_target(config, context.file, target)
     login = _last_not_allowed(config, context.file, target, yes=yes)
+    # The initiator chose this name, so it may be a pattern, a list or the result of a typo.
+    if correction := name_correction(login["initiator"]):
+        raise UsageError(f"{_describe(login)}. Nothing was allowed. {correction}")
     if target is None and login["target"] in config.targets:
         target = login["target"]
     target = require_target(config, context.file, target)
-    # The initiator chose this name, so the web UI's restrictions apply here too.
     action = make(AllowExactName, {"initiator": login["initiator"], "target": target})
-    action = action.for_web_ui(context)
     if not (yes or context.dry_run):
         click.confirm(f"{_describe(login)}\nAllow it on {target}?", abort=True, err=True)
     run_action(action, context)
@@ -183,5 +186,10 @@ def _print_denied(logins: list[Json], config: Path, *, as_json: bool) -> None:
         for login in logins
     ]
     print_table(("Initiator", "Address", "Denied at", "Target", "Reason", "Allowed now"), rows)
-    if not all(login["admitted"] for login in logins):
+    waiting = [login["initiator"] for login in logins if not login["admitted"]]
+    corrections = {name: name_correction(name) for name in waiting}
+    for name, correction in corrections.items():
+        if correction is not None:
+            echo(f"{name} cannot be allowed. {correction}")
+    if None in corrections.values():
         echo(f"To allow one, run: {command_line('allow', str(config), 'INITIATOR')}")

@@ -6,6 +6,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from pyiscsi_target.admin.control import ask
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import Credentials, Initiator, LoginRefused, Portal, Session
 from pyiscsi_target.client.cdbs import write_16
@@ -241,3 +242,26 @@ async def test_deny_warns_of_a_write_that_is_still_running(tmp_path, monkeypatch
         store.gate.set()
     assert denied.exit_code == 1
     assert "may yet write" in denied.stderr
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("name", [f"{NODE_2};", f"InitiatorName={NODE_2}"])
+async def test_denied_name_that_tidying_would_change_is_not_saved(tmp_path, name):
+    path, correction = tmp_path / "config.toml", f"on that host to {NODE_2},"
+    targets = {TARGET: {"initiators": [NODE_1]}}
+    async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
+        await discover(live, name)
+        last = await command("allow", path, "--last", "--yes")
+        assert (last.exit_code, allowed(path)) == (2, [NODE_1])
+        assert correction in last.stderr
+
+        listing = (await command("allow", path)).stdout
+        assert correction in listing
+        assert "To allow" not in listing
+
+        (alert,) = (await asyncio.to_thread(ask, tmp_path / "state", "status"))["alerts"]
+        assert correction in alert["remedy"]
+        assert [remedy["action"] for remedy in alert["actions"]] == ["dismiss"]
+
+        pasted = await command("allow", path, name, "--dry-run")
+        assert (pasted.exit_code, correction in pasted.stderr) == (0, True)

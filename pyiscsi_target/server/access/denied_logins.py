@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from ...config.iscsi_names import normalise
+from ...config.iscsi_names import check_form, copied_names, normalise
 from ...config.model import Config
 from ...iscsi.constants import LoginStatus
 from ...iscsi.target.login import NO_TARGET
@@ -45,6 +45,24 @@ class DeniedLogin:
     reason: str
     time: str  # ISO 8601
     status: str  # the name of the login status: authorization_failure, ...
+
+
+def name_correction(initiator: str) -> str | None:
+    """Return what a host must change before its name can be allowed, or None if it is valid.
+
+    The config tidies the names of its rules, but a login must match as it was sent. A rule that is
+    made from an untidy name would therefore allow another name, and leave this host out.
+    """
+    names = copied_names(initiator)
+    try:
+        tidy_name = check_form(names[0] if len(names) == 1 else initiator)
+    except ValueError as error:
+        return f"Change the initiator name on that host: it {error}."
+    if len(names) > 1:
+        return "Change the initiator name on that host: it contains several names."
+    if tidy_name != initiator.lower():
+        return f"Change the initiator name on that host to {tidy_name}, and log in again."
+    return None
 
 
 class DeniedLogins:

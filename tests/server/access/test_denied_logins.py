@@ -5,7 +5,11 @@ from typing import Any
 import pytest
 
 from pyiscsi_target.client import LoginRefused
-from pyiscsi_target.server.access.denied_logins import DENIED_LOGINS_MAX, DeniedLogins
+from pyiscsi_target.server.access.denied_logins import (
+    DENIED_LOGINS_MAX,
+    DeniedLogins,
+    name_correction,
+)
 from pyiscsi_target.server.login_policy import REPLACED
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import config_of, serving
@@ -96,3 +100,32 @@ def test_flood_from_one_address_does_not_evict_other_entries():
     found = [refusal.initiator for refusal in refusals]
     assert len(found) == DENIED_LOGINS_MAX
     assert (found[0], found[-1]) == ("iqn.node", f"iqn.{3 * DENIED_LOGINS_MAX - 1}")
+
+
+def test_repeated_denial_moves_to_the_end_of_the_list():
+    """`allow --last` takes the last entry for the most recent attempt."""
+    denials = DeniedLogins()
+    for initiator in (UNKNOWN, OTHER, UNKNOWN):
+        denials.add(initiator, "192.0.2.1", TARGET, "")
+    assert [denial.initiator for denial in denials] == [OTHER, UNKNOWN]
+
+
+@pytest.mark.parametrize(
+    ("name", "fact"),
+    [
+        (f"initiatorname={UNKNOWN}", f"to {UNKNOWN},"),
+        (f'"{UNKNOWN}"', f"to {UNKNOWN},"),
+        (f"{UNKNOWN};", f"to {UNKNOWN},"),
+        (f"{UNKNOWN}\N{FULLWIDTH DIGIT ONE}", f"to {UNKNOWN}1,"),
+        (f"{UNKNOWN};{OTHER}", "several names"),
+        ("initiatorname=", "not an iSCSI name"),
+        ("iqn.*", "not a valid iSCSI name"),
+    ],
+)
+def test_name_that_no_rule_can_match_has_a_correction(name, fact):
+    assert fact in str(name_correction(name))
+
+
+@pytest.mark.parametrize("name", [UNKNOWN, UNKNOWN.upper(), f"{UNKNOWN}_1"])
+def test_name_that_a_rule_can_match_needs_no_correction(name):
+    assert name_correction(name) is None

@@ -3,13 +3,13 @@
 import time
 from collections.abc import Iterator, Sequence
 
-from ....config.iscsi_names import check_form, normalise
+from ....config.iscsi_names import normalise
 from ....config.model import Authentication, Config
 from ....iscsi.chap import MUTUAL_NOT_CONFIGURED
 from ....iscsi.constants import LoginStatus
 from ....iscsi.target.login import CHAP_NOT_CONFIGURED, CHAP_REQUIRED, NO_TARGET
 from ....log import iso_time
-from ....server.access.denied_logins import DeniedLogin
+from ....server.access.denied_logins import DeniedLogin, name_correction
 from ....server.close_reason import CloseReason
 from ....server.connection import Connection
 from ....server.connections import Connections
@@ -204,14 +204,12 @@ class HostAlerts:
         seen = self._running.targets.allowing_targets(login.initiator, login.address)
         if login.target in seen or (seen and login.target not in config.targets):
             return None, None
-        try:
-            name = check_form(login.initiator)
-        except ValueError as error:
-            return f"Change the initiator name on that host: it {error}.", None
+        if correction := name_correction(login.initiator):
+            return correction, None
         if not config.targets:
             return "Create a target first, then allow the initiator.", create
         return "To allow it:", self._remedy(
-            "Allow", "admit", initiator=name, **_target(config, login)
+            "Allow", "admit", initiator=login.initiator, **_target(config, login)
         )
 
     def _other_remedy(self, login: DeniedLogin) -> tuple[str | None, Remedy | None]:
