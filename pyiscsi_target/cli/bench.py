@@ -14,7 +14,7 @@ from rich.live import Live
 
 from ..admin.actions.targets.own_target import find_access
 from ..admin.actions.targets.validation_events import announced_connections
-from ..client import ClientError, Initiator, LoginRefused, TargetUrl
+from ..client import ClientError, Credentials, Initiator, LoginRefused, TargetUrl
 from ..client.initiator import DEFAULT_NAME
 from ..config.load import load_config
 from ..config.values import format_size
@@ -23,6 +23,7 @@ from ..load_generator.load import fill, run
 from ..load_generator.probe import NotMeasured, ProbeResult, explaining_failures, probe
 from ..load_generator.workloads import LOADS, DiskInfo, Load, Measured
 from ..util.sizes import format_number
+from ..validate.logins import DIGESTS_IF_REQUIRED, login_advice
 from .common.config_file import config_option
 from .common.login_options import (
     TARGET_NEEDS_CONFIG,
@@ -42,8 +43,8 @@ from .common.output import echo_json, inform, json_option, notice, plain, print_
 FILL_BYTES = 1 << 30
 ROUNDS = 3  # a comparison alternates between the disks, because system load may vary over time
 _PERCENTILES = (50.0, 99.0, 99.9)
+# Where the validator's advice is about its nodes
 _LOGIN_ADVICE: dict[int, str] = {
-    LoginStatus.AUTHENTICATION_FAILURE: "pass the CHAP name and secret with --chap-file",
     LoginStatus.AUTHORIZATION_FAILURE: (
         "pass a name that the target allows with --initiator-name, and for CHAP, use --chap-file"
     ),
@@ -140,8 +141,8 @@ def bench(
     urls = [with_lun(url, lun) for url in urls]
     require_text(login_name, *urls)
     # The name may be a node's. The ISID is random, so that its sessions are not replaced.
-    initiator = Initiator(login_name, credentials=credentials)
-    with _client_errors(), announced_connections(state_dir, urls[0].target):
+    initiator = Initiator(login_name, credentials=credentials, limits=DIGESTS_IF_REQUIRED)
+    with _client_errors(credentials), announced_connections(state_dir, urls[0].target):
         probes = []
         for url in urls:
             probing = probe(url, initiator, timeout_s, writes=allow_writes, overwrite=overwrite)
@@ -172,20 +173,23 @@ def bench(
 
 
 @contextmanager
-def _client_errors() -> Iterator[None]:
+def _client_errors(credentials: Credentials | None) -> Iterator[None]:
     """Convert the client's errors to NotMeasured, with advice for a denied login."""
     try:
         yield
     except ClientError as error:
         message = str(error)
-        if isinstance(error, LoginRefused) and error.status in _LOGIN_ADVICE:
-            message += f"; {_LOGIN_ADVICE[error.status]}"
+        if isinstance(error, LoginRefused):
+            advice = _LOGIN_ADVICE.get(error.status) or login_advice(error, credentials)
+            message += f"; {advice}"
         raise NotMeasured(message) from error
 
 
 def _warn(url: TargetUrl, probed: ProbeResult, *, writes: bool) -> None:
     if probed.info.portal != url.portal:
         inform(logging.WARNING, f"{url}: redirected; measuring {probed.info.portal}")
+    if probed.uses_digests:
+        inform(logging.WARNING, f"{url}: the target requires digests, which cost CPU time")
     if probed.is_mostly_empty and not writes:
         inform(logging.WARNING, f"{url}: {_MOSTLY_EMPTY}")
     if writes and not probed.supports_fua:

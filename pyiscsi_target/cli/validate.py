@@ -172,7 +172,7 @@ def validate(
         echo(f"Error: cannot reach the target: {error}", err=True)
         sys.exit(EXIT_USAGE)
     if report.refused:
-        echo(f"Error: {report.refused}", err=True)
+        echo(f"Error: {'; '.join((report.refused, *report.caveats))}", err=True)
     if json_output:
         click.echo(as_json(report), nl=False)  # noqa: TID251
     elif not report.refused:  # otherwise the error message is enough

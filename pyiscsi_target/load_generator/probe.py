@@ -38,6 +38,7 @@ class ProbeResult:
     info: DiskInfo
     is_mostly_empty: bool  # whether most samples are zeroes, which a target need not store
     supports_fua: bool
+    uses_digests: bool
 
 
 @contextmanager
@@ -94,7 +95,8 @@ async def probe(
                 raise NotMeasured(f"{url}: {_READ_ONLY}")
             has_data = with_data > 0 or await _starts_with_data(session, info)
             await _require_unused(session, url, info, overwrite, has_data=has_data)
-        return ProbeResult(info, with_data < _SAMPLES / 2, bool(flags & DPOFUA))
+        uses_digests = session.parameters.header_digest or session.parameters.data_digest
+        return ProbeResult(info, with_data < _SAMPLES / 2, bool(flags & DPOFUA), uses_digests)
 
 
 async def _find_lun(session: Session, url: TargetUrl) -> int:

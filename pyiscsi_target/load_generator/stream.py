@@ -14,6 +14,7 @@ from struct import Struct
 from ..client import BadAnswer, Result, cdbs
 from ..client.lun import encode_lun
 from ..iscsi.constants import FINAL, SERIAL_MASK, CommandFlag, DataInFlag, Opcode
+from ..iscsi.digest import digest
 from ..iscsi.initiator.connection import InitiatorConnection, sense_in
 from ..iscsi.pdu import ReadyToTransfer
 from ..iscsi.text import ProtocolError
@@ -34,7 +35,7 @@ _HAS_RESIDUAL = DataInFlag.OVERFLOW | DataInFlag.UNDERFLOW
 
 
 class CommandStream:
-    """The commands of one workload, in a session without digests or other commands.
+    """The commands of one workload, in a session without other commands.
 
     `on_failure` receives the name and the result of a command that failed, which is not counted.
     """
@@ -74,12 +75,15 @@ class CommandStream:
         start = _COMMAND_START.pack(Opcode.SCSI_COMMAND, flags, self._inline, self._lun)
         self._template = start, cdb[:2], cdb[10:]
         self._immediate_data = bytes(self._data[: self._inline]) + bytes(-self._inline % 4)
+        if engine.parameters.data_digest:
+            self._immediate_data += digest(self._immediate_data)
 
     def submit(self, now_ns: int) -> None:
         """Queue as many commands as the queue depth and the command window allow."""
         writer = self._writer
         size = self._load.block_bytes
         start, before, after = self._template
+        has_header_digest = writer.parameters.header_digest
         cmd_sn = writer.cmd_sn
         window_end = (writer.max_cmd_sn + 1) & SERIAL_MASK
         while len(self.sent_ns) < self._load.depth and cmd_sn != window_end:
@@ -93,6 +97,8 @@ class CommandStream:
             header = _COMMAND.pack(start, itt, size, cmd_sn, writer.exp_stat_sn, before, lba, after)
             writer.cmd_sn = cmd_sn = (cmd_sn + 1) & SERIAL_MASK
             writer.outgoing.append(header)
+            if has_header_digest:
+                writer.outgoing.append(digest(header))
             if self._inline:
                 writer.outgoing.append(self._immediate_data)
             if self._inline < self._unsolicited_end:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from ..client import ClientError, CommandFailed, Initiator, Portal
 from . import pr, requests
+from .logins import DIGESTS_IF_REQUIRED, login_advice
 from .nodes import Nexus, Node, isid_of
 from .options import NODES_DEFAULT, Options, node_names
 from .outcome import Failed, Skipped
@@ -82,7 +83,9 @@ class Cluster:
 
     def _make_nexus(self, node: Node, portal: Portal, path: int, label: str) -> Nexus:
         isid = isid_of(node.number, path)
-        initiator = Initiator(node.initiator_name, isid, self.options.credentials)
+        initiator = Initiator(
+            node.initiator_name, isid, self.options.credentials, limits=DIGESTS_IF_REQUIRED
+        )
         target, timeout_s = self.options.url.target, self.options.timeout_s
         nexus = Nexus(label, portal, target, initiator, timeout_s, node.key)
         if node.nexuses:
@@ -99,6 +102,24 @@ class Cluster:
     def probe(self, node: Node, portal: Portal) -> Nexus:
         """Create a temporary nexus that a check connects and logs out, but never registers."""
         return self._make_nexus(node, portal, _PROBE_PATH, f"{node} at {portal}")
+
+    async def connected_probe(self, portal: Portal) -> Nexus:
+        """Log in a `probe` of node 1. Raises Skipped, because `second-session` judges the login."""
+        probe = self.probe(self.nodes[0], portal)
+        try:
+            await probe.connect()
+        except ClientError as error:
+            raise self.no_second_session(error) from None
+        return probe
+
+    def no_second_session(self, error: ClientError) -> Skipped:
+        """Return the outcome of a check for which a node could not open an additional session."""
+        reason = f"a node cannot open a second session: {error}; {self.login_advice(error)}"
+        return Skipped(reason, prevented=True)
+
+    def login_advice(self, error: ClientError) -> str:
+        """Return what to do about a node's failed login."""
+        return login_advice(error, self.options.credentials)
 
     async def second_path(self, node: Node) -> Nexus:
         """Return the node's second nexus, which uses another portal if there is one.
@@ -248,8 +269,8 @@ class Cluster:
         return problems
 
     async def _reconnect(self, problems: list[str]) -> None:
-        """Connect every nexus, because each can only remove its own registration."""
-        lost = [nexus for nexus in self.nexuses() if not nexus.connected]
+        """Reconnect every nexus, because each can only remove its own registration."""
+        lost = [nexus for nexus in self.nexuses() if nexus.has_logged_in and not nexus.connected]
         await asyncio.gather(
             *(_attempt(f"login of {nexus}", nexus.connect(), problems) for nexus in lost)
         )

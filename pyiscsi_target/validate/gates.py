@@ -44,7 +44,8 @@ async def _connect(cluster: Cluster, nexuses: list[Nexus]) -> None:
             await nexus.connect()
         except ClientError as error:
             cluster.login_error = f"{nexus} could not log in: {error}"
-            raise Failed(cluster.login_error, "a session for every node") from None
+            fix = cluster.login_advice(error)
+            raise Failed(cluster.login_error, "a session for every node", fix=fix) from None
 
 
 async def disk(cluster: Cluster) -> None:
@@ -149,7 +150,7 @@ async def second_paths(cluster: Cluster) -> None:
         for node in cluster.nodes[:2]:
             await cluster.second_path(node)
     except ClientError as error:
-        raise Skipped(f"a node cannot open a second session: {error}", prevented=True) from None
+        raise cluster.no_second_session(error) from None
     await no_attentions(cluster)
 
 

@@ -8,7 +8,7 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..client import Capacity, Initiator, Portal, Reservations, Result, Session, Status
+from ..client import Capacity, ClientError, Initiator, Portal, Reservations, Result, Session, Status
 from ..client.answers import decode_capacity
 from ..client.initiator import VALIDATOR_ISID
 from . import requests
@@ -79,6 +79,8 @@ class Nexus:
         self.initiator = initiator
         self.timeout_s = timeout_s
         self.lun = 0
+        self.has_logged_in = False
+        self.login_failure: ClientError | None = None  # the most recent one
         self._received: list[Attention] = []
         self._session: RetryingSession | None = None
 
@@ -121,8 +123,13 @@ class Nexus:
             self.portal, self.target, self.initiator, timeout_s=self.timeout_s
         )
         session.received = self._received
-        await session.reconnect()
+        try:
+            await session.reconnect()
+        except ClientError as error:
+            self.login_failure = error
+            raise
         self._session = session
+        self.has_logged_in = True
 
     def drop(self) -> None:
         """Drop the connection without a logout, as in a power failure."""

@@ -17,6 +17,7 @@ class Options:
     even if it contains data. `challenge_wait_s` is how long a challenger waits for the owner to
     defend the disk (7 s on Windows), and `settle_s` is how long the target is given to detect a
     lost connection. Checks in which nodes race each other are repeated `rounds` times.
+    `discovery_credentials` is for a target that has a separate CHAP secret for discovery.
     """
 
     url: TargetUrl
@@ -30,6 +31,7 @@ class Options:
     check_timeout_s: float = 120.0
     rounds: int = 5
     latency_samples: int = 500
+    discovery_credentials: Credentials | None = None
 
 
 def node_names(count: int, given: Sequence[str] = ()) -> tuple[str, ...]:

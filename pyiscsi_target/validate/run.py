@@ -156,6 +156,9 @@ async def _result_of(check: Check, cluster: Cluster) -> CheckResult:
         return _failed(check, failure, fix)
     except (ClientError, TimeoutError) as error:
         cluster.drop_all()
+        for nexus in cluster.nexuses():
+            if nexus.login_failure is error:  # the check's own advice is about something else
+                fix = cluster.login_advice(nexus.login_failure)
         seen = str(error) or f"timed out after {format_number(cluster.options.check_timeout_s)} s"
         return _failed(check, Failed(seen, "a response to every command"), fix)
     except Exception as error:

@@ -2,11 +2,12 @@
 
 from dataclasses import replace
 
-from ...client import ClientError, DiscoveredTarget, LoginRefused, Portal, discover
+from ...client import ClientError, ConnectionLost, DiscoveredTarget, LoginRefused, Portal, discover
 from ...iscsi.constants import LoginStatus
 from ..check import Area, Importance, WindowsTest
 from ..cluster import Cluster
 from ..gates import all_nodes, first_node
+from ..logins import ALLOW_NODES, login_advice
 from ..nodes import Node
 from ..outcome import Failed
 from ..wording import printable
@@ -17,24 +18,21 @@ _WILDCARDS = ("0.0.0.0", "::")
 _SESSIONS = "a session for every node"
 _NAMES_MAXIMUM = 500  # characters
 
-_ALLOW_NODES = (
-    "allow the nodes' initiator names on the target, or pass allowed names with --initiator-name;"
-    " for CHAP, use --chap-file"
+_TEST_DISCOVERY = (
+    "if discovery has a separate CHAP secret, test it from a node; for a pyiscsi-target server, you"
+    " can also run `validate` on the server, with its config instead of a URL"
 )
-# Advice for a target that denies every login, by status (RFC 7143 section 11.13.5)
-_ADVICE: dict[int, str] = {
-    LoginStatus.AUTHENTICATION_FAILURE: (
-        "use --chap-file with the name and secret that the target expects from these nodes"
-    ),
-    LoginStatus.TARGET_REMOVED: "the target was removed; check its name",
-    LoginStatus.TOO_MANY_CONNECTIONS: "raise the session limit of the target",
-    LoginStatus.TARGET_ERROR: "check the target's log and try again",
-    LoginStatus.SERVICE_UNAVAILABLE: "check that the target is enabled, and try again",
-    LoginStatus.OUT_OF_RESOURCES: "raise the session limit of the target, or try again later",
-}
+_ADVERTISE_REACHABLE = (
+    "advertise only addresses that the nodes can reach; if only this machine cannot reach them, run"
+    " `validate` on a node"
+)
+_ALLOW_EVERY_PATH = (
+    "allow the nodes' addresses on every path; if only this machine's address is not allowed, run"
+    " `validate` on a node"
+)
 
 
-@area.check("RFC 7143 appendix C", fix=_ALLOW_NODES)
+@area.check("RFC 7143 appendix C", fix=ALLOW_NODES)
 async def discovery(cluster: Cluster) -> str:
     """Discovery finds the target.
 
@@ -42,7 +40,10 @@ async def discovery(cluster: Cluster) -> str:
     """
     url = cluster.options.url
     for node in cluster.nodes:
-        found = await _discover(cluster, node)
+        try:
+            found = await _discover(cluster, node)
+        except (LoginRefused, ConnectionLost) as error:
+            raise _discovery_failure(cluster, error) from None
         names = {target.name.lower(): target for target in found}
         cluster.target_names = tuple(sorted(names))
         wanted = names.get(url.target.lower())
@@ -55,10 +56,12 @@ async def discovery(cluster: Cluster) -> str:
 
 
 async def _discover(cluster: Cluster, node: Node) -> list[DiscoveredTarget]:
-    """Run discovery, first without CHAP: most targets use separate credentials for it, or none."""
+    """Run discovery with its own credentials, or else without CHAP and then with the node's."""
     portal, initiator = cluster.options.url.portal, node.nexus.initiator
     timeout_s = cluster.options.timeout_s
-    if initiator.credentials is not None:
+    if cluster.options.discovery_credentials is not None:
+        initiator = replace(initiator, credentials=cluster.options.discovery_credentials)
+    elif initiator.credentials is not None:
         try:
             return await discover(portal, replace(initiator, credentials=None), timeout_s=timeout_s)
         except LoginRefused:
@@ -66,13 +69,27 @@ async def _discover(cluster: Cluster, node: Node) -> list[DiscoveredTarget]:
     return await discover(portal, initiator, timeout_s=timeout_s)
 
 
-@area.check("RFC 7143 section 6.3", windows=WindowsTest.CLUSTER_DISKS, fix=_ALLOW_NODES)
+def _discovery_failure(cluster: Cluster, error: ClientError) -> Failed:
+    """Return the outcome of a failed discovery. It only warns if the user had no way to pass."""
+    credentials = cluster.options.discovery_credentials
+    if credentials is None and _has_status(error, LoginStatus.AUTHENTICATION_FAILURE):
+        seen = f"not tested, because the CHAP secret for discovery is unknown ({error})"
+        return Failed(seen, "a discovery session", fix=_TEST_DISCOVERY, warns=True)
+    return Failed(str(error), "a discovery session", fix=login_advice(error, credentials))
+
+
+def _has_status(error: ClientError, status: LoginStatus) -> bool:
+    return isinstance(error, LoginRefused) and error.status == status
+
+
+@area.check("RFC 7143 section 6.3", windows=WindowsTest.CLUSTER_DISKS, fix=ALLOW_NODES)
 async def login(cluster: Cluster) -> str:
     """All nodes can log in.
 
     The target accepts concurrent sessions from all nodes, so they can share the disk.
     """
     denials: list[LoginRefused] = []
+    fix = ""
     for node in cluster.nodes:
         try:
             await node.nexus.connect()
@@ -80,16 +97,15 @@ async def login(cluster: Cluster) -> str:
             cluster.login_error = cluster.login_error or (
                 f"{node} ({node.initiator_name}) could not log in: {error}"
             )
+            fix = fix or _advice(cluster, error)
             if not isinstance(error, LoginRefused):
                 break
             denials.append(error)
     if len(denials) == len(cluster.nodes):
         reasons = "; ".join(dict.fromkeys(map(str, denials)))
-        fix = _advice(cluster, denials[0].status)
         cluster.refused = f"no node can log in to {cluster.options.url.target}: {reasons}; {fix}"
-        raise Failed(cluster.login_error, _SESSIONS, fix=fix)
     if cluster.login_error:
-        raise Failed(cluster.login_error, _SESSIONS)
+        raise Failed(cluster.login_error, _SESSIONS, fix=fix)
     parameters = cluster.first.session.parameters
     return (
         f"{len(cluster.nodes)} concurrent sessions at {cluster.first.reached};"
@@ -98,14 +114,14 @@ async def login(cluster: Cluster) -> str:
     )
 
 
-def _advice(cluster: Cluster, status: int) -> str:
-    """Return the advice for a target that denies every node's login with `status`."""
-    if status != LoginStatus.NOT_FOUND:
-        return _ADVICE.get(status, _ALLOW_NODES)
+def _advice(cluster: Cluster, error: ClientError) -> str:
+    """Return the advice for a node's first login, whose URL may have a wrong target name."""
+    if not _has_status(error, LoginStatus.NOT_FOUND):
+        return cluster.login_advice(error)
     if cluster.target_names is None or cluster.options.url.target.lower() in cluster.target_names:
-        return f"check the target's name, or {_ALLOW_NODES}"
+        return f"check the target's name, or {ALLOW_NODES}"
     names = printable(", ".join(cluster.target_names), limit=_NAMES_MAXIMUM) or "no target"
-    return f"check the target's name (the portal offers {names}), or {_ALLOW_NODES}"
+    return f"check the target's name (the portal offers {names}), or {ALLOW_NODES}"
 
 
 @area.check("RFC 7143 section 4.4.3.1", all_nodes, fix="raise the session limit of the target")
@@ -136,7 +152,7 @@ async def portal_group(cluster: Cluster) -> str:
     first_node,
     importance=Importance.RECOMMENDED,
     windows=WindowsTest.MPIO,
-    fix="advertise only addresses that the nodes can reach",
+    fix=_ADVERTISE_REACHABLE,
 )
 async def portals(cluster: Cluster) -> str:
     """A node can log in at every advertised portal.
@@ -145,6 +161,7 @@ async def portals(cluster: Cluster) -> str:
     """
     dead: dict[Portal, str] = {}
     reached: list[str] = []
+    fix = ""
     for portal in cluster.portals:
         probe = cluster.probe(cluster.nodes[0], portal)
         try:
@@ -155,11 +172,22 @@ async def portals(cluster: Cluster) -> str:
             reached.append(probe.reached)
         except ClientError as error:
             dead[portal] = str(error)
+            fix = fix or _portal_advice(cluster, portal, error)
         await probe.log_out()
-    cluster.usable_portals = [portal for portal in cluster.portals if portal not in dead]
+    working = [portal for portal in cluster.portals if portal not in dead]
+    # A limit on sessions denies every probe, even at the portal that node 1 is using.
+    cluster.usable_portals = working or [cluster.first.portal]
     if dead:
-        raise Failed("; ".join(dead.values()), "a login at every advertised portal")
+        raise Failed("; ".join(dead.values()), "a login at every advertised portal", fix=fix)
     return f"login succeeded at {', '.join(reached)}"
+
+
+def _portal_advice(cluster: Cluster, portal: Portal, error: ClientError) -> str:
+    """Return the advice for an advertised portal at which node 1 could not log in."""
+    if _has_status(error, LoginStatus.AUTHORIZATION_FAILURE):
+        return _ALLOW_EVERY_PATH
+    is_reachable = isinstance(error, LoginRefused) or portal == cluster.first.portal
+    return cluster.login_advice(error) if is_reachable else _ADVERTISE_REACHABLE
 
 
 @area.check(
@@ -178,9 +206,9 @@ async def second_session(cluster: Cluster) -> str:
     try:
         second = await cluster.second_path(cluster.nodes[0])
     except ClientError as error:
-        raise Failed(
-            f"second session of node 1: {error}", "multiple sessions per initiator name"
-        ) from None
+        seen = f"second session of node 1: {error}"
+        fix = cluster.login_advice(error)
+        raise Failed(seen, "multiple sessions per initiator name", fix=fix) from None
     await second.session.ping()
     if first.closed:
         raise Failed("the second session closed the first", "two concurrent sessions")

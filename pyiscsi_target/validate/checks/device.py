@@ -179,8 +179,7 @@ async def one_lun(cluster: Cluster) -> str:
     """
     listed = decode_luns((await cluster.first.good(requests.report_luns(), lun=0)).data)
     absent = next(lun for lun in range(_LUN_MAXIMUM, -1, -1) if lun not in listed)
-    scan = cluster.probe(cluster.nodes[0], cluster.first.portal)
-    await scan.connect()
+    scan = await cluster.connected_probe(cluster.first.portal)
     try:
         short = (await scan.good(requests.inquiry(allocation_length=_SCAN_LENGTH))).data
         if len(short) != _SCAN_LENGTH or short[0] != PERIPHERAL_DISK:

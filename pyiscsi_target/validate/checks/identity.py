@@ -166,8 +166,7 @@ async def same_on_paths(cluster: Cluster) -> str:
         raise Skipped("there is only one path to the target")
     identity = await _identity(cluster.first)
     for portal in cluster.usable_portals[1:]:
-        probe = cluster.probe(cluster.nodes[0], portal)
-        await probe.connect()
+        probe = await cluster.connected_probe(portal)
         try:
             await _expect_same(identity, probe, f"through {portal}")
         finally:

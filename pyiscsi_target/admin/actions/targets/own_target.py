@@ -11,7 +11,7 @@ from pathlib import Path
 from ....client import Credentials, Portal, TargetUrl
 from ....config.iscsi_names import check_name
 from ....config.load import load_config
-from ....config.model import Config, TargetConfig, is_pattern
+from ....config.model import Authentication, Config, TargetConfig, is_pattern
 from ....config.own_addresses import is_usable, resolve
 from ....config.secret_uses import unusable_secrets
 from ....config.values import Endpoint, parse_endpoint
@@ -35,6 +35,7 @@ class TargetAccess:
     url: TargetUrl
     names: tuple[str, ...]
     credentials: Credentials | None
+    discovery_credentials: Credentials | None
     needs_rule: bool = False
     """Whether the server must first be asked to allow the names."""
     caveats: tuple[str, ...] = ()
@@ -78,6 +79,7 @@ def find_access(
     portals = list(_local_portals(enabled_portals(config.server, listening)))
     targets = ConfiguredTargets(config)
     caveats = tuple(_caveats(config, target))
+    discovery = _newest_credentials(config.server.discovery)
     choices = [names]
     if may_rename:
         choices += _allowed_names(config.targets[target], len(names))
@@ -88,8 +90,9 @@ def find_access(
             if group and (may_rename or len(group) == len(set(names))):
                 required = targets.authentication(target, group[0], source)
                 assert required is not None
-                newest = next(reversed(credentials(required)), None)
-                return TargetAccess(TargetUrl(portal, target), group, newest, caveats=caveats)
+                url = TargetUrl(portal, target)
+                chap = _newest_credentials(required)
+                return TargetAccess(url, group, chap, discovery, caveats=caveats)
     if not may_rename and len(set(names)) == 1:
         raise UsageError(f"target {target} does not allow {names[0]} to log in from the server")
     if not may_rename:
@@ -103,7 +106,7 @@ def find_access(
     elif may_add_rule and any(rule.address for rule in config.targets[target].initiators):
         url = TargetUrl(portals[0], target)
         caveats = (_ONE_TIME_SECRET, *caveats)
-        return TargetAccess(url, tuple(names), None, needs_rule=True, caveats=caveats)
+        return TargetAccess(url, tuple(names), None, discovery, needs_rule=True, caveats=caveats)
     if may_add_rule and not config.targets[target].initiators:
         raise UsageError(f"target {target} allows no initiators yet; add the nodes first")
     arguments = {"initiators": source_address_for(portals[0]), "target": target}
@@ -114,9 +117,18 @@ def find_access(
     ).with_remedy(allow)
 
 
+def _newest_credentials(authentication: Authentication) -> Credentials | None:
+    """Return the newest CHAP credentials, preferring those whose secret file could be read."""
+    accepted = credentials(authentication)
+    readable = [chap for chap in accepted if chap.why_unavailable is None]
+    return next(reversed(readable or accepted), None)
+
+
 def _caveats(config: Config, name: str) -> Iterator[str]:
     if any(use.target == name for use in unusable_secrets(config)):
         yield "a CHAP secret file of the target cannot be read"
+    if any(use.key[:2] == ("server", "discovery") for use in unusable_secrets(config)):
+        yield "a CHAP secret file for discovery cannot be read"
     target = config.targets[name]
     disks = [set(target.luns_of(rule).values()) for rule in target.initiators]
     if any(disks) and not set.intersection(*disks):
@@ -172,6 +184,9 @@ def _largest_group(
         if (luns := targets.luns_for(target, name, host)) is not None:
             required = targets.authentication(target, name, host)
             assert required is not None
-            secrets = tuple((chap.name, chap.secret) for chap in credentials(required))
+            secrets = tuple(
+                (chap.name, chap.secret, chap.mutual_name, chap.mutual_secret)
+                for chap in credentials(required)
+            )
             groups[secrets, frozenset(luns.items())].append(name)
     return max(map(tuple, groups.values()), key=len, default=())

@@ -31,10 +31,11 @@ def only_validation(state_dir: Path) -> Iterator[None]:
 def validate_with(
     access: TargetAccess, state_dir: Path, options: Options, run: Callable[[Options], Report]
 ) -> Report:
-    """Call `run`, announce it to the server, and add the caveats to its report.
+    """Call `run` with the secret for discovery, announce it, and add the caveats to its report.
 
     If the access `needs_rule`, call this inside `only_validation`. Raises ExpectedError.
     """
+    options = replace(options, discovery_credentials=access.discovery_credentials)
     with announced(state_dir, access.url.target) as finish:
         report = _with_rule(access, state_dir, options, run) if access.needs_rule else run(options)
         report = replace(report, caveats=access.caveats)
