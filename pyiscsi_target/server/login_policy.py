@@ -14,6 +14,7 @@ from ..iscsi.chap import Credentials
 from ..iscsi.constants import LoginStatus
 from ..iscsi.keys import Limits
 from ..iscsi.target.login import NO_TARGET, LoginError, LoginOptions
+from ..iscsi.text import TEXT_VALUE_LENGTH
 from ..log import log_event
 from .access.acl import Address, credentials, engine_limits, parse_address
 from .access.denied_logins import ALLOW_HINT
@@ -87,7 +88,7 @@ class PeerPolicy:
             name=iscsi_names.normalise(target_name),
             limits=engine_limits(target),
             portal_group_tag=self._peer.portal.group_tag,
-            alias=target.alias,
+            alias=target.alias and _truncated(target.alias),
             queue_depth=target.limits.queue_depth,
             credentials=credentials(
                 targets.authentication(target_name, initiator_name, address) or target
@@ -229,6 +230,11 @@ class PeerPolicy:
             if not (is_reached and local.is_link_local):
                 return None
         return Endpoint(host, portal.endpoint.port)
+
+
+def _truncated(alias: str) -> str:
+    """Fit an alias into a login key, whose limit is in bytes, unlike the config's."""
+    return alias.encode()[:TEXT_VALUE_LENGTH].decode(errors="ignore")
 
 
 def _require_normalized(initiator_name: str) -> None:

@@ -183,3 +183,12 @@ async def test_portal_that_denies_this_machine_is_not_called_unreachable(tmp_pat
     async with serving(config_of(tmp_path, server=TWO_PORTALS), tmp_path) as live:
         report = await run(live, "portals")
     assert "address is not allowed" in report.results[1].fix
+
+
+async def test_alias_with_more_bytes_than_a_login_key_holds_is_truncated(tmp_path):
+    config = config_of(tmp_path, targets={TARGET: {"alias": "é" * 255}})
+    async with (
+        serving(config, tmp_path) as live,
+        Session.connect(Portal(*live.address()), TARGET) as session,
+    ):
+        assert session.declared["TargetAlias"] == "é" * 127
