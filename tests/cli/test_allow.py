@@ -247,7 +247,7 @@ async def test_deny_warns_of_a_write_that_is_still_running(tmp_path, monkeypatch
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", [f"{NODE_2};", f"InitiatorName={NODE_2}"])
 async def test_denied_name_that_tidying_would_change_is_not_saved(tmp_path, name):
-    path, correction = tmp_path / "config.toml", f"on that host to {NODE_2},"
+    path, correction = tmp_path / "config.toml", f" to {NODE_2} "
     targets = {TARGET: {"initiators": [NODE_1]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         await discover(live, name)

@@ -61,7 +61,7 @@ def name_correction(initiator: str) -> str | None:
     if len(names) > 1:
         return "Change the initiator name on that host: it contains several names."
     if tidy_name != initiator.lower():
-        return f"Change the initiator name on that host to {tidy_name}, and log in again."
+        return f"Change the initiator name on that host from {initiator} to {tidy_name} and retry."
     return None
 
 
