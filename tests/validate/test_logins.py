@@ -138,8 +138,8 @@ async def test_bench_measures_a_target_that_requires_digests(tmp_path, monkeypat
 
 
 @pytest.mark.slow(after=2)
-@pytest.mark.parametrize("room", [3, 2])
 @pytest.mark.parametrize("limit", ["session limit", "connection limit"])
+@pytest.mark.parametrize("room", [3, 2])
 async def test_limit_is_the_advice_for_every_login_that_it_prevents(tmp_path, limit, room):
     if limit == "session limit":
         config = config_of(tmp_path, targets={TARGET: {"limits": {"max_sessions": room}}})
