@@ -362,7 +362,8 @@ def lost_identities(
     for name in sorted(catalog.records.keys() & disks):
         disk = config.disks[name]
         copies = catalog.copies(name, disk.path)
-        for copy in copies.namesakes if by_name else copies.lookalikes:
+        candidates = copies.namesakes if by_name else copies.lookalikes
+        for copy in candidates:
             if not by_name and catalog.is_of_later_disk(copy, name, copies):
                 continue
             record = copy.backup.records[copy.disk]

@@ -17,6 +17,7 @@ from crc32c import crc32c
 from ..storage.base import Buffer
 from ..storage.dirty_bitmap import BLOCK_CHUNKS, CHUNK_BYTES
 from ..util.regular_file import open_regular
+from ..util.rounding import div_round_up
 
 DIGEST_BYTES = 16
 ZERO = bytes(DIGEST_BYTES)  # the digest of a chunk of zeroes
@@ -55,7 +56,7 @@ def pack_record(block: int, digests: Buffer) -> bytes:
 
 def read_records(image: Path, size_bytes: int) -> Iterator[tuple[int, bytes]]:
     """Yield (block, digests) from the intact records. Callers count them to detect damage."""
-    last, end = -1, -(-size_bytes // (BLOCK_CHUNKS * CHUNK_BYTES))
+    last, end = -1, div_round_up(size_bytes, BLOCK_CHUNKS * CHUNK_BYTES)
     with suppress(OSError), open_regular(checksum_file(image)) as file:
         for _ in range(end):
             if len(raw := file.read(_RECORD.size)) < _RECORD.size:

@@ -324,12 +324,10 @@ def backups_in(directory: Path) -> list[Backup]:
 def mount_point(path: Path) -> str:
     """Return the mount point of the file system that has, or would have, a path."""
     real = Path(os.path.realpath(path))
-    return str(
-        next(
-            (directory for directory in (real, *real.parents) if os.path.ismount(directory)),
-            real.anchor,
-        )
-    )
+    for directory in (real, *real.parents):
+        if os.path.ismount(directory):
+            return str(directory)
+    return real.anchor
 
 
 # Changing a destination
@@ -371,7 +369,8 @@ def new_backup(destination: Path, time_s: float) -> Iterator[tuple[Path, Path]]:
 
     The destination must be `locked`.
     """
-    for newest in directories_in(destination)[:1]:  # the clock may have been set back
+    if earlier := directories_in(destination):  # the clock may have been set back
+        newest = earlier[0]
         with suppress(ValueError):
             time_s = max(time_s, timegm(time.strptime(newest.name, _TIME_FORMAT)) + 1)
     unfinished = destination / UNFINISHED
@@ -390,7 +389,10 @@ def new_backup(destination: Path, time_s: float) -> Iterator[tuple[Path, Path]]:
 
 def hand_over(tree: Path, parent: Path) -> None:
     """Give a new file or tree to the owner of `parent`, and sync its directories."""
-    for path in (tree, *tree.rglob("*")) if tree.is_dir() else (tree,):
+    paths = [tree]
+    if tree.is_dir():
+        paths += tree.rglob("*")
+    for path in paths:
         give_to_owner(path, parent)
         if path.is_dir():
             sync_directory(path)

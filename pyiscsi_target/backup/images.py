@@ -26,6 +26,7 @@ from ..storage.vhdx.create import NewDisk, ParentLink, create_vhdx
 from ..storage.vhdx.disk import VhdxDisk
 from ..storage.vhdx.format import BAT_ENTRY_BYTES, BITMAP_BYTES, MIB, BlockState
 from ..util.progress import DiskProgress
+from ..util.rounding import div_round_up
 from .checksums import (
     DIGEST_BYTES,
     NO_DATA,
@@ -123,7 +124,7 @@ def write_image(
                 record(*unchanged)
             _note_unreadable(piece, written.unreadable)
             if piece.data is None and piece.mask == ALL_CHUNKS:
-                for number, before in old.before(-(-end_bytes // BLOCK_BYTES)):
+                for number, before in old.before(div_round_up(end_bytes, BLOCK_BYTES)):
                     mask = differing(before, NO_DATA)
                     apply(_Update(number, mask, mask, is_empty=True))
                 progress.advance(end_bytes, 0)

@@ -146,8 +146,9 @@ async def _select(image: Image, store: BackingStore, parent: Image | None) -> Di
     assert isinstance(store, BlockImage)
     async for offset, length, _ in store.own_runs(0, end_bytes):
         selected.mark(offset, length)
-    for start, end in parent.check.damaged if parent.check else ():
-        selected.mark(start, end - start)
+    if parent.check:
+        for start, end in parent.check.damaged:
+            selected.mark(start, end - start)
 
     def mark_differences(block: int, left: bytes, right: bytes) -> None:
         for start, end in runs(differing(left, right), size_bytes - block * BLOCK_BYTES):

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ..config.values import format_size
 from ..storage.base import StorageError
+from ..util.long_lists import join_abbreviated
 from ..util.os_errors import reason
 from ..util.progress import Progress, split_progress
 from .chains import Chains
@@ -172,7 +173,9 @@ def changed_files(backup: Backup) -> Iterator[str]:
                 yield name
         elif file_digest(content) != manifest.file_digests[name]:
             yield name
-    for name in MANIFESTS if manifest.files else ():
+    if not manifest.files:
+        return
+    for name in MANIFESTS:
         try:
             read_manifest(backup.path / name)
         except ManifestError as error:
@@ -182,9 +185,10 @@ def changed_files(backup: Backup) -> Iterator[str]:
 
 def describe_ranges(ranges: Ranges, limit: int | None = 5) -> str:
     """Return byte ranges as text, such as "16 KiB at bytes 0-16383"."""
-    shown = ", ".join(f"{start}-{end - 1}" for start, end in ranges[:limit])
-    more = f" and {len(ranges) - limit} more ranges" if limit and len(ranges) > limit else ""
-    return f"{format_size(sum(end - start for start, end in ranges))} at bytes {shown}{more}"
+    total_bytes = sum(end - start for start, end in ranges)
+    texts = [f"{start}-{end - 1}" for start, end in ranges]
+    shown = join_abbreviated(texts, limit or len(texts), "and {} more ranges")
+    return f"{format_size(total_bytes)} at bytes {shown}"
 
 
 def problems_of(image: Image, limit: int | None = 5) -> Iterator[str]:

@@ -60,8 +60,10 @@ def write_config(
     for name in manifest.file_digests:
         with suppress(FileNotFoundError):  # it is reported as changed
             write_private(new / name, read_small(backup.path / name))
-    for name in changed_files(backup) if manifest.files else ():
-        inform(logging.WARNING, f"{backup.path / name}: has changed; the original was used instead")
+    if manifest.files:
+        for name in changed_files(backup):
+            text = f"{backup.path / name}: has changed; the original was used instead"
+            inform(logging.WARNING, text)
     for name in LOCAL_DOCUMENTS:
         remove(new / STATE / f"{name}.json", missing_ok=True)
     records = _adapt_config(new / CONFIG, backup, formats, inform, as_copy, portals)

@@ -33,6 +33,7 @@ from ...storage.vhdx.format import (
 )
 from ...util.progress import DiskProgress, Progress
 from ...util.regular_file import open_regular
+from ...util.rounding import div_round_up
 from ..checksums import DIGEST_BYTES, NO_DATA, ZERO, Records, digest_of, read_records
 from ..destination import Backup, Image
 from ..manifest import Check, Ranges, Verification, add_range
@@ -215,7 +216,7 @@ class _Recovery:
         """Yield the blocks that the VHDX reader has skipped, and then the `damaged` one."""
         size_bytes = self._image.entry.size_bytes
         skipped_end = end_bytes if damaged is None else damaged.offset_bytes
-        for block, digests in self._records.before(-(-skipped_end // BLOCK_BYTES)):
+        for block, digests in self._records.before(div_round_up(skipped_end, BLOCK_BYTES)):
             if (offset := block * BLOCK_BYTES) >= self.position_bytes:
                 yield self._repair(block, digests, bytearray(min(BLOCK_BYTES, size_bytes - offset)))
         if damaged is not None:
@@ -296,14 +297,14 @@ class _VhdxFile:
         bat_end = (
             self._bat_start + replace(geometry, has_parent=False).entry_count * BAT_ENTRY_BYTES
         )
-        is_mapped = bytearray(-(-self._size_bytes // MIB))
+        is_mapped = bytearray(div_round_up(self._size_bytes, MIB))
         for at in range(self._bat_start, min(bat_end, self._size_bytes), MIB):
             for entry in filter(None, parse_entries(self._read(at, min(MIB, bat_end - at)))):
                 if entry // MIB < len(is_mapped):
                     is_mapped[entry // MIB] = True
         last_bytes = geometry.disk_bytes % CHUNK_BYTES  # of a disk that ends within a chunk
         last_start = (geometry.disk_bytes - last_bytes) % BLOCK_BYTES
-        for number in range(-(-bat_end // MIB), len(is_mapped)):
+        for number in range(div_round_up(bat_end, MIB), len(is_mapped)):
             if not is_mapped[number]:
                 data = self._read(number * MIB, MIB)
                 ranges = [(start, CHUNK_BYTES) for start in range(0, MIB, CHUNK_BYTES)]

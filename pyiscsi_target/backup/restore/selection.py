@@ -95,7 +95,9 @@ def _readable(source: Path, inform: Inform) -> list[Backup]:
     if not backups:
         raise UsageError(f"{source}: contains no backup")
     readable = [backup for backup in backups if backup.manifest is not None]
-    for backup in backups[: backups.index(readable[0])] if readable else backups[:-1]:
+    # If none is readable, the error of the oldest one is raised instead of being a warning.
+    skipped = backups[: backups.index(readable[0])] if readable else backups[:-1]
+    for backup in skipped:
         inform(logging.WARNING, f"A newer backup is skipped, because of an error: {backup.error}")
     if not readable:
         raise ExpectedError(str(backups[-1].error))

@@ -144,11 +144,14 @@ def _cautions(backup: Backup, config: Config, options: RestoreOptions) -> Iterat
             f"The restored config will run a program (server.on_problem): {program!r}. Anyone who"
             f" can write to the backup can have changed it, so check {options.into / CONFIG}."
         )
-    for disk, image in () if options.as_copy else backup.images.items():
+    if options.as_copy:
+        return
+    for disk, image in backup.images.items():
         former = FormerImage.of(backup, disk, image)
-        for path in [*filter(former.may_be_at, former.locations(options.into))][:1]:
+        paths = [path for path in former.locations(options.into) if former.may_be_at(path)]
+        if paths:
             yield (
-                f'{path} may have newer data of disk "{disk}" than the backup. To keep it, use'
+                f'{paths[0]} may have newer data of disk "{disk}" than the backup. To keep it, use'
                 " `pyiscsi-target backups restore-server FOLDER` instead."
             )
 

@@ -56,8 +56,10 @@ def old_jobs(
 
     `names` has the current names of the backup's disks that exist, which are all that a job lists.
     """
+    if backup.manifest is None:
+        return
     destinations = {str(job.destination) for job in config.backup_jobs.values()}
-    for name, job in backup.manifest.jobs.items() if backup.manifest else ():
+    for name, job in backup.manifest.jobs.items():
         keys = {**job, "name": name}
         with suppress(ValidationError, KeyError, TypeError):
             if name in config.jobs:

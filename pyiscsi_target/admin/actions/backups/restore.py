@@ -161,8 +161,9 @@ class RestoreDisk(Action):
             images = self._copies(config, existing_backups(folder))
         except UsageError as error:
             raise UsageError(f"{error}{where_else(context, config, folder, self.disk)}") from error
-        for image in images if context.dry_run else ():
-            image.backup.verification.stores = "nothing"
+        if context.dry_run:
+            for image in images:
+                image.backup.verification.stores = "nothing"
         if self.as_copy:
             return restore_copy(context, images, self._changed_disk(config), damaged=self.damaged)
         if self.name is None and self.disk in config.disks:

@@ -105,9 +105,11 @@ class RestoreServer(Action):
 
     def for_web_ui(self, context: ActionContext) -> Self:
         config, folder, choices = context.load(), Path(self.folder), self._choices(context)
-        is_destination = is_permitted(config, folder) and not is_backup(folder)
-        for backup in [found.path for found in backups_in(folder)] if is_destination else [folder]:
-            require_permitted_backup(config, backup, self.command)
+        if is_permitted(config, folder) and not is_backup(folder):
+            for backup in backups_in(folder):
+                require_permitted_backup(config, backup.path, self.command)
+        else:
+            require_permitted_backup(config, folder, self.command)
         for directory in (*choices.permitted, *choices.directories.values()):
             usable_directory(config, context.file, str(directory))
         for path in map(str, choices.paths):
@@ -148,9 +150,10 @@ class RestoreServer(Action):
                 directories[disk] = local_directory(directory)
             else:
                 permitted.append(local_directory(text))
-        for path in () if context.from_web_ui else (*permitted, *directories.values()):
-            if not os.path.isdir(path):  # a misspelled one would hide the images that have survived
-                raise UsageError(f"{path}: no such directory").of_kind(ErrorKind.NOT_FOUND)
+        if not context.from_web_ui:
+            for path in (*permitted, *directories.values()):
+                if not os.path.isdir(path):  # a misspelled one would hide the surviving images
+                    raise UsageError(f"{path}: no such directory").of_kind(ErrorKind.NOT_FOUND)
         return Choices(self.copies, use, directories, permitted, self.damaged)
 
 
