@@ -1,18 +1,27 @@
 """Decides whether a copy may overwrite a disk, and whose identity prevails.
 
-The first row that applies decides. The disk keeps its own identity unless the row says otherwise.
+Two disks are involved, which may or may not be the same:
 
-    the copy                                    without --force             with --force
-    ------------------------------------------  --------------------------  ---------------------
-    has the disk's identity, or none            restored                    restored
-    becomes the new image of a disk that has    restored, with its          the same
-      never been served (`yields_identity`)     identity: NEVER_SERVED
-    is of an earlier disk, in whose place this  restored, with its          restored
-      one began empty, and the user has         identity: BEGAN_EMPTY
+- The *configured disk* is in the config now, and is the one that would be overwritten.
+- The *backed-up disk* is the one that the copy was made of.
+
+The first row that applies decides. The configured disk keeps its identity unless the row adopts
+that of the backed-up disk.
+
+    situation                                       without --force           with --force
+    ----------------------------------------------  ------------------------  ------------
+    both disks have the same identity, or the       restored                  restored
+      backup records none
+    the configured disk has never been served, and  restored, and adopted:    the same
+      gets a new image (`yields_identity`)          NEVER_SERVED
+    the configured disk was created empty in place  restored, and adopted:    restored
+      of the backed-up disk, and the user has       BEGAN_EMPTY
       specified that very backup
-    the same, but found in a destination        rejected: specify it        restored
-    may be of a later, blank disk               rejected: restore a copy    restored
-    has any other identity                      rejected                    restored
+    the same, but the user has specified only a     rejected: specify it      restored
+      destination
+    the backed-up disk may be a blank one that was  rejected: restore a copy  restored
+      served in place of the configured disk
+    the identities differ for any other reason      rejected                  restored
 """
 
 from enum import Enum
@@ -34,14 +43,14 @@ LOST_STATE = (
 
 
 class Adoption(Enum):
-    """Why a disk takes the identity of the copy that it gets. The value appears in previews."""
+    """Why the configured disk takes the backed-up disk's identity. Previews show the value."""
 
     NEVER_SERVED = "has never been served from this state directory"
     BEGAN_EMPTY = "was created empty in place of the disk in this backup"
 
 
 class IdentityMatch:
-    """How a copy relates to a disk of the config, according to the state right now."""
+    """How the backed-up disk of `copy` relates to the configured `disk`, in the current state."""
 
     def __init__(
         self,
@@ -52,57 +61,66 @@ class IdentityMatch:
         force: bool = False,
         is_specified: bool = False,
     ) -> None:
-        """`is_specified` means that the user chose its backup. Blocking. Raises StateError."""
+        """`is_specified` means that the user chose the copy's backup. Blocking.
+
+        Raises StateError.
+        """
         self._force = force
         self._is_specified = is_specified
-        self._settings = config.disks[disk]
-        self._disk = disk
         self._copy = copy
+        self._configured_name = disk
+        self._configured_settings = config.disks[disk]
         self._records = load_records(StateReader(config.server.state_dir))
-        self._record = self._records.get(disk, IdentityRecord())
+        self._configured_record = self._records.get(disk, IdentityRecord())
 
     @property
-    def is_own(self) -> bool:
-        """Whether the copy has the identity that the disk had at the time."""
-        return self._record.had_seed(self._copy.seed, self._copy.manifest.time_s)
+    def _is_same_disk(self) -> bool:
+        """Whether the configured disk had the backed-up disk's identity at the backup's time."""
+        return self._configured_record.had_seed(self._copy.seed, self._copy.manifest.time_s)
 
     @cached_property
-    def order(self) -> Order | None:
-        """How the copy's disk relates to this one, if this began empty and that is a lookalike."""
-        if not self._record.began_empty or self.is_own:
+    def _backed_up_disk_order(self) -> Order | None:
+        """Whether the backed-up disk was in use before or after the configured disk was created.
+
+        The order matters only if the configured disk was created empty, and the backed-up disk is
+        a lookalike of it: another disk with its name and path, or its file. Otherwise, it is None.
+        """
+        if not self._configured_record.began_empty or self._is_same_disk:
             return None
         backup = self._copy.backup
-        # The other backups in its destination may reveal a wrong clock.
-        others = [
-            other for other in all_backups([backup.path.parent], []) if other.path != backup.path
-        ]
-        catalog = Catalog([backup, *others], self._records)
-        return catalog.orders(self._disk, self._settings.path, self._record).get(self._copy.seed)
+        # The other backups in the same destination may reveal a wrong clock.
+        in_destination = all_backups([backup.path.parent], [])
+        other_backups = [other for other in in_destination if other.path != backup.path]
+        catalog = Catalog([backup, *other_backups], self._records)
+        orders_by_seed = catalog.orders(
+            self._configured_name, self._configured_settings.path, self._configured_record
+        )
+        return orders_by_seed.get(self._copy.seed)
 
     @property
     def is_of_earlier_disk(self) -> bool:
-        """Whether the disk was created empty in place of the one that the copy is of."""
-        return self.order is Order.EARLIER
+        """Whether the configured disk was created empty in place of the backed-up disk."""
+        return self._backed_up_disk_order is Order.EARLIER
 
     @property
     def may_be_of_later_disk(self) -> bool:
-        """Whether the copy may be of a blank disk that was served in place of this one."""
-        return self.order in (Order.LATER, Order.UNKNOWN)
+        """Whether the backed-up disk may be a blank one that stood in for the configured disk."""
+        return self._backed_up_disk_order in (Order.LATER, Order.UNKNOWN)
 
     def adoption(self, *, is_new_image: bool) -> Adoption | None:
-        """Return why the disk takes the copy's identity, or None if it keeps its own."""
-        if is_new_image and yields_identity(self._disk, self._records, self._copy):
+        """Return why the configured disk takes the backed-up disk's identity, if it does."""
+        if is_new_image and yields_identity(self._configured_name, self._records, self._copy):
             return Adoption.NEVER_SERVED
         if self._is_specified and not self._force and self.is_of_earlier_disk:
             return Adoption.BEGAN_EMPTY
         return None
 
-    def why_foreign(self, seed: str | None) -> str | None:
-        """Describe a copy whose identity is not `seed`, unless the user has evidently chosen it."""
+    def why_foreign(self, configured_seed: str | None) -> str | None:
+        """Describe a backed-up disk with another identity, unless the user evidently wants it."""
         copy = self._copy
-        if seed is None or copy.seed in (None, seed):
+        if configured_seed is None or copy.seed in (None, configured_seed):
             return None
-        if self.is_own or self.adoption(is_new_image=False):
+        if self._is_same_disk or self.adoption(is_new_image=False):
             return None
         return (
             f'{copy.backup.path}: its disk "{copy.disk}" has another WWN, so it may be another'
@@ -110,10 +128,10 @@ class IdentityMatch:
             f" {copy.manifest.host})"
         )
 
-    def require_accepted(self, seed: str | None) -> None:
-        """Raise ExpectedError if the table rejects the copy for a disk with this seed."""
-        text = self.why_foreign(seed)
-        if text is None or self._force:
+    def require_accepted(self, configured_seed: str | None) -> None:
+        """Raise ExpectedError if the table rejects the copy."""
+        why_foreign = self.why_foreign(configured_seed)
+        if why_foreign is None or self._force:
             return
         copy = self._copy
         if self.may_be_of_later_disk:
@@ -124,15 +142,17 @@ class IdentityMatch:
             )
         if self.is_of_earlier_disk:
             raise ExpectedError(
-                f'disk "{self._disk}" was created empty, and has no copy here, but an earlier disk'
-                f" with its name and path has. To restore that, specify {copy.backup.path}"
+                f'disk "{self._configured_name}" was created empty, and has no copy here, but an'
+                " earlier disk with its name and path has. To restore that, specify"
+                f" {copy.backup.path}"
             )
         raise ExpectedError(
-            f"{text}. {LOST_STATE}. Otherwise, use --force to restore only the data, or --name"
-            " to add it as a separate disk"
+            f"{why_foreign}. {LOST_STATE}. Otherwise, use --force to restore only the data, or"
+            " --name to add it as a separate disk"
         )
 
     def describe_former_identity(self) -> str:
-        record = self._copy.backup.records[self._copy.disk]
-        identity = identity_of(self._disk, record, self._settings)
+        """Describe the identity that the configured disk has after adopting the backed-up one's."""
+        backed_up_record = self._copy.backup.records[self._copy.disk]
+        identity = identity_of(self._configured_name, backed_up_record, self._configured_settings)
         return f"its former serial number {identity.serial} and WWN {identity.logical_unit_name}"
