@@ -3,11 +3,13 @@
 Its name proves nothing, because the disk may have been recreated, or the file may be an old copy.
 The proof is a file mark (`storage.file.file_mark`) that the backup or the surviving state has
 recorded for the image or one of its snapshots. Whatever remains in doubt, the user decides.
+
+`examine` finds that doubt, and `decision` then chooses between the file and the copy in the backup.
 """
 
 import asyncio
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path, PureWindowsPath
@@ -22,6 +24,7 @@ from ...storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES
 from ...storage.formats import FORMATS, ImageFormat, format_of
 from ...storage.open import open_image
 from ...storage.schemes import image_path
+from ...util.progress import Progress
 from ..checksums import digest_of, read_records
 from ..destination import Backup, Image, may_exist
 from ..manifest import Origin
@@ -48,30 +51,20 @@ class FormerImage:
     def of(
         cls, backup: Backup, disk: str, copy: Image | None, survived: IdentityRecord | None = None
     ) -> "FormerImage":
-        """`backup` is the newest one, and `survived` is the disk's record in a surviving state."""
-        records = [
-            served
-            for served in (survived, backup.records.get(disk))
-            if served and served.was_served
-        ]
-        paths = [served.last_image.path for served in records]
-        formats = [FORMATS.get(served.format or "") for served in records]
-        marks = {
-            served.last_image.file: FORMATS.get(served.format or "") for served in reversed(records)
-        }
-        if copy is not None:
-            paths.append(copy.entry.was)
-            formats.append(FORMATS[copy.entry.original_format])
-            marks = dict.fromkeys(copy.entry.origin.file_marks, formats[-1]) | marks
-        path = next(filter(None, paths), "").replace("\0", "")
-        record = records[0].last_image if records else ImageRecord()
+        """`backup` is the newest one, and `survived` is the disk's record in a surviving state.
+
+        Where they disagree, the surviving state wins, then the state in the backup, then the copy.
+        """
         assert backup.manifest is not None
+        known = (survived, backup.records.get(disk))
+        records = [record for record in known if record is not None and record.was_served]
+        path = _recorded_path(records, copy).replace("\0", "")
         return cls(
-            path,
-            next(filter(None, formats), format_of(Path(path))),
-            {mark: marks[mark] for mark in _strong_marks(marks)},
-            record,
-            copy,
+            path=path,
+            format=_recorded_format(records, copy) or format_of(Path(path)),
+            marks=_recorded_marks(records, copy),
+            record=records[0].last_image if records else ImageRecord(),
+            copy=copy,
             seed=backup.seeds.get(disk),
             served_mark=survived.last_image.file if survived else None,
             config=backup.manifest.config,
@@ -94,10 +87,12 @@ class FormerImage:
     def locations(self, config_directory: Path) -> Iterator[Path]:
         """Yield its old path, and the same one relative to a config that has moved."""
         with suppress(RuntimeError):  # an unknown home directory
-            if (old := image_path(self.path, Path())) is not None and old.is_absolute():
-                yield old
-        with suppress(ValueError):
-            relative = PureWindowsPath(self.path).relative_to(PureWindowsPath(self.config).parent)
+            old_path = image_path(self.path, Path())
+            if old_path is not None and old_path.is_absolute():
+                yield old_path
+        with suppress(ValueError):  # it was not below the old config's directory
+            old_config_directory = PureWindowsPath(self.config).parent
+            relative = PureWindowsPath(self.path).relative_to(old_config_directory)
             yield config_directory.joinpath(*relative.parts)
 
     def may_be_at(self, path: Path) -> bool:
@@ -106,14 +101,48 @@ class FormerImage:
             return False
         if not self.record.device:
             return True
-        return self.record.device_identity.matches(mark_image(str(path), path).device_identity)
+        found = mark_image(str(path), path)
+        return self.record.device_identity.matches(found.device_identity)
 
     def format_at(self, path: Path, mark: str | None) -> ImageFormat:
         """Return the format of a file that is taken for this image."""
-        if recorded := self.marks.get(mark or ""):  # however the file has been renamed
+        if mark is not None and (recorded := self.marks.get(mark)):  # even after a rename
             return recorded
         is_converted = path.suffix.lower() != Path(self.name).suffix.lower()
         return format_of(path) if is_converted else self.format
+
+
+def _served_format(record: IdentityRecord) -> ImageFormat | None:
+    if record.format is None:  # the first version did not record it
+        return None
+    return FORMATS.get(record.format)
+
+
+def _recorded_path(records: Sequence[IdentityRecord], copy: Image | None) -> str:
+    for record in records:
+        if record.last_image.path:
+            return record.last_image.path
+    return copy.entry.was if copy else ""
+
+
+def _recorded_format(records: Sequence[IdentityRecord], copy: Image | None) -> ImageFormat | None:
+    for record in records:
+        if served_format := _served_format(record):
+            return served_format
+    return FORMATS[copy.entry.original_format] if copy else None
+
+
+def _recorded_marks(
+    records: Sequence[IdentityRecord], copy: Image | None
+) -> dict[str, ImageFormat | None]:
+    """Return the marks of a disk's files, with the format that each was served in, if known."""
+    formats: dict[str | None, ImageFormat | None] = {}
+    for record in records:
+        formats.setdefault(record.last_image.file, _served_format(record))
+    if copy is not None:
+        for mark in copy.entry.origin.file_marks:
+            formats.setdefault(mark, FORMATS[copy.entry.original_format])
+    return {mark: formats[mark] for mark in _strong_marks(formats)}
 
 
 def _strong_marks(marks: Iterable[str | None]) -> frozenset[str]:
@@ -129,29 +158,35 @@ class SurvivingState:
         self.directory = directory
         self._reader = StateReader(directory)
         self.records = load_records(self._reader)
-        served = {name: record for name, record in self.records.items() if record.was_served}
-        self._by_seed = {record.seed: name for name, record in served.items()}
-        self._by_mark = {  # not those whose identity only replaces one that was lost
-            record.last_image.file: name
-            for name, record in served.items()
-            if record.created or not record.unconfirmed
-        }
+        self._names_by_seed: dict[str, str] = {}
+        self._names_by_mark: dict[str | None, str] = {}
+        for name, record in self.records.items():
+            if not record.was_served:
+                continue
+            self._names_by_seed[record.seed] = name
+            # An existing image that got a generated identity may be that of a lost disk.
+            may_replace_lost_identity = record.unconfirmed and not record.created
+            if not may_replace_lost_identity:
+                self._names_by_mark[record.last_image.file] = name
 
     def name_of(self, seed: str | None, image: Survivor | None = None) -> str | None:
         """Return the disk that was served from an image, or else the one with an identity."""
-        if image is not None and image.mark and image.mark in self._by_mark:
-            return self._by_mark[image.mark]
-        return self._by_seed.get(seed or "?")
+        if image is not None and image.mark and image.mark in self._names_by_mark:
+            return self._names_by_mark[image.mark]
+        if not seed:
+            return None
+        return self._names_by_seed.get(seed)
 
     def former_image(self, backup: Backup, disk: str, copy: Image | None) -> FormerImage:
         """Return what this state and a backup know about the image of a disk in that backup."""
         name = self.name_of(backup.seeds.get(disk))
-        return FormerImage.of(backup, disk, copy, None if name is None else self.records[name])
+        survived = None if name is None else self.records[name]
+        return FormerImage.of(backup, disk, copy, survived)
 
     def other_marks(self, seeds: Collection[str | None]) -> frozenset[str]:
         """Return the file marks of the images that are known to have none of these identities."""
-        if self._by_seed.keys().isdisjoint(seeds):  # this state has replaced a lost one
-            return _strong_marks(self._by_mark)
+        if self._names_by_seed.keys().isdisjoint(seeds):  # this state has replaced a lost one
+            return _strong_marks(self._names_by_mark)
         others = (record for record in self.records.values() if record.seed not in seeds)
         return _strong_marks(record.last_image.file for record in others)
 
@@ -160,79 +195,103 @@ class SurvivingState:
         record = self.records[name]
         if record.format not in (None, image.format.name.lower()):
             return False
-        with suppress(OSError):  # if its file is gone, this is the same one at another path
-            return os.path.samefile(record.last_image.path or image.path, image.path)
-        return True
+        served_path = record.last_image.path or image.path
+        try:
+            return os.path.samefile(served_path, image.path)
+        except OSError:  # the served file is gone, so this is the same one at another path
+            return True
 
     def reservations(self, seed: str | None) -> Document | None:
         """Return the stored reservations of an identity, if any. Blocking. Raises StateError."""
-        name = next((name for name, record in self.records.items() if record.seed == seed), None)
-        return None if name is None else self._reader.load(document_name(name))
+        for name, record in self.records.items():
+            if record.seed == seed:
+                return self._reader.load(document_name(name))
+        return None
 
 
 def examine(
     former: FormerImage,
     survivor: Survivor,
     parent_folders: Sequence[Path],
-    progress: Callable[[int, int], None] | None,
+    progress: Progress | None,
 ) -> Survivor:
-    """Compare a file with what is known about a disk. Blocking, and changes nothing.
+    """Return the survivor with the first doubt about it, if any. Blocking, and changes nothing.
 
+    It must open, it must be the disk's own file, and it must not be behind the disk's newest copy.
     Without `progress`, no data is read, so an old image may go unnoticed.
     """
     path = survivor.path
-    copy = former.copy
-    now = origin_of(path, survivor.format)
-    then = Origin() if copy is None else copy.entry.origin
+    found = origin_of(path, survivor.format)
     try:
         with open_image(
             path, read_only=True, image_format=survivor.format, parent_folders=parent_folders
         ) as store:
-            doubt = _other_disk(former, now, then)
-            if doubt is None and copy is not None:
-                doubt = _outdated(store, now, copy, progress)
+            doubt = _doubt_about_identity(former, found)
+            if doubt is None and former.copy is not None:
+                doubt = _doubt_about_age(store, found, former.copy, progress)
     except StorageError as error:
         detail = str(error).removeprefix(f"{path}: ")
         return replace(survivor, doubt=Doubt.UNREADABLE, detail=detail)
     return replace(survivor, doubt=doubt)
 
 
-def _other_disk(former: FormerImage, now: Origin, then: Origin) -> Doubt | None:
-    if now.disk_id and then.disk_id and now.disk_id != then.disk_id:
+def _doubt_about_identity(former: FormerImage, found: Origin) -> Doubt | None:
+    """Return why the `found` file may not be the disk's image."""
+    if found.disk_id and former.disk_id and found.disk_id != former.disk_id:
         return Doubt.OTHER_DISK_ID
-    # A copy that has kept an exact modification time has also kept the content.
-    is_exact = (now.modified_ns or 0) % _COARSE_TIME_NS != 0
-    is_unchanged = is_exact and now.modified_ns == then.modified_ns
-    if former.marks.keys().isdisjoint(now.file_marks) and not is_unchanged:
-        return Doubt.UNPROVEN
-    return None
+    has_recorded_mark = any(mark in former.marks for mark in found.file_marks)
+    if has_recorded_mark or _is_unmodified_since(former.copy, found):
+        return None
+    return Doubt.UNPROVEN
 
 
-def _outdated(
-    store: BackingStore, now: Origin, copy: Image, progress: Callable[[int, int], None] | None
+def _is_unmodified_since(copy: Image | None, found: Origin) -> bool:
+    """Return whether a file has the very modification time that the image had at the backup.
+
+    A duplicate of the image has another mark, but if it has kept that time, it has the same data.
+    """
+    if copy is None or found.modified_ns is None:
+        return False
+    is_exact = found.modified_ns % _COARSE_TIME_NS != 0
+    return is_exact and found.modified_ns == copy.entry.origin.modified_ns
+
+
+def _doubt_about_age(
+    store: BackingStore, found: Origin, copy: Image, progress: Progress | None
 ) -> Doubt | None:
+    """Return why the `found` file, which is open as `store`, may lack data that `copy` has."""
     if store.size_bytes < copy.entry.size_bytes:
         return Doubt.SMALLER
+    found_ns = found.modified_ns or 0
     recorded_ns = copy.entry.origin.modified_ns
-    if (now.modified_ns or 0) >= (recorded_ns or copy.manifest.time_s * 1e9):
+    backed_up_ns = recorded_ns or copy.manifest.time_s * 1e9
+    if found_ns >= backed_up_ns:
         return None
-    # Earlier releases recorded no time, and their backups of an idle disk are newer than its file.
-    is_same = asyncio.run(_has_content(store, copy, progress)) if progress else not recorded_ns
-    return None if is_same else Doubt.OLDER
+    if progress is not None:
+        is_current = asyncio.run(_has_content(store, copy, progress))
+    else:
+        # Earlier releases recorded no time, and their backup of an idle disk is newer than its
+        # file. So without a comparison, only a recorded time shows that the file is outdated.
+        is_current = not recorded_ns
+    return None if is_current else Doubt.OLDER
 
 
-async def _has_content(
-    store: BackingStore, copy: Image, progress: Callable[[int, int], None]
-) -> bool:
+async def _has_content(store: BackingStore, copy: Image, progress: Progress) -> bool:
     """Return whether a store has all the data of a copy, according to its checksums."""
-    size_bytes, count = copy.entry.size_bytes, 0
-    for block, digests in read_records(copy.path, size_bytes):
+    size_bytes = copy.entry.size_bytes
+    compared_blocks = 0
+    for block, recorded_digests in read_records(copy.path, size_bytes):
         offset = block * BLOCK_BYTES
-        data = memoryview(bytearray(min(BLOCK_BYTES, size_bytes - offset)))
-        await read_into(store, offset, data)
-        chunks = (data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES))
-        if not digests.startswith(b"".join(map(digest_of, chunks))):
+        data = bytearray(min(BLOCK_BYTES, size_bytes - offset))
+        await read_into(store, offset, memoryview(data))
+        if not recorded_digests.startswith(_chunk_digests(memoryview(data))):
             return False
-        count += 1
-        progress(min(count * BLOCK_BYTES, copy.data_bytes), copy.data_bytes)
-    return count == copy.entry.records and copy.entry.whole_digest is None
+        compared_blocks += 1
+        progress(min(compared_blocks * BLOCK_BYTES, copy.data_bytes), copy.data_bytes)
+    has_checksum_file = copy.entry.whole_digest is None  # the first format has none
+    return has_checksum_file and compared_blocks == copy.entry.records
+
+
+def _chunk_digests(block: memoryview) -> bytes:
+    starts = range(0, len(block), CHUNK_BYTES)
+    return b"".join(digest_of(block[start : start + CHUNK_BYTES]) for start in starts)
