@@ -19,6 +19,7 @@ from ...storage.file.allocation import shared_bytes
 from ...storage.raw import RawStore
 from ...storage.space import SpacePlan
 from ...storage.vhdx.disk import VhdxDisk
+from ...util.rounding import div_round_up
 from ...util.threads import run_in_thread
 
 _COMPARED_BYTES = 4096  # a multiple of every block size
@@ -42,29 +43,39 @@ class Estimate:
 
     def __init__(self, store: BackingStore, room: Room | None) -> None:
         self.need_bytes = 0  # the peak, because space is also freed on the way
-        self._store, self._net_bytes, self._last_unit = store, 0, -1
-        image = next((layer for layer in layers(store) if isinstance(layer, BlockImage)), None)
-        # The metadata of a dynamic image can make its file as large as the disk.
-        is_fixed = isinstance(image, VhdxDisk) and image.metadata.leave_block_allocated
-        self._is_allocated = room is not None and room.is_allocated and (image is None or is_fixed)
-        self._raw = next((layer for layer in layers(store) if isinstance(layer, RawStore)), None)
-        self._child = image if image and image.parent else None
-        self._image = image if image and not image.has_holes else None  # allocates whole blocks
-        self.unit_bytes = max(BLOCK_BYTES, self._image.block_bytes if self._image else 0)
+        self._net_bytes = 0
+        self._store = store
+        self._raw = _raw_file_of(store)
+        image = _top_image_of(store)
+        self._is_preallocated = _is_preallocated(image, room)
+        self._child: BlockImage | None = None  # the image, if it has a parent
+        if image is not None and image.parent is not None:
+            self._child = image
+        self._dense_image: BlockImage | None = None  # the image, if it allocates whole blocks
+        self._last_counted_block = -1  # of the dense image
+        self.unit_bytes = BLOCK_BYTES
         """The most that one block of a backup can take."""
+        if image is not None and not image.has_holes:
+            self._dense_image = image
+            self.unit_bytes = max(BLOCK_BYTES, image.block_bytes)
 
     async def write(self, offset: int, data: bytes) -> None:
         """Account for a block of the backup, which may lie beyond the end of the disk."""
-        inside = max(0, min(len(data), self._store.size_bytes - offset))
-        self._add(len(data) - inside)
-        for start, end in await _differences(self._store, offset, data[:inside]) if inside else ():
-            first, last = offset + start, offset + end
-            self._add(await self._growth(first, last) + await self._shared(first, last))
+        bytes_to_end = max(0, self._store.size_bytes - offset)
+        inside = data[:bytes_to_end]
+        self._add(len(data) - len(inside))
+        if not inside:
+            return
+        for start, end in await _differences(self._store, offset, inside):
+            growth_bytes = await self._growth(offset + start, offset + end)
+            unshared_bytes = await self._shared(offset + start, offset + end)
+            self._add(growth_bytes + unshared_bytes)
 
     async def zero(self, start: int, end: int) -> None:
         """Account for a range in which the backup has no data."""
-        if self._image is None:
-            self._add(-await self._allocated(start, end))
+        if self._dense_image is None:
+            freed_bytes = await self._allocated(start, end)
+            self._add(-freed_bytes)
 
     def _add(self, growth_bytes: int) -> None:
         self._net_bytes += growth_bytes
@@ -77,33 +88,50 @@ class Estimate:
         return await run_in_thread(partial(shared_bytes, fd, start, end))
 
     async def _growth(self, start: int, end: int) -> int:
-        if self._is_allocated:
+        """Return how much the file grows if a range is written."""
+        if self._is_preallocated:
             return 0
-        if self._image is None:
-            return end - start - await self._allocated(start, end)
-        size, growth = self._image.block_bytes, 0
-        for unit in range(max(start // size, self._last_unit + 1), -(-end // size)):
-            growth += 0 if await self._allocated(unit * size, (unit + 1) * size) else size
-            self._last_unit = unit
-        return growth
+        if self._dense_image is not None:
+            return await self._growth_in_blocks(self._dense_image.block_bytes, start, end)
+        allocated_bytes = await self._allocated(start, end)
+        return end - start - allocated_bytes
+
+    async def _growth_in_blocks(self, block_bytes: int, start: int, end: int) -> int:
+        """Return the size of the missing blocks in a range, except those counted earlier."""
+        first_block = max(start // block_bytes, self._last_counted_block + 1)
+        growth_bytes = 0
+        for block in range(first_block, div_round_up(end, block_bytes)):
+            block_start = block * block_bytes
+            if not await self._allocated(block_start, block_start + block_bytes):
+                growth_bytes += block_bytes
+            self._last_counted_block = block
+        return growth_bytes
 
     async def _allocated(self, start: int, end: int) -> int:
         """Return how much of a range has space in the file that receives the writes."""
-        end, total = min(end, self._store.size_bytes), 0
-        if (image := self._child or self._image) is None:
+        end = min(end, self._store.size_bytes)
+        image = self._child or self._dense_image
+        if image is None:
             return await self._mapped(start, end)
-        async for first, length, source in image.own_runs(start, end):
-            if source is Source.FILE:  # with holes, a zeroed range belongs to it but has no space
-                total += length if self._image else await self._mapped(first, first + length)
-        return total
+        total_bytes = 0
+        async for offset, length, source in image.own_runs(start, end):
+            if source is not Source.FILE:
+                continue
+            if self._dense_image is not None:
+                total_bytes += length
+            else:  # a zeroed range belongs to the child, but is a hole in its file
+                total_bytes += await self._mapped(offset, offset + length)
+        return total_bytes
 
     async def _mapped(self, start: int, end: int) -> int:
-        total = 0
+        """Return how much of a range the store does not report as deallocated."""
+        total_bytes = 0
         while start < end:
             for extent in await self._store.extents(start, end - start, _EXTENTS):
-                total += extent.length_bytes * (extent.state is not Provisioning.DEALLOCATED)
+                if extent.state is not Provisioning.DEALLOCATED:
+                    total_bytes += extent.length_bytes
                 start = end_of(extent)
-        return total
+        return total_bytes
 
 
 class Overwriter(Estimate):
@@ -112,53 +140,101 @@ class Overwriter(Estimate):
     def __init__(self, disk: ServedDisk, store: BackingStore, room: Room | None) -> None:
         super().__init__(store, room)
         can_free = disk.unit.thin or store.capabilities.stays_thick  # zeroes would fill a child
-        self._is_thin = can_free and disk.config.kind != "fixed"
+        self._may_deallocate = can_free and disk.config.kind != "fixed"
         self._space = room.plan if room else None
-        self._floor: SpacePlan | None = None
+        self._floor: SpacePlan | None = None  # see `_check_space`
 
     async def write(self, offset: int, data: bytes) -> None:
         """Make the disk contain `data` at `offset`."""
-        if not (ranges := await _differences(self._store, offset, data)):
+        ranges = await _differences(self._store, offset, data)
+        if not ranges:
             return
-        if self._space is not None:
-            growth = [await self._growth(offset + start, offset + end) for start, end in ranges]
-            await (self._space.take_async(sum(growth)) if any(growth) else self._watch())
+        await self._take_space(offset, ranges)
         for start, end in ranges:
             await self._store.write(offset + start, (data[start:end],))
 
     async def zero(self, start: int, end: int) -> None:
         """Make a range read as zeroes."""
-        zero = self._store.deallocate if self._is_thin else self._store.write_zeroes
-        if self._child is None and (self._is_thin or self._space is None):
-            await zero(start, end - start)  # takes no space, and is faster than reading
+        zero = self._store.deallocate if self._may_deallocate else self._store.write_zeroes
+        if not self._zeroing_may_take_space:
+            await zero(start, end - start)  # which is faster than reading the range
             return
-        async for first, last in self._nonzero_runs(start, end):
-            await self._watch()
-            await zero(first, last - first)
+        async for run_start, run_end in self._nonzero_runs(start, end):
+            await self._check_space()
+            await zero(run_start, run_end - run_start)
+
+    @property
+    def _zeroing_may_take_space(self) -> bool:
+        if self._child is not None:  # it must hide the data of its parent
+            return True
+        is_file = self._space is not None
+        return is_file and not self._may_deallocate
 
     async def _nonzero_runs(self, start: int, end: int) -> AsyncIterator[tuple[int, int]]:
         """Yield long runs, so that an image can discard whole blocks."""
-        first = last = start
+        run_start = run_end = start
         async for offset, length in data_chunks(self._store, start, end):
-            if await _differences(self._store, offset, bytes(length)):
-                if offset != last:
-                    if first < last:
-                        yield first, last
-                    first = offset
-                last = offset + length
-        if first < last:
-            yield first, last
+            if not await _differences(self._store, offset, bytes(length)):
+                continue
+            if offset != run_end:
+                if run_start < run_end:
+                    yield run_start, run_end
+                run_start = offset
+            run_end = offset + length
+        if run_start < run_end:
+            yield run_start, run_end
 
-    async def _watch(self) -> None:
-        """Check the space before a change that should take none, but may if blocks are shared.
+    async def _take_space(self, offset: int, ranges: list[tuple[int, int]]) -> None:
+        """Check that the drive has room for writing these ranges, which start from `offset`."""
+        if self._space is None:
+            return
+        growth_bytes = 0
+        for start, end in ranges:
+            growth_bytes += await self._growth(offset + start, offset + end)
+        if growth_bytes:
+            await self._space.take_async(growth_bytes)
+        else:
+            await self._check_space()
 
-        Such changes are allowed on a drive that was already below its reserve.
-        """
-        if (space := self._space) is not None:
-            self._floor = self._floor or await run_in_thread(
-                lambda: space if space.spare_bytes() > 0 else space.temporary()
-            )
-            await run_in_thread(self._floor.check)
+    async def _check_space(self) -> None:
+        """Check the space before a change that should take none, but may if blocks are shared."""
+        if self._space is None:
+            return
+        if self._floor is None:
+            self._floor = await run_in_thread(partial(_floor_of, self._space))
+        await run_in_thread(self._floor.check)
+
+
+def _floor_of(space: SpacePlan) -> SpacePlan:
+    """Return a limit that allows changes on a drive that is already below its reserve. Blocking."""
+    if space.spare_bytes() > 0:
+        return space
+    return space.temporary()
+
+
+def _raw_file_of(store: BackingStore) -> RawStore | None:
+    for layer in layers(store):
+        if isinstance(layer, RawStore):
+            return layer
+    return None
+
+
+def _top_image_of(store: BackingStore) -> BlockImage | None:
+    """Return the VHD or VHDX that receives the writes to a store."""
+    for layer in layers(store):
+        if isinstance(layer, BlockImage):
+            return layer
+    return None
+
+
+def _is_preallocated(image: BlockImage | None, room: Room | None) -> bool:
+    """Return whether the file of a disk already has the space for all of its data."""
+    if room is None or not room.is_allocated:
+        return False
+    if image is None:  # a raw file
+        return True
+    # The metadata of a dynamic image can make its file as large as the disk.
+    return isinstance(image, VhdxDisk) and image.metadata.leave_block_allocated
 
 
 async def _differences(store: BackingStore, offset: int, data: bytes) -> list[tuple[int, int]]:
@@ -168,9 +244,16 @@ async def _differences(store: BackingStore, offset: int, data: bytes) -> list[tu
         await read_into(store, offset, memoryview(current))
     except StorageError:
         return [(0, len(data))]
+    if current == data:
+        return []
     ranges: list[tuple[int, int]] = []
-    for start in range(0, len(data), _COMPARED_BYTES) if current != data else ():
+    for start in range(0, len(data), _COMPARED_BYTES):
         end = min(start + _COMPARED_BYTES, len(data))
-        if current[start:end] != data[start:end]:
-            ranges.append((ranges.pop()[0] if ranges and ranges[-1][1] == start else start, end))
+        if current[start:end] == data[start:end]:
+            continue
+        if ranges and ranges[-1][1] == start:  # it continues the previous range
+            previous_start, _ = ranges.pop()
+            ranges.append((previous_start, end))
+        else:
+            ranges.append((start, end))
     return ranges
