@@ -8,7 +8,7 @@ in between would let a node that was fenced since the snapshot write to the curr
 """
 
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -69,6 +69,10 @@ changed_disks: ContextVar[ChangedDisks | None] = ContextVar("changed_disks", def
 """A command sets this to learn what Ctrl-C has left of a request that ran in its own process."""
 
 
+class DiskError(ControlError):
+    """An error whose message already begins with the disk that it is about."""
+
+
 class SnapshotDisks(Protocol):
     """The disks that a snapshot request applies to, by name."""
 
@@ -113,68 +117,188 @@ class SnapshotDisks(Protocol):
         """Run a blocking step on the closed image of a paused disk. Raises StorageError."""
 
     async def measure(self, disk: str, deletion: Deletion, progress: Progress) -> None:
-        """Check that there is enough space for a deletion. Raises ExpectedError."""
+        """Check that there is enough space for a deletion. Raises as `delete` does."""
 
     async def delete(self, disk: str, deletion: Deletion, progress: Progress) -> None:
-        """Carry out a measured deletion, while the disk is not paused. Raises ExpectedError."""
+        """Carry out a measured deletion, while the disk is not paused.
+
+        Raises ExpectedError, which does not specify the disk unless it is a `DiskError`.
+        """
 
 
 async def change_snapshots(
     disks: SnapshotDisks, change: SnapshotChange, request: SnapshotRequest
 ) -> SnapshotResponse:
     """Take, restore or delete a snapshot of several disks at one point in time, or preview that."""
-    name = request.snapshot
     index = ChildIndex(disks.configured_images())
     images = {disk: await disks.image(disk, change) for disk in request.disks}
     reserves = await disks.reserves()
-    options = {"reserves": reserves, **({"is_served": disks.is_served} if change is TAKE else {})}
     for disk, image in images.items():
-        if change is TAKE and request.job:
-            await disks.read(disk, partial(require_schedulable, image, reserves))
-        unit = disks.unit(disk)
-        if change is TAKE and (unit is None or unit.read_only):  # a writable disk has no children
-            await disks.read(disk, partial(require_no_orphans, image, index=index))
-        await disks.read(disk, partial(change.check, image, name, index, **options))
+        check = partial(change.check, image, request.snapshot, index, reserves=reserves)
+        if change is TAKE:
+            await _check_before_take(disks, disk, image, index, request, reserves)
+            check = partial(check, is_served=disks.is_served)
+        await disks.read(disk, check)
+
+    if change is RESTORE:
+        return await _restore(disks, images, request)
     if change is DELETE:
         await _delete(disks, images, request, reserves)
-    reservations = await _read_reservations(disks, images, request) if change is RESTORE else {}
-    unrecorded = _why_unrecorded(reservations, request)
-
-    def harmful() -> list[str]:
-        needs_force = change is RESTORE and not request.force
-        return disks.why_in_use(images) if needs_force else []
-
-    def report() -> SnapshotResponse:
-        response = SnapshotResponse(snapshot=name, disks=[*images])
-        if reservations:
-            response.reservations = {
-                disk: restore.compare() for disk, restore in reservations.items()
-            }
-        return response
-
+    elif not request.dry_run:
+        await _take(disks, images, request)
+    response = SnapshotResponse(snapshot=request.snapshot, disks=[*images])
     if request.dry_run:
-        response = report()
         response.users = {disk: disks.users(disk) for disk in images}
-        if change is RESTORE:
-            response.sizes = await _sizes(disks, images, name)
-        response.harmful = [*unrecorded, *harmful()]
-        return response
-    if change is DELETE:
-        return report()
-    if unrecorded:  # one option overrides both reasons, so neither may hide the other
-        reasons = [*map(without_override, harmful()[:1]), *unrecorded]
+        response.harmful = []
+    return response
+
+
+def _changed_disks() -> ChangedDisks:
+    """Return where the current request notes how far it has got."""
+    return changed_disks.get() or ChangedDisks()
+
+
+def _already_changed(disks: Sequence[str]) -> str:
+    """Return the end of the message of an error that leaves these disks changed."""
+    if not disks:
+        return ""
+    return f"; disks already changed: {', '.join(disks)}"
+
+
+# Taking a snapshot
+
+
+async def _check_before_take(
+    disks: SnapshotDisks,
+    disk: str,
+    image: Path,
+    index: ChildIndex,
+    request: SnapshotRequest,
+    reserves: Reserves,
+) -> None:
+    """Check what depends on who takes the snapshot, and on how the disk is used."""
+    if request.job:
+        await disks.read(disk, partial(require_schedulable, image, reserves))
+    unit = disks.unit(disk)
+    if unit is None or unit.read_only:  # a writable disk has no children
+        await disks.read(disk, partial(require_no_orphans, image, index=index))
+
+
+async def _take(disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest) -> None:
+    """Take the snapshot of all disks in one pause, or of none. Raises ExpectedError."""
+    name = request.snapshot
+    changed = _changed_disks()
+    errors: dict[str, StorageError] = {}
+    async with disks.paused(images, TAKE, name) as children:
+        labels = {disk: _new_label(disks.unit(disk), request) for disk in images}
+
+        async def take_one(disk: str) -> None:
+            if errors:
+                return
+            step = partial(
+                TAKE.apply,
+                images[disk],
+                name,
+                child=children.get(disk),
+                # The file alone may not determine the size: see `storage.vhd.sizes`.
+                size_bytes=disks.size_bytes(disk),
+                label=labels[disk],
+            )
+            changed.begun.append(disk)
+            try:
+                await disks.exchange(disk, step, keeps_content=True)
+            except StorageError as error:
+                errors[disk] = error
+            else:
+                changed.done.append(disk)
+
+        # A disk with a prepared child mostly waits for flushes, so those go together.
+        if children:  # image files have none, and no event loop either
+            await uninterrupted(for_each([*children], take_one))
+        for disk in images:
+            if disk not in children:
+                await take_one(disk)
+        if errors:
+            not_undone = await _undo_take(disks, images, changed.done, name)
+            disk, error = next(iter(errors.items()))
+            raise ControlError(f'disk "{disk}": {error}{_already_changed(not_undone)}') from error
+
+
+def _new_label(unit: LogicalUnit | None, request: SnapshotRequest) -> Label:
+    """Return the label for a snapshot of a paused disk."""
+    record = None if unit is None else encode_record(unit.reservations)
+    return Label(request.description, request.job, reservations=record)
+
+
+async def _undo_take(
+    disks: SnapshotDisks, images: Mapping[str, Path], taken: Sequence[str], name: str
+) -> list[str]:
+    """Delete the new snapshot of the paused disks in `taken`. Returns those that still have it."""
+    assert TAKE.undo is not None
+    not_undone = []
+    for disk in taken:
+        try:
+            await disks.exchange(disk, partial(TAKE.undo, images[disk], name), keeps_content=True)
+        except StorageError as error:
+            log_event(_log, logging.ERROR, "snapshot_not_undone", disk=disk, reason=error)
+            not_undone.append(disk)
+    return not_undone
+
+
+# Restoring a snapshot
+
+
+async def _restore(
+    disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest
+) -> SnapshotResponse:
+    """Revert all disks in one pause, or preview that. Raises ExpectedError."""
+    name = request.snapshot
+    reservations = await _read_reservations(disks, images, request)
+    unrecorded = _why_unrecorded(reservations, request)
+    if request.dry_run:
+        preview = _restore_response(images, reservations, name)
+        preview.users = {disk: disks.users(disk) for disk in images}
+        preview.sizes = await _sizes(disks, images, name)
+        preview.harmful = [*unrecorded, *_why_in_use(disks, images, request)]
+        return preview
+
+    if unrecorded:
+        reasons = [*unrecorded]
+        # One option overrides both reasons, so neither may hide the other.
+        if in_use := _why_in_use(disks, images, request):
+            reasons.insert(0, without_override(in_use[0]))
         raise ControlError("; also, ".join(reasons)).of_kind(ErrorKind.INVALID)
-    if reasons := harmful():
-        raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
-    async with disks.paused(images, change, name) as children:
-        if reasons := harmful():  # an initiator has logged in meanwhile
-            raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
-        await _apply(disks, change, images, children, reservations, request)
-    response = report()
-    for disk, image in images.items() if change is RESTORE else ():
+    _require_unused(disks, images, request)
+    async with disks.paused(images, RESTORE, name) as children:
+        _require_unused(disks, images, request)  # an initiator may have logged in meanwhile
+        await _revert(disks, images, children, reservations, request)
+
+    response = _restore_response(images, reservations, name)
+    for disk, image in images.items():
         with suppress(ExpectedError):  # the restore has succeeded
             await disks.read(disk, partial(record_restore, image, name))
     return response
+
+
+async def _revert(
+    disks: SnapshotDisks,
+    images: Mapping[str, Path],
+    children: Children,
+    reservations: Mapping[str, ReservationRestore],
+    request: SnapshotRequest,
+) -> None:
+    """Revert the paused disks in turn. That cannot be undone, so it stops at the first error."""
+    changed = _changed_disks()
+    for disk, image in images.items():
+        step = partial(RESTORE.apply, image, request.snapshot, child=children.get(disk))
+        changed.begun.append(disk)
+        try:
+            await disks.exchange(disk, step, keeps_content=False)
+        except StorageError as error:
+            raise ControlError(f'disk "{disk}": {error}{_already_changed(changed.done)}') from error
+        if request.with_reservations and disk in reservations:
+            await uninterrupted(reservations[disk].apply())
+        changed.done.append(disk)
 
 
 async def _read_reservations(
@@ -183,13 +307,14 @@ async def _read_reservations(
     """Read the snapshot's reservations for each disk of a restore. Raises ExpectedError."""
     restores = {}
     for disk, image in images.items():
-        if (unit := disks.unit(disk)) is not None:
-            recorded = await disks.read(
-                disk, partial(recorded_reservations, image, request.snapshot)
-            )
-            restores[disk] = restore = ReservationRestore(unit, recorded)
+        unit = disks.unit(disk)
+        if unit is not None:
+            read_recorded = partial(recorded_reservations, image, request.snapshot)
+            recorded = await disks.read(disk, read_recorded)
+            restore = ReservationRestore(unit, recorded)
             if request.with_reservations and restore.state.registrations:
                 restore.target_ports = await disks.target_ports(disk)
+            restores[disk] = restore
         elif request.with_reservations:
             raise UsageError(
                 "reservations are stored by the server, not in the image; to restore them, specify"
@@ -202,8 +327,10 @@ def _why_unrecorded(
     reservations: Mapping[str, ReservationRestore], request: SnapshotRequest
 ) -> list[str]:
     """Return the reason why a restore needs `force` to clear unknown reservations, if it does."""
+    if request.force or not request.with_reservations:
+        return []
     unrecorded = [disk for disk, restore in reservations.items() if restore.recorded is None]
-    if not unrecorded or not request.with_reservations or request.force:
+    if not unrecorded:
         return []
     return [
         f'snapshot "{request.snapshot}" has no readable record of the reservations of'
@@ -211,76 +338,30 @@ def _why_unrecorded(
     ]
 
 
-async def change_labels(disks: SnapshotDisks, request: ChangeSnapshotRequest) -> Json:
-    """Change a snapshot's description or exemption, and return each disk's former `labels`."""
-    name = request.snapshot
-
-    def find(image: Path) -> tuple[Path, Label]:
-        snapshot = existing_snapshot(image, name)
-        if deletion_mark(snapshot).exists():
-            raise ControlError(f'snapshot "{name}" is partly deleted; delete it again')
-        return snapshot, read_label(snapshot)
-
-    def write(snapshot: Path, label: Label) -> None:
-        if request.description is not None:
-            label = label._replace(description=request.description)
-        if request.exempt is not None and (job := label.taken_by):
-            owner, exempt_from = ("", job) if request.exempt else (job, "")
-            label = label._replace(job=owner, exempt_from=exempt_from)
-        with mapped_errors(snapshot):
-            replace_label(snapshot, label)
-
-    found = {
-        disk: await disks.read(disk, partial(find, await disks.image(disk, RESTORE)))
-        for disk in request.disks
-    }
-    if request.exempt is False and not any(label.taken_by for _, label in found.values()):
-        raise ControlError(f'snapshot "{name}" was not taken by a job, so it cannot expire')
-    for disk, (snapshot, label) in () if request.dry_run else found.items():
-        await disks.read(disk, partial(write, snapshot, label))
-    labels = {disk: label._replace(reservations=None) for disk, (_, label) in found.items()}
-    return {"labels": {disk: label._asdict() for disk, label in labels.items()}}
+def _why_in_use(
+    disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest
+) -> list[str]:
+    """Return the reasons why a restore needs `force` to replace data that is in use right now."""
+    if request.force:
+        return []
+    return disks.why_in_use(images)
 
 
-async def _delete(
-    disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest, reserves: Reserves
+def _require_unused(
+    disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest
 ) -> None:
-    """Measure the deletion on all disks, then carry it out on each in turn. Raises ControlError."""
-    name, report = request.snapshot, on_progress.get() or (lambda done, total: None)
-    deletions: dict[str, Deletion] = {}
-    changed = changed_disks.get() or ChangedDisks()
-    done = changed.done
+    if reasons := _why_in_use(disks, images, request):
+        raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
 
-    def progress(done_bytes: int, total_bytes: int) -> None:
-        others = {
-            other: planned.total_bytes for other, planned in deletions.items() if other != disk
-        }
-        report(
-            done_bytes + sum(others[other] for other in done), total_bytes + sum(others.values())
-        )
 
-    for disk, image in images.items():
-        deletions[disk] = await disks.read(disk, partial(plan_deletion, image, name, reserves))
-        label = await disks.read(disk, partial(read_label, deletions[disk].snapshot))
-        if request.job not in ("", label.job):
-            message = f'disk "{disk}": snapshot "{name}" is exempt, or was not taken by this job'
-            raise ControlError(message).of_kind(ErrorKind.IN_USE)
-    if request.dry_run and request.skips_estimate:
-        return
-    try:
-        for disk, deletion in deletions.items():
-            await disks.measure(disk, deletion, progress)
-        for disk, deletion in () if request.dry_run else deletions.items():
-            changed.begun.append(disk)
-            await disks.delete(disk, deletion, progress)
-            done.append(disk)
-    except ExpectedError as error:
-        message = str(error) if f'disk "{disk}"' in str(error) else f'disk "{disk}": {error}'
-        if await disks.read(disk, deletion_mark(deletion.snapshot).exists):
-            message += f'; snapshot "{name}" is partly deleted, so delete it again'
-        if done:
-            message += f"; disks already changed: {', '.join(done)}"
-        raise ControlError(message).of_kind(error.kind) from error
+def _restore_response(
+    images: Mapping[str, Path], reservations: Mapping[str, ReservationRestore], name: str
+) -> SnapshotResponse:
+    """Return a response that compares the current reservations with those of the snapshot."""
+    response = SnapshotResponse(snapshot=name, disks=[*images])
+    if reservations:
+        response.reservations = {disk: restore.compare() for disk, restore in reservations.items()}
+    return response
 
 
 async def _sizes(
@@ -289,75 +370,110 @@ async def _sizes(
     """Return the size of each disk before and after a restore."""
     sizes = {}
     for disk, image in images.items():
-        new_bytes = await disks.read(
-            disk, partial(snapshot_size, image, snapshot_path(image, name))
-        )
-        sizes[disk] = SnapshotSizes(before_bytes=disks.size_bytes(disk) or 0, size_bytes=new_bytes)
+        snapshot = snapshot_path(image, name)
+        new_bytes = await disks.read(disk, partial(snapshot_size, image, snapshot))
+        current_bytes = disks.size_bytes(disk) or 0
+        sizes[disk] = SnapshotSizes(before_bytes=current_bytes, size_bytes=new_bytes)
     return sizes
 
 
-async def _apply(
-    disks: SnapshotDisks,
-    change: SnapshotChange,
-    images: Mapping[str, Path],
-    children: Children,
-    reservations: Mapping[str, ReservationRestore],
-    request: SnapshotRequest,
+# Deleting a snapshot
+
+
+async def _delete(
+    disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest, reserves: Reserves
 ) -> None:
-    """Change the files of the paused disks. Raises ControlError."""
-    name = request.snapshot
-    labels = {disk: _new_label(disks.unit(disk), request) for disk in images if change is TAKE}
-    changed = changed_disks.get() or ChangedDisks()
-    errors: dict[str, StorageError] = {}
+    """Measure the deletion on all disks, then carry it out on each in turn. Raises ControlError."""
+    deletions = await _plan_deletions(disks, images, request, reserves)
+    if request.dry_run and request.skips_estimate:
+        return
+    changed = _changed_disks()
+    report = on_progress.get()
 
-    async def apply(disk: str) -> None:
-        if errors:
+    def report_overall(disk: str, done_bytes: int, total_bytes: int) -> None:
+        """Report the progress on one disk as a part of the progress on all of them."""
+        if report is None:
             return
-        options = {}
-        if change is TAKE:  # the file alone may not determine the size: see `storage.vhd.sizes`
-            options = {"size_bytes": disks.size_bytes(disk), "label": labels[disk]}
-        step = partial(change.apply, images[disk], name, child=children.get(disk), **options)
-        changed.begun.append(disk)
-        try:
-            await disks.exchange(disk, step, keeps_content=change is not RESTORE)
-        except StorageError as error:
-            errors[disk] = error
-            return
-        if request.with_reservations and disk in reservations:
-            await uninterrupted(reservations[disk].apply())
-        changed.done.append(disk)
+        finished_bytes = sum(deletions[other].total_bytes for other in changed.done)
+        other_bytes = sum(deletions[other].total_bytes for other in deletions if other != disk)
+        report(finished_bytes + done_bytes, other_bytes + total_bytes)
 
-    # These mostly wait for flushes. A restore cannot be undone, so it stops at the first error.
-    together = [*children] if change is TAKE else []
-    if together:  # image files have no event loop
-        await uninterrupted(for_each(together, apply))
-    for disk in images:
-        if disk not in together:
-            await apply(disk)
-    if errors:
-        done = changed.done
-        if (undo := change.undo) is not None:
-            done = [
-                changed_disk
-                for changed_disk in done
-                if not await _undo(disks, changed_disk, partial(undo, images[changed_disk], name))
-            ]
-        disk, error = next(iter(errors.items()))
-        others = f"; disks already changed: {', '.join(done)}" if done else ""
-        raise ControlError(f'disk "{disk}": {error}{others}') from error
-
-
-def _new_label(unit: LogicalUnit | None, request: SnapshotRequest) -> Label:
-    """Return the label for a snapshot of a paused disk."""
-    record = None if unit is None else encode_record(unit.reservations)
-    return Label(request.description, request.job, reservations=record)
-
-
-async def _undo(disks: SnapshotDisks, disk: str, undo: Callable[[Locks], object]) -> bool:
-    """Revert the change to one disk. Return whether that succeeded."""
     try:
-        await disks.exchange(disk, undo, keeps_content=True)
-    except StorageError as error:
-        log_event(_log, logging.ERROR, "snapshot_not_undone", disk=disk, reason=error)
-        return False
-    return True
+        for disk, deletion in deletions.items():
+            await disks.measure(disk, deletion, partial(report_overall, disk))
+        if request.dry_run:
+            return
+        for disk, deletion in deletions.items():
+            changed.begun.append(disk)
+            await disks.delete(disk, deletion, partial(report_overall, disk))
+            changed.done.append(disk)
+    except ExpectedError as error:  # `disk` and `deletion` are the ones that have failed
+        message = str(error)
+        if not isinstance(error, DiskError):
+            message = f'disk "{disk}": {message}'
+        if await disks.read(disk, deletion_mark(deletion.snapshot).exists):
+            message += f'; snapshot "{request.snapshot}" is partly deleted, so delete it again'
+        message += _already_changed(changed.done)
+        raise ControlError(message).of_kind(error.kind) from error
+
+
+async def _plan_deletions(
+    disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest, reserves: Reserves
+) -> dict[str, Deletion]:
+    """Find what to do for each disk. A job may delete only its own snapshots."""
+    name = request.snapshot
+    deletions = {}
+    for disk, image in images.items():
+        deletion = await disks.read(disk, partial(plan_deletion, image, name, reserves))
+        label = await disks.read(disk, partial(read_label, deletion.snapshot))
+        if request.job and request.job != label.job:
+            message = f'disk "{disk}": snapshot "{name}" is exempt, or was not taken by this job'
+            raise ControlError(message).of_kind(ErrorKind.IN_USE)
+        deletions[disk] = deletion
+    return deletions
+
+
+# Changing a snapshot's label
+
+
+async def change_labels(disks: SnapshotDisks, request: ChangeSnapshotRequest) -> Json:
+    """Change a snapshot's description or exemption, and return each disk's former `labels`."""
+    name = request.snapshot
+    snapshots: dict[str, Path] = {}
+    labels: dict[str, Label] = {}
+    for disk in request.disks:
+        image = await disks.image(disk, RESTORE)  # which accepts a disk that cannot be opened
+        snapshots[disk], labels[disk] = await disks.read(disk, partial(_find_label, image, name))
+    is_from_job = any(label.taken_by for label in labels.values())
+    if request.exempt is False and not is_from_job:
+        raise ControlError(f'snapshot "{name}" was not taken by a job, so it cannot expire')
+    if not request.dry_run:
+        for disk, snapshot in snapshots.items():
+            new_label = _changed_label(labels[disk], request)
+            await disks.read(disk, partial(_write_label, snapshot, new_label))
+    former = {disk: label._replace(reservations=None) for disk, label in labels.items()}
+    return {"labels": {disk: label._asdict() for disk, label in former.items()}}
+
+
+def _find_label(image: Path, name: str) -> tuple[Path, Label]:
+    """Return the file of a complete snapshot, and its label. Blocking."""
+    snapshot = existing_snapshot(image, name)
+    if deletion_mark(snapshot).exists():
+        raise ControlError(f'snapshot "{name}" is partly deleted; delete it again')
+    return snapshot, read_label(snapshot)
+
+
+def _changed_label(label: Label, request: ChangeSnapshotRequest) -> Label:
+    if request.description is not None:
+        label = label._replace(description=request.description)
+    job = label.taken_by
+    if request.exempt is None or not job:
+        return label
+    if request.exempt:
+        return label._replace(job="", exempt_from=job)
+    return label._replace(job=job, exempt_from="")
+
+
+def _write_label(snapshot: Path, label: Label) -> None:
+    with mapped_errors(snapshot):
+        replace_label(snapshot, label)

@@ -54,7 +54,7 @@ from ..control.requests import (
 )
 from .live_deletion import LiveDeletion
 from .pause import QUIESCE_S, Pause, is_busy_since
-from .snapshot_request import CHANGES, Children, change_labels, change_snapshots
+from .snapshot_request import CHANGES, Children, DiskError, change_labels, change_snapshots
 
 T = TypeVar("T")
 
@@ -365,7 +365,7 @@ def _ports_at_next_start(config: Config, disk: str) -> list[int]:
     return [port for (target, _), port in ports.items() if disk in config.targets[target].disks]
 
 
-class _StillBusy(ControlError):
+class _StillBusy(DiskError):
     """A disk's commands or its flush did not end in time."""
 
     def __init__(self, disk: str) -> None:
@@ -439,7 +439,7 @@ async def _flush(disks: ServedDisks, names: Sequence[str], end_s: float) -> None
         try:
             await shielded(disks.units[name].store.flush())
         except StorageError as error:
-            raise ControlError(f'disk "{name}": {error}') from error
+            raise DiskError(f'disk "{name}": {error}') from error
         left.remove(name)
 
     try:
