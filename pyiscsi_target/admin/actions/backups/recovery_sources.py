@@ -29,8 +29,8 @@ from ..context import ActionContext
 from ..disks.new_disk import directories_for_new_images
 from . import recovery_messages as messages
 from .other_copies import absent_from, backups_everywhere
-from .recovery import Choice, Plan, choose_copy, image_directories, old_directory
 from .recovery_access import denied_files, require_access, require_readable
+from .recovery_plan import Choice, Plan, choose_copy, image_directories, old_directory
 from .web_backups import is_permitted
 
 

@@ -40,7 +40,8 @@ from ..disks.web_images import usable_directory, usable_image
 from ..locks import Lock
 from .after_recovery import old_jobs, remember_recovery, request_of
 from .backups import Folder
-from .recovery import Additions, Recovery, source_lock
+from .recovery import Recovery, source_lock
+from .recovery_additions import Additions
 from .recovery_messages import config_age, describe_doubt
 from .recovery_sources import Choices, Planner, ServerFacts
 from .web_backups import is_permitted, outside_config, require_permitted_backup

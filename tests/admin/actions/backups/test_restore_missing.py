@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from pyiscsi_target.admin.actions.backups import recovery
+from pyiscsi_target.admin.actions.backups import recovery_additions
 from pyiscsi_target.admin.actions.backups.restore_server import RestoreServer
 from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.backup.destination import Backup
@@ -312,9 +312,9 @@ def test_an_interrupted_recovery_can_be_repeated_and_leaves_the_backup_as_it_was
         calls.append(original(*arguments))
 
     lose_images(lab)
-    before, calls, original = files_in(lab.destination), [], getattr(recovery, step)
+    before, calls, original = files_in(lab.destination), [], getattr(recovery_additions, step)
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-        patch.setattr(recovery, step, interrupt_second_call)
+        patch.setattr(recovery_additions, step, interrupt_second_call)
         RestoreServer(folder=str(lab.destination)).run(ActionContext(empty))
     assert not load_config(empty).disks
     leftover = empty.parent / "disks/.pyiscsi-target-config/.unfinished"  # as after a power failure

@@ -1,0 +1,122 @@
+"""The plan of a recovery: which copy each disk comes from, and where it is written.
+
+The candidates are the copies of one disk, newest first (`backup.restore.selection`). A copy counts
+as intact until reading it shows otherwise, and then the plan is made again. The first row that
+applies decides:
+
+    situation                                             the copy that is used
+    ----------------------------------------------------  -----------------------------------------
+    in the web UI, an intact copy has no recorded damage  the first such copy
+    a copy is intact                                      the first such copy
+    without --damaged                                     none
+    a copy may have any data                              the first such copy, despite its damage
+    otherwise                                             none
+
+A disk of a lost server may keep an image that has survived instead (`backup.restore.decision`).
+A disk that is still in the config needs no `Plan`: `restore_existing` reads its copies in turn.
+"""
+
+import os
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from ....backup.catalog import first_good
+from ....backup.destination import Backup, Image
+from ....backup.restore.decision import Survivor
+from ....backup.restore.recovery import Inspector
+from ....backup.restore.saved_config import SavedConfig
+from ....backup.restore.survivors import FormerImage
+from ....backup.verification import problems_of
+from ....config.model import Config
+from ..context import ActionContext
+from ..disks.new_disk import DEFAULT_DIRECTORY, directories_for_new_images
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Where each disk comes from. The keys are the names in `saved`, the config of `backup`."""
+
+    backup: Backup
+    saved: SavedConfig
+    copies: dict[str, Image] = field(default_factory=dict)
+    directories: dict[str, Path] = field(default_factory=dict)  # to which the copies are written
+    kept: dict[str, Survivor] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)  # what is missing or damaged in the result
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """The copy to restore a disk from, if any, with entries for a `Plan`."""
+
+    copy: Image | None
+    notes: list[str] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+
+
+def choose_copy(
+    copies: Sequence[Image], inspector: Inspector, context: ActionContext, *, damaged: bool = False
+) -> Choice:
+    """Apply the table above to the copies of one disk, without reading any of them."""
+    if not copies:
+        return Choice(None)
+    chosen = _first_intact(copies, inspector, context)
+    if chosen is None and damaged:
+        chosen = _first_with_data(copies, inspector)
+    if chosen is None:
+        problems = [*inspector.known_problems(copies[0])]
+        if not damaged:
+            problems.append("damaged and incomplete disks are restored only with --damaged")
+        return Choice(None, problems=problems)
+    skipped = copies[: copies.index(chosen)]
+    return Choice(chosen, _why_skipped(skipped, inspector), [*inspector.known_problems(chosen)])
+
+
+def _first_intact(
+    copies: Sequence[Image], inspector: Inspector, context: ActionContext
+) -> Image | None:
+    """Return the first copy that may be intact.
+
+    A command reads a copy with recorded damage, because it may recover all of its data. The web UI
+    must restore what it has previewed without reading, so it prefers the others.
+    """
+    intact = [copy for copy in copies if not inspector.known_problems(copy)]
+    if not intact:
+        return None
+    if context.from_web_ui:
+        return first_good(intact) or intact[0]
+    return intact[0]
+
+
+def _first_with_data(copies: Sequence[Image], inspector: Inspector) -> Image | None:
+    for copy in copies:
+        if not inspector.is_lost(copy):
+            return copy
+    return None
+
+
+def _why_skipped(copies: Sequence[Image], inspector: Inspector) -> list[str]:
+    """Return what reading each copy has found, or else the damage that is recorded for it."""
+    notes = []
+    for copy in copies:
+        problems = inspector.known_problems(copy) or problems_of(copy)
+        notes += [f"{copy.backup.path}: skipped, because {problem}" for problem in problems]
+    return notes
+
+
+def old_directory(former: FormerImage, config: Path, permitted: Iterable[Path]) -> Path | None:
+    """Return the one of the `permitted` directories that had a disk's image. Blocking."""
+    by_real_path = {os.path.realpath(directory): directory for directory in permitted}
+    for location in former.locations(config.absolute().parent):
+        real_directory = os.path.realpath(location.parent)
+        if real_directory in by_real_path:
+            return by_real_path[real_directory]
+    return None
+
+
+def image_directories(config: Config, file: Path, named: Iterable[Path] = ()) -> list[Path]:
+    """Return the resolved directories whose images a recovery may use. Blocking."""
+    own = file.absolute().parent
+    directories = (*named, *directories_for_new_images(config, file), own, own / DEFAULT_DIRECTORY)
+    return [*dict.fromkeys(directory.resolve() for directory in directories)]
