@@ -230,8 +230,7 @@ def examine(
             if doubt is None and former.copy is not None:
                 doubt = _doubt_about_age(store, found, former.copy, progress)
     except StorageError as error:
-        detail = str(error).removeprefix(f"{path}: ")
-        return replace(survivor, doubt=Doubt.UNREADABLE, detail=detail)
+        return replace(survivor, doubt=Doubt.UNREADABLE, detail=error.message_about(path))
     return replace(survivor, doubt=doubt)
 
 
