@@ -151,3 +151,10 @@ async def test_thick_file_is_zeroed_only_where_it_has_data():
     await overwriter(store, space, thin=False).zero(0, 8 * PAGE)
     assert store.requests("write_zeroes") == [(PAGE, 2 * PAGE), (4 * PAGE, PAGE)]
     assert space.calls == ["reserve", "reserve"]
+
+
+async def test_unreadable_range_is_overwritten():
+    store = MemoryStore(PAGE)
+    store.failing = {"read"}
+    await overwriter(store).write(0, bytes(PAGE))
+    assert store.requests("write") == [(0, PAGE)]

@@ -1,6 +1,8 @@
-"""What a snapshot request of several disks reports if one of them fails or is in use."""
+"""The steps of a snapshot request, and what it reports if a disk fails or is in use."""
 
+import asyncio
 from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 
 import pytest
 
@@ -10,12 +12,15 @@ from pyiscsi_target.admin.control.messages import on_progress
 from pyiscsi_target.admin.control.requests import ChangeSnapshotRequest, SnapshotRequest
 from pyiscsi_target.admin.handlers.snapshot_request import change_labels, change_snapshots
 from pyiscsi_target.admin.handlers.snapshots import _StillBusy
+from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.deletion_mark import deletion_mark
+from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.snapshot_changes import DELETE, RESTORE, TAKE
 from pyiscsi_target.storage.images.snapshot_marks import Label, read_label, replace_label
 from pyiscsi_target.storage.images.snapshots import take_snapshot
 from pyiscsi_target.storage.snapshot_names import snapshot_path
+from tests.support.storage.logical_unit import make_disk
 
 NAMES = ["a", "b", "c"]
 FAILURE = StorageError(StorageFault.MEDIUM, "failed")
@@ -34,6 +39,9 @@ class Disks(_Files):
         self.errors = {}  # by the number of the step
         self.reasons = []  # why they are in use
         self.reasons_in_pause = []
+        self.units = {}
+        self.children = {}
+        self.calls = {}  # the keywords of the last call of each function, by its name
 
     def _step(self, *step):
         self.steps.append(step)
@@ -43,15 +51,28 @@ class Disks(_Files):
     async def image(self, disk, change):
         return self.images[disk]
 
+    def unit(self, disk):
+        return self.units.get(disk)
+
+    def size_bytes(self, disk):
+        return 512
+
+    async def read(self, disk, call):
+        if isinstance(call, partial):
+            self.calls[call.func.__name__] = call.keywords
+        return call()
+
     def why_in_use(self, disks):
         return self.reasons
 
     @asynccontextmanager
     async def paused(self, images, change, name):
         self.reasons = self.reasons_in_pause
-        yield {}
+        yield self.children
 
     async def exchange(self, disk, step, *, keeps_content):
+        self.calls[step.func.__name__] = step.keywords
+        await asyncio.sleep(0)  # steps that run together would overlap here
         self._step(disk, keeps_content)
 
     async def measure(self, disk, deletion, progress):
@@ -88,6 +109,7 @@ async def test_failed_snapshot_lists_only_the_disks_that_could_not_be_undone(dis
 
 async def test_restore_stops_at_the_first_error(disks):
     disks.errors = {2: FAILURE}
+    disks.children = dict.fromkeys(NAMES)
     assert await error_of(disks, RESTORE) == 'disk "b": failed; disks already changed: a'
     assert disks.steps == [("a", False), ("b", False)]
 
@@ -152,3 +174,47 @@ async def test_only_a_jobs_snapshot_can_be_made_to_expire_again(disks):
     replace_label(snapshot, Label(exempt_from="hourly"))
     assert await expire(dry_run=True) == ("", "hourly")
     assert await expire() == ("hourly", "")
+
+
+@pytest.mark.parametrize(
+    ("job", "read_only", "checks"),
+    [
+        ("hourly", False, {"require_schedulable"}),
+        ("", True, {"require_no_orphans"}),
+        ("", None, {"require_no_orphans"}),  # a file without a config
+    ],
+)
+async def test_checks_of_a_new_snapshot_depend_on_its_job_and_disk(
+    disks, monkeypatch, job, read_only, checks
+):
+    monkeypatch.setattr(snapshots, "why_unschedulable", lambda image: None)  # as with reflinks
+    disks.is_served = True
+    if read_only is not None:
+        disks.units = dict.fromkeys(NAMES, make_disk(DiskSettings(read_only=read_only)))
+    await change(disks, TAKE, job=job)
+    assert disks.calls.keys() == {*checks, "check", "take_snapshot"}
+    assert disks.calls["check"]["is_served"]
+    assert disks.calls["take_snapshot"]["size_bytes"] == 512
+
+
+async def test_missing_record_of_reservations_matters_only_if_they_are_restored(disks):
+    disks.units = {name: make_disk() for name in NAMES}
+    disks.units["a"].restore_reservations = pytest.fail
+    await change(disks, RESTORE)
+    assert "record_restore" in disks.calls
+
+    disks.reasons = ["in use"]
+    preview = await change(disks, RESTORE, with_reservations=True, dry_run=True)
+    assert ["no readable record" in reason for reason in preview.harmful] == [True, False]
+
+
+@pytest.mark.parametrize("skips_estimate", [False, True])
+async def test_dry_run_of_a_deletion_measures_unless_it_is_told_not_to(disks, skips_estimate):
+    measured = []
+
+    async def measure(disk, deletion, progress):
+        measured.append(disk)
+
+    disks.measure = measure
+    await change(disks, DELETE, dry_run=True, skips_estimate=skips_estimate)
+    assert measured == ([] if skips_estimate else NAMES)
