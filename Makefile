@@ -12,10 +12,14 @@ serve: .venv/runtime
 # One worker more than there are processors, because many tests wait. Containers often disable
 # Python's bytecode cache, and then every process would compile every module again.
 PROCESSES := $(shell expr $$(nproc 2>/dev/null || echo 2) + 1)
-PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
+# If pytest looked for its plugins itself, it would compile their whole packages, including this
+# one, a second time to rewrite their assertions.
+PLUGINS := _hypothesis_pytestplugin pyiscsi_target.pytest_plugin pytest_asyncio.plugin pytest_timeout xdist.plugin
+PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest --disable-plugin-autoload $(PLUGINS:%=-p %)
 PARALLEL := --numprocesses $(PROCESSES) --maxprocesses 8 --dist worksteal
 
-test: .venv/test
+# Only another `-m` in ARGS can select slow tests, which need more packages.
+test: $(if $(filter -m%,$(ARGS)),.venv/test,.venv/quick)
 	@scripts/install-test-tools
 	$(PYTEST) $(PARALLEL) -m "not slow and not hosts" $(ARGS)
 
@@ -78,13 +82,19 @@ dev: .venv/dev
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
 	@touch $@
 
+# Most modules of these packages are never imported, and the tests compile the others.
+.venv/quick: .venv/bin/pip pyproject.toml
+	$(BIN)/python -m scripts.quick_requirements >$@.txt
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable . --requirement $@.txt
+	@touch $@ .venv/runtime
+
 .venv/test: .venv/bin/pip pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test]'
-	@touch $@ .venv/runtime
+	@touch $@ .venv/runtime .venv/quick
 
 .venv/dev: .venv/bin/pip pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test,check,docs]'
-	@touch $@ .venv/runtime .venv/test .venv/docs
+	@touch $@ .venv/runtime .venv/quick .venv/test .venv/docs
 
 .venv/docs: .venv/bin/pip pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
