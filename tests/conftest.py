@@ -28,6 +28,7 @@ from pyiscsi_target.storage.file.freeze import probe
 from pyiscsi_target.util.event_loop import PollingEventLoop
 from scripts.deletion import delete_tree
 from tests.support.ceph.cluster import running_ceph
+from tests.support.collection import OnlyQuickTests, SharedCompilation, require_none_hidden
 from tests.support.frontends.advice import checking_advice
 from tests.support.surroundings.fixed_machine import fix_machine
 from tests.support.system.capabilities import CANNOT, HOLES
@@ -72,6 +73,12 @@ def pytest_configure(config):
     if _has_no_selection(config):
         config.option.markexpr = QUICK_TIER
         config.stash[_IS_DEFAULT_TIER] = True
+    # pytest would report a slow test that is named as missing, instead of deselecting it.
+    names_tests = any("::" in argument for argument in config.args)
+    if config.option.markexpr == QUICK_TIER and not names_tests:
+        config.pluginmanager.register(OnlyQuickTests())
+    if hasattr(config, "workerinput"):
+        config.pluginmanager.register(SharedCompilation(config.workerinput["workerid"]))
     tune_process()
     # A shell's background job ignores Ctrl-C, and so would the commands that the tests interrupt.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
@@ -225,9 +232,13 @@ def _is_external(item):
     return bool(fixtures) or is_marked or item.nodeid.startswith("tests/kernel/")
 
 
+def _is_quick(item):
+    return not any(mark.name in ("slow", "hosts") for mark in item.iter_markers())
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Assign each test to its tier.
+    """Assign each test to its tier, and give all workers the same order.
 
     Long tests are moved to the front, so that no worker waits for them at the end.
     """
@@ -245,7 +256,8 @@ def pytest_collection_modifyitems(items):
         is_only_exhaustive = "exhaustive" in markers and "slow" not in markers
         if (is_external or is_only_exhaustive) and "hosts" not in markers:
             item.add_marker("slow")
-    items.sort(key=lambda item: item.get_closest_marker("slow") is None)
+    items.sort(key=lambda item: (item.get_closest_marker("slow") is None, item.path.parts))
+    require_none_hidden([item for item in items if _is_quick(item)])
 
 
 # Skipped tests

@@ -2,11 +2,11 @@
 
 import pytest_asyncio
 
-from tests.support.frontends.browser import chromium
-
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def browser():
     """For tests with `pytest.mark.asyncio(loop_scope="session")`."""
+    from tests.support.frontends.browser import chromium  # `make test` does not install Playwright
+
     async with chromium() as browser:
         yield browser

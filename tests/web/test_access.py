@@ -14,7 +14,7 @@ from tests.support.frontends.browser import (
 )
 from tests.support.servers.server import TARGET, Setup, serving
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 NODE, HIDDEN, STRANGER = (f"iqn.2026-11.lab.example:node{number}" for number in (1, 2, 3))
 NETWORK, SECRET = "127.0.0.0/8", "secret-of-node-1"

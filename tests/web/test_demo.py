@@ -12,7 +12,7 @@ from pyiscsi_target.client import ConnectionLost, Portal, Session
 from tests.support.frontends.browser import accessibility_violations, layout_problems, open_page
 from tests.support.system.process import child
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest.mark.exhaustive

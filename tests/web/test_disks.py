@@ -13,7 +13,7 @@ from tests.support.servers.server import TARGET, Setup, serving
 NODE = "iqn.2026-11.lab.example:node1"
 DENIED = "iqn.2026-11.lab.example:stranger"
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ from tests.support.protocol.pdus import frame
 from tests.support.protocol.peer import Peer
 from tests.support.servers.server import Setup, serving
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 NODE_1, NODE_2 = "iqn.2026-11.lab.example:node1", "iqn.2026-11.lab.example:node2"
 

@@ -26,7 +26,7 @@ from tests.support.frontends.browser import (
 )
 from tests.support.frontends.first_run import NODES, connect, submit
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 SERVE = ["serve", "--portal", "127.0.0.1:0", "--web", "127.0.0.1:0"]
 

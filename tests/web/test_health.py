@@ -21,7 +21,7 @@ from tests.support.servers.recipients import receiving
 from tests.support.servers.server import Setup, serving
 from tests.web.test_page import TYPE, Node
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 SETUP = Setup({"data": {"path": "ram:", "size": "1 MiB"}}, server={"web": "127.0.0.1:0"})
 AMBER = "rgb(251, 191, 36)"

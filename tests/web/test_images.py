@@ -13,7 +13,7 @@ from tests.support.frontends.browser import (
 )
 from tests.support.servers.server import Setup, serving
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 NODES = ["iqn.2026-11.lab.example:node1", "iqn.2026-11.lab.example:node2"]
 

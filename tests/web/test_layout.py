@@ -13,7 +13,7 @@ from tests.support.frontends.commands import succeeds
 from tests.support.servers.server import Setup, serving
 from tests.web.test_page import LAPTOP, NODE, TYPE, Node
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 DISKS = ["quorum", "sqlserver_transaction_logs", "database", "tempdb", "x" * 60]
 NODES = [f"sqlclusternode{number}" for number in range(1, 5)]

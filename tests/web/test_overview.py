@@ -20,7 +20,7 @@ from tests.support.frontends.first_run import submit
 from tests.support.servers.server import Setup, serving
 from tests.web.test_page import LAPTOP, NODE, TYPE, Node, failed_over, served
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest.mark.exhaustive

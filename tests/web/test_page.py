@@ -29,7 +29,7 @@ NODE = "iqn.2026-11.lab.example:{}"
 LAPTOP = {"width": 1280, "height": 800}
 
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @contextlib.contextmanager

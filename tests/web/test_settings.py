@@ -29,7 +29,7 @@ from tests.support.storage.backups import Lab
 from tests.support.storage.images import MIB
 from tests.support.system.process import child
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest.mark.exhaustive  # the container's test receives the same notification

@@ -12,7 +12,7 @@ from tests.support.frontends.browser import (
 )
 from tests.support.servers.server import TARGET, Setup, serving
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 EUI, NODE = "eui.02004567a425678d", "iqn.2026-11.lab.example:node1.lab.example"
 

@@ -14,7 +14,7 @@ from tests.support.frontends.commands import succeeds
 from tests.support.frontends.https import PASSWORD, web_url
 from tests.support.servers.server import Setup, serving
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 DISKS = {"data": {"path": "data.img", "size": "8 MiB"}}
 NEW_PASSWORD = "another long password"

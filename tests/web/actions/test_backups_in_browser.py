@@ -21,7 +21,7 @@ from tests.support.frontends.browser import (
 from tests.support.storage.backups import Lab, run
 from tests.support.storage.images import MIB
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from tests.support.servers.server import Setup, serving
 from tests.support.system.power_cut import plug_in, unplug
 from tests.support.system.small_file_system import small_file_system
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 MISSING = {"user": "node", "secret_file": "missing"}
 

@@ -12,7 +12,7 @@ from tests.support.frontends.browser import (
 )
 from tests.support.servers.server import Setup, serving
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest.mark.exhaustive

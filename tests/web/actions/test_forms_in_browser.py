@@ -21,7 +21,7 @@ from tests.support.servers.server import TARGET
 from tests.support.storage.backups import Lab
 from tests.support.storage.images import MIB
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 PHONE = {"width": 390, "height": 600}
 

@@ -32,7 +32,7 @@ from tests.support.frontends.browser import (
 from tests.support.servers.server import TARGET, Setup, events, serving
 from tests.support.system.process import run_tool
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 MIB = 1 << 20
 FIRST, SECOND = "iqn.2026-11.lab.example:node1", "iqn.2026-11.lab.example:node2"

@@ -9,7 +9,7 @@ from tests.support.frontends.browser import complete, press
 from tests.support.storage.backups import Lab
 from tests.web.actions.test_recovery_in_browser import new_server
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest.mark.exhaustive

@@ -22,7 +22,7 @@ from tests.support.frontends.browser import (
 from tests.support.storage.backups import run
 from tests.support.storage.losses import Loss
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @asynccontextmanager

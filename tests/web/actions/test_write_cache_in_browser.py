@@ -13,7 +13,7 @@ from tests.support.frontends.browser import (
 from tests.support.protocol.write_cache import has_write_cache, set_write_cache
 from tests.support.servers.server import TARGET, Setup, serving
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest.mark.exhaustive
