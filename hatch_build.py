@@ -13,6 +13,15 @@ MAN_PAGE = "share/man/man1/pyiscsi-target.1"
 class ManPage(BuildHookInterface):
     PLUGIN_NAME = "custom"
 
+    def dependencies(self) -> list[str]:
+        """Return what the commands import, unless pip asks for an editable install.
+
+        That has no man page, and would otherwise install every dependency twice.
+        """
+        if "get_requires_for_build_editable" in sys.argv:
+            return []
+        return list(self.metadata.core.dependencies)
+
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version == "editable":
             return
