@@ -79,6 +79,7 @@ async def assert_can_start(tmp_path):
         assert (await live.log_in()).finished
 
 
+@pytest.mark.slow
 async def test_damaged_or_newer_state_prevents_startup(tmp_path):
     """Otherwise disks would get new identities or outdated reservations."""
     async with serving(config_of(tmp_path), tmp_path):
@@ -102,6 +103,7 @@ async def test_damaged_or_newer_state_prevents_startup(tmp_path):
     assert f"{name}.json: was written in format 3 by a newer version" in error
 
 
+@pytest.mark.slow
 async def test_port_in_use_fails_startup_and_releases_everything(tmp_path):
     with occupied_port() as portal:
         server = {"portals": ["127.0.0.1:0", portal]}
@@ -109,6 +111,7 @@ async def test_port_in_use_fails_startup_and_releases_everything(tmp_path):
     await assert_can_start(tmp_path)
 
 
+@pytest.mark.slow
 async def test_state_directory_in_use_fails_startup(tmp_path):
     async with serving(config_of(tmp_path), tmp_path):
         (tmp_path / "other").mkdir()
@@ -132,6 +135,7 @@ async def test_unmounted_state_directory_fails_startup(tmp_path):
         pass
 
 
+@pytest.mark.slow
 async def test_state_directory_of_a_new_config_is_created_anywhere(tmp_path):
     (tmp_path / "etc").mkdir()
     state = tmp_path / "lib" / "iscsi" / "state"
@@ -155,7 +159,7 @@ async def test_identities_survive_a_restart(tmp_path):
     assert pages[0] == pages[1]
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 async def test_signals_stop_the_server(tmp_path, number, monkeypatch):
     monkeypatch.setattr(stop_request, "_has_terminal", lambda: True)
@@ -183,6 +187,7 @@ async def test_sighup_reloads_the_config_without_a_terminal(tmp_path, monkeypatc
         assert (await live.log_in()).finished
 
 
+@pytest.mark.slow
 async def test_many_sighups_do_not_block_other_requests(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         async with live.app._disks.locks.hold(EVERYTHING, "testing"):
@@ -193,6 +198,7 @@ async def test_many_sighups_do_not_block_other_requests(tmp_path):
         assert len(live.events("reloaded")) == 1
 
 
+@pytest.mark.slow
 async def test_sighup_stays_ignored_under_nohup(tmp_path, monkeypatch):
     monkeypatch.setattr(stop_request, "_has_terminal", lambda: True)  # SIGHUP would stop the server
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -214,6 +220,7 @@ async def test_sighup_stays_ignored_under_nohup(tmp_path, monkeypatch):
 SHORT = {"ping_interval_s": 0.1, "ping_timeout_s": 0.1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sent", [b"", b"\x43\x87", b"GET / HTTP/1.1\r\n\r\n"])
 async def test_incomplete_login_times_out(tmp_path, sent):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
@@ -223,6 +230,7 @@ async def test_incomplete_login_times_out(tmp_path, sent):
         assert len(live.events("login_timeout")) == 1
 
 
+@pytest.mark.slow
 async def test_a_partial_login_does_not_extend_the_timeout(tmp_path):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         peer = await live.connect()
@@ -235,6 +243,7 @@ async def test_a_partial_login_does_not_extend_the_timeout(tmp_path):
         assert len(live.events("login_timeout")) == 1
 
 
+@pytest.mark.slow
 async def test_the_login_timeout_does_not_end_sessions(tmp_path):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         session = await live.log_in()
@@ -243,6 +252,7 @@ async def test_the_login_timeout_does_not_end_sessions(tmp_path):
         assert (await session.command(bytes(6))).status == 0
 
 
+@pytest.mark.slow
 async def test_initiator_that_answers_pings_stays_connected(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
@@ -252,6 +262,7 @@ async def test_initiator_that_answers_pings_stays_connected(tmp_path):
         assert not live.events("connection_lost")
 
 
+@pytest.mark.slow
 async def test_initiator_that_misses_a_ping_is_disconnected(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
@@ -263,6 +274,7 @@ async def test_initiator_that_misses_a_ping_is_disconnected(tmp_path):
         assert live.app.connections.sessions.count_by_target() == {}
 
 
+@pytest.mark.slow
 async def test_an_idle_discovery_session_is_closed(tmp_path):
     """It is not pinged (RFC 7143 section 7.4.3)."""
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
@@ -271,6 +283,7 @@ async def test_an_idle_discovery_session_is_closed(tmp_path):
         assert not peer.pings
 
 
+@pytest.mark.slow
 async def test_silent_initiator_with_running_commands_is_disconnected(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
@@ -283,6 +296,7 @@ async def test_silent_initiator_with_running_commands_is_disconnected(tmp_path):
         await live.until(lambda: not live.app.connections.open)
 
 
+@pytest.mark.slow
 async def test_ping_response_with_the_wrong_tag_is_ignored(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
@@ -317,6 +331,7 @@ async def test_unread_ping_response_prevents_a_timeout(tmp_path, monkeypatch):
         assert (await peer.finish(reads[1][0])).status == 0
 
 
+@pytest.mark.slow
 async def test_initiator_that_withholds_write_data_is_disconnected(tmp_path, monkeypatch):
     """It is disconnected although it answers pings, because its command occupies memory."""
     monkeypatch.setattr(connections, "STALL_TIMEOUT_S", 0.2)
@@ -361,6 +376,7 @@ async def test_initiator_that_never_reads_is_disconnected(tmp_path):
 # Draining
 
 
+@pytest.mark.slow
 async def test_drain_asks_initiators_to_log_out(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peers = [await live.log_in(isid=bytes(5) + bytes([n])) for n in range(3)]
@@ -376,6 +392,7 @@ async def test_drain_asks_initiators_to_log_out(tmp_path):
         assert [line["reason"] for line in live.events("logout")] == ["close_session"] * 3
 
 
+@pytest.mark.slow
 async def test_drain_accepts_no_new_connections(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
@@ -387,6 +404,7 @@ async def test_drain_accepts_no_new_connections(tmp_path):
         await drain
 
 
+@pytest.mark.slow
 async def test_drain_closes_unfinished_logins(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.connect()
@@ -424,6 +442,7 @@ async def test_drain_waits_for_running_commands(tmp_path):
     assert content[32 * MIB : 32 * MIB + 4096] == data[:4096]
 
 
+@pytest.mark.slow
 async def test_drain_closes_sessions_that_do_not_log_out(tmp_path):
     async with serving(config_of(tmp_path, server={"drain_timeout_s": 0.2}), tmp_path) as live:
         peer = await live.log_in()
@@ -434,6 +453,7 @@ async def test_drain_closes_sessions_that_do_not_log_out(tmp_path):
         await drain
 
 
+@pytest.mark.slow
 async def test_drain_does_not_wait_for_a_command_that_never_ends(tmp_path, monkeypatch):
     monkeypatch.setattr(application, "LOGOUT_GRACE_S", 0.1)
     async with serving(config_of(tmp_path, server={"drain_timeout_s": 0.1}), tmp_path) as live:
@@ -541,6 +561,7 @@ async def test_failed_logins_are_logged(tmp_path, with_chap):
         assert str(denied["peer"]).startswith("127.0.0.1:")
 
 
+@pytest.mark.slow
 async def test_logins_and_logouts_are_logged(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
@@ -560,6 +581,7 @@ async def assert_discovery_logout_is_logged(live):
 # Space
 
 
+@pytest.mark.slow
 @needs(HOLES)
 async def test_low_space_raises_one_unit_attention(tmp_path, monkeypatch):
     """The session continues afterwards."""

@@ -76,6 +76,7 @@ class SlowToClose(FilterStore):
         await super().close()
 
 
+@pytest.mark.slow
 async def test_slow_disk_does_not_delay_closing_the_others(tmp_path):
     disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("slow", "other")}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:

@@ -32,7 +32,7 @@ def test_the_test_process_sees_the_fixed_machine(tmp_path_factory):
     assert Path.home().is_relative_to(tmp_path_factory.getbasetemp())
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("variables", [{"PYTHONPATH": str(ROOT)}, {}])
 def test_a_child_process_sees_the_fixed_machine(variables):
     done = run_tool([sys.executable, "-c", CHECKS], env=variables, check=False)

@@ -226,6 +226,7 @@ with log.written_in_thread():
 """
 
 
+@pytest.mark.slow
 def test_blocked_log_reader_does_not_stall_the_server():
     command = [sys.executable, "-c", _NOISY_PROGRAM]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:

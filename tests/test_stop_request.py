@@ -72,7 +72,7 @@ async def test_ctrl_c_during_a_slow_probe_confirms_nothing(monkeypatch):
     assert terminal.probes == 1
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_terminal", [True, False])
 def test_only_ctrl_c_on_a_terminal_notices_a_deleted_image(tmp_path, is_terminal):
     config = Setup({"data": {"path": "data.img", "size": MIB}}).write(tmp_path)

@@ -29,6 +29,7 @@ def test_flipped_bit_damages_only_one_chunk_of_one_disk(lab, kind, suffix):
     assert lab.restored("--damaged", status=1) == lab.disks
 
 
+@pytest.mark.slow
 def test_damage_is_found_although_the_cache_has_the_intact_data(lab, tmp_path):
     with small_file_system(tmp_path) as drive:
         lab.destination = drive / "backups"

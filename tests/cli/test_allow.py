@@ -192,6 +192,7 @@ async def test_last_for_a_second_target_never_guesses(tmp_path, attempts, is_all
     assert "already allows" not in second.output
 
 
+@pytest.mark.slow
 async def test_last_can_be_repeated_for_one_of_two_targets(tmp_path):
     path = tmp_path / "config.toml"
     targets = {TARGET: {"initiators": []}, OTHER_TARGET: {"initiators": []}}

@@ -94,6 +94,7 @@ def test_url_without_a_lun_selects_the_first_disk(tmp_path):
     assert "LUN 0 is not a disk; available LUNs: 1" in result.output
 
 
+@pytest.mark.slow
 def test_empty_disk_is_filled_and_measured_within_that_range(server, folder, monkeypatch):
     monkeypatch.setattr(bench, "FILL_BYTES", 2 * MIB + 512)
     result = run(folder / "config.toml", "--lun", 0, "--allow-writes", "--json")
@@ -177,6 +178,7 @@ def test_disk_whose_registrations_cannot_be_read_is_not_overwritten(server, monk
     assert "registered" in result.stderr
 
 
+@pytest.mark.slow
 async def test_config_logs_in_with_the_name_of_a_node_but_is_not_taken_for_it(
     tmp_path, monkeypatch
 ):

@@ -21,6 +21,7 @@ def url_of(live, lun):
     return f"iscsi://{Portal(*live.address())}/{TARGET}/{lun}"
 
 
+@pytest.mark.slow
 async def test_each_disk_of_a_comparison_gets_its_own_overwrite(tmp_path, monkeypatch):
     monkeypatch.setattr(bench, "LOADS", [load for load in LOADS if load.writes][:1])
     async with serving(config_of(tmp_path, disks={"a": RAM, "b": RAM}), tmp_path) as live:
@@ -36,6 +37,7 @@ async def test_each_disk_of_a_comparison_gets_its_own_overwrite(tmp_path, monkey
     assert "takes one value" not in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "options"),
     [(ReservationType.EXCLUSIVE_ACCESS, []), (ReservationType.WRITE_EXCLUSIVE, ["--allow-writes"])],
@@ -69,6 +71,7 @@ async def test_read_only_or_missing_disk_is_reported_before_the_other_is_written
     assert (tmp_path / "scratch.img").read_bytes() == bytes(MIB)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("byte", [b"\0", b"x"], ids=["fill", "workload"])
 async def test_command_that_fails_after_the_probe_is_explained(tmp_path, monkeypatch, byte):
     monkeypatch.setattr(probe, "_WRITE_PROTECT", 0)
@@ -81,6 +84,7 @@ async def test_command_that_fails_after_the_probe_is_explained(tmp_path, monkeyp
     assert message.startswith(f"{url}: the disk is read-only")
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", ["bench", "validate"])
 async def test_name_that_is_not_utf_8_is_a_usage_error(tmp_path, name):
     async with serving(config_of(tmp_path, disks={"a": RAM}), tmp_path) as live:

@@ -286,6 +286,7 @@ def test_unwritable_output_is_a_one_line_error(tmp_path):
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("path", ["disks/Data.img", "disks/data.img ", "Disks/data.img"])
 async def test_misspelled_path_creates_no_empty_disk(tmp_path, path):
     """Both `check` and the server point to the file with the similar name."""
@@ -301,6 +302,7 @@ async def test_misspelled_path_creates_no_empty_disk(tmp_path, path):
     assert [file.name for file in full.parent.iterdir()] == ["data.img"]
 
 
+@pytest.mark.slow
 async def test_similar_name_is_accepted_if_it_belongs_to_another_disk(tmp_path):
     (tmp_path / "data.img").write_bytes(bytes(MIB))
     disks = {"a": {"path": "data.img"}, "b": {"path": "Data.img", "size": MIB}}

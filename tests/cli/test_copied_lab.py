@@ -232,6 +232,7 @@ def test_copy_spares_the_images_and_backups_that_were_not_copied(tmp_path):
     assert run_lines(original, delete) == {}
 
 
+@pytest.mark.slow
 async def test_command_in_a_copy_does_not_reach_the_server_of_the_original(tmp_path, monkeypatch):
     monkeypatch.setattr(channel, "_has_unix_sockets", lambda: False)
     original = tmp_path / "lab"

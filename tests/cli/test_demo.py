@@ -57,6 +57,7 @@ def test_terminal_shows_the_animation_unless_plain(monkeypatch, arguments):
     assert "Failover: " in result.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [DemoFailed("record 7 is lost"), StartError("no disk")])
 def test_errors_are_reported(monkeypatch, error):
     async def fails(play):
@@ -79,6 +80,7 @@ def test_errors_of_the_server_are_reported(monkeypatch):
     assert "the server logged errors: disk_is_ill" in result.stderr
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_stops_the_demo_and_cleans_up(monkeypatch, number):
     events: list[Event] = []
@@ -95,6 +97,7 @@ def test_signal_stops_the_demo_and_cleans_up(monkeypatch, number):
     assert not any(event.text.startswith("preempts") for event in events)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("arguments", "timing"), [((), FAST), (("--windows-timing",), replace(WINDOWS))]
 )

@@ -139,6 +139,7 @@ def test_new_image_does_not_inherit_the_identity_of_an_old_disk(folder):
     assert "rename it to a in config.toml" in result.stderr
 
 
+@pytest.mark.slow
 async def test_placeholders_are_not_reported_missing_next_to_real_nodes(tmp_path):
     file = tmp_path / "config.toml"
     await succeeds("init", file, "--disk", "ram:=1M", "--portal", "127.0.0.1:0")

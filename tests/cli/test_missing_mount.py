@@ -14,6 +14,7 @@ from tests.support.servers.server import Setup
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fstab")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

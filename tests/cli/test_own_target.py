@@ -62,6 +62,7 @@ async def test_error_explains_why_validation_cannot_run(tmp_path):
         assert "does not allow" in await fails(*command, "--initiator-name", NODES[0], status=2)
 
 
+@pytest.mark.slow
 async def test_a_target_for_other_addresses_gets_temporary_access(tmp_path, monkeypatch):
     first_checks = partial(validate, checks=CHECKS[:3])  # which include the logins
     monkeypatch.setattr(RUN_CHECKS, first_checks)
@@ -105,6 +106,7 @@ async def test_validation_fails_if_the_server_lacks_every_secret(tmp_path):
         assert live.app.running.validator_access is None
 
 
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize(
     ("targets", "is_kept"),
     [
@@ -138,6 +140,7 @@ async def test_reload_removes_the_access_of_a_killed_validator(tmp_path):
         assert live.app.running.luns_for(TARGET, NODES[0], "127.0.0.1") is None
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("option", ["--allow-writes", "--idle"])
 async def test_temporary_access_never_risks_a_disk_if_the_lun_maps_differ(tmp_path, option):
     disks = {name: {"path": "ram:", "size": "1MiB"} for name in ("shared", "boot")}

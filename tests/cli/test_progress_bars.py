@@ -66,13 +66,14 @@ def assert_steady(reports, most_bytes=3 * DATA_BYTES):
         assert 0 <= after - before < total / 2
 
 
+@pytest.mark.slow
 def test_conversion_and_its_verification_advance_steadily(lab, bars):
     run("disk", "convert", "a.vhdx", "copy.img")
     assert_steady(bars["copying"])
     assert_steady(bars["verifying"])
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--snapshot", "first")])
 def test_clone_advances_steadily_through_the_data_of_a_parent(lab, bars, options):
     run("disk", "snapshot", "first", "a")
@@ -91,7 +92,7 @@ def test_clone_advances_steadily_if_a_child_replaces_the_data_of_its_parent(lab,
     assert_steady(bars["copying"], 3 * DATA_BYTES // 2)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("backup_format", ["vhdx", "raw"])
 def test_backup_verification_and_restores_advance_steadily(lab, bars, backup_format):
     lab.back_up("--format", backup_format)
@@ -116,6 +117,7 @@ def test_recovery_of_a_server_advances_steadily(lab, bars):
     assert_steady(bars["copying"])
 
 
+@pytest.mark.slow
 def test_copy_of_a_lost_file_advances_steadily(tmp_path):
     image, copy, reports = tmp_path / "lost.img", tmp_path / "copy.img", []
     with image.open("wb") as file:
@@ -127,6 +129,7 @@ def test_copy_of_a_lost_file_advances_steadily(tmp_path):
     assert_steady(reports)
 
 
+@pytest.mark.slow
 def test_incremental_backup_and_its_verification_count_only_the_changes(lab, bars):
     with lab.serving():
         lab.back_up("--format", "vhdx")
@@ -138,6 +141,7 @@ def test_incremental_backup_and_its_verification_count_only_the_changes(lab, bar
     assert_steady(bars["verifying"], DATA_BYTES + MIB)
 
 
+@pytest.mark.slow
 def test_backup_reports_a_hole_so_that_it_can_be_cancelled_there(lab, bars):
     lab.back_up("--disk", "empty")
     assert len(bars["backing up"]) > 1  # the last report follows the complete image

@@ -34,6 +34,7 @@ for command in sys.argv[2:]:
 """
 
 
+@pytest.mark.slow
 def test_commands_do_not_import_what_only_others_need(tmp_path):
     with serving(Setup({"data": {"path": "data.vhdx", "size": "8MiB"}}), tmp_path):
         output = run_tool([sys.executable, "-c", PROGRAM, tmp_path / "config.toml", *NOT_IMPORTED])
@@ -64,7 +65,7 @@ atexit.register(lambda: print(json.dumps(seen | {"frozen": gc.get_freeze_count()
 """
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "is_tuned"),
     [("main()", True), ("main(sys.argv[1:])", False), ("main(standalone_mode=False)", False)],

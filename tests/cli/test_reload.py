@@ -33,6 +33,7 @@ async def test_a_changed_config_is_applied(tmp_path):
         assert list(live.app._units) == ["disk", "new"]
 
 
+@pytest.mark.slow
 async def test_dry_run_reports_what_would_fail(tmp_path):
     disks = {"disk": {"path": "disk.img"}, "new": {"path": "missing.img"}}
     async with serving(config_of(tmp_path), tmp_path):
@@ -57,6 +58,7 @@ async def test_removing_a_disk_in_use_needs_force(tmp_path):
         assert (await run(tmp_path, "--force")).exit_code == 0
 
 
+@pytest.mark.slow
 async def test_invalid_config_is_not_applied(tmp_path):
     config = config_of(tmp_path)
     async with serving(config, tmp_path) as live:

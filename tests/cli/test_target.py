@@ -40,6 +40,7 @@ async def test_new_secret_takes_effect_immediately(tmp_path):
     assert file.stat().st_mode & 0o777 == 0o640
 
 
+@pytest.mark.slow
 async def test_secret_is_unchanged_if_the_server_rejects_the_reload(tmp_path):
     config, file = tmp_path / "config.toml", tmp_path / "secret"
     file.write_text("an-old-secret-16")

@@ -23,6 +23,7 @@ from tests.support.servers.server import TARGET
 IQN = "iqn.2026-11.lab.example"
 
 
+@pytest.mark.slow
 async def test_discovery_lists_every_portal_of_the_target(tmp_path):
     portals = ["127.0.0.1:0", "127.0.0.2:0"]
     config = config_of(tmp_path, server={"portals": portals})
@@ -76,6 +77,7 @@ async def test_silent_target_times_out_the_login():
             await discover(fake.portal, timeout_s=0.01)
 
 
+@pytest.mark.slow
 async def test_target_that_stalls_after_login_times_out_send_targets():
     async with fake_target() as fake:
 

@@ -111,6 +111,7 @@ async def test_rejected_login_reports_its_status(live):
     assert raised.value.status == 0x0203
 
 
+@pytest.mark.slow
 async def test_closed_port_raises_connection_lost(live):
     portal = portal_of(live)
     await live.drain()
@@ -118,6 +119,7 @@ async def test_closed_port_raises_connection_lost(live):
         await Session.connect(portal, TARGET, Initiator())
 
 
+@pytest.mark.slow
 async def test_unconnected_session_fails_until_it_connects(live):
     session = Session(portal_of(live), TARGET, Initiator())
     assert session.closed
@@ -132,6 +134,7 @@ async def test_unconnected_session_fails_until_it_connects(live):
     assert session.closed
 
 
+@pytest.mark.slow
 async def test_an_exception_in_the_block_logs_out(live):
     with pytest.raises(ZeroDivisionError):
         async with Session.connect(portal_of(live), TARGET):
@@ -139,6 +142,7 @@ async def test_an_exception_in_the_block_logs_out(live):
     await live.until(lambda: bool(live.events("logout")))
 
 
+@pytest.mark.slow
 async def test_unmapped_lun_fails_the_command(live):
     async with Session.connect(portal_of(live), TARGET) as session:
         with pytest.raises(CommandFailed, match="LOGICAL UNIT NOT SUPPORTED"):
@@ -157,6 +161,7 @@ async def test_invalid_arguments_raise_and_leave_the_session_usable(live):
         assert (await session.execute(0, bytes(6))).good
 
 
+@pytest.mark.slow
 async def test_execute_returns_the_residual_and_sense_data(live):
     async with Session.connect(portal_of(live), TARGET) as session:
         await session.ready(0)
@@ -169,6 +174,7 @@ async def test_execute_returns_the_residual_and_sense_data(live):
         assert result.sense.code == (0x20, 0x00)
 
 
+@pytest.mark.slow
 async def test_unit_attention_is_raised_to_the_caller(live):
     async with Session.connect(portal_of(live), TARGET) as session:
         with pytest.raises(CommandFailed) as raised:
@@ -199,6 +205,7 @@ async def test_session_reconnects_after_a_drop_during_writes(live):
     await session.logout()
 
 
+@pytest.mark.slow
 async def test_reconnect_fails_pending_commands(live):
     store = live.hold()
     session = await Session.connect(portal_of(live), TARGET)
@@ -215,6 +222,7 @@ async def test_reconnect_fails_pending_commands(live):
     await session.logout()
 
 
+@pytest.mark.slow
 async def test_stopping_server_requests_a_logout(live):
     session = await Session.connect(portal_of(live), TARGET)
     requested = asyncio.Event()
@@ -226,6 +234,7 @@ async def test_stopping_server_requests_a_logout(live):
     await drain
 
 
+@pytest.mark.slow
 async def test_two_sessions_share_a_disk_and_close_independently(live):
     async with (
         Session.connect(portal_of(live), TARGET) as first,

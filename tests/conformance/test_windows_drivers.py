@@ -328,7 +328,7 @@ async def test_write_cache_can_be_disabled_and_enabled(tmp_path, disk_type):
 # Trimming
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @each_disk_type
 async def test_trim_at_the_reported_limits_zeroes_exactly_its_ranges(tmp_path, disk_type):
     """DeviceProcessDsmTrimRequest fills each UNMAP up to one of the two limits.

@@ -11,6 +11,7 @@ from pyiscsi_target.demo.server import LUN, TARGET, demo_server
 LOGGER = logging.getLogger("pyiscsi_target")
 
 
+@pytest.mark.slow
 async def test_the_disk_is_served_within_the_block(tmp_path):
     async with demo_server(tmp_path) as server:
         async with Session.connect(server.portal, TARGET) as session:

@@ -345,6 +345,7 @@ async def test_failure_other_than_a_conflict_is_an_error(scenario, monkeypatch):
         await scenario.simulation.run()
 
 
+@pytest.mark.slow
 async def test_cancelling_closes_the_sessions(scenario):
     running = asyncio.create_task(scenario.simulation.run())
     challenging = asyncio.Event()

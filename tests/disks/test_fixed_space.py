@@ -36,7 +36,7 @@ def limit_free_space(monkeypatch, free_mib):
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("image_format", ["vhd", "raw", "vhdx"])
 async def test_new_fixed_disk_cannot_be_trimmed(tmp_path, image_format):
     async with serving_web_api(tmp_path) as api:
@@ -51,7 +51,7 @@ async def test_new_fixed_disk_cannot_be_trimmed(tmp_path, image_format):
             assert load_config(api.config).disks[name].thin == (image_format == "vhdx")
 
 
-@pytest.mark.slow(after=3)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("created", "keys", "expanded_mib", "restored_mib"),
     [
@@ -94,6 +94,7 @@ async def test_expansion_without_room_is_refused_except_at_a_start(tmp_path, mon
         assert live.events("disk_not_allocated")
 
 
+@pytest.mark.slow
 async def test_start_allocates_an_expansion_durably(tmp_path, monkeypatch):
     image = tmp_path / "data.img"
     async with serving(fixed_config(tmp_path, image), tmp_path):
@@ -164,7 +165,7 @@ async def test_merge_or_restore_that_expands_a_disk_allocates_if_there_is_room(
 
 
 @pytest.mark.exhaustive(after=6)
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("options", [["--dry-run"], []])
 @pytest.mark.parametrize(
     ("words", "warns"),

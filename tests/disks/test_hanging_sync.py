@@ -56,6 +56,7 @@ async def test_hanging_flush_does_not_block_later_reloads(tmp_path, monkeypatch,
             released.set()
 
 
+@pytest.mark.slow
 async def test_hosts_write_during_the_flush_for_write_through_and_lose_nothing(tmp_path, hang):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         host = await live.log_in()
@@ -72,6 +73,7 @@ async def test_hosts_write_during_the_flush_for_write_through_and_lose_nothing(t
                 await reload
 
 
+@pytest.mark.slow
 async def test_hosts_keep_working_during_the_first_flush_of_a_snapshot(tmp_path, hang):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         host = await live.log_in()
@@ -89,6 +91,7 @@ async def test_hosts_keep_working_during_the_first_flush_of_a_snapshot(tmp_path,
     assert (tmp_path / "hanging@one.img").read_bytes()[:512] == b"x" * 512
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("is_paused", [False, True])
 async def test_snapshot_gives_up_on_a_hanging_flush(tmp_path, monkeypatch, hang, is_paused):
     """Closing the image would flush it too, but could not be abandoned."""

@@ -28,7 +28,7 @@ def route_in(status):
     return disk["io_route"], " ".join(disk["io_fallbacks"])
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "disk",
     [{"path": "a.img"}, {"path": "a.vhdx"}, {"path": "a.img", "discard_on_exit": True}],
@@ -80,6 +80,7 @@ def test_ram_disk_rejects_threads(tmp_path):
         config_of(tmp_path, disks=disks)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("route", ["auto", "inline"])
 @pytest.mark.usefixtures("recent_kernel")
 async def test_route_follows_the_file_system(tmp_path, route):

@@ -66,7 +66,7 @@ async def test_lost_parent_raises_an_alert_and_nothing_closes_the_disk(tmp_path,
     assert await chain.stored() == DATA
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("suffix", "losses"),
     [
@@ -144,7 +144,7 @@ async def test_parent_that_is_overwritten_in_place_raises_an_alert_without_a_com
         assert await chain.alerts() == []
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("lose_first", [delete, sync])
 async def test_rescue_of_one_disk_does_not_give_up_another_that_was_replaced(tmp_path, lose_first):
     chain = Chain(tmp_path)
@@ -175,6 +175,7 @@ async def test_stop_asks_on_a_terminal_before_it_loses_a_disk(tmp_path, monkeypa
         assert await chain.read() == DATA
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("is_visible", "options"), [(True, ["--json"]), (False, [])])
 async def test_stop_does_not_ask_a_script(tmp_path, monkeypatch, is_visible, options):
     monkeypatch.setattr("pyiscsi_target.cli.stop.on_terminal", lambda: True)
@@ -218,7 +219,7 @@ async def test_rescued_parent_survives_a_power_failure(tmp_path):
 # False alerts
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "code"), [("image", errno.EAGAIN), ("one", errno.EIO)])
 async def test_file_that_cannot_be_examined_has_no_alert_and_stays_open(
     tmp_path, monkeypatch, name, code
@@ -271,6 +272,7 @@ async def test_alert_stays_while_a_lost_file_cannot_be_examined(tmp_path, monkey
         assert await chain.alerts() == [alert]
 
 
+@pytest.mark.slow
 async def test_failed_disk_is_reopened_although_it_cannot_be_examined(tmp_path, monkeypatch):
     chain = Chain(tmp_path, "img")
     async with chain.served() as live:
@@ -296,7 +298,7 @@ async def test_copy_of_a_parent_raises_no_alert_and_receives_the_merge(tmp_path,
     assert await chain.stored() == DATA
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["vhd", "vhdx"])
 async def test_merge_fails_if_its_parent_is_replaced_with_a_copy(tmp_path, monkeypatch, suffix):
     """The copy passes the linkage check, but lacks the merged data."""
@@ -374,7 +376,7 @@ async def test_parent_that_the_child_finds_elsewhere_is_not_lost(tmp_path):
 # Reloads
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lost", "key", "value"),
     [("one", "read_only", True), ("image", "path", "disks/typo.vhdx"), ("image", "vendor", "X")],
@@ -398,7 +400,7 @@ async def test_reload_names_the_edit_that_would_lose_the_disk(
     assert await chain.stored() == DATA
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
 async def test_revocation_is_applied_although_a_disk_cannot_be_reopened(tmp_path, is_replaced):
     async with filled(tmp_path) as chain:

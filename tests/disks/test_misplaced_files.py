@@ -30,6 +30,7 @@ def move_to_another_drive(file, target):
     file.unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leaves_link", [False, True])
 async def test_older_copy_of_a_deleted_image_needs_force(tmp_path, leaves_link):
     chain, moved = Chain(tmp_path, "img"), tmp_path / "moved.img"
@@ -85,7 +86,7 @@ def deny(monkeypatch, denied, *, may_read):
     monkeypatch.setattr(files, "open_file", checked_open)
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("name", "may_read"),
     [
@@ -144,7 +145,7 @@ async def test_current_copy_and_replacement_at_the_same_path_need_no_force(tmp_p
 
 
 @pytest.mark.exhaustive(after=1)
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [
@@ -163,6 +164,7 @@ async def test_disk_stays_online_if_a_parent_is_linked_to_another_directory(tmp_
         assert await chain.read() == DATA
 
 
+@pytest.mark.slow
 async def test_backup_of_a_disk_with_an_overwritten_parent_fails_and_keeps_its_copy(tmp_path):
     lab, golden = Chain(tmp_path), tmp_path / "golden.vhdx"
     done("create", golden, "--size", "4MiB")
@@ -181,6 +183,7 @@ async def test_backup_of_a_disk_with_an_overwritten_parent_fails_and_keeps_its_c
         assert "overwritten" in await lab.fails("disk rescue a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [

@@ -20,7 +20,7 @@ async def expanded(directory, suffix):
     return chain
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["vhdx", "img", "vhd"])
 async def test_own_file_is_served_whole_with_a_warning(tmp_path, suffix):
     chain = await expanded(tmp_path, suffix)
@@ -45,6 +45,7 @@ async def test_reload_that_lowers_the_size_is_refused(tmp_path):
             assert SETTING in await fails("reload", chain.config, status=2)
 
 
+@pytest.mark.slow
 async def test_another_file_is_not_served(tmp_path):
     chain = await expanded(tmp_path, "img")
     sync(chain.image)
@@ -55,6 +56,7 @@ async def test_another_file_is_not_served(tmp_path):
         assert "disk resize" not in alert["text"]
 
 
+@pytest.mark.slow
 async def test_failed_reload_returns_to_the_own_file(tmp_path):
     chain = await expanded(tmp_path, "img")
     (tmp_path / "larger.img").touch()

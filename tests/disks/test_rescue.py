@@ -65,6 +65,7 @@ def after_copy(monkeypatch, work):
     monkeypatch.setattr(rescue, "copy_open_file", copy_and_work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dynamic", "fixed"])
 async def test_copy_keeps_the_allocation_and_the_mode(tmp_path, kind):
     chain = Chain(tmp_path, "img")
@@ -85,7 +86,7 @@ async def test_copy_keeps_the_allocation_and_the_mode(tmp_path, kind):
     assert await chain.stored() == LATER
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["vhdx", "vhd"])
 async def test_unflushed_writes_are_rescued_with_a_deleted_directory(tmp_path, suffix):
     async with filled(tmp_path, suffix) as chain:
@@ -95,6 +96,7 @@ async def test_unflushed_writes_are_rescued_with_a_deleted_directory(tmp_path, s
     assert (await asyncio.to_thread(read_image, chain.image))[64 * 512 :].startswith(8 * LATER)
 
 
+@pytest.mark.slow
 async def test_journal_that_was_moved_with_its_image_is_not_used_afterwards(tmp_path):
     async with filled(tmp_path) as chain:
         journal = chain.image.with_suffix(".vhdx.journal")
@@ -107,6 +109,7 @@ async def test_journal_that_was_moved_with_its_image_is_not_used_afterwards(tmp_
         assert not any(path.stat().st_size for path in tmp_path.glob("*.journal (deleted)"))
 
 
+@pytest.mark.slow
 async def test_image_in_use_is_renamed_back_but_not_copied(tmp_path, monkeypatch):
     chain = Chain(tmp_path, "img")
     async with chain.served() as live:
@@ -141,6 +144,7 @@ async def test_failed_rename_falls_back_to_a_copy_unless_a_host_is_connected(tmp
     assert await chain.stored() == DATA
 
 
+@pytest.mark.slow
 async def test_write_of_a_host_that_logs_in_meanwhile_waits_and_reaches_the_copy(
     tmp_path, monkeypatch
 ):
@@ -160,7 +164,7 @@ async def test_write_of_a_host_that_logs_in_meanwhile_waits_and_reaches_the_copy
     assert await chain.stored() == LATER
 
 
-@pytest.mark.slow(after=4)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("failure", ["switch", "sync", "cancel", "flush"])
 @pytest.mark.parametrize("suffix", ["img", "vhdx", "vhd"])
 async def test_failed_rescue_changes_no_file_and_a_second_one_has_later_writes(
@@ -223,6 +227,7 @@ async def test_image_that_was_moved_over_another_is_returned_first(tmp_path):
     assert await data_in(tmp_path / "a.img") == DATA
 
 
+@pytest.mark.slow
 async def test_shared_image_is_copied_once_stays_locked_and_keeps_its_overlay(tmp_path):
     lab, golden = Chain(tmp_path), tmp_path / "golden.vhdx"
     done("create", golden, "--size", "4MiB")
@@ -286,6 +291,7 @@ async def test_stop_waits_for_a_rescue_whose_command_has_ended(tmp_path, monkeyp
     assert await chain.stored() == DATA
 
 
+@pytest.mark.slow
 async def test_copy_does_not_take_the_reserve_of_the_disks(tmp_path, monkeypatch):
     chain = Chain(tmp_path, "img")
     usage = shutil.disk_usage(tmp_path)._replace(total=100 * MIB, free=10 * MIB)
@@ -312,6 +318,7 @@ def require_visible_reserve(image):
             pytest.skip("this file system does not tell reserved space from data")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", [None, "no FIEMAP", "full drive", "quota"])
 @pytest.mark.parametrize("suffix", ["img", "vhdx"])
 async def test_reserved_space_is_kept_if_it_fits(tmp_path, monkeypatch, suffix, obstacle):
@@ -401,6 +408,7 @@ async def test_target_of_a_deleted_link_is_not_moved(tmp_path):
         assert f"link to {target}" in await chain.fails("disk rescue data")
 
 
+@pytest.mark.slow
 async def test_truncated_image_is_not_copied(tmp_path):
     chain = Chain(tmp_path, "img")
     async with chain.served() as live:

@@ -154,6 +154,7 @@ async def test_a_disk_that_cannot_be_opened_does_not_stop_others(tmp_path, damag
         assert live.app.disks_not_ready() == {}
 
 
+@pytest.mark.slow
 async def test_unexpected_open_error_affects_only_that_disk(tmp_path, monkeypatch):
     """An image file may contain anything."""
 
@@ -193,6 +194,7 @@ async def test_a_standby_server_takes_over(tmp_path):
         assert await read(waiting, 0) == b"by the first"
 
 
+@pytest.mark.slow
 async def test_a_disk_that_takes_long_to_open_does_not_delay_others(tmp_path, monkeypatch):
     """Its file system hangs, as NFS does without its server."""
     released = threading.Event()
@@ -365,6 +367,7 @@ async def test_initiators_cannot_change_the_format_of_a_disk(tmp_path):
         assert await read(await live.log_in(), 0) == b"last"
 
 
+@pytest.mark.slow
 async def test_an_image_that_looks_like_another_format_needs_the_format_key(tmp_path):
     image = tmp_path / "a.img"
     image.write_bytes(b"QFI\xfb".ljust(MIB, b"\0"))
@@ -491,6 +494,7 @@ async def test_discard_on_exit_leaves_a_new_image_empty(tmp_path):
     assert into == bytes(512)
 
 
+@pytest.mark.slow
 async def test_a_disk_is_opened_again_after_a_failed_close(tmp_path, monkeypatch):
     disks = {"a": {"path": "a.vhdx", "size": SIZE}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -617,6 +621,7 @@ def test_default_physical_block_size_is_at_most_4_kib(keys, prefers_bytes, shown
     assert settings_of(config, store).physical_block_size == shown_bytes
 
 
+@pytest.mark.slow
 async def test_lost_writers_are_collected_from_every_disk_that_has_a_write_cache(tmp_path):
     disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("first", "second", "uncached")}
     disks["uncached"]["write_cache"] = False
@@ -630,6 +635,7 @@ async def test_lost_writers_are_collected_from_every_disk_that_has_a_write_cache
         assert served.lost_writers == {"user-of-first", "user-of-second"}
 
 
+@pytest.mark.slow
 async def test_opening_on_request_does_not_fail_on_the_lock_of_a_running_retry(
     tmp_path, monkeypatch
 ):

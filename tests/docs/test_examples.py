@@ -170,6 +170,7 @@ def test_the_quick_start_leaves_the_clone_before_it_creates_disks():
     assert "cd ~/" in block.partition("pyiscsi-target")[0]
 
 
+@pytest.mark.slow
 def test_the_example_config_is_that_of_the_quick_start(tmp_path):
     (command,) = re.findall("^pyiscsi-target (init .*)", TEXTS["README.md"], re.MULTILINE)
     config = tmp_path / "config.toml"

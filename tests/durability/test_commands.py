@@ -235,7 +235,7 @@ def test_every_command_is_checked():
         assert any(f"{line} ".startswith(f"{name} ") for line in lines), name
 
 
-@pytest.mark.slow(after=5)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("story", STORIES)
 async def test_commands_sync_their_changes(tmp_path, monkeypatch, story):
     monkeypatch.chdir(tmp_path)

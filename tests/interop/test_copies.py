@@ -47,7 +47,7 @@ async def two_disks(directory, other, *, holes):
         yield Copies(live, content)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["two.img", "two.vhdx"])
 def test_qemu_copies_a_disk_without_reading_it(tmp_path, other):
     async def run():

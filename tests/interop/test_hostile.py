@@ -71,7 +71,7 @@ async def test_garbage_instead_of_a_login_closes_the_connection(server, garbage)
     await assert_serves(server)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_server_survives_garbage_in_full_feature_phase(server, seed):
     with await Peer.connect(server.address) as peer:

@@ -67,6 +67,7 @@ def test_discovery_hides_targets_that_the_initiator_may_not_use(serve, tmp_path)
     assert TARGET in run_tool([*command, *friend]).stdout
 
 
+@pytest.mark.slow
 def test_iscsi_inq_shows_the_standard_inquiry_data(server):
     output = run_tool(["iscsi-inq", server.url()]).stdout
     for expected in (
@@ -114,6 +115,7 @@ def test_readcapacity16_shows_the_size_and_block_size(server, lun, block_size, s
     assert "LBPME:1" in output
 
 
+@pytest.mark.slow
 def test_software_write_protect_blocks_writes_until_cleared(server):
     write = ["qemu-io", "-f", "raw", "-c", "write 0 4k", server.url()]
     run_tool(write)

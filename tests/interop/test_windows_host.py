@@ -196,6 +196,7 @@ def test_secrets_are_kept_in_a_private_directory(tmp_path):
     assert {*os.listdir(tmp_path)} == {"lab.toml", "lab.secrets"}
 
 
+@pytest.mark.slow
 def test_disk_in_a_profile_is_served_and_watched(tmp_path):
     lab = tmp_path / PROFILE / "lab"
     lab.mkdir(parents=True)

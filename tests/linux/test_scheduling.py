@@ -19,7 +19,7 @@ KERNEL = tuple(map(int, re.findall(r"\d+", platform.release())[:2]))
 @pytest.mark.skipif(
     KERNEL < (6, 12) or not os.path.exists("/proc/self/sched"), reason="needs custom time slices"
 )
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("priority", "denied", "is_short"),
     [("raised", [], True), ("normal", [], False), ("raised", ["sched_setattr"], False)],

@@ -100,6 +100,7 @@ async def begin(peer, store, lba, letter):
     return tag
 
 
+@pytest.mark.slow
 async def test_queued_writes_of_a_dead_path_must_be_retried(tmp_path, monkeypatch):
     """Some of its writes have started, and later writes to those blocks wait for them. The live
     path answers pings, so its writes wait instead of failing.
@@ -170,6 +171,7 @@ async def test_write_that_arrives_during_a_pause_must_be_retried(
         assert [await content(peer, lba) for lba in (0, 1)] == [b"n", b"\0"]
 
 
+@pytest.mark.slow
 async def test_virtualbox_loses_no_write_or_flush_during_a_pause(tmp_path, monkeypatch):
     """It ignores the status. After sense data, it repeats a write, but not a flush."""
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -190,6 +192,7 @@ async def test_virtualbox_loses_no_write_or_flush_during_a_pause(tmp_path, monke
         assert [await content(peer, lba) for lba in range(8)] == [b"v"] * 8
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("first", ["readable", "timer"])
 async def test_read_that_arrives_during_a_pause_succeeds(tmp_path, monkeypatch, first):
     """A read is harmless. iPXE sends one, and ignores pings."""
@@ -289,6 +292,7 @@ async def test_shutdown_resets_only_the_connection_of_a_host_that_is_off(tmp_pat
         assert not await is_reset(alive)
 
 
+@pytest.mark.slow
 @needs(TCP_COUNTERS)
 async def test_host_that_reads_only_after_the_shutdown_gets_its_responses(tmp_path, monkeypatch):
     async with serving(config_of(tmp_path, server={"poll_us": 0}), tmp_path) as live:

@@ -52,6 +52,7 @@ async def denial(live, *arguments, **more):
     return refused.value.status, alert
 
 
+@pytest.mark.slow
 async def test_credentials_of_any_visible_target_show_what_open_discovery_shows(tmp_path):
     async with lab(tmp_path) as live:
         for user, mutual in (None, None), ("one", None), ("one", "m1"), ("own", "m2"):
@@ -87,6 +88,7 @@ async def test_discovery_secret_excludes_the_secrets_of_targets(tmp_path):
             assert (await denial(live, user))[0] == LoginStatus.AUTHENTICATION_FAILURE
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("user", ["one", "finder"])
 async def test_alert_for_missing_mutual_chap_does_not_blame_the_secret(tmp_path, user):
     targets = {ONE: {"initiators": [INITIATOR], "chap": chap(tmp_path, "one")}}

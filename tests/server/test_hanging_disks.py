@@ -72,6 +72,7 @@ async def use(peer, lun=WORKING):
     assert done.data == data[:BLOCK]
 
 
+@pytest.mark.slow
 async def test_each_step_of_linux_error_recovery_is_answered_immediately(tmp_path):
     """The steps are ABORT TASK, LUN reset, target reset and a new session."""
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
@@ -110,7 +111,7 @@ async def stay(peer):
     """The login replaces the session."""
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("leave", [lose, close, stay, Peer.log_out])
 @pytest.mark.parametrize("continues", [False, True], ids=["new session", "same session"])
 async def test_new_login_waits_for_the_old_sessions_hung_write(tmp_path, leave, continues):
@@ -134,6 +135,7 @@ async def test_new_login_waits_for_the_old_sessions_hung_write(tmp_path, leave, 
         assert (await new.command(read_16(0, 1), read_bytes=BLOCK)).data == b"n" * BLOCK
 
 
+@pytest.mark.slow
 async def test_others_wait_only_for_the_blocks_of_a_lost_session(tmp_path):
     """A multipath host retries on another path what did not complete on the lost one."""
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
@@ -246,6 +248,7 @@ async def test_control_requests_time_out_on_a_hung_disk(tmp_path, monkeypatch):
         assert (await request(live, "resize", disk="hanging", size_bytes=8 * MIB))["size_bytes"]
 
 
+@pytest.mark.slow
 async def test_snapshot_times_out_on_a_hung_flush(tmp_path, monkeypatch):
     """A sync that has started cannot be cancelled, so it keeps running."""
     syncing, released = threading.Event(), threading.Event()

@@ -63,6 +63,7 @@ async def test_libiscsi_and_qemu_follow_a_redirect(tmp_path, command):
         assert live.events("login_redirected")
 
 
+@pytest.mark.slow
 async def test_held_login_does_not_block_other_sessions(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         session = await live.log_in()
@@ -76,6 +77,7 @@ async def test_held_login_does_not_block_other_sessions(tmp_path):
         assert (await (await waiting).command(bytes(6))).status == 0
 
 
+@pytest.mark.slow
 async def test_the_login_timeout_ends_a_held_login(tmp_path):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         router = FakeRouter(live)
@@ -85,6 +87,7 @@ async def test_the_login_timeout_ends_a_held_login(tmp_path):
         router.answer.set_result(None)  # too late to have any effect
 
 
+@pytest.mark.slow
 async def test_held_logins_are_evicted_for_new_connections(tmp_path):
     server = {"max_connections_per_address": 2}
     async with serving(config_of(tmp_path, server=server), tmp_path) as live:
@@ -109,6 +112,7 @@ async def test_held_login_is_forgotten_when_its_initiator_disconnects(tmp_path):
         assert not live.app.connections._held_logins._waiting
 
 
+@pytest.mark.slow
 async def test_denied_initiator_is_not_held(tmp_path):
     config = config_of(tmp_path, targets={TARGET: {"initiators": ["iqn.2026-11.example.test:one"]}})
     async with serving(config, tmp_path) as live:

@@ -45,7 +45,7 @@ async def use_disk(session, lun, image):
 
 @pytest.mark.exhaustive(after=5)
 @pytest.mark.skipif(platform.machine() not in MACHINES, reason="unknown system call numbers")
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("calls", "error"),
     [

@@ -48,6 +48,7 @@ async def test_hosts_wait_for_a_file_system_that_is_not_mounted_yet(tmp_path):
         assert await read_error(peer) is None
 
 
+@pytest.mark.slow
 async def test_hosts_take_another_path_if_another_server_has_the_disk(tmp_path):
     (tmp_path / "images").mkdir()
     async with serving(one_disk(tmp_path, size=MIB), tmp_path):

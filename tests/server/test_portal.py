@@ -257,6 +257,7 @@ async def test_startup_waits_for_a_tentative_address(monkeypatch):
         assert portals.prepare([endpoint]) == {}
 
 
+@pytest.mark.slow
 async def test_a_session_at_a_wildcard_portal_reports_the_address_that_it_connected_to(tmp_path):
     targets = {TARGET: {"initiators": ["127.0.0.1"]}}
     config = config_of(tmp_path, server={"portals": ["0.0.0.0:0"]}, targets=targets)

@@ -97,6 +97,7 @@ def test_clone_of_an_empty_file_does_not_count_as_reflinks(smb, tmp_path):
     assert not has_reflinks(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", ["smb", "plan_9"])
 def test_second_backup_can_be_restored(request, share, tmp_path):
     request.getfixturevalue(share)
@@ -107,6 +108,7 @@ def test_second_backup_can_be_restored(request, share, tmp_path):
     assert not temporary_files(lab.destination)
 
 
+@pytest.mark.slow
 def test_backup_copies_if_a_reflink_fails_halfway(tmp_path, monkeypatch):
     def share_blocks(source, target):
         os.pwrite(target, b"partial", MIB)
@@ -129,6 +131,7 @@ def test_copy_in_place_of_a_reflink_respects_the_reserve(smb, tmp_path):
         copy.clone(tmp_path / "base")
 
 
+@pytest.mark.slow
 async def test_discard_on_exit_works_on_9p_and_leaves_no_file(plan_9, tmp_path):
     async with serving_disk(tmp_path, discard_on_exit=True) as (_, session):
         assert await session.read(0, 0, 1) == OLD
@@ -159,7 +162,7 @@ def test_temporary_file_removes_leftovers_but_not_files_in_use(plan_9, tmp_path)
 # Snapshots
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("image", ["data.vhdx", "data.img", "data.vhd"])
 async def test_snapshots_rename_no_open_file(smb, tmp_path, monkeypatch, image):
     def is_open(*paths):
@@ -249,6 +252,7 @@ async def test_writes_continue_and_truncation_is_detected_without_lseek(smb, tmp
         assert (tmp_path / "data.img").read_bytes() == OLD
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("image", ["data.img", "data.vhdx"])
 @pytest.mark.parametrize("code", [errno.EBADF, errno.ESTALE, errno.EHOSTDOWN])
 async def test_only_a_lost_handle_makes_a_disk_need_reopening(smb, tmp_path, image, code):

@@ -76,6 +76,7 @@ async def test_validation_is_one_event_and_is_never_attributed_to_the_nodes(tmp_
         assert {one.msg for one in filter(is_not_validation, records)} == {"validation"}
 
 
+@pytest.mark.slow
 async def test_initiator_with_the_validators_name_and_isid_is_not_hidden(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         validator = await log_in(live, isid_of(1, 1), is_announced=True)
@@ -91,6 +92,7 @@ async def test_initiator_with_the_validators_name_and_isid_is_not_hidden(tmp_pat
         validator.drop()
 
 
+@pytest.mark.slow
 async def test_restore_is_blocked_by_the_session_without_blaming_the_absent_node(tmp_path):
     file, disks = tmp_path / "config.toml", {"disk": {"path": "disk.vhdx", "size": "8MiB"}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:

@@ -250,6 +250,7 @@ def count_steps(patch, last, error):
 # Threads
 
 
+@pytest.mark.slow
 def test_a_load_during_a_save(store, monkeypatch):
     """Disks that are opened at the same time use the same document."""
     store.save("identities", FIRST)
@@ -496,6 +497,7 @@ def test_a_new_directory_is_durable(tmp_path, monkeypatch):
     assert len(synced) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.name != "posix", reason="no advisory locks here")
 def test_a_directory_belongs_to_one_server(tmp_path):
     first = StateStore(tmp_path)

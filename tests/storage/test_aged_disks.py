@@ -60,6 +60,7 @@ async def work_of(operation, base, snapshots, writes):
     return work
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", [search, scan, backup, clone])
 async def test_work_depends_on_the_snapshots_and_hardly_on_their_writes(tmp_path, operation):
     few = await work_of(operation, tmp_path / "few.vhdx", 1, 16)
@@ -103,6 +104,7 @@ async def test_quick_query_reads_few_bitmaps_of_a_vhd(tmp_path):
         assert end_of(extent) < disk.size_bytes
 
 
+@pytest.mark.slow
 @needs(ANCHORS)
 async def test_unmap_searches_the_parents_once(tmp_path):
     chain = await aged_chain(tmp_path / "disk.vhdx", 32 * MIB, 1, 100, start=20 * GIB)
@@ -114,6 +116,7 @@ async def test_unmap_searches_the_parents_once(tmp_path):
         assert await read(disk, chain.start, 32 * MIB) == chain.content
 
 
+@pytest.mark.slow
 @needs(ANCHORS)
 async def test_empty_snapshots_add_no_file_queries_to_a_backup(tmp_path):
     chain = await aged_chain(tmp_path / "disk.vhdx", SIZE, 0, 0, start=20 * GIB)
@@ -130,6 +133,7 @@ async def test_empty_snapshots_add_no_file_queries_to_a_backup(tmp_path):
     assert deep.file_queries <= alone.file_queries + 1
 
 
+@pytest.mark.slow
 @needs(ANCHORS)
 async def test_backup_of_a_sparse_chain_reads_only_blocks_with_data(tmp_path):
     chain = await aged_chain(tmp_path / "disk.vhdx", SIZE, 0, 0)
@@ -165,6 +169,7 @@ async def test_backup_does_not_follow_its_readahead_through_a_fixed_disk(tmp_pat
     assert work.read_bytes == 2 * MIB
 
 
+@pytest.mark.slow
 @needs(ANCHORS)
 async def test_raw_snapshot_ignores_cached_zeroes_and_evicts_no_data(tmp_path, monkeypatch):
     image = await almost_empty(tmp_path / "disk.img")

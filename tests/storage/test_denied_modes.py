@@ -34,6 +34,7 @@ def with_snapshots(image):
     return image
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", ["data.img", "data.vhd", "data.vhdx"])
 def test_snapshots_are_recognized_guarded_restored_and_deleted(tmp_path, name):
     image = with_snapshots(tmp_path / name)
@@ -46,6 +47,7 @@ def test_snapshots_are_recognized_guarded_restored_and_deleted(tmp_path, name):
     assert os.listdir(tmp_path) == [name]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", ["data@one.vhdx", "data@two.vhdx"])
 def test_deletion_without_write_access_fails_before_it_marks(tmp_path, monkeypatch, name):
     deletion = plan_deletion(with_snapshots(tmp_path / "data.vhdx"), "one")

@@ -34,6 +34,7 @@ async def test_reservation_rejects_only_the_unregistered_node(cluster):
     assert len(await wrongly_accepted(owner.nexus, conflicting)) == len(conflicting)
 
 
+@pytest.mark.slow
 @needs(HOLES)
 async def test_probe_commands_do_not_change_the_disk(cluster, live):
     """Commands that a target may accept by mistake do nothing."""
@@ -47,10 +48,12 @@ async def test_probe_commands_do_not_change_the_disk(cluster, live):
     assert data_out == [0, 8, 0, 0], "the header of an empty UNMAP list is all"
 
 
+@pytest.mark.slow
 async def test_allowed_commands_have_no_data_out(cluster):
     assert not any(request.data_out for request in allowed(cluster))
 
 
+@pytest.mark.slow
 async def test_harmless_write_carries_the_existing_data(live):
     cluster = Cluster(options_for(live, allow_writes=True))
     await gates.free_disk(cluster)

@@ -69,6 +69,7 @@ def test_scratch_blocks_lie_at_the_end_of_the_first_mib(block_size, block_count,
     assert disk.scratch_lba == lba
 
 
+@pytest.mark.slow
 async def test_keys_are_marked_and_unique(live):
     cluster = Cluster(options_for(live))
     keys = [node.key for node in cluster.nodes] + [cluster.new_key() for _ in range(20)]

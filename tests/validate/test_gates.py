@@ -68,12 +68,14 @@ async def test_target_without_disks_prevents_the_check(tmp_path):
         await cluster.clean_up()
 
 
+@pytest.mark.slow
 async def test_devices_that_are_not_disks_are_ignored(cluster, breaker):
     breaker.answer(0x12, illegal_request, when=lambda task: task.lun == 0)
     await gates.disk(cluster)
     assert cluster.disks == [1]
 
 
+@pytest.mark.slow
 async def test_the_number_of_disks_is_limited(cluster, monkeypatch):
     monkeypatch.setattr(gates, "_DISKS_MAXIMUM", 1)
     await gates.disk(cluster)
@@ -107,6 +109,7 @@ async def test_every_check_begins_with_a_clean_disk(cluster, live):
         assert await nexus.take_attentions() == [], "nothing is left over"
 
 
+@pytest.mark.slow
 async def test_foreign_reserve_6_prevents_the_check(cluster, live):
     async with Session.connect(Portal(*live.address()), TARGET) as session:
         await session.ready(0)
@@ -172,7 +175,7 @@ async def test_third_nexus_uses_second_paths_only_with_two_nodes(live):
         await cluster.clean_up()
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [510, 1 << 16, (128 << 10) - 1])
 async def test_disk_with_data_needs_the_idle_option(live, tmp_path, offset):
     """An unregistered host is invisible, but its file system is not."""
@@ -231,6 +234,7 @@ async def test_write_protected_disk_prevents_write_checks(live, breaker):
     await cluster.clean_up()
 
 
+@pytest.mark.slow
 async def test_empty_capacity_response_fails_the_disk_gate(cluster, breaker):
     breaker.answer(0x9E, lambda *_: Result(data=b""))
     with pytest.raises(Exception, match=r"READ CAPACITY\(16\)"):

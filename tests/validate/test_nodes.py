@@ -36,6 +36,7 @@ async def test_unit_attentions_are_collected(live, nexus):
     await nexus.log_out()
 
 
+@pytest.mark.slow
 async def test_endless_unit_attentions_fail_the_check(breaker, nexus):
     error = ScsiError(SenseKey.UNIT_ATTENTION, Asc.MODE_PARAMETERS_CHANGED)
     again = Result(Status.CHECK_CONDITION, sense=encode_sense(error, descriptor=False))
@@ -63,6 +64,7 @@ async def test_commands_are_repeated_while_the_target_is_busy(breaker, nexus, mo
     await nexus.log_out()
 
 
+@pytest.mark.slow
 async def test_reconnect_restores_the_same_nexus(nexus):
     await nexus.take_attentions()
     nexus.drop()
@@ -76,6 +78,7 @@ async def test_reconnect_restores_the_same_nexus(nexus):
     nexus.drop()
 
 
+@pytest.mark.slow
 async def test_status_other_than_good_fails_the_check(breaker, nexus):
     assert (await nexus.capacity()).block_size == 512
     breaker.answer(0x9E, lambda *_: Result(Status.RESERVATION_CONFLICT))
@@ -85,6 +88,7 @@ async def test_status_other_than_good_fails_the_check(breaker, nexus):
     await nexus.log_out()
 
 
+@pytest.mark.slow
 async def test_failed_test_unit_ready_fails_the_check(breaker, nexus):
     breaker.answer(0x00, lambda *_: Result(Status.RESERVATION_CONFLICT))
     with pytest.raises(Failed, match="TEST UNIT READY by node 1: RESERVATION CONFLICT"):

@@ -54,6 +54,7 @@ async def validate_over(link, live, *ids, **options):
 # Large packets
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.usefixtures("impatient", "short_ping")
 @pytest.mark.parametrize(("block_size", "idle"), [(512, False), (4096, True)])
 async def test_lost_large_packets_fail_one_check_that_names_the_mtu(tmp_path, block_size, idle):
@@ -87,6 +88,7 @@ async def test_disk_that_hangs_gets_no_mtu_hint(live, breaker):
     assert results["register"].verdict is Verdict.SKIP
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("impatient", "short_ping")
 async def test_target_on_which_small_reads_fail_too_gets_no_mtu_hint(live, breaker):
     breaker.answer(READ_10, illegal_request, when=lambda task: not task.cdb[7])
@@ -135,6 +137,7 @@ def test_ping_command_suits_the_system(monkeypatch, platform, address, command):
         assert ping_command(address, 9000) == command
 
 
+@pytest.mark.slow
 async def test_disk_that_is_reserved_for_exclusive_access_skips_the_large_reads(live):
     async with Session.connect(Portal(*live.address()), TARGET) as session:
         await session.ready(0)
@@ -143,6 +146,7 @@ async def test_disk_that_is_reserved_for_exclusive_access_skips_the_large_reads(
         assert (await judge(live, "large-reads")).verdict is Verdict.SKIP
 
 
+@pytest.mark.slow
 async def test_check_that_could_not_begin_does_not_give_its_own_advice(live, breaker):
     breaker.answer(TEST_UNIT_READY, illegal_request)
     result = await judge(live, "world-wide-name")
@@ -170,6 +174,7 @@ async def test_slow_link_gets_fewer_reads_and_a_warning_with_the_rate(live, slow
     assert "with 2 reads" in results["abort-amid-reads"].seen
 
 
+@pytest.mark.slow
 async def test_fast_link_gets_all_reads(live, monkeypatch):
     monkeypatch.setattr(device, "_READING_S", 1000)
     ids = ("large-reads", "abort-amid-reads")
@@ -194,6 +199,7 @@ async def test_missing_response_to_preempt_and_abort_fails_on_a_slow_link(live, 
 # Long round trips
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("round_trip_s", "is_named"), [(60, True), (1e-6, False)])
 async def test_slow_takeovers_name_the_round_trip_only_if_it_is_the_cause(
     live, monkeypatch, round_trip_s, is_named

@@ -28,6 +28,7 @@ async def test_unexpected_keys_fail_the_check(nexus):
     assert caught.value.expected == "0000000000000011h, 0000000000000011h"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("expected", "seen"),
     [(OTHER, "key 0000000000000011h, type 5"), (None, "key 0000000000000011h, type 5")],

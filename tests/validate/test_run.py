@@ -140,6 +140,7 @@ async def test_write_protection_fails_one_check(tmp_path):
 # A target that rejects every login
 
 
+@pytest.mark.slow
 async def test_unknown_target_stops_the_validation_at_the_login(live):
     options = options_for(live)
     url = replace(options.url, target="iqn.2026-11.lab.example:nowhere")
@@ -160,6 +161,7 @@ async def test_unknown_target_stops_the_validation_at_the_login(live):
 # A disk that others use
 
 
+@pytest.mark.slow
 async def test_a_disk_in_use_is_not_touched(live):
     unit = live.app._units["disk"]
     async with Session.connect(Portal(*live.address()), TARGET) as session:
@@ -233,6 +235,7 @@ async def test_closed_port_raises_connection_lost():
         await validate(Options(TargetUrl(Portal("127.0.0.1", 1), TARGET_NAME)))
 
 
+@pytest.mark.slow
 async def test_silent_target_fails_the_validation():
     async with fake_target() as fake:
         fake.silent = True
@@ -347,6 +350,7 @@ async def judge_one(live, check, **options_override):
     return report.results[0]
 
 
+@pytest.mark.slow
 async def test_outcome_and_importance_determine_the_verdict(live):
     """Control characters from the target are escaped."""
     required, recommended = Importance.REQUIRED, Importance.RECOMMENDED
@@ -366,6 +370,7 @@ async def test_outcome_and_importance_determine_the_verdict(live):
         assert not result.prevented
 
 
+@pytest.mark.slow
 async def test_a_check_has_a_time_limit(live):
     result = await judge_one(live, check_that(lambda cluster: 60.0), check_timeout_s=0.05)
     assert (result.verdict, result.seen) == (Verdict.FAIL, "timed out after 0.05 s")

@@ -44,6 +44,7 @@ async def listening(certificate):
         await asyncio.wait([task])
 
 
+@pytest.mark.slow
 async def test_a_running_listener_renews_its_certificate(tmp_path, monkeypatch):
     certificate = Certificate.choose(tmp_path, None, None)
     async with listening(certificate) as (client, _):

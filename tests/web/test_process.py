@@ -179,6 +179,7 @@ def test_faults_are_added_and_cleared_with_the_token(page):
     assert page.json("/api/corrupt", "POST", None, token) == {"corrupted": 0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sent", [b"", b"GET / HTTP/1.1\r\nX: ", b"GET /api/stream HTTP/1.0\r\n\r\n"]
 )

@@ -137,7 +137,7 @@ async def test_a_damaged_password_file_admits_nobody_and_does_not_reopen_the_set
     assert (await remote(page, SIGN_IN, {"password": OTHER, "setup": setup_token(page)}))[0] == 403
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["\ud800" + OTHER, "\0" + OTHER, OTHER.ljust(256, "é")])
 async def test_unusual_passwords_work(page, text):
     assert (await remote(page, SIGN_IN, {"password": text, "setup": setup_token(page)}))[0] == 200

@@ -61,7 +61,7 @@ def no_file_calls(directory: Path, during: object):
 
 
 @pytest.mark.exhaustive(after=3)
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS)
 async def test_actions_touch_no_file_on_the_event_loop(lab, scenario):
     async for request, effect in lab.steps(scenario):

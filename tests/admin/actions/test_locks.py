@@ -125,6 +125,7 @@ async def test_a_backup_waits_for_a_clone(lab, tmp_path):
     assert (await backup).result["disks"] == ["data", "logs", "copy"]
 
 
+@pytest.mark.slow
 async def test_a_backup_job_waits_for_a_clone(lab, tmp_path, monkeypatch):
     """The clone has begun to copy, so the server would reject a second point in time."""
     destination, is_copying, resume = tmp_path / "backups", threading.Event(), threading.Event()

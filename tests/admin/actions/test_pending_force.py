@@ -42,6 +42,7 @@ def edit(directory, keys):
     return file
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("keys", "command"),
     [
@@ -65,6 +66,7 @@ async def test_forced_command_names_the_edit_and_changes_nothing(live, tmp_path,
     assert (file.read_text(), live.app.running.config) == (text, running)
 
 
+@pytest.mark.slow(after=5)
 @pytest.mark.parametrize(
     ("keys", "command"),
     [
@@ -83,6 +85,7 @@ async def test_command_may_force_an_edit_that_it_covers(live, tmp_path, keys, co
     assert live.app.running.config.source.text == file.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [f"deny idle --target {TARGET}", f"target change {TARGET} --chap-stdin --force"]
 )

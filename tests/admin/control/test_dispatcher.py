@@ -58,6 +58,7 @@ async def restoring_a(directory):
         assert "error" not in await receive()
 
 
+@pytest.mark.slow
 async def test_hello_lists_every_request_of_the_table(live, tmp_path):
     hello = await request(tmp_path, "hello")
     assert set(hello["requests"]) == REQUESTS.keys() - {"demo"}
@@ -71,7 +72,7 @@ def test_every_request_that_can_wait_is_cancellable_and_described():
             assert row.activity, name
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong", [{"dryrun": True}, {"dry_run": "no"}, {"max_wait_s": -1}])
 async def test_unknown_or_mistyped_argument_is_rejected(live, tmp_path, wrong):
     with pytest.raises(ControlError, match=next(iter(wrong))):
@@ -79,6 +80,7 @@ async def test_unknown_or_mistyped_argument_is_rejected(live, tmp_path, wrong):
     assert not list_snapshots(tmp_path / "a.img")
 
 
+@pytest.mark.slow
 async def test_file_name_need_not_be_valid_text(live, tmp_path):
     candidate = tmp_path / "\udcff.toml"
     candidate.write_bytes((tmp_path / "config.toml").read_bytes())
@@ -153,6 +155,7 @@ async def test_reload_that_changes_a_busy_disk_waits_without_locking_the_config(
     assert "a" not in live.app._units
 
 
+@pytest.mark.slow
 async def test_stopping_server_rejects_waiting_requests(live, tmp_path):
     locks = live.app._disks.locks
     with locks.hold_now(dispatcher.Scope.of(["a"]), "testing"):

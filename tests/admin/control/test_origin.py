@@ -18,6 +18,7 @@ def origins(live, name):
     return [(one.get("origin"), one.get("origin_detail")) for one in events if one["event"] == name]
 
 
+@pytest.mark.slow
 async def test_changes_record_their_origin_and_other_events_do_not(tmp_path, monkeypatch):
     monkeypatch.setenv("SUDO_USER", "ada")
     async with serving_web_api(tmp_path, targets={TARGET: {"initiators": [INITIATOR]}}) as api:

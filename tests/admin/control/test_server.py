@@ -264,6 +264,7 @@ def test_missing_server_raises_not_running(tmp_path, directory):
         ask(tmp_path / directory, "drop")
 
 
+@pytest.mark.slow
 async def test_close_does_not_block_on_a_frozen_file_system(tmp_path):
     """Other disks are still in use at that time."""
     with small_file_system(tmp_path) as mounted:
@@ -310,6 +311,7 @@ def ask_or_return_error(directory):
         return {"error": str(error)}
 
 
+@pytest.mark.slow
 async def test_client_detects_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
     """A slow request is not a sign of that, because the server still responds to others."""
     monkeypatch.setattr(client, "FROZEN_S", 0.2)

@@ -98,6 +98,7 @@ def test_every_option_fails_each_nth_command():
     assert answers == [0, 0, Status.BUSY] * 2
 
 
+@pytest.mark.slow
 async def test_stalled_disk_still_answers_test_unit_ready(tmp_path):
     """Linux sends it after aborting a command, and blocks all disks until the response."""
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -153,6 +154,7 @@ async def test_fault_affects_reservation_commands_only_if_it_names_them(tmp_path
         await reserving
 
 
+@pytest.mark.slow
 async def test_stalled_write_runs_later_unless_its_connection_is_lost(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer, lost = await live.log_in(), await live.log_in(isid=bytes.fromhex("400001370001"))
@@ -171,6 +173,7 @@ async def test_stalled_write_runs_later_unless_its_connection_is_lost(tmp_path):
         assert (await peer.command(read_16(0, 2), read_bytes=1024)).data == BLOCK + bytes(512)
 
 
+@pytest.mark.slow
 async def test_server_with_a_stalled_disk_can_stop(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()

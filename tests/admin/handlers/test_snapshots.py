@@ -317,6 +317,7 @@ async def test_request_for_a_replaced_file_is_rejected(tmp_path, suffix, becomes
         assert [await read(peer, lun) for lun in (0, 1)] == [2, 2]
 
 
+@pytest.mark.slow
 async def test_a_request_for_a_disk_that_hangs_does_not_block_others(tmp_path, monkeypatch):
     back, came_back = Event(), []
 

@@ -30,6 +30,7 @@ def mounts(monkeypatch):
     return roots
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["//deleted", ".bak"])
 async def test_reload_fails_if_the_config_was_replaced_on_the_host(tmp_path, mounts, suffix):
     file = tmp_path / "config.toml"

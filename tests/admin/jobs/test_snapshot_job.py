@@ -116,6 +116,7 @@ def snapshot_names(directory, disk):
     return [one.name for one in list_snapshots(directory / f"{disk}.vhdx")]
 
 
+@pytest.mark.slow
 async def test_detached_disk_leaves_its_jobs_and_the_preview_says_so(tmp_path):
     file = tmp_path / "config.toml"
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path):

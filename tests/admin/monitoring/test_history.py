@@ -66,6 +66,7 @@ async def test_events_failovers_and_graphs_survive_a_restart(tmp_path):
             assert any(writes for _, _, writes, *_ in samples)
 
 
+@pytest.mark.slow
 async def test_failover_of_an_earlier_release_keeps_its_record_and_has_no_duration(tmp_path):
     config = config_of(tmp_path)
     config.server.state_dir.mkdir()
@@ -193,6 +194,7 @@ async def test_the_server_serves_despite_a_damaged_history(tmp_path, content):
         assert files.read_records(config.server.state_dir / recorder.EVENTS_FILE)
 
 
+@pytest.mark.slow
 async def test_a_full_drive_gets_no_history_but_a_stop_is_still_clean(tmp_path, monkeypatch):
     config, usage = config_of(tmp_path), shutil.disk_usage(tmp_path)
     async with serving(config, tmp_path):

@@ -40,6 +40,7 @@ async def scrape(live, **options):
     return metrics_text(await asyncio.to_thread(ask, state_dir, "metrics", **options)).decode()
 
 
+@pytest.mark.slow
 async def test_idle_server_reports_zero_counters(live):
     text = await scrape(live)
     for line in (

@@ -81,6 +81,7 @@ async def test_notify_sends_a_test_notification(tmp_path):
     assert str(tmp_path) not in str(Cleaner(tmp_path / "config.toml").config())
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("program", "name"), [("my tools/alert", "my tools/alert"), ("curl https://secret", "curl")]
 )
@@ -138,6 +139,7 @@ async def test_a_missing_program_is_reported():
     assert "No such file" in answer["output"]
 
 
+@pytest.mark.slow
 async def test_a_background_child_is_not_a_timeout(tmp_path, monkeypatch):
     """The child outlives the program, and may still write to the inherited pipe."""
     monkeypatch.setattr(delivery, "TIMEOUT_S", 20)
@@ -151,6 +153,7 @@ async def test_a_background_child_is_not_a_timeout(tmp_path, monkeypatch):
     assert await asyncio.to_thread(done.read_text) == "alive\n"
 
 
+@pytest.mark.slow
 async def test_a_failed_notification_is_an_alert_and_is_retried(tmp_path, monkeypatch):
     """The program is next to the config, not in the working directory."""
     monkeypatch.setattr(notifier, "INTERVAL_S", 0.01)

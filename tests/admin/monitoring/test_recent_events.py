@@ -55,6 +55,7 @@ def test_all_events_are_new_after_a_restart(events):
     assert len(events.later_than(700)) == 1
 
 
+@pytest.mark.slow
 async def test_repeated_discoveries_are_collapsed(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         for _ in range(5):
@@ -65,6 +66,7 @@ async def test_repeated_discoveries_are_collapsed(tmp_path):
         assert len(live.events("discovery")) == 5
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("session", [{}, {"isid": "00", "target": "iqn.t"}])
 def test_peers_cannot_displace_the_events_of_the_server(events, session):
     log_event(LOGGER, logging.WARNING, "failover", disk="data")

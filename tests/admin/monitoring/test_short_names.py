@@ -1,5 +1,7 @@
 """The short names in the status."""
 
+import pytest
+
 from pyiscsi_target.admin.control.names import short_names
 from tests.support.servers.live import TARGET, config_of, serving
 
@@ -7,6 +9,7 @@ NODE = "iqn.2026-11.lab.example:{}"
 EUI = "eui.02004567a425678d"
 
 
+@pytest.mark.slow
 async def test_status_shortens_iqns_and_keeps_euis(tmp_path):
     node = NODE.format("node1.lab.example")
     targets = {TARGET: {"luns": {0: "disk"}, "initiators": [node, EUI, NODE.format("web*")]}}

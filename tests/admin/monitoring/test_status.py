@@ -51,6 +51,7 @@ async def test_status_lists_disks_sessions_and_missing_initiators(tmp_path):
     assert "login" in [event["event"] for event in report["events"]]
 
 
+@pytest.mark.slow
 async def test_waiting_command_counts_as_in_flight(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
@@ -67,6 +68,7 @@ async def test_waiting_command_counts_as_in_flight(tmp_path):
     assert session["total"]["waited_s"] == disk["total"]["waited_s"] > 0
 
 
+@pytest.mark.slow
 async def test_status_reports_the_steps_of_a_failover(tmp_path):
     names = [f"iqn.2026-11.lab.example:node{number}" for number in (1, 2)]
     async with serving(config_of(tmp_path), tmp_path) as live:

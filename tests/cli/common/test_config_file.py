@@ -44,6 +44,7 @@ def test_the_default_config_is_reported_only_to_a_terminal(tmp_path):
         assert b"Using config.toml" in shown.read(4096)
 
 
+@pytest.mark.slow
 def test_disk_commands_use_config_toml_unless_the_disk_is_a_file(tmp_path):
     missing = run("disk attach more.img --size 1MiB")
     assert (missing.exit_code, "There is no config.toml" in missing.stderr) == (2, True)
@@ -66,6 +67,7 @@ def test_a_missing_image_is_not_taken_for_a_disk_name(tmp_path):
     assert "no such disk" in run("disk snapshots dusk").stderr
 
 
+@pytest.mark.slow
 def test_the_first_argument_is_the_config_only_if_it_names_one(tmp_path):
     config_of(tmp_path, targets={TARGET: {"initiators": []}})
     Path("lab").write_text(Path("config.toml").read_text())
@@ -114,6 +116,7 @@ def test_a_broken_link_to_the_config_is_not_replaced_by_a_guess(tmp_path):
     assert load_config(Path("lab.toml")).disks
 
 
+@pytest.mark.slow
 def test_the_limits_of_web_forms_do_not_apply(tmp_path):
     config_of(tmp_path)
     nodes = [f"iqn.1991-05.com.microsoft:node{number}.cluster.lab.example" for number in range(30)]

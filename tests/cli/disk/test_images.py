@@ -245,6 +245,7 @@ def test_convert_fails_if_the_copy_differs(source, tmp_path, monkeypatch):
     assert names(tmp_path) == ["source.img"]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_an_interrupted_conversion_leaves_no_file(source, tmp_path, monkeypatch, number):
     async def send_signal(disk, copy, progress):
@@ -412,6 +413,7 @@ def test_compact_shrinks_the_file_and_keeps_the_data(tmp_path):
     assert done("check", path) == f"{path}: no errors found\n"
 
 
+@pytest.mark.slow
 def test_unused_space_is_reported(tmp_path):
     path = tmp_path / "d.vhd"
     done("create", path, "--size", "64M")

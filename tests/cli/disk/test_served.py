@@ -168,6 +168,7 @@ def test_invalid_resize_changes_nothing(tmp_path, refused_by, more, size_bytes, 
     assert message in refused_by("resize", "data", size_bytes)
 
 
+@pytest.mark.slow
 def test_offline_resize_updates_the_image_and_the_config(tmp_path):
     config_of(tmp_path, disks=SIZES)
     config = tmp_path / "config.toml"
@@ -180,6 +181,7 @@ def test_offline_resize_updates_the_image_and_the_config(tmp_path):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["config.toml", "data.img"]
 
 
+@pytest.mark.slow
 def test_resize_accepts_a_config_with_a_byte_order_mark(tmp_path):
     """Editors on Windows write one."""
     config_of(tmp_path, disks=SIZES)
@@ -190,6 +192,7 @@ def test_resize_accepts_a_config_with_a_byte_order_mark(tmp_path):
     assert load_config(config).disks["data"].size_bytes == 4 * MIB
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("size", [3 * MIB, MIB])
 @pytest.mark.parametrize("options", [(), ("--dry-run",)])
 def test_resize_fails_if_the_config_cannot_be_written(tmp_path, size, options):
@@ -333,6 +336,7 @@ def test_disk_specified_twice_is_rejected(tmp_path):
     assert sorted(tmp_path.iterdir()) == [image, link]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".img", ".vhdx"])
 async def test_snapshots_follow_a_symbolic_link(tmp_path, suffix):
     """They are stored next to the link's target, and the link is unchanged."""

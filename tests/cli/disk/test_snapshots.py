@@ -63,6 +63,7 @@ async def test_description_changes_and_nothing_else_does(image):
         assert await listed() == [{**before, "description": text}]
 
 
+@pytest.mark.slow(after=1)
 async def test_only_a_terminal_is_told_that_the_disk_needs_the_snapshots_file(image, monkeypatch):
     said = (await succeeds("disk", "snapshot", "one", image)).stderr
     is_told = f"data@one{image.suffix}" in said and "disk delete-snapshot" in said
@@ -71,6 +72,7 @@ async def test_only_a_terminal_is_told_that_the_disk_needs_the_snapshots_file(im
     assert "delete-snapshot" not in (await succeeds("disk", "snapshot", "two", image)).output
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("is_mount_point", [False, True])
 async def test_unplugged_drive_is_an_error_and_other_disks_are_listed(tmp_path, is_mount_point):
     disks = {name: {"path": f"{name}/data.img", "size": "1 MiB"} for name in ("usb", "local")}

@@ -33,6 +33,7 @@ sys.exit(run_server(file, ServerOptions(), Editing()))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("deny", "*"), ("target", "secret")])
 def test_edit_after_the_config_was_loaded_is_served(tmp_path, words):
     (tmp_path / "secret").write_text("an-old-secret-16")

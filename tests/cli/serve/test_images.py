@@ -242,6 +242,7 @@ async def test_config_of_a_running_server_is_not_changed(tmp_path):
     assert path.read_text() == text
 
 
+@pytest.mark.slow
 async def test_recreated_image_becomes_a_new_disk(tmp_path, capsys):
     """This holds even if the config was deleted and the state was kept."""
     path = config_for(images(tmp_path, "a.img"), NEW)

@@ -22,7 +22,7 @@ REFUSED_EDITS = {
 }
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("edit", REFUSED_EDITS)
 async def test_deny_leaves_a_refused_edit_pending(tmp_path, edit):
     file = tmp_path / "config.toml"
@@ -46,6 +46,7 @@ RESTART = REFUSED_EDITS["restart"]
 CHAP = {"chap": {"user": "nodes", "secret_file": "config.chap-secret"}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("deny", OTHER), ("target", "secret")])
 async def test_only_the_named_access_reaches_the_server(tmp_path, words):
     (tmp_path / "config.chap-secret").write_text("an-old-secret-16")
@@ -69,6 +70,7 @@ async def test_secret_that_the_server_still_uses_is_not_deleted(tmp_path):
     assert (tmp_path / "config.chap-secret").exists()
 
 
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize(
     ("edited", "reason"),
     [
@@ -111,6 +113,7 @@ async def test_edit_of_a_disk_that_cannot_be_reopened_stays_pending_as_a_whole(t
         assert [*map(str, live.app.running.config.targets[TARGET].initiators)] == [INITIATOR]
 
 
+@pytest.mark.slow
 async def test_short_name_of_a_connected_node_is_understood(tmp_path):
     file, short_name = tmp_path / "config.toml", INITIATOR.rpartition(":")[2]
     async with serving(config_of(tmp_path), tmp_path) as live:

@@ -52,6 +52,7 @@ async def test_notice_from_another_gateway_is_not_a_denied_login(tmp_path):
         assert refused(live) == []
 
 
+@pytest.mark.slow
 async def test_denied_logins_are_listed_until_the_initiator_logs_in(tmp_path):
     """The list has the last denial of each initiator at each target."""
     (tmp_path / "secret").write_text(SECRET)
@@ -77,6 +78,7 @@ async def test_denied_logins_are_listed_until_the_initiator_logs_in(tmp_path):
         assert refused(live) == [unknown, without_secret]
 
 
+@pytest.mark.slow
 async def test_login_to_one_target_keeps_the_denial_at_another(tmp_path):
     """This holds in either order."""
     targets = {TARGET: {}, OTHER: {"initiators": [UNKNOWN]}}

@@ -50,6 +50,7 @@ async def log_in(live, name, user, *, mutual=False):
         pass
 
 
+@pytest.mark.slow
 async def test_each_initiator_needs_its_own_secret(folder):
     target = {"chap": chap("all"), "initiators": RULES}
     async with serving(config_of(folder, disks=DISKS, targets={TARGET: target}), folder) as live:
@@ -69,6 +70,7 @@ async def test_other_initiators_need_no_secret_if_the_target_has_none(folder):
             await log_in(live, TWO, None)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("user", ["one", None])
 async def test_login_event_keeps_its_released_format(folder, user):
     """This includes the order of the keys, in both log formats."""

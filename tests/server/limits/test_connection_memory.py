@@ -74,7 +74,7 @@ async def test_unsent_responses_keep_their_buffers(tmp_path):
             assert (await slow.finish(tag)).data == content[n]
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [False, True], ids=["aborted", "lost connection"])
 async def test_abandoned_reads_keep_their_buffers(tmp_path, lost):
     """The disk still writes to them."""

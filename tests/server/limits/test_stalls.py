@@ -73,6 +73,7 @@ async def node(tmp_path, monkeypatch):
         yield SlowNode(live, await live.log_in(keys={"MaxOutstandingR2T": "1"}))
 
 
+@pytest.mark.slow
 async def test_slow_node_that_answers_the_r2ts_in_order_has_not_stalled(node):
     """The second R2T of the oldest command waits behind the first ones of all others."""
     tags = [await node.begin_write() for _ in range(6)]
@@ -101,6 +102,7 @@ async def test_slow_node_that_reuses_a_task_tag_has_not_stalled(node):
         await node.peer.finish(tag)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_solicited", [True, False])
 async def test_node_that_withholds_data_has_stalled_although_other_writes_continue(
     node, is_solicited

@@ -227,6 +227,7 @@ async def test_path_of_a_missing_disk_can_change_without_force(tmp_path):
         await peer.ready()
 
 
+@pytest.mark.slow
 async def test_a_disk_that_hangs_does_not_stop_others(tmp_path, monkeypatch):
     """The reload disables the write cache of both disks, so both are flushed."""
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
@@ -346,6 +347,7 @@ async def test_disks_can_swap_their_files(tmp_path):
         assert await read(await live.log_in(OTHER)) == TARGET.encode()
 
 
+@pytest.mark.slow
 async def test_block_device_can_be_reopened(tmp_path):
     """Linux rejects a second open with O_EXCL, and the lock must be held throughout."""
     with loop_device(tmp_path) as device:

@@ -197,6 +197,7 @@ async def test_another_state_dir_is_reported_until_the_state_is_moved_there(lab)
         assert await lab.identity() == identity
 
 
+@pytest.mark.slow
 async def test_copied_lab_reports_its_renamed_disk_but_not_a_known_or_a_new_one(lab):
     async with lab.serving():
         pass

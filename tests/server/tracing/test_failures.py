@@ -56,6 +56,7 @@ async def test_rejected_command_is_described_and_raises_no_alert(live):
     assert live.app.status.report()["problems"] == problems
 
 
+@pytest.mark.slow
 async def test_failures_are_recorded_wherever_they_arise(live, monkeypatch):
     def fail_to_read(self, offset_bytes, into):
         raise storage_error(OSError(errno.EIO, os.strerror(errno.EIO)), "read", self.name)
@@ -83,6 +84,7 @@ async def test_failures_are_recorded_wherever_they_arise(live, monkeypatch):
     ]
 
 
+@pytest.mark.slow
 async def test_commands_without_a_response_are_recorded(live):
     peer, store = await live.log_in(), live.hold()
     tag, read = peer.scsi(read_16(0, 1), read_bytes=512)
@@ -98,6 +100,7 @@ async def test_commands_without_a_response_are_recorded(live):
     assert found == [("READ(16)", "NO RESPONSE", 1), ("WRITE(16)", "NO RESPONSE", 1)]
 
 
+@pytest.mark.slow
 async def test_repeats_share_a_row_but_different_pages_do_not(live):
     peer = await live.log_in()
     for number in range(3):

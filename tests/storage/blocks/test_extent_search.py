@@ -39,7 +39,7 @@ async def random_chain(base, seed):
     return chain
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.exhaustive(after=6)
 @pytest.mark.parametrize(("suffix", "seed"), CASES)
 async def test_data_is_never_reported_as_a_hole(tmp_path, monkeypatch, suffix, seed):
@@ -57,6 +57,7 @@ async def test_data_is_never_reported_as_a_hole(tmp_path, monkeypatch, suffix, s
         assert await read(disk, 0, disk.size_bytes) == chain.content
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 1024])
 @needs(ANCHORS)
 async def test_trimmed_pages_are_holes_whichever_layer_has_them(tmp_path, limit):
@@ -73,7 +74,7 @@ async def test_trimmed_pages_are_holes_whichever_layer_has_them(tmp_path, limit)
         chain.add_child()
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.exhaustive(after=6)
 @pytest.mark.parametrize(("suffix", "seed"), CASES)
 async def test_backup_has_none_of_the_concurrent_writes_and_trims(tmp_path, suffix, seed):
@@ -92,6 +93,7 @@ async def test_backup_has_none_of_the_concurrent_writes_and_trims(tmp_path, suff
     assert copied == expected
 
 
+@pytest.mark.slow
 @needs(ANCHORS)
 async def test_empty_child_has_all_holes_of_a_parent_that_answers_short(tmp_path):
     chain = Chain(tmp_path / "disk.vhdx", 64 * MIB)
@@ -103,6 +105,7 @@ async def test_empty_child_has_all_holes_of_a_parent_that_answers_short(tmp_path
         assert await all_extents(disk, 1) == expected
 
 
+@pytest.mark.slow
 @needs(ANCHORS)
 async def test_unflushed_first_write_is_data_although_the_table_lacks_its_block(tmp_path):
     chain = Chain(tmp_path / "disk.vhdx", 8 * MIB)

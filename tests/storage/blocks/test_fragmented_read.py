@@ -12,6 +12,7 @@ from tests.support.storage.images import MIB
 from tests.support.storage.vhdx_disks import read
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [0, 1])
 async def test_trim_keeps_the_space_of_a_block_until_its_fragments_are_read(tmp_path, depth):
     """A merge trims a parent, so this holds for every layer."""
@@ -43,6 +44,7 @@ async def test_trim_keeps_the_space_of_a_block_until_its_fragments_are_read(tmp_
     assert data == chain.content[: 2 * MIB]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
 async def test_reads_return_the_same_data_throughout_a_merge(tmp_path, suffix):
     chain = await aged_chain(tmp_path / f"disk{suffix}", 6 * MIB, 2, 30)

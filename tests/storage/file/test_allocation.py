@@ -206,6 +206,7 @@ def test_anchoring_is_off_if_it_cannot_be_probed(fd, tmp_path, monkeypatch):
     assert not can_anchor(fd, tmp_path)
 
 
+@pytest.mark.slow
 def test_btrfs_is_copy_on_write_and_ext4_is_not(fd, tmp_path):
     with small_file_system(tmp_path, "btrfs") as directory, (directory / "x").open("wb") as file:
         assert is_copy_on_write(file.fileno())

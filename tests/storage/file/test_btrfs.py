@@ -17,7 +17,7 @@ from tests.support.system.small_file_system import fill_up, small_file_system
 MIB = 1 << 20
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 def test_a_fixed_disk_on_btrfs_never_runs_out_of_space(tmp_path, suffix):
     """It is overwritten in place. Dynamic disks are not, because they would lose checksums."""

@@ -55,7 +55,7 @@ def probe_of(fd, method):
     return probe
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 def test_probe_detects_a_frozen_file_system(mounted, method):
     fd = file_in(mounted)
     probe = probe_of(fd, method)
@@ -72,6 +72,7 @@ def test_probe_detects_a_frozen_file_system(mounted, method):
     os.close(fd)
 
 
+@pytest.mark.slow(after=1)
 def test_probe_can_be_created_while_frozen(mounted):
     fd = file_in(mounted)
     probe_of(fd, "io_uring").close()
@@ -83,6 +84,7 @@ def test_probe_can_be_created_while_frozen(mounted):
     os.close(fd)
 
 
+@pytest.mark.slow
 def test_each_probe_reports_its_own_file_system(tmp_path, method):
     with small_file_system(tmp_path) as one, small_file_system(tmp_path, "xfs") as other:
         fds = file_in(one), file_in(other)
@@ -95,7 +97,7 @@ def test_each_probe_reports_its_own_file_system(tmp_path, method):
             os.close(fd)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 async def test_frozen_writes_wait_in_threads_and_reads_continue(mounted, method):
     fd = file_in(mounted)
     probe_of(fd, method).close()
@@ -118,7 +120,7 @@ async def test_frozen_writes_wait_in_threads_and_reads_continue(mounted, method)
     assert (mounted / "disk.img").read_bytes()[:8192] == b"c" * 8192
 
 
-@pytest.mark.slow(after=3)
+@pytest.mark.slow
 async def test_writes_are_inline_again_after_a_thaw(mounted, method):
     fd = file_in(mounted)
     probe_of(fd, method).close()
@@ -131,6 +133,7 @@ async def test_writes_are_inline_again_after_a_thaw(mounted, method):
     await io.close()
 
 
+@pytest.mark.slow(after=1)
 def test_undetectable_freeze_is_logged_once(mounted, monkeypatch, caplog):
     monkeypatch.setattr(freeze, "io_uring_probe", refuse)
     subprocess.run(["mount", "-o", "remount,noatime", str(mounted)], check=True)
@@ -246,6 +249,7 @@ def test_bind_mounted_directory_is_not_watched(mounted):
         subprocess.run(["umount", "--lazy", str(given)], check=True)
 
 
+@pytest.mark.slow
 def test_an_overlay_is_not_watched(tmp_path):
     """It is the underlying file system that gets frozen."""
     with small_file_system(tmp_path) as mounted:

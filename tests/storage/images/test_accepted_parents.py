@@ -22,6 +22,7 @@ def chain(request, tmp_path):
     return parent, child
 
 
+@pytest.mark.slow
 def test_accept_parent_repairs_the_child_of_a_modified_parent(chain):
     """This corresponds to Set-VHD -IgnoreIdMismatch."""
     _, child = chain

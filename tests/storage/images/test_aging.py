@@ -41,6 +41,7 @@ def assert_has_only_the_last_file(image, sizes):
     assert read_image(image) == bytes((DAYS - 1) * FILE_BYTES) + b"x" * FILE_BYTES
 
 
+@pytest.mark.slow
 def test_daily_snapshots_do_not_make_a_vhdx_grow(image):
     sizes = []
     for day in range(DAYS):

@@ -49,6 +49,7 @@ def test_snapshot_with_a_user_created_child_cannot_be_deleted(image):
     assert list(image.parent.iterdir()) == [image]
 
 
+@pytest.mark.slow
 def test_children_next_to_other_configured_disks_are_found(image):
     """A disk's format comes from the config, even if its suffix suggests another."""
     change_snapshots("snapshot", [image], "one")
@@ -67,6 +68,7 @@ def test_children_next_to_other_configured_disks_are_found(image):
         DELETE.check(image, "one", ChildIndex(disks))
 
 
+@pytest.mark.slow
 async def test_image_is_not_restored_while_a_valid_child_depends_on_it(image):
     change_snapshots("snapshot", [image], "one")
     child = image.with_stem("lab")
@@ -81,6 +83,7 @@ async def test_image_is_not_restored_while_a_valid_child_depends_on_it(image):
     change_snapshots("restore", [image], "one")
 
 
+@pytest.mark.slow
 async def test_merge_is_rejected_if_another_image_needs_either_file(image):
     one, two, grandchild = (image.with_stem(stem) for stem in ("one", "two", "grandchild"))
     create_child(one, image)

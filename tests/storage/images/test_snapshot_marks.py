@@ -55,6 +55,7 @@ def test_snapshots_survive_chmod(tmp_path, suffix, bits, is_old):
     assert {path.stem for path in tmp_path.iterdir()} == {"data", "data@unrelated"}
 
 
+@pytest.mark.slow
 async def test_server_start_marks_the_snapshots_of_an_earlier_release(tmp_path):
     image = tmp_path / "data.img"
     for name in ("data", "data@home", "data@unrelated"):

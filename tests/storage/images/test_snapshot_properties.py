@@ -55,6 +55,7 @@ def test_provisioning_and_physical_sector_size_survive_every_snapshot_operation(
         assert seen(image) == (is_thin, physical_bytes), step
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 def test_thin_child_of_a_fixed_image_stays_thin(tmp_path, without_holes, suffix):
     """Such are the children of a golden image, and those that earlier releases made."""
@@ -65,6 +66,7 @@ def test_thin_child_of_a_fixed_image_stays_thin(tmp_path, without_holes, suffix)
     assert seen(child)[0]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 async def test_libvhdi_reads_a_child_that_stays_thick(tmp_path, without_holes, suffix):
     image = new_disk(tmp_path / f"data{suffix}", ImageKind.FIXED)

@@ -84,7 +84,7 @@ def without_modes(request, tmp_path, monkeypatch):
     yield tmp_path
 
 
-@pytest.mark.slow(after=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 def test_snapshots_work_on_a_file_system_without_permissions(without_modes, suffix):
     """The name alone identifies a snapshot, even if the image no longer descends from it."""
@@ -243,7 +243,7 @@ async def test_each_snapshot_in_a_chain_can_be_restored(dynamic_image):
     assert len(list(dynamic_image.parent.iterdir())) == 5  # each snapshot has a label
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 async def test_deleting_all_snapshots_merges_them_into_the_image(dynamic_image):
     os.chmod(dynamic_image, 0o640)
     await change(dynamic_image, b"first")
@@ -276,6 +276,7 @@ def test_link_error_names_the_snapshot_file(dynamic_image, monkeypatch):
     assert str(raised.value) == f"{snapshot_path(dynamic_image, 'one')}: Permission denied"
 
 
+@pytest.mark.slow
 async def test_failure_to_create_the_child_leaves_the_image_unchanged(dynamic_image, monkeypatch):
     await change(dynamic_image, b"first")
 
@@ -343,6 +344,7 @@ async def test_hard_link_left_by_a_crash_never_becomes_a_snapshot(dynamic_image)
     assert names(dynamic_image) == ["zero"]
 
 
+@pytest.mark.slow(after=1)
 async def test_failed_directory_sync_keeps_the_snapshot(dynamic_image, monkeypatch):
     """The new child already depends on it."""
     await change(dynamic_image, b"first")

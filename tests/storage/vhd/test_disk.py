@@ -105,6 +105,7 @@ async def test_disks_by_qemu_are_read_and_written(tmp_path, kind, force, size):
     run_tool(["qemu-img", "compare", "-f", "vpc", "-F", "raw", image, raw])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new", [new_fixed, new_dynamic], ids=["fixed", "dynamic"])
 async def test_our_disks_are_read_and_written_by_qemu(tmp_path, new):
     image, raw = put(tmp_path / "disk.vhd", new(SIZE)), tmp_path / "disk.raw"

@@ -161,6 +161,7 @@ BROKEN: list[Breakage] = [
 ]
 
 
+@pytest.mark.slow
 async def test_the_reason_is_reported(live, breaker):
     mode(0x08)(breaker)
     result = await judge(live, "mode-caching")
@@ -179,6 +180,7 @@ async def test_target_without_lun_0_is_a_warning(tmp_path):
     assert "Windows" in result.expected
 
 
+@pytest.mark.slow
 async def test_lun_that_windows_cannot_use_is_a_warning(live, breaker):
     luns(0, 1, 0x4100)(breaker)
     result = await judge(live, "luns")
@@ -201,6 +203,7 @@ async def test_unusual_block_size_is_a_warning(live, breaker):
     assert (result.verdict, result.seen) == (Verdict.WARN, "blocks of 1024 bytes")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("exponent", "verdict"), [(3, Verdict.PASS), (4, Verdict.WARN)])
 async def test_physical_sectors_above_4_kib_are_a_warning(live, breaker, exponent, verdict):
     breaker.answer(0x9E, lambda _, result: with_bytes(result, _13=exponent))

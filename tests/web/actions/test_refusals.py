@@ -135,6 +135,7 @@ async def test_choices_list_only_attachable_images(tmp_path):
         assert choices["targets"] == {TARGET: 0}
 
 
+@pytest.mark.slow
 async def test_free_previews_and_removes_the_registrations_of_a_node(tmp_path):
     async with serving_web_api(tmp_path, disks={"data": DISKS["data"]}) as page:
         peer = await page.live.log_in()

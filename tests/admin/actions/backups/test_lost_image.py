@@ -114,7 +114,7 @@ async def test_child_of_a_golden_image_is_restored_without_a_parent(tmp_path, lo
     assert seed(lab) == before
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("copies", "actions", "settings"),
     [

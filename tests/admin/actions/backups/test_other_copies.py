@@ -362,6 +362,7 @@ async def test_blank_backup_is_never_offered_in_place_of_the_real_disk(lab):
     assert (lab.image.read_bytes(), lab.seed) == (DATA, seed)
 
 
+@pytest.mark.slow
 async def test_existing_image_is_not_offered_the_identity_of_a_blank_disk(lab):
     lab.image.write_bytes(DATA)
     await lab.fill()

@@ -263,6 +263,7 @@ def test_a_limit_that_the_restored_image_has_outgrown_is_reported(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_the_manifest_cannot_set_other_keys_or_limit_a_raw_image(tmp_path):
     lab = Lab(tmp_path)
     lab.back_up()

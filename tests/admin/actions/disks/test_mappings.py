@@ -81,6 +81,7 @@ async def test_unmap_waits_for_a_write_in_flight(tmp_path):
         await asyncio.gather(write, return_exceptions=True)
 
 
+@pytest.mark.slow
 async def test_disks_return_to_their_luns_while_no_node_is_connected(tmp_path):
     file = tmp_path / "config.toml"
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path):

@@ -54,6 +54,7 @@ async def test_renamed_disk_keeps_its_identity_and_reservations(tmp_path):
     assert "already exists" in refused("rename", "data", "sql", "--config", config, status=2)
 
 
+@pytest.mark.slow
 async def test_rename_is_atomic_when_the_file_system_fills_up(tmp_path, monkeypatch):
     """Whichever sync fails, the name in the config keeps the identity and the reservations."""
     config_of(tmp_path, disks=DISKS)

@@ -170,6 +170,7 @@ async def test_dry_run_force_and_older_server_do_not_wait(lab):
     assert lab.notices.empty()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closes_during_first_ping", [False, True])
 async def test_restore_does_not_run_while_a_node_reconnects(
     lab, monkeypatch, closes_during_first_ping
@@ -191,6 +192,7 @@ async def test_restore_does_not_run_while_a_node_reconnects(
         assert (await restore)["error_kind"] == "in_use"
 
 
+@pytest.mark.slow
 async def test_restore_is_refused_if_a_node_responds_and_then_disconnects(lab, monkeypatch):
     async def respond_and_close(*_):
         lab.time_out()
@@ -201,6 +203,7 @@ async def test_restore_is_refused_if_a_node_responds_and_then_disconnects(lab, m
         assert (await lab.restore())["error_kind"] == "in_use"
 
 
+@pytest.mark.slow
 async def test_restore_is_refused_if_the_server_stops(lab, monkeypatch):
     monkeypatch.setattr(silent_sessions, "GRACE_S", 60)
     async with lab.serving():

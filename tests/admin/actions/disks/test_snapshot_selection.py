@@ -34,6 +34,7 @@ def snapshot_files(config):
     return sorted(file.name for file in config.parent.glob("[a-z]*@*"))
 
 
+@pytest.mark.slow
 async def test_snapshot_without_disks_covers_those_of_a_job_and_names_the_others(config):
     result = await change(config, "disk", "snapshot", "start")
     assert result["disks"] == ["quorum", "data"]

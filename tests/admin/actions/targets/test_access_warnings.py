@@ -24,6 +24,7 @@ async def warnings_of(directory, command, stdin=SECRET):
     return (await change(directory / "config.toml", *command.split(), stdin=stdin))["warnings"]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("command", ["deny node1", OWN_SECRET])
 async def test_short_name_of_an_unused_entry_warns_with_the_full_name(tmp_path, command):
     config_with(tmp_path, SHORT, REAL, f"{SHORT}0.corp.example")
@@ -32,6 +33,7 @@ async def test_short_name_of_an_unused_entry_warns_with_the_full_name(tmp_path, 
     assert await warnings_of(tmp_path, "deny node1.corp.example") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [REAL, "iqn.2026-11.example.test:node1.lab"])
 async def test_denied_or_connected_namesake_is_named(tmp_path, name):
     async with serving(config_with(tmp_path, SHORT), tmp_path) as live:
@@ -44,6 +46,7 @@ async def test_denied_or_connected_namesake_is_named(tmp_path, name):
         assert name in (await warnings_of(tmp_path, "deny node1"))[0]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("order", [1, -1], ids=["mutual first", "own secret first"])
 async def test_advice_for_a_missing_mutual_secret_lets_the_node_in(tmp_path, order):
     mutual = f"target change {TARGET} --chap-stdin --mutual-user server --mutual-stdin"

@@ -355,7 +355,7 @@ EXAMPLES = {
 }
 
 
-@pytest.mark.slow(after=len(EXAMPLES))
+@pytest.mark.slow(after=2)
 @pytest.mark.exhaustive(after=len(EXAMPLES) + 3)
 @pytest.mark.parametrize("case", [*EXAMPLES, *range(60)])
 async def test_next_login_does_what_the_command_said(lab, case):

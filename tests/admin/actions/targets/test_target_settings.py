@@ -35,6 +35,7 @@ def files_in(directory):
     return {path.name: path.read_bytes() for path in directory.glob("*config*")}
 
 
+@pytest.mark.slow
 async def test_initiators_and_secrets_change_in_one_step(tmp_path, monkeypatch):
     file, applied, apply = tmp_path / "config.toml", [], RunningConfig.change
     config = config_of(tmp_path, targets={TARGET: {"initiators": [NODE1]}})

@@ -239,6 +239,7 @@ def test_a_directory_must_be_writable_if_one_of_its_images_is_new(drive):
         list(debian_grants.lacking(named, needs))
 
 
+@pytest.mark.slow
 def test_a_directory_is_granted_before_its_image_whichever_is_named_first(drive):
     image = create(drive / "a.img", 0o600)
     drive.chmod(0o700)
@@ -246,6 +247,7 @@ def test_a_directory_is_granted_before_its_image_whichever_is_named_first(drive)
         assert [step.path for step in lacking_for(named)] == [drive, image]
 
 
+@pytest.mark.slow
 @needs(ACLS)
 def test_a_directory_of_iso_files_need_not_be_writable(drive):
     os.chown(drive, OTHER, OTHER)

@@ -198,6 +198,7 @@ def test_unrelated_command_warns_of_a_pending_path_instead_of_granting_it(machin
     assert SERVICE not in sddl_of(scripts)
 
 
+@pytest.mark.slow
 def test_link_that_the_service_could_have_made_is_not_followed(machine, tmp_path):
     (scripts := tmp_path / "scripts").mkdir()
     (link := machine.home / "disks").symlink_to(scripts)

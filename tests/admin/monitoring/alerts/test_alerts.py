@@ -67,6 +67,7 @@ async def run(alert):
     return done.stdout
 
 
+@pytest.mark.slow
 async def test_healthy_server_has_no_alerts(live):
     await live.log_in()
     assert await alerts(live) == []
@@ -119,6 +120,7 @@ async def test_full_file_system_raises_an_alert_until_space_is_freed(tmp_path):
             assert await alerts(live) == []
 
 
+@pytest.mark.slow
 async def test_low_space_raises_an_alert_unless_the_file_is_fully_allocated(live):
     disk = live.app._disks.by_name["disk"]
     await live.until(lambda: disk.available_bytes is not None)  # the next probe is in 10 s
@@ -130,6 +132,7 @@ async def test_low_space_raises_an_alert_unless_the_file_is_fully_allocated(live
     assert await alerts(live) == []
 
 
+@pytest.mark.slow
 @needs(HOLES)
 async def test_low_space_alert_is_raised_when_hosts_are_warned(tmp_path):
     disks = {"disk": {"path": "disk.img", "size": 64 * MIB, "space_warning": "1000 TiB"}}
@@ -139,6 +142,7 @@ async def test_low_space_alert_is_raised_when_hosts_are_warned(tmp_path):
         assert alert["kind"] == "disk_nearly_full"
 
 
+@pytest.mark.slow
 async def test_missing_disk_raises_an_alert(tmp_path):
     disks = {"disk": {"path": "missing.img"}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -204,6 +208,7 @@ async def test_two_writers_raise_an_alert_until_one_disconnects(live):
     assert await alerts(live) == []
 
 
+@pytest.mark.slow
 async def test_stale_registration_raises_an_alert_with_a_purge_command(live):
     peer = await live.log_in(isid=ISID)
     await reserve_out(peer, REGISTER, 0, 1)
@@ -256,6 +261,7 @@ async def test_invalid_initiator_name_gets_no_allow_command(tmp_path):
         assert alert["command"] is None
 
 
+@pytest.mark.slow
 async def test_missing_chap_secret_raises_an_alert_until_chap_is_disabled(tmp_path):
     (tmp_path / "secret").write_text("a-secret-of-16-b")
     chap = {"user": "host", "secret_file": "secret"}
@@ -272,6 +278,7 @@ async def test_missing_chap_secret_raises_an_alert_until_chap_is_disabled(tmp_pa
         assert await alerts(live) == []
 
 
+@pytest.mark.slow
 async def test_wrong_chap_secret_raises_an_alert_without_a_command(tmp_path):
     (tmp_path / "secret").write_text("a-secret-of-16-b")
     chap = {"user": "host", "secret_file": "secret"}
@@ -344,6 +351,7 @@ def test_alert_with_a_dedicated_event_is_not_logged_again():
     assert logged(change) == []
 
 
+@pytest.mark.slow
 async def test_return_of_a_lost_file_is_logged(live, tmp_path):
     """Its loss has a dedicated event."""
     live.allowed_error = "disk_file_lost"
@@ -363,6 +371,7 @@ async def test_return_of_a_lost_file_is_logged(live, tmp_path):
     assert (ended["kind"], ended["disk"]) == ("disk_file_lost", "disk")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 async def test_suggested_command_recovers_a_deleted_image(live, tmp_path):
     live.allowed_error = "disk_file_lost"

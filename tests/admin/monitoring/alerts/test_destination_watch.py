@@ -203,6 +203,7 @@ async def test_former_wwn_is_not_restored_if_another_disk_has_it(site):
         assert identities(live) == generated
 
 
+@pytest.mark.slow
 async def test_lost_identities_are_found_after_the_server_directory_has_moved(site):
     before = await site.lose_state()
     site.directory = site.directory.rename(site.directory.with_name("moved"))

@@ -75,6 +75,7 @@ async def test_reservation_of_all_registrants_needs_only_one_of_them(live):
     session.drop()
 
 
+@pytest.mark.slow
 async def test_denied_holder_is_critical_only_if_a_connected_path_cannot_write(live, tmp_path):
     targets = live.app.running.targets
     assert held_by_denied([HOLDER, "iqn.2026-11.lab.example:denied"], "first", targets, "") is None

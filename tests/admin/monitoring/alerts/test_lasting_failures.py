@@ -64,6 +64,7 @@ def test_check_reports_the_expiry_of_a_certificate(tmp_path, last_day, status, t
     assert f"own.pem: {text} on" in done.stderr
 
 
+@pytest.mark.slow
 async def test_web_ui_that_cannot_start_raises_an_alert(tmp_path, monkeypatch):
     monkeypatch.setattr(web_ui, "WEB_RETRY_S", 0)
     async with await asyncio.start_server(lambda *_: None, "127.0.0.1", 0) as other:

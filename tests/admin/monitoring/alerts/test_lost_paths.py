@@ -54,6 +54,7 @@ async def test_path_is_not_lost_while_another_session_uses_it(live):
     await other.logout()
 
 
+@pytest.mark.slow
 async def test_lost_path_expires(live, monkeypatch):
     await drop(live, await connect(live))
     monkeypatch.setattr(lost_paths, "KEPT_S", 0)
@@ -71,6 +72,7 @@ def test_paths_without_a_warning_are_evicted_first(monkeypatch):
     assert [path.initiator for path in paths.losses] == ["alert", "missing", "new"]
 
 
+@pytest.mark.slow
 async def test_ipxe_loses_no_paths(live):
     await drop(live, await connect(live, IPXE_ISID + bytes(2)))
     assert await lost(live) == []

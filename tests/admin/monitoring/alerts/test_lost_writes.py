@@ -105,6 +105,7 @@ async def test_changes_in_consecutive_updates_are_all_stored(start, tmp_path):
         await live.until(lambda: stored_losses(tmp_path) == [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reconnects", [True, False])
 async def test_alert_cleared_just_before_a_shutdown_stays_cleared(start, tmp_path, reconnects):
     async with start("first", killed=True) as live:
@@ -120,6 +121,7 @@ async def test_alert_cleared_just_before_a_shutdown_stays_cleared(start, tmp_pat
     assert stored_losses(tmp_path) == []
 
 
+@pytest.mark.slow
 async def test_loss_survives_a_shutdown_before_the_first_update(start, tmp_path, monkeypatch):
     async with start("first", killed=True) as live:
         await connect(live)

@@ -128,6 +128,7 @@ async def test_ipxe_raises_nothing(cluster):
     assert cluster.notified() == (0, 0)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("uses_both", [False, True], ids=["boot firmware", "two adapters"])
 async def test_a_new_address_replaces_only_a_silent_one(cluster, monkeypatch, uses_both):
     first = await cluster.connect(A)
@@ -206,6 +207,7 @@ async def test_host_with_two_paths_may_return_from_new_addresses(cluster):
     assert not any(loss.has_alert for loss in paths.losses.values())
 
 
+@pytest.mark.slow
 async def test_node_shares_a_disk_with_one_that_is_only_registered(cluster, monkeypatch):
     monkeypatch.setattr(redundancy, "GRACE_S", 3600)
     registrant = await cluster.connect(A)
@@ -292,6 +294,7 @@ async def test_nodes_may_start_in_any_order_after_a_restore(cluster, monkeypatch
         assert bool(cluster.alerts()) == is_expected
 
 
+@pytest.mark.slow
 async def test_alert_has_ended_for_lack_of_nodes_if_any_of_its_paths_is_off(cluster):
     losses = cluster.live.app._redundancy.paths.losses
     portal = cluster.live.app.running.portals[0].endpoint

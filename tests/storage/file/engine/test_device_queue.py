@@ -77,7 +77,7 @@ async def another_program(file):
     await asyncio.to_thread(os.fdatasync, file.fd)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("fill", [durable_writes, flush, another_program])
 async def test_a_full_queue_does_not_stall_the_event_loop(tmp_path, monkeypatch, fill):
     if fill is another_program:  # the others need no sampling
@@ -99,6 +99,7 @@ async def test_a_full_queue_does_not_stall_the_event_loop(tmp_path, monkeypatch,
         assert (await asyncio.gather(*work))[1] == b"a" * PAGE
 
 
+@pytest.mark.slow
 async def test_cache_misses_count_towards_the_queue(tmp_path):
     async with two_files(tmp_path) as (_, busy, other):
         other.read_blocking(0, PAGE)
@@ -109,6 +110,7 @@ async def test_cache_misses_count_towards_the_queue(tmp_path):
         assert other.read_now(0, into)
 
 
+@pytest.mark.slow
 async def test_a_partial_page_is_not_read_on_the_event_loop(tmp_path):
     async with two_files(tmp_path) as (outer, busy, other):
         with frozen(outer):

@@ -89,7 +89,7 @@ async def test_a_write_does_not_hide_a_truncation(tmp_path, io_engine):
     await asyncio.gather(file.close(), return_exceptions=True)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 async def test_a_full_file_system_fails_only_writes_that_need_space(tmp_path, io_engine):
     with small_file_system(tmp_path) as mounted:
         file = cold_file(mounted)
@@ -103,7 +103,7 @@ async def test_a_full_file_system_fails_only_writes_that_need_space(tmp_path, io
         await asyncio.gather(file.close(), return_exceptions=True)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("device", [False, True], ids=["file", "device"])
 async def test_a_write_to_a_bad_medium_fails_and_so_do_later_flushes(tmp_path, io_engine, device):
     """The medium is a loop device whose file cannot get more space."""
@@ -220,6 +220,7 @@ async def test_slow_durable_writes_use_group_commit(direct_file, monkeypatch):
         await write
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_statx", [True, False])
 async def test_a_data_journal_rules_out_direct_io(tmp_path, monkeypatch, has_statx):
     if has_statx:
@@ -237,6 +238,7 @@ async def test_a_data_journal_rules_out_direct_io(tmp_path, monkeypatch, has_sta
         await file.close()
 
 
+@pytest.mark.slow
 async def test_a_deep_queue_stops_submitting_writes_to_cached_pages_twice(direct_file, monkeypatch):
     monkeypatch.setattr(direct_io, "THREADS_PER_STORE", 0)  # every queue is deep
     attempts, submit = [], aio.AioContext.submit
@@ -259,6 +261,7 @@ async def test_a_buffered_write_waits_for_a_direct_one_in_its_folio(direct_file)
     assert direct.done()
 
 
+@pytest.mark.slow
 async def test_durable_writes_keep_a_cached_working_set(direct_file):
     direct_file.read_blocking(0, SIZE)
     into = memoryview(bytearray(PAGE))
@@ -290,6 +293,7 @@ async def test_a_direct_read_bypasses_the_cache_but_sees_dirty_data(direct_file,
     assert await submit_read(direct_file, MIB, 2 * PAGE) == b"b" * PAGE + b"a" * PAGE
 
 
+@pytest.mark.slow
 async def test_a_frozen_file_system_delays_no_other(tmp_path, io_engine):
     with small_file_system(tmp_path) as mounted:
         waiting, working = cold_file(mounted), cold_file(tmp_path)
@@ -347,6 +351,7 @@ async def test_a_durable_write_is_submitted_only_once_its_block_is_durable(tmp_p
         assert write.done()
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", ["child.vhd", "child.vhdx"])
 async def test_a_differencing_disk_submits_to_the_file_that_has_the_data(tmp_path, name):
     child = tmp_path / name

@@ -54,6 +54,7 @@ async def test_few_writes_of_a_log_need_a_thread(thin_file, monkeypatch, obstacl
     assert thin_file.read_blocking(0, SIZE) == (b"L" * MIB).ljust(SIZE, b"\0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pages", "new_pages"), [(2, 2), (7, 7), (4, 3)], ids=["even", "uneven", "overlapping"]
 )
@@ -68,12 +69,14 @@ async def test_few_commits_of_a_log_allocate_blocks(thin_file, pages, new_pages)
     assert allocations == 3  # the prepared range doubles each time
 
 
+@pytest.mark.slow
 async def test_only_a_long_run_is_filled_and_by_no_more_than_its_length(thin_file):
     await append(thin_file, 0, RUN - PAGE)
     await append(thin_file, MIB, MIB + RUN)
     assert allocated(thin_file) == [(0, RUN - PAGE), (MIB, MIB + 2 * RUN - PAGE)]
 
 
+@pytest.mark.slow
 async def test_data_ahead_is_neither_rewritten_nor_scanned(direct_file, monkeypatch):
     monkeypatch.setattr(LateCompletions, "prefers_thread", lambda self: True)
     with (
@@ -85,11 +88,13 @@ async def test_data_ahead_is_neither_rewritten_nor_scanned(direct_file, monkeypa
     fill.assert_not_called()
 
 
+@pytest.mark.slow(after=1)
 async def test_the_file_does_not_grow(thin_file):
     await append(thin_file, SIZE - RUN - PAGE, SIZE)
     assert thin_file.measure_blocking() == SIZE
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("is_seen", [True, False], ids=["reported", "reported as a hole"])
 async def test_unflushed_data_ahead_is_kept(thin_file, monkeypatch, is_seen):
     if not is_seen:
@@ -100,6 +105,7 @@ async def test_unflushed_data_ahead_is_kept(thin_file, monkeypatch, is_seen):
     assert thin_file.read_blocking(RUN, RUN) == expected
 
 
+@pytest.mark.slow
 async def test_every_other_write_waits_for_the_fill(thin_file, monkeypatch):
     """The fill is held between its read and its write, which would overwrite them."""
     loop, has_read, may_write = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
@@ -131,6 +137,7 @@ async def test_every_other_write_waits_for_the_fill(thin_file, monkeypatch):
     assert await submit_read(thin_file, end - PAGE, 5 * PAGE) == expected
 
 
+@pytest.mark.slow
 async def test_a_fill_that_finds_no_space_fails_no_write(thin_file):
     await append(thin_file, 0, RUN - PAGE)
     await thin_file.reserve(RUN - PAGE, PAGE)
@@ -140,6 +147,7 @@ async def test_a_fill_that_finds_no_space_fails_no_write(thin_file):
     assert thin_file.read_blocking(0, 2 * RUN) == b"L" * RUN + bytes(RUN)
 
 
+@pytest.mark.slow(after=1)
 async def test_a_write_fails_if_the_threads_end_during_its_fill(thin_file, monkeypatch):
     closed = mock.Mock(side_effect=StorageError(StorageFault.GONE, "closed"))
     with monkeypatch.context() as patch:
@@ -153,6 +161,7 @@ async def test_a_write_fails_if_the_threads_end_during_its_fill(thin_file, monke
     await thin_file.write(0, [b"b" * PAGE])  # nothing has stayed locked
 
 
+@pytest.mark.slow
 async def test_a_fill_does_not_hide_a_truncation(thin_file, monkeypatch):
     fill = SequentialWrites._evict_and_fill
 

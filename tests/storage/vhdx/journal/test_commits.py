@@ -94,6 +94,7 @@ async def test_power_cut_during_a_commit_leaves_the_old_or_the_new_page(steady_d
             assert await read(reopened(state, parent), 0, PAGE) in (fill(200, PAGE), DATA)
 
 
+@pytest.mark.slow
 async def test_idle_disk_commits_and_removes_its_journal(drive, monkeypatch):
     monkeypatch.setattr(commits, "INTERVAL_S", 0.01)
     async with drive.open() as disk:
@@ -155,6 +156,7 @@ async def test_journal_has_the_permissions_of_its_image(child):
         assert getattr(journal, key) == getattr(image, key)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     "obstruct",
     [
@@ -173,6 +175,7 @@ async def test_without_a_journal_writes_are_logged_immediately(child, obstruct):
         assert "child.vhdx" in disk.describe_route().fallbacks[-1]
 
 
+@pytest.mark.slow
 async def test_child_uses_no_journal_during_a_merge(child):
     async with open_pair(child, child.with_stem("parent"), read_only=False) as disk:
         await write(disk, 0, DATA)

@@ -65,6 +65,7 @@ async def test_acknowledged_write_survives_a_kill(drive, disk, write_on_route, j
     assert await after_kill(drive, MIB - 2 * PAGE, 3 * PAGE) == INHERITED + SECOND + INHERITED
 
 
+@pytest.mark.slow(after=1)
 @on_each_route
 async def test_failed_write_leaves_the_data_of_the_parent(drive, disk, write_on_route):
     drive.image.fail = FAILURE

@@ -41,6 +41,7 @@ def test_record_does_not_depend_on_how_the_data_is_split(split):
     assert records.written(0, 0, [data[:split], data[split:]]) == records.written(0, 0, [data])
 
 
+@pytest.mark.slow
 async def test_reader_sees_the_writes_without_changing_anything(killed):
     before = killed.read_bytes()
     assert await state_of(killed, read_only=True) == (WRITTEN, False)
@@ -65,6 +66,7 @@ async def test_child_of_a_killed_image_inherits_its_writes(killed):
     assert await state_of(grandchild) == (WRITTEN, False)
 
 
+@pytest.mark.slow
 async def test_snapshot_includes_the_writes(killed):
     snapshot = await asyncio.to_thread(take_snapshot, killed, "one")
     assert not journal_path(killed).exists()
@@ -83,6 +85,7 @@ async def test_restoring_drops_the_writes_and_deleting_keeps_them(child, change,
     assert await state_of(child) == (expected, False)
 
 
+@pytest.mark.slow
 async def test_journal_is_not_applied_after_another_program_has_written(child):
     async with open_image(child, read_only=False) as disk:  # so that the pages stay in the file
         for block in (0, 1):
@@ -151,6 +154,7 @@ async def test_forged_records_cannot_expose_or_overwrite_the_structures(killed):
     assert await state_of(killed) == (INHERITED, True)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("make", [os.mkdir, os.mkfifo, lambda path: path.symlink_to("parent.vhdx")])
 def test_image_does_not_open_without_its_journal(child, make):
     make(journal_path(child))

@@ -52,6 +52,7 @@ async def first_page(disk):
     return await read(disk, 0, PAGE), disk.has_lost_writes
 
 
+@pytest.mark.slow
 async def test_impossible_record_is_reported_and_spares_the_others(killed):
     at, other_at = killed.offsets
     content = killed.drive.image.content
@@ -72,6 +73,7 @@ async def test_impossible_record_is_reported_and_spares_the_others(killed):
         assert await read(disk, MIB, PAGE) == INHERITED, name
 
 
+@pytest.mark.slow
 async def test_block_in_the_bat_is_recovered_only_at_its_own_place(killed):
     killed.recover(killed.written(0, FIRST), read_only=False)
     disk = killed.recover(records.written(PAGE, killed.offsets[1] + PAGE, [ZEROES]))
@@ -92,6 +94,7 @@ async def test_last_record_of_a_page_decides(killed):
     assert await first_page(killed.recover(matching, different)) == (INHERITED, True)
 
 
+@pytest.mark.slow
 async def test_only_an_unfinished_rewrite_of_this_image_repairs_a_page(killed):
     torn, rewrite = killed.written(0, ZEROES), killed.rewriting(0, SECOND)
     assert await first_page(killed.recover(torn, rewrite)) == (SECOND, False)
