@@ -1,4 +1,4 @@
-"""When each job ran, and when it is due. `monitoring.last_backups` has the results of backups."""
+"""When each job ran, and when it is due. For the results of backups, see `alerts.last_backups`."""
 
 import datetime
 import time
