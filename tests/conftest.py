@@ -28,7 +28,12 @@ from pyiscsi_target.storage.file.freeze import probe
 from pyiscsi_target.util.event_loop import PollingEventLoop
 from scripts.deletion import delete_tree
 from tests.support.ceph.cluster import running_ceph
-from tests.support.collection import OnlyQuickTests, SharedCompilation, require_none_hidden
+from tests.support.collection import (
+    QUICK_TIER,
+    OnlyQuickTests,
+    SharedCompilation,
+    require_none_hidden,
+)
 from tests.support.frontends.advice import checking_advice
 from tests.support.surroundings.fixed_machine import fix_machine
 from tests.support.system.capabilities import CANNOT, HOLES
@@ -39,7 +44,6 @@ from tests.support.system.tuning import tune_process
 
 # With eight processes, the most that `make test` starts, the files of a run stay below 2 GB.
 QUICK_TEST_SPACE_BYTES = 200 << 20
-QUICK_TIER = "not slow and not hosts"
 _IS_DEFAULT_TIER = pytest.StashKey[bool]()
 _WAS_SKIPPED = pytest.StashKey[bool]()
 

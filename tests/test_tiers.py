@@ -1,10 +1,12 @@
 """Which tests pytest selects by default, and which it skips."""
 
+import re
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support.collection import QUICK_TIER
 from tests.support.servers.server import ROOT
 from tests.support.system.process import run_tool
 
@@ -29,6 +31,31 @@ def test_only_the_quick_tier_runs_without_a_selection(tmp_path, monkeypatch, sel
     output = run_tool([*command, *selection.split()]).stdout
     assert ("::test_slow" in output) == bool(selection)
     assert ("only the quick tier" in output) == (not selection)
+
+
+def collect(directory, selection, **files):
+    for name, text in files.items():
+        (directory / f"{name}.py").write_text(f"import pytest\n{text}")
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "--rootdir", directory]
+    command += ["-c", ROOT / "pyproject.toml", "-p", "tests.conftest", "-m", selection, directory]
+    return run_tool(command, check=False, env={"PYTHONPATH": str(ROOT)})
+
+
+@pytest.mark.slow
+def test_quick_tier_imports_no_slow_file_and_keeps_the_first_cases(tmp_path):
+    browser = "pytestmark = [pytest.mark.timeout(1), pytest.mark.slow]\nimport not_installed"
+    variants = "@pytest.mark.slow(after=1)\n@pytest.mark.parametrize('n', 'ab')\ndef test_n(n): ..."
+    done = collect(tmp_path, QUICK_TIER, test_browser=browser, test_variants=variants)
+    assert done.returncode == 0, done.stdout
+    assert re.findall(r"::(\S+)", done.stdout) == ["test_n[a]"]
+
+
+@pytest.mark.slow
+def test_collecting_all_tiers_fails_if_a_quick_test_is_hidden(tmp_path):
+    overridden = "pytestmark = pytest.mark.slow\npytestmark = []\ndef test_quick(): pass"
+    done = collect(tmp_path, "slow", test_overridden=overridden)
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR
+    assert "test_overridden.py::test_quick" in done.stderr
 
 
 WITH_CAPABILITIES = """

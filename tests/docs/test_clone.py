@@ -59,3 +59,17 @@ def test_make_completes_a_virtual_environment_without_pip(tmp_path):
     run_tool([sys.executable, "-m", "venv", "--without-pip", tmp_path / ".venv"])
     planned = run_tool(["make", "--dry-run", "--directory", tmp_path, "serve"]).stdout
     assert "-m venv .venv" in planned
+
+
+@pytest.mark.parametrize(
+    ("arguments", "installs_all"), [("", False), ("tests/scsi -k unmap", False), ("-m slow", True)]
+)
+def test_make_test_installs_the_packages_of_slow_tests_only_for_them(
+    tmp_path, arguments, installs_all
+):
+    for name in ("Makefile", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path)
+    command = ["make", "--dry-run", "--directory", tmp_path, "test", f"ARGS={arguments}"]
+    planned = run_tool(command).stdout
+    assert ("'.[test]'" in planned) == installs_all
+    assert ("quick_requirements" in planned) != installs_all

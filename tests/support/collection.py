@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+QUICK_TIER = "not slow and not hosts"
 _SLOW_FILE = re.compile(
     r"^pytestmark = (\[[^\]]*)?pytest\.mark\.(slow|exhaustive|external|hosts)\b", re.MULTILINE
 )
