@@ -246,9 +246,11 @@ async def test_deny_warns_of_a_write_that_is_still_running(tmp_path, monkeypatch
 
 
 @pytest.mark.slow(after=1)
-@pytest.mark.parametrize("name", [f"{NODE_2};", f"InitiatorName={NODE_2}"])
-async def test_denied_name_that_tidying_would_change_is_not_saved(tmp_path, name):
-    path, correction = tmp_path / "config.toml", f" to {NODE_2} "
+@pytest.mark.parametrize(
+    ("name", "correction"), [(f"InitiatorName={NODE_2}", "'initiatorname='"), (f"{NODE_2};", "';'")]
+)
+async def test_denied_name_that_tidying_would_change_is_not_saved(tmp_path, name, correction):
+    path = tmp_path / "config.toml"
     targets = {TARGET: {"initiators": [NODE_1]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         await discover(live, name)
@@ -262,6 +264,7 @@ async def test_denied_name_that_tidying_would_change_is_not_saved(tmp_path, name
 
         (alert,) = (await asyncio.to_thread(ask, tmp_path / "state", "status"))["alerts"]
         assert correction in alert["remedy"]
+        assert correction in (await command("status", path)).stdout  # which abbreviates names
         assert [remedy["action"] for remedy in alert["actions"]] == ["dismiss"]
 
         pasted = await command("allow", path, name, "--dry-run")

@@ -60,9 +60,14 @@ def name_correction(initiator: str) -> str | None:
         return f"Change the initiator name on that host: it {error}."
     if len(names) > 1:
         return "Change the initiator name on that host: it contains several names."
-    if tidy_name != initiator.lower():
-        return f"Change the initiator name on that host from {initiator} to {tidy_name} and retry."
-    return None
+    if tidy_name == initiator.lower():
+        return None
+    # Alerts are shown with abbreviated names, so the correction cannot be a full name.
+    before, is_found, after = initiator.lower().partition(tidy_name)
+    if not is_found:
+        return "Retype the initiator name on that host: it has invisible or lookalike characters."
+    extra_text = " and ".join(repr(text) for text in (before, after) if text)
+    return f"Remove {extra_text} from the initiator name on that host, and retry."
 
 
 class DeniedLogins:

@@ -115,10 +115,10 @@ def test_repeated_denial_moves_to_the_end_of_the_list():
 @pytest.mark.parametrize(
     ("name", "fact"),
     [
-        (f"initiatorname={UNKNOWN}", f"to {UNKNOWN} "),
-        (f'"{UNKNOWN}"', f"to {UNKNOWN} "),
-        (f"{UNKNOWN};", f"to {UNKNOWN} "),
-        (f"{UNKNOWN}\N{FULLWIDTH DIGIT ONE}", f"to {UNKNOWN}1 "),
+        (f"initiatorname={UNKNOWN}", " 'initiatorname=' "),
+        (f'"{UNKNOWN}"', """ '"' and '"' """),
+        (f"{UNKNOWN};", " ';' "),
+        (f"{UNKNOWN}\N{FULLWIDTH DIGIT ONE}", "lookalike"),
         (f"{UNKNOWN};{OTHER}", "several names"),
         ("initiatorname=", "not an iSCSI name"),
         ("iqn.*", "not a valid iSCSI name"),
