@@ -82,7 +82,7 @@ class DiskPlan:
     """Those whose path no longer leads to a working, open file."""
     exchanged: tuple[ServedDisk, ...]
     """Those that initiators see as a different disk afterwards."""
-    released: tuple[ServedDisk, ...]
+    opened_from_offline: tuple[ServedDisk, ...]
     """Those that were closed because they are offline, and that a rollback closes again."""
 
     # What the operator is warned of
@@ -117,7 +117,7 @@ def plan_disk_changes(
     """Return what applying `config` would do to the served disks.
 
     A disk whose file was replaced or has failed is reopened for that reason only if it is
-    `selected`. An action selects the disks that it is about, and `reload` all of them, with None.
+    `selected`. An action selects the disks that it is about. `reload` passes None, for all disks.
     """
     served = disks.by_name
     offline = config.offline_disks
@@ -140,7 +140,9 @@ def plan_disk_changes(
     left_failed = [disk for disk in kept if verdicts[disk] is _Verdict.LEAVE_FAILED]
     changed_online = [disk for disk in not_reopened if disk.config != config.disks[disk.name]]
 
-    new_files, exchanged, released = set(), [], []
+    new_files = set()
+    exchanged = []
+    opened_from_offline = []
     for disk in reopened:
         after = config.disks[disk.name]
         is_new_file = _gets_new_file(disk, verdicts[disk])
@@ -149,7 +151,7 @@ def plan_disk_changes(
         if replaces(disk.config, after, is_new_file=is_new_file):
             exchanged.append(disk)
         if _is_closed_but_needed(disk, after, stays_offline=disk.name in offline):
-            released.append(disk)
+            opened_from_offline.append(disk)
     failed_and_reopened = [disk for disk in reopened if disk.has_failed]
 
     return DiskPlan(
@@ -164,7 +166,7 @@ def plan_disk_changes(
         to_expand=tuple(disk for disk in kept if disk.was_extended or _is_too_small(disk)),
         new_files=frozenset(new_files),
         exchanged=tuple(exchanged),
-        released=tuple(released),
+        opened_from_offline=tuple(opened_from_offline),
         abandoned=tuple(disk for disk in removed if disk.is_file_lost),
         superseded=tuple(disk for disk in reopened if _has_only_current_copy(disk)),
         failed=(*failed_and_reopened, *reopened_afterwards),
@@ -183,7 +185,7 @@ def _is_closed_but_needed(disk: ServedDisk, after: DiskConfig, *, stays_offline:
 
 
 def _gets_new_file(disk: ServedDisk, verdict: _Verdict) -> bool:
-    """Return whether reopening the disk gives up a file that could not be opened again."""
+    """Return whether the open file was replaced or has failed, so a rollback cannot reopen it."""
     if verdict is _Verdict.OPEN_OFFLINE:  # it has no open file
         return False
     return disk.is_replaced or disk.has_failed

@@ -9,7 +9,7 @@
   reopen_failed   opens the disks whose file has failed or is missing
   grow            expands disks
 
-A disk is quiesced from before it is closed until the switch, so that its commands only wait.
+A disk is quiesced from before it is closed until the switch, so its commands wait and never fail.
 
 Closing a disk that has lost a file, or its access to one, cannot be rolled back. Such a disk is
 therefore closed last, and only if it is removed or its new config opens.
@@ -250,7 +250,10 @@ class DiskChanges:
                 self._still_missing.append(disk)
 
     def _is_moved_while_not_ready(self, disk: ServedDisk) -> bool:
-        """Such a disk has nothing to lose, so its new path is accepted before it is restored."""
+        """Return whether a disk that is not ready gets a new path.
+
+        It has nothing to lose, so that path may be missing until a backup is restored there.
+        """
         if disk.why_not_ready is None or not disk.config.is_backed_up:
             return False
         return disk.config.path != self._config.disks[disk.name].path
@@ -284,7 +287,7 @@ class DiskChanges:
             await disk.close()
         for disk in self._closed:
             await self._close(disk)
-        for disk in self.plan.released:
+        for disk in self.plan.opened_from_offline:
             release(disk)
         for disk, former in self._closed.items():
             disk.configure(former.config, former.full_config)

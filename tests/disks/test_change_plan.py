@@ -90,10 +90,10 @@ def test_offline_disk_is_opened_only_to_go_online_or_to_be_changed():
     disk = Disk()
     release(disk)
     assert not outcome(disk, offline={"data"})
-    assert outcome(disk, NO_CACHE, offline={"data"}) == {"reopened", "released"}
-    assert outcome(disk) == {"reopened", "released"}
+    assert outcome(disk, NO_CACHE, offline={"data"}) == {"reopened", "opened_from_offline"}
+    assert outcome(disk) == {"reopened", "opened_from_offline"}
     disk.is_replaced = True
-    assert outcome(disk, selected=["other"]) == {"reopened", "released"}
+    assert outcome(disk, selected=["other"]) == {"reopened", "opened_from_offline"}
 
 
 def test_only_a_deleted_writable_image_is_superseded():

@@ -217,7 +217,7 @@ def examine(
 ) -> Survivor:
     """Return the survivor with the first doubt about it, if any. Blocking, and changes nothing.
 
-    It must open, it must be the disk's own file, and it must not be behind the disk's newest copy.
+    It must open, be the disk's own file, and be neither older nor smaller than its newest copy.
     Without `progress`, no data is read, so an old image may go unnoticed.
     """
     path = survivor.path

@@ -12,14 +12,14 @@ that of the backed-up disk.
     ----------------------------------------------  ------------------------  ------------
     both disks have the same identity, or the       restored                  restored
       backup records none
-    the configured disk has never been served, and  restored, and adopted:    the same
-      gets a new image (`yields_identity`)          NEVER_SERVED
+    the configured disk has never been served, and  restored, and adopted:    restored, and
+      gets a new image (`yields_identity`)          NEVER_SERVED              adopted
     the configured disk was created empty in place  restored, and adopted:    restored
       of the backed-up disk, and the user has       BEGAN_EMPTY
       specified that very backup
-    the same, but the user has specified only a     rejected: specify it      restored
-      destination
-    the backed-up disk may be a blank one that was  rejected: restore a copy  restored
+    it was created empty like that, but the user    rejected: specify the     restored
+      has specified only a destination              backup
+    the backed-up disk may be a blank one that was  rejected: use --as-copy   restored
       served in place of the configured disk
     the identities differ for any other reason      rejected                  restored
 """

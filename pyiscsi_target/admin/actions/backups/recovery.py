@@ -3,7 +3,8 @@
 1. The caller makes a `Plan`, which has the newest copy of each disk that is not known to be damaged
    (`recovery_plan`).
 2. Each copy is verified while it is written to a temporary directory inside its final one. If that
-   reveals damage, the plan is made again, and the copies that it still has are not written twice.
+   reveals damage, the plan is made again, and reuses the copies that are already written. The web
+   UI stops instead if its preview has shown that copy as good.
 3. One edit of the config adds everything (`recovery_additions`), so a recovery that is interrupted
    has added nothing and can be repeated.
 """

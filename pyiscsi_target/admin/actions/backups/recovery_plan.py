@@ -1,7 +1,8 @@
 """The plan of a recovery: which copy each disk comes from, and where it is written.
 
 The candidates are the copies of one disk, newest first (`backup.restore.selection`). A copy counts
-as intact until reading it shows otherwise, and then the plan is made again. The first row that
+as intact until reading it shows otherwise, and then the plan is made again. That holds even if an
+earlier verification has recorded damage, because reading may recover the data. The first row that
 applies decides:
 
     situation                                             the copy that is used
@@ -9,11 +10,12 @@ applies decides:
     in the web UI, an intact copy has no recorded damage  the first such copy
     a copy is intact                                      the first such copy
     without --damaged                                     none
-    a copy may have any data                              the first such copy, despite its damage
+    a copy is not known to have lost all of its data      the first such copy, despite its damage
     otherwise                                             none
 
 A disk of a lost server may keep an image that has survived instead (`backup.restore.decision`).
-A disk that is still in the config needs no `Plan`: `restore_existing` reads its copies in turn.
+A disk that is still in the config needs no `Plan`. `restore_existing` reads its copies before it
+chooses, and then follows the same table without its first row.
 """
 
 import os
