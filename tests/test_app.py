@@ -79,7 +79,6 @@ async def assert_can_start(tmp_path):
         assert (await live.log_in()).finished
 
 
-@pytest.mark.slow
 async def test_damaged_or_newer_state_prevents_startup(tmp_path):
     """Otherwise disks would get new identities or outdated reservations."""
     async with serving(config_of(tmp_path), tmp_path):
@@ -198,7 +197,6 @@ async def test_many_sighups_do_not_block_other_requests(tmp_path):
         assert len(live.events("reloaded")) == 1
 
 
-@pytest.mark.slow
 async def test_sighup_stays_ignored_under_nohup(tmp_path, monkeypatch):
     monkeypatch.setattr(stop_request, "_has_terminal", lambda: True)  # SIGHUP would stop the server
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)

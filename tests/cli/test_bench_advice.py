@@ -21,7 +21,6 @@ def url_of(live, lun):
     return f"iscsi://{Portal(*live.address())}/{TARGET}/{lun}"
 
 
-@pytest.mark.slow
 async def test_each_disk_of_a_comparison_gets_its_own_overwrite(tmp_path, monkeypatch):
     monkeypatch.setattr(bench, "LOADS", [load for load in LOADS if load.writes][:1])
     async with serving(config_of(tmp_path, disks={"a": RAM, "b": RAM}), tmp_path) as live:
@@ -37,7 +36,7 @@ async def test_each_disk_of_a_comparison_gets_its_own_overwrite(tmp_path, monkey
     assert "takes one value" not in result.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("kind", "options"),
     [(ReservationType.EXCLUSIVE_ACCESS, []), (ReservationType.WRITE_EXCLUSIVE, ["--allow-writes"])],

@@ -302,7 +302,6 @@ async def test_misspelled_path_creates_no_empty_disk(tmp_path, path):
     assert [file.name for file in full.parent.iterdir()] == ["data.img"]
 
 
-@pytest.mark.slow
 async def test_similar_name_is_accepted_if_it_belongs_to_another_disk(tmp_path):
     (tmp_path / "data.img").write_bytes(bytes(MIB))
     disks = {"a": {"path": "data.img"}, "b": {"path": "Data.img", "size": MIB}}

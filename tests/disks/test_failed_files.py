@@ -73,7 +73,7 @@ async def assert_works_again(session):
 
 
 @pytest.mark.exhaustive(after=1)
-@pytest.mark.slow
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", ["usb.vhdx", "usb.img"])
 async def test_remounted_drive_blocks_no_change_and_is_reopened_on_request(tmp_path, name):
     file = tmp_path / "config.toml"

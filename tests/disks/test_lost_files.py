@@ -219,7 +219,7 @@ async def test_rescued_parent_survives_a_power_failure(tmp_path):
 # False alerts
 
 
-@pytest.mark.slow
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("name", "code"), [("image", errno.EAGAIN), ("one", errno.EIO)])
 async def test_file_that_cannot_be_examined_has_no_alert_and_stays_open(
     tmp_path, monkeypatch, name, code

@@ -227,7 +227,6 @@ async def test_image_that_was_moved_over_another_is_returned_first(tmp_path):
     assert await data_in(tmp_path / "a.img") == DATA
 
 
-@pytest.mark.slow
 async def test_shared_image_is_copied_once_stays_locked_and_keeps_its_overlay(tmp_path):
     lab, golden = Chain(tmp_path), tmp_path / "golden.vhdx"
     done("create", golden, "--size", "4MiB")
@@ -291,7 +290,6 @@ async def test_stop_waits_for_a_rescue_whose_command_has_ended(tmp_path, monkeyp
     assert await chain.stored() == DATA
 
 
-@pytest.mark.slow
 async def test_copy_does_not_take_the_reserve_of_the_disks(tmp_path, monkeypatch):
     chain = Chain(tmp_path, "img")
     usage = shutil.disk_usage(tmp_path)._replace(total=100 * MIB, free=10 * MIB)
@@ -318,7 +316,7 @@ def require_visible_reserve(image):
             pytest.skip("this file system does not tell reserved space from data")
 
 
-@pytest.mark.slow
+@pytest.mark.slow(after=6)
 @pytest.mark.parametrize("obstacle", [None, "no FIEMAP", "full drive", "quota"])
 @pytest.mark.parametrize("suffix", ["img", "vhdx"])
 async def test_reserved_space_is_kept_if_it_fits(tmp_path, monkeypatch, suffix, obstacle):

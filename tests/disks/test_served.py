@@ -154,7 +154,6 @@ async def test_a_disk_that_cannot_be_opened_does_not_stop_others(tmp_path, damag
         assert live.app.disks_not_ready() == {}
 
 
-@pytest.mark.slow
 async def test_unexpected_open_error_affects_only_that_disk(tmp_path, monkeypatch):
     """An image file may contain anything."""
 
@@ -635,7 +634,6 @@ async def test_lost_writers_are_collected_from_every_disk_that_has_a_write_cache
         assert served.lost_writers == {"user-of-first", "user-of-second"}
 
 
-@pytest.mark.slow
 async def test_opening_on_request_does_not_fail_on_the_lock_of_a_running_retry(
     tmp_path, monkeypatch
 ):

@@ -100,7 +100,6 @@ async def begin(peer, store, lba, letter):
     return tag
 
 
-@pytest.mark.slow
 async def test_queued_writes_of_a_dead_path_must_be_retried(tmp_path, monkeypatch):
     """Some of its writes have started, and later writes to those blocks wait for them. The live
     path answers pings, so its writes wait instead of failing.

@@ -231,7 +231,6 @@ async def test_a_backup_survives_a_snapshot(tmp_path):
             assert await gate.read() == {"raw": DATA}
 
 
-@pytest.mark.slow
 async def test_disconnecting_ends_the_backup_immediately(tmp_path):
     """This holds even while the server waits for the disk. Until then, no other backup starts."""
     (tmp_path / "disk.img").write_bytes(DATA)

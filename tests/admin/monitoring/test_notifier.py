@@ -81,7 +81,6 @@ async def test_notify_sends_a_test_notification(tmp_path):
     assert str(tmp_path) not in str(Cleaner(tmp_path / "config.toml").config())
 
 
-@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("program", "name"), [("my tools/alert", "my tools/alert"), ("curl https://secret", "curl")]
 )

@@ -63,7 +63,6 @@ async def test_list_points_out_a_hidden_setting_until_it_is_set_again(tmp_path):
     assert not any(one["warning"] for one in (await listed("target", file))[TARGET]["initiators"])
 
 
-@pytest.mark.slow
 async def test_deny_uses_the_address_of_a_session(tmp_path):
     file = tmp_path / "config.toml"
     async with serving(config_with(tmp_path, NODE, NETWORK, "127.0.0.0/8"), tmp_path) as live:

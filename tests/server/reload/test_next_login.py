@@ -193,7 +193,6 @@ async def test_the_alert_for_a_digest_clears_when_the_setting_is_reverted(tmp_pa
         assert not await cluster.alerts("initiator_refused")
 
 
-@pytest.mark.slow
 async def test_a_denied_address_can_be_dismissed_but_not_allowed(tmp_path):
     async with cluster_in(tmp_path) as cluster:
         await change(cluster.file, "portal", "disable", A, "--force")

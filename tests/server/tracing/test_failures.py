@@ -100,7 +100,6 @@ async def test_commands_without_a_response_are_recorded(live):
     assert found == [("READ(16)", "NO RESPONSE", 1), ("WRITE(16)", "NO RESPONSE", 1)]
 
 
-@pytest.mark.slow
 async def test_repeats_share_a_row_but_different_pages_do_not(live):
     peer = await live.log_in()
     for number in range(3):

@@ -249,7 +249,6 @@ def test_bind_mounted_directory_is_not_watched(mounted):
         subprocess.run(["umount", "--lazy", str(given)], check=True)
 
 
-@pytest.mark.slow
 def test_an_overlay_is_not_watched(tmp_path):
     """It is the underlying file system that gets frozen."""
     with small_file_system(tmp_path) as mounted:

@@ -2,8 +2,6 @@
 
 from dataclasses import replace
 
-import pytest
-
 from pyiscsi_target.scsi.reservations import Change, ServiceAction, State
 from pyiscsi_target.scsi.sense import invalid_cdb_field
 from pyiscsi_target.scsi.task import Result
@@ -132,7 +130,6 @@ async def test_errors_name_the_node_and_the_request(live, breaker):
     assert result.expected.endswith("70795661h"), "the key of node 1"
 
 
-@pytest.mark.slow
 async def test_aptpl_check_passes_without_report_capabilities(live, breaker):
     breaker.answer(PR_IN, illegal_request, when=lambda task: task.cdb[1] == REPORT_CAPABILITIES)
     result = await judge(live, "aptpl")

@@ -203,7 +203,6 @@ async def test_restore_is_refused_if_a_node_responds_and_then_disconnects(lab, m
         assert (await lab.restore())["error_kind"] == "in_use"
 
 
-@pytest.mark.slow
 async def test_restore_is_refused_if_the_server_stops(lab, monkeypatch):
     monkeypatch.setattr(silent_sessions, "GRACE_S", 60)
     async with lab.serving():

@@ -47,7 +47,6 @@ async def test_failing_flushes_are_an_alert_that_does_not_expire(tmp_path, monke
         assert status["disks"][0]["problem"] == "every flush fails"
 
 
-@pytest.mark.slow
 async def test_io_errors_are_an_alert_for_a_while(tmp_path, monkeypatch):
     async with serving(config_of(tmp_path), tmp_path) as live:
         unit = live.app._units["disk"]
@@ -154,7 +153,6 @@ async def test_disks_in_one_missing_directory_are_one_entry(tmp_path):
     assert [one["disk"] for one in status["summary"]] == [None, "junk"]
 
 
-@pytest.mark.slow
 async def test_denied_initiator_is_one_entry_and_stays_dismissed(tmp_path):
     async def denied(source):
         with pytest.raises(LoginRefused):

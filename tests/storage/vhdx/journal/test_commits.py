@@ -156,7 +156,7 @@ async def test_journal_has_the_permissions_of_its_image(child):
         assert getattr(journal, key) == getattr(image, key)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize(
     "obstruct",
     [
