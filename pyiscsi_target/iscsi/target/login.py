@@ -422,7 +422,8 @@ class TargetLogin:
 
 def _check_name(key: str, name: str) -> None:
     if len(name.encode()) > NAME_LENGTH or not name.isprintable() or {" ", ","} & {*name}:
-        raise ProtocolError(f"{key} is not an iSCSI name")
+        why = "it is too long, or has a space, a comma or a control character"
+        raise ProtocolError(f"{key} is not an iSCSI name: {why}")
 
 
 def _check_lengths(keys: dict[str, str]) -> None:
