@@ -79,6 +79,7 @@ async def assert_can_start(tmp_path):
         assert (await live.log_in()).finished
 
 
+@pytest.mark.slow
 async def test_damaged_or_newer_state_prevents_startup(tmp_path):
     """Otherwise disks would get new identities or outdated reservations."""
     async with serving(config_of(tmp_path), tmp_path):
@@ -550,6 +551,7 @@ async def test_no_secret_is_logged(tmp_path, with_chap):
             assert encoded not in everything
 
 
+@pytest.mark.slow
 async def test_failed_logins_are_logged(tmp_path, with_chap):
     async with serving(config_of(tmp_path, targets={TARGET: with_chap}), tmp_path) as live:
         with pytest.raises(LoginRefused):
@@ -594,6 +596,7 @@ async def test_low_space_raises_one_unit_attention(tmp_path, monkeypatch):
         assert not (await peer.command(bytes(6))).status
 
 
+@pytest.mark.slow
 async def test_a_served_file_that_was_moved_is_logged(tmp_path, monkeypatch):
     """Hosts still write to the moved file, so the operator must know."""
     monkeypatch.setattr(disk_watch, "WATCH_INTERVAL_S", 0.001)
@@ -614,6 +617,7 @@ async def test_a_served_file_that_was_moved_is_logged(tmp_path, monkeypatch):
             await live.until(lambda: not live.app._disks.by_name["disk"].is_file_lost)
 
 
+@pytest.mark.slow
 async def test_the_port_opens_only_when_logins_work(tmp_path):
     app = Application(config_of(tmp_path), tmp_path)
     starting = asyncio.create_task(app.start())

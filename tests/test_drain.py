@@ -14,6 +14,7 @@ from pyiscsi_target.storage.open import open_image
 from tests.support.servers.live import MIB, config_of, serving
 
 
+@pytest.mark.slow
 async def test_second_signal_ends_the_wait_for_initiators(tmp_path, monkeypatch):
     monkeypatch.setattr(stop_request, "REPEAT_S", 0)
     async with serving(config_of(tmp_path, server={"drain_timeout_s": 600}), tmp_path) as live:

@@ -159,6 +159,7 @@ async def test_a_cancelled_block_unlocks_its_disks(tmp_path, rounds):
         await use(target)
 
 
+@pytest.mark.slow
 async def test_a_config_file_is_served(tmp_path):
     config = tmp_path / "config.toml"
     config.write_text("""

@@ -116,6 +116,7 @@ def test_result_chart_and_preview_count_whole_blocks(tmp_path, bound_of):
     assert charted_bytes(lab) == pytest.approx(length_of(lab.destination), rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_sparse_files")
 def test_preview_has_room_to_merge_the_largest_child_but_not_the_full_image(tmp_path, bound_of):
     lab = raw_lab(tmp_path, 32 * MIB)
@@ -131,6 +132,7 @@ def test_preview_has_room_to_merge_the_largest_child_but_not_the_full_image(tmp_
     assert bound_of(lab, "--full") == without_merge_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sparse", [pytest.param(True, marks=needs(HOLES)), False])
 def test_merge_grows_a_full_image_by_whole_blocks_unless_it_is_sparse(tmp_path, request, is_sparse):
     if not is_sparse:
@@ -144,12 +146,14 @@ def test_merge_grows_a_full_image_by_whole_blocks_unless_it_is_sparse(tmp_path, 
     assert merging.growth_bytes(parent.path, child) == 3 * (CHUNK_BYTES if is_sparse else MIB)
 
 
+@pytest.mark.slow
 @needs(HOLES)
 def test_result_omits_the_space_if_it_is_about_what_was_written(lab):
     assert "It takes" not in lab.back_up("--format", "vhdx")
     assert "It takes" not in lab.back_up()
 
 
+@pytest.mark.slow
 @needs(HOLES)
 def test_chart_counts_only_the_changes_of_a_reflinked_image(tmp_path, monkeypatch):
     monkeypatch.setattr(writing.Job, "is_incremental", True)  # a copy looks like a reflink
@@ -161,6 +165,7 @@ def test_chart_counts_only_the_changes_of_a_reflinked_image(tmp_path, monkeypatc
     assert charted_bytes(lab) == pytest.approx(7 * MIB, rel=0.05)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("changed_chunks", "is_shared"), [(1, True), (2, False)])
 def test_result_says_that_data_is_shared_only_if_some_is(tmp_path, changed_chunks, is_shared):
     lab = raw_lab(tmp_path, MIB)

@@ -115,6 +115,7 @@ def test_empty_disk_is_filled_and_measured_within_that_range(server, folder, mon
     assert image.endswith(bytes(8 * MIB - bench.FILL_BYTES))
 
 
+@pytest.mark.slow
 def test_disk_without_fua_skips_the_commits(server, monkeypatch):
     monkeypatch.setattr(bench, "FILL_BYTES", MIB)
     monkeypatch.setattr(probe, "DPOFUA", 0)

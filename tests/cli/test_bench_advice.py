@@ -70,7 +70,7 @@ async def test_read_only_or_missing_disk_is_reported_before_the_other_is_written
     assert (tmp_path / "scratch.img").read_bytes() == bytes(MIB)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("byte", [b"\0", b"x"], ids=["fill", "workload"])
 async def test_command_that_fails_after_the_probe_is_explained(tmp_path, monkeypatch, byte):
     monkeypatch.setattr(probe, "_WRITE_PROTECT", 0)

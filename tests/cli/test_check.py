@@ -286,7 +286,7 @@ def test_unwritable_output_is_a_one_line_error(tmp_path):
     assert "Traceback" not in done.stderr
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["disks/Data.img", "disks/data.img ", "Disks/data.img"])
 async def test_misspelled_path_creates_no_empty_disk(tmp_path, path):
     """Both `check` and the server point to the file with the similar name."""

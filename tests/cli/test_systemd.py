@@ -22,6 +22,7 @@ def verify_command(*units):
     return ["systemd-analyze", "verify", *units]
 
 
+@pytest.mark.slow
 def test_systemd_accepts_the_unit_for_any_directory_name(tmp_path):
     folder, other, saved = (tmp_path / name for name in ('my 100% "lab"', "other", "saved"))
     folder.mkdir()

@@ -105,6 +105,7 @@ class TestReconnect:
             assert str(raised.value) == "WRITE(16) to LUN 0: RESERVATION CONFLICT"
 
 
+@pytest.mark.slow
 async def test_rejected_login_reports_its_status(live):
     with pytest.raises(LoginRefused, match="not found") as raised:
         await Session.connect(portal_of(live), "iqn.2026-11.example.test:nothing")

@@ -22,6 +22,7 @@ async def test_the_disk_is_served_within_the_block(tmp_path):
         await Session.connect(server.portal, TARGET)
 
 
+@pytest.mark.slow
 async def test_only_errors_are_collected(tmp_path, caplog):
     before = LOGGER.handlers[:], LOGGER.propagate
     async with demo_server(tmp_path) as server:

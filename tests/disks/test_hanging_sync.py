@@ -91,7 +91,7 @@ async def test_hosts_keep_working_during_the_first_flush_of_a_snapshot(tmp_path,
     assert (tmp_path / "hanging@one.img").read_bytes()[:512] == b"x" * 512
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_paused", [False, True])
 async def test_snapshot_gives_up_on_a_hanging_flush(tmp_path, monkeypatch, hang, is_paused):
     """Closing the image would flush it too, but could not be abandoned."""

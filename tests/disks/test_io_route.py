@@ -80,7 +80,7 @@ def test_ram_disk_rejects_threads(tmp_path):
         config_of(tmp_path, disks=disks)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["auto", "inline"])
 @pytest.mark.usefixtures("recent_kernel")
 async def test_route_follows_the_file_system(tmp_path, route):
@@ -95,6 +95,7 @@ async def test_route_follows_the_file_system(tmp_path, route):
         assert "ext4" in why
 
 
+@pytest.mark.slow
 async def test_network_file_system_is_the_reason_for_threads(tmp_path, monkeypatch):
     monkeypatch.setattr(blocking, "is_remote", lambda fd: True)
     async with serving(config_of(tmp_path), tmp_path) as live:

@@ -80,7 +80,7 @@ def disk(tmp_path, monkeypatch):
     return MountableDisk(tmp_path, monkeypatch)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("read_only", [True, False])
 async def test_every_destination_gets_the_changes_of_a_former_writer(disk, read_only):
     async with disk.serving(read_only=read_only):
@@ -108,6 +108,7 @@ async def test_backup_of_a_mounted_image_is_no_basis_for_tracking(disk):
         assert await disk.back_up()
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("is_probed", [False, True])
 async def test_shutdown_saves_no_bitmap_of_a_mounted_image(disk, is_probed):
     async with disk.serving():

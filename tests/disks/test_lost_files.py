@@ -115,7 +115,7 @@ async def test_rescue_recreates_the_directory_and_is_harmless_a_second_time(tmp_
     assert await chain.stored() == DATA
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["discard_on_exit", "read_only"])
 @pytest.mark.parametrize("suffix", ["img", "vhdx"])
 async def test_rescue_copies_an_image_that_is_not_written_to(tmp_path, key, suffix):
@@ -175,7 +175,7 @@ async def test_stop_asks_on_a_terminal_before_it_loses_a_disk(tmp_path, monkeypa
         assert await chain.read() == DATA
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_visible", "options"), [(True, ["--json"]), (False, [])])
 async def test_stop_does_not_ask_a_script(tmp_path, monkeypatch, is_visible, options):
     monkeypatch.setattr("pyiscsi_target.cli.stop.on_terminal", lambda: True)
@@ -263,6 +263,7 @@ async def test_reconnecting_share_is_not_a_disconnected_drive(
         assert ("disconnected" in str(await chain.alerts())) == is_disconnected
 
 
+@pytest.mark.slow
 async def test_alert_stays_while_a_lost_file_cannot_be_examined(tmp_path, monkeypatch):
     chain = Chain(tmp_path, "img")
     async with chain.served():

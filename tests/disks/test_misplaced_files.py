@@ -116,6 +116,7 @@ async def test_disk_stays_online_if_a_file_may_not_be_opened_again(
         await chain.succeeds("disk snapshot new data")
 
 
+@pytest.mark.slow
 async def test_check_of_access_opens_no_file_whose_lock_that_could_release(tmp_path, monkeypatch):
     async with Chain(tmp_path).served() as live:
         disk, opened = live.app._disks.by_name["data"], []

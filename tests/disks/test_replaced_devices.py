@@ -55,7 +55,7 @@ def machine(tmp_path, monkeypatch):
     return Machine(tmp_path, FakeDevices(tmp_path, monkeypatch))
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"read_only": True}, {"discard_on_exit": True}])
 def test_different_device_at_the_same_path_is_rejected(machine, keys):
     old = machine.devices.add("sdc", device__wwid="naa.500a")
@@ -77,6 +77,7 @@ def test_different_device_at_the_same_path_is_rejected(machine, keys):
     machine.start("disk", **keys)
 
 
+@pytest.mark.slow
 def test_accepted_device_must_not_be_smaller(machine):
     """A smaller one also needs `disk resize`."""
     old, new = (machine.devices.add(f"vd{name}", serial=name) for name in "ab")
@@ -132,6 +133,7 @@ def test_other_device_at_a_detached_path_is_a_new_disk(machine):
     assert [*KnownDisks(directory).names_of(path)] == []
 
 
+@pytest.mark.slow
 def test_first_device_is_recorded_if_the_state_has_none(machine):
     """Older versions did not record the device."""
     old, new = (machine.devices.add(f"vd{name}", serial=name) for name in "ab")

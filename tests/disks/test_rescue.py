@@ -194,6 +194,7 @@ async def test_failed_rescue_changes_no_file_and_a_second_one_has_later_writes(
     assert await chain.stored() == LATER
 
 
+@pytest.mark.slow
 async def test_file_that_appears_during_the_copy_is_not_overwritten(tmp_path, monkeypatch):
     chain = Chain(tmp_path, "img")
     after_copy(monkeypatch, lambda: asyncio.to_thread(chain.image.write_text, "new"))
@@ -290,6 +291,7 @@ async def test_stop_waits_for_a_rescue_whose_command_has_ended(tmp_path, monkeyp
     assert await chain.stored() == DATA
 
 
+@pytest.mark.slow
 async def test_copy_does_not_take_the_reserve_of_the_disks(tmp_path, monkeypatch):
     chain = Chain(tmp_path, "img")
     usage = shutil.disk_usage(tmp_path)._replace(total=100 * MIB, free=10 * MIB)
@@ -346,6 +348,7 @@ async def test_reserved_space_is_kept_if_it_fits(tmp_path, monkeypatch, suffix, 
         assert await chain.read() == DATA
 
 
+@pytest.mark.slow
 async def test_reserved_space_leaves_room_for_the_data_of_other_files(tmp_path, monkeypatch):
     lab = Chain(tmp_path)
     fixed = {"path": "a.img", "size": 64 * MIB, "kind": "fixed"}

@@ -438,6 +438,7 @@ async def test_child_of_a_golden_image_supports_snapshots(tmp_path, suffix):
         assert await read(await live.log_in(), 0) == b"one"
 
 
+@pytest.mark.slow
 async def test_parents_must_be_in_allowed_directories(tmp_path):
     """An image can specify any file on the server as its parent."""
     for folder in ("golden", "disks"):
@@ -480,6 +481,7 @@ async def test_discard_on_exit_keeps_changes_private_and_temporary(tmp_path, suf
     assert sorted(os.listdir(tmp_path)) == ["config.toml", golden.name, "state"]
 
 
+@pytest.mark.slow
 async def test_discard_on_exit_leaves_a_new_image_empty(tmp_path):
     disks = {"a": {"path": "a.vhdx", "size": SIZE, "discard_on_exit": True}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -513,6 +515,7 @@ async def test_a_disk_is_opened_again_after_a_failed_close(tmp_path, monkeypatch
         assert await read(peer, 0) == b"before"
 
 
+@pytest.mark.slow
 async def test_exchanging_a_file_logs_no_errors(tmp_path, monkeypatch):
     """Meanwhile the disk is closed, and another file has its name."""
     monkeypatch.setattr(disk_watch, "WATCH_INTERVAL_S", 0.001)
@@ -634,6 +637,7 @@ async def test_lost_writers_are_collected_from_every_disk_that_has_a_write_cache
         assert served.lost_writers == {"user-of-first", "user-of-second"}
 
 
+@pytest.mark.slow
 async def test_opening_on_request_does_not_fail_on_the_lock_of_a_running_retry(
     tmp_path, monkeypatch
 ):

@@ -52,6 +52,7 @@ def test_an_upgraded_clone_runs_the_new_version(tmp_path, monkeypatch, is_from_o
     assert new_commit in shell("clone/.venv/bin/pyiscsi-target --version")
 
 
+@pytest.mark.slow
 def test_make_completes_a_virtual_environment_without_pip(tmp_path):
     """The README's first command leaves one if Debian's python3-venv is missing."""
     for name in ("Makefile", "pyproject.toml"):

@@ -23,6 +23,7 @@ def find(url):
     return asyncio.run(probe(parse_url(url), Initiator(), 30, writes=False, overwrite=None)).info
 
 
+@pytest.mark.slow
 def test_first_disk_is_used_if_no_lun_is_given(tgt):
     assert find(tgt.url().removesuffix("/0")).lun == 1
 

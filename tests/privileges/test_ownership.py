@@ -5,6 +5,8 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
 import pyiscsi_target
 from pyiscsi_target.util.permissions import give_to_owner, open_for_owner
 from tests.support.system.capabilities import CHOWN, needs
@@ -28,6 +30,7 @@ def test_root_hands_over_only_what_it_has_created(tmp_path):
     assert not (tmp_path / "missing").exists()
 
 
+@pytest.mark.slow
 def test_only_one_function_changes_an_owner():
     package = Path(pyiscsi_target.__file__).parent
     call = re.compile(r"\.[fl]?chown\(")

@@ -19,6 +19,7 @@ def assert_silent(peer):
         peer.socket.recv(1)
 
 
+@pytest.mark.slow
 async def test_a_short_freeze_delays_commands(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         node, other = await live.log_in(), await live.log_in(initiator=OTHER)

@@ -100,6 +100,7 @@ async def begin(peer, store, lba, letter):
     return tag
 
 
+@pytest.mark.slow
 async def test_queued_writes_of_a_dead_path_must_be_retried(tmp_path, monkeypatch):
     """Some of its writes have started, and later writes to those blocks wait for them. The live
     path answers pings, so its writes wait instead of failing.
@@ -204,6 +205,7 @@ async def test_read_that_arrives_during_a_pause_succeeds(tmp_path, monkeypatch, 
         assert await write(peer, 0, b"n") == Status.GOOD
 
 
+@pytest.mark.slow
 async def test_new_connection_clears_the_doubt_about_a_path(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         old = await live.log_in()
@@ -215,6 +217,7 @@ async def test_new_connection_clears_the_doubt_about_a_path(tmp_path):
         assert await write(new, 0, b"n") == Status.GOOD
 
 
+@pytest.mark.slow
 async def test_pings_do_not_top_up_the_socket_of_a_slow_reader(tmp_path):
     """Otherwise it never becomes writable, which without TCP_INFO is the only sign of life."""
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -268,6 +271,7 @@ async def test_only_abandoned_connections_are_reset(tmp_path):
         assert not await is_reset(responding)
 
 
+@pytest.mark.slow
 async def test_shutdown_resets_only_the_connection_of_a_host_that_is_off(tmp_path, monkeypatch):
     """Neither host logs out, but the live one replies to a ping."""
     async with serving(config_of(tmp_path, server={"poll_us": 0}), tmp_path) as live:

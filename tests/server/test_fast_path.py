@@ -288,6 +288,7 @@ async def test_a_bug_in_the_fast_path_is_logged_once_and_the_commands_succeed(tm
         live.allowed_error = "internal_error"
 
 
+@pytest.mark.slow
 async def test_read_that_misses_the_cache_keeps_no_send_buffer_while_it_waits(tmp_path):
     """Otherwise it would count twice against the connection's memory, and delay other commands."""
 

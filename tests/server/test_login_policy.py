@@ -229,6 +229,7 @@ async def seen_by(live, **more):
     return reported
 
 
+@pytest.mark.slow
 async def test_two_portals_are_two_portal_groups(tmp_path):
     server = {"portals": ["127.0.0.1:0", "127.0.0.2:0"]}
     async with serving(config_of(tmp_path, server=server), tmp_path) as live:
@@ -245,6 +246,7 @@ async def test_two_portals_are_two_portal_groups(tmp_path):
         assert live.app.connections.sessions.count_by_target() == {TARGET: 2}
 
 
+@pytest.mark.slow
 @needs_ipv6
 async def test_discovery_and_login_work_over_ipv6(tmp_path):
     async with serving(config_of(tmp_path, server={"portals": ["[::]:0"]}), tmp_path) as live:
@@ -262,6 +264,7 @@ async def refusal(live, target, **more):
     return refused.value.status
 
 
+@pytest.mark.slow
 async def test_initiator_is_allowed_by_its_address(tmp_path):
     targets = {TARGET: {"initiators": ["127.0.0.2"]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
@@ -280,6 +283,7 @@ TWO_DISKS = {
 }
 
 
+@pytest.mark.slow
 async def test_each_initiator_sees_its_own_luns(tmp_path):
     targets = {
         TARGET: {
@@ -307,7 +311,7 @@ async def test_each_initiator_sees_its_own_luns(tmp_path):
             assert done.asc == (0x25, 0x00), "LOGICAL UNIT NOT SUPPORTED"
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "variant",
     [TARGET.upper(), "Iqn" + TARGET[3:], TARGET.replace("disks", "di\u017fks")],

@@ -101,6 +101,7 @@ async def test_held_logins_are_evicted_for_new_connections(tmp_path):
         assert len(live.events("connection_dropped")) == 1
 
 
+@pytest.mark.slow
 async def test_held_login_is_forgotten_when_its_initiator_disconnects(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         router = FakeRouter(live)

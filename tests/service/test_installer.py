@@ -74,6 +74,7 @@ def test_an_installation_without_space_for_the_setup_link_says_how_to_get_one(sy
     assert "run: pyiscsi-target web --setup" in result.output
 
 
+@pytest.mark.slow
 def test_an_upgrade_keeps_the_settings_and_removes_the_old_version(system):
     system.install("1.0.0")
     data = files_in(system.program_data)
@@ -98,6 +99,7 @@ def test_an_upgrade_adds_a_firewall_rule_only_on_request(system):
     assert system.rules == {}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("free_ports")
 def test_an_upgrade_prints_the_command_that_adds_the_rule_for_public_networks(system):
     system.install("1.0.0", portals=("0.0.0.0:3260",))
@@ -177,6 +179,7 @@ def test_a_failed_upgrade_leaves_the_old_version_running(system, fault, reason, 
     assert files_in(system.program.root) == program
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(10)
 def test_a_service_that_hangs_while_starting_can_be_upgraded_and_removed(system):
     system.install("1.0.0")
@@ -207,6 +210,7 @@ def test_a_first_installation_that_cannot_start_leaves_only_the_data_directory(s
     assert system.config.exists()
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("is_disabled", [False, True])
 def test_a_stopped_service_is_upgraded_but_not_started(system, is_disabled):
     system.install("1.0.0")
@@ -218,6 +222,7 @@ def test_a_stopped_service_is_upgraded_but_not_started(system, is_disabled):
     assert system.services[NAME].running == "2.0.0"
 
 
+@pytest.mark.slow
 def test_a_service_that_was_disabled_while_running_is_not_stopped(system):
     system.install("1.0.0")
     system.services[NAME].is_disabled = True
@@ -518,6 +523,7 @@ def test_any_command_recovers_from_an_interruption_at_any_point(
 # PATH
 
 
+@pytest.mark.slow(after=4)
 @pytest.mark.parametrize("value", ["", "A", "A;", r"%X%\bin;;B", "A;" * 3000])
 def test_path_gains_one_entry_and_is_restored_exactly(value):
     directory = Path(r"C:\Program Files\x")

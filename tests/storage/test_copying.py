@@ -153,6 +153,7 @@ def test_thick_disk_gets_no_shared_blocks_or_holes(tmp_path):
     asyncio.run(run())
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 @needs(COPY_FILE_RANGE)
 def test_block_being_copied_is_not_reused(tmp_path, suffix, monkeypatch):

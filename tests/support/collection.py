@@ -1,4 +1,4 @@
-"""Plugins that make collecting cheaper, because every worker collects all tests by itself."""
+"""Plugins that make collecting cheaper, because every worker collects all tests."""
 
 import random
 import re

@@ -27,6 +27,7 @@ def test_each_path_has_a_distinct_isid():
     assert len({isid_of(node, path) for node in range(1, 9) for path in (1, 2, 200)}) == 24
 
 
+@pytest.mark.slow
 async def test_unit_attentions_are_collected(live, nexus):
     assert (await nexus.send(requests.READ_CAPACITY_10)).good, "sent again after the attention"
     unit = live.app._units["disk"]
@@ -96,6 +97,7 @@ async def test_failed_test_unit_ready_fails_the_check(breaker, nexus):
     await nexus.log_out()
 
 
+@pytest.mark.slow
 async def test_closed_port_raises_connection_lost(live):
     nexus = Nexus("node 1", Portal("127.0.0.1", 1), TARGET, Initiator(NAME), 20.0)
     with pytest.raises(ConnectionLost):

@@ -137,6 +137,7 @@ def test_ping_command_suits_the_system(monkeypatch, platform, address, command):
         assert ping_command(address, 9000) == command
 
 
+@pytest.mark.slow
 async def test_disk_that_is_reserved_for_exclusive_access_skips_the_large_reads(live):
     async with Session.connect(Portal(*live.address()), TARGET) as session:
         await session.ready(0)

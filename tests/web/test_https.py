@@ -92,6 +92,7 @@ async def test_unfinished_handshakes_count_towards_the_connection_limit(
                     assert data.startswith(b"\x15")  # a TLS alert
 
 
+@pytest.mark.slow
 async def test_connection_limit_closes_a_connection_that_sent_a_malformed_request(
     tmp_path, monkeypatch, caplog
 ):

@@ -201,6 +201,7 @@ def test_connection_flood_does_not_evict_other_hosts(page):
                 assert line
 
 
+@pytest.mark.slow
 def test_endless_request_is_disconnected(page):
     with page.connect() as client, pytest.raises(ConnectionError):
         client.sendall(b"GET / HTTP/1.1\r\nX: " + bytes(64 << 20))

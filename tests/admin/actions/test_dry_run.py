@@ -40,6 +40,7 @@ async def test_dry_run_rejects_an_image_in_use(tmp_path):
         await assert_both_fail("disk", "snapshot", "x", tmp_path / "a.img", message="in use")
 
 
+@pytest.mark.slow
 async def test_expanding_shows_the_rescan_command_of_connected_initiators(tmp_path):
     node = Initiator(name="iqn.1991-05.com.microsoft:node1")
     async with (

@@ -66,7 +66,7 @@ async def test_forced_command_names_the_edit_and_changes_nothing(live, tmp_path,
     assert (file.read_text(), live.app.running.config) == (text, running)
 
 
-@pytest.mark.slow(after=5)
+@pytest.mark.slow(after=4)
 @pytest.mark.parametrize(
     ("keys", "command"),
     [

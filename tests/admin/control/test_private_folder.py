@@ -66,6 +66,7 @@ def state_dir(tmp_path):
         yield folder
 
 
+@pytest.mark.slow
 async def test_socket_moves_to_a_private_directory(state_dir, home):
     assert await response_from(state_dir) == {"answer": 42}
     socket = state_dir / "control"
@@ -73,6 +74,7 @@ async def test_socket_moves_to_a_private_directory(state_dir, home):
     assert not permissions_of_others(socket)
 
 
+@pytest.mark.slow
 async def test_older_commands_find_the_moved_socket(state_dir, home):
     """They connect to `control` in the state directory, and the container looks for that name."""
     server = control_server(state_dir, {"status": echo})
@@ -108,6 +110,7 @@ async def test_the_token_moves_and_stays_the_same(state_dir, home, monkeypatch, 
         assert token_of(state_dir) != TOKEN  # deleting it rotates the token
 
 
+@pytest.mark.slow
 async def test_read_only_and_admin_tokens_differ(state_dir, home):
     await response_from(state_dir)
     tokens = {token_of(state_dir, name) for name in (TOKEN_FILE, ADMIN_TOKEN_FILE) * 2}

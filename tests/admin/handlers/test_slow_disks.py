@@ -138,6 +138,7 @@ async def test_other_disks_run_and_are_flushed_while_two_are_slow(tmp_path):
     assert cluster.first_bytes("@one") == [b"last", b"long", b"long"]
 
 
+@pytest.mark.slow
 async def test_disk_that_becomes_slow_during_the_wait_is_awaited_too(tmp_path):
     async with serving_cluster(tmp_path) as cluster:
         finish_data = await cluster.begin_long_write("data")
@@ -175,6 +176,7 @@ async def test_hung_disk_fails_the_snapshot_instead_of_being_left_out(tmp_path, 
     assert not [*tmp_path.glob("*@one*")]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("failed_attempts", "paused"), [(1, ["logs"]), (2, NAMES)], ids=["again", "together"]
 )

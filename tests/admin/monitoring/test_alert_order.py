@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from pyiscsi_target.admin.actions.alerts import _dismissible
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.monitoring.alert_log import AlertLog
@@ -17,6 +19,7 @@ def alert_of(kind, **values):
     return Alert(kind, "It has failed.", "Fix it.", **values)
 
 
+@pytest.mark.slow
 async def test_status_lists_critical_alerts_first_and_metrics_count_their_levels(tmp_path):
     config = config_of(tmp_path)
     found = [

@@ -46,6 +46,7 @@ async def test_taking_a_cluster_offline_is_not_a_failover(tmp_path, end):
         assert await failovers() == []
 
 
+@pytest.mark.slow
 async def test_failover_starts_when_an_idle_owner_resets_its_connection(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         owner, other = [await live.log_in(initiator=f"{INITIATOR}{key}") for key in (1, 2)]

@@ -118,6 +118,7 @@ def queries():
     return [query.replace("$__rate_interval", "1m") for query in found]
 
 
+@pytest.mark.slow
 def test_promtool_accepts_the_alert_rules_and_dashboard_queries(tmp_path):
     rules = [{"record": f"query{n}", "expr": query} for n, query in enumerate(queries())]
     path = tmp_path / "queries.yml"

@@ -81,6 +81,7 @@ async def test_notify_sends_a_test_notification(tmp_path):
     assert str(tmp_path) not in str(Cleaner(tmp_path / "config.toml").config())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "name"), [("my tools/alert", "my tools/alert"), ("curl https://secret", "curl")]
 )

@@ -66,7 +66,7 @@ async def test_repeated_discoveries_are_collapsed(tmp_path):
         assert len(live.events("discovery")) == 5
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("session", [{}, {"isid": "00", "target": "iqn.t"}])
 def test_peers_cannot_displace_the_events_of_the_server(events, session):
     log_event(LOGGER, logging.WARNING, "failover", disk="data")

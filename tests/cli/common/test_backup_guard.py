@@ -96,6 +96,7 @@ def test_commands_that_read_accept_a_backup_and_leave_it_unchanged(backup, tmp_p
         assert files_in(backup) == before, command
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("difference", ["name", "destination", "state"])
 def test_copy_of_a_backup_is_served_and_changed_with_a_warning(backup, no_server, difference):
     make_writable(backup)

@@ -64,6 +64,7 @@ def assert_kept(config):
         assert line in text or line.startswith("luns")
 
 
+@pytest.mark.slow
 def test_temporary_files_are_private(config, tmp_path, monkeypatch):
     config.chmod(0o640)
     steps: list[str] = []
@@ -108,6 +109,7 @@ async def test_attached_image_is_served(config, tmp_path):
         assert done.data == (8 * MIB // 4096 - 1).to_bytes(4) + (4096).to_bytes(4)
 
 
+@pytest.mark.slow
 def test_image_with_a_misleading_extension_needs_the_format_option(config, tmp_path):
     path = image(tmp_path / "a.raw", "--format", "vhdx")
     result = disk("attach", path, "--config", config)
@@ -139,6 +141,7 @@ def test_attach_without_a_target_suggests_target_add(tmp_path):
     assert "run: pyiscsi-target target add" in result.stderr
 
 
+@pytest.mark.slow
 def test_detach_undoes_attach_and_keeps_the_image(config, tmp_path):
     path = image(tmp_path / "data.img")
     assert disk("attach", path, "--config", config).exit_code == 0

@@ -245,7 +245,7 @@ def test_convert_fails_if_the_copy_differs(source, tmp_path, monkeypatch):
     assert names(tmp_path) == ["source.img"]
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_an_interrupted_conversion_leaves_no_file(source, tmp_path, monkeypatch, number):
     async def send_signal(disk, copy, progress):

@@ -240,6 +240,7 @@ def test_resize_by_name_without_a_config_suggests_the_option(tmp_path):
 # snapshots
 
 
+@pytest.mark.slow
 def test_snapshot_commands_work_on_image_files(tmp_path):
     images = [tmp_path / "a.img", tmp_path / "b.img"]
     for image in images:

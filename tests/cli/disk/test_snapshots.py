@@ -63,7 +63,7 @@ async def test_description_changes_and_nothing_else_does(image):
         assert await listed() == [{**before, "description": text}]
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 async def test_only_a_terminal_is_told_that_the_disk_needs_the_snapshots_file(image, monkeypatch):
     said = (await succeeds("disk", "snapshot", "one", image)).stderr
     is_told = f"data@one{image.suffix}" in said and "disk delete-snapshot" in said

@@ -66,6 +66,7 @@ def test_an_image_that_has_lost_its_tables_cannot_be_accepted(tmp_path):
     assert image.read_bytes() == truncated
 
 
+@pytest.mark.slow
 def test_accepting_a_truncation_does_not_change_an_intact_image(tmp_path):
     image = written_image(tmp_path / "a.vhdx")
     intact = image.read_bytes()

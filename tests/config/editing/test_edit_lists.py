@@ -51,7 +51,7 @@ def limit_and_move(document, target, entry, ahead_of):
     move_initiator(document, target, entry, ahead_of)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS, ids=range(len(LAYOUTS)))
 def test_every_edit_is_saved_in_an_ordinary_layout(layout):
     def after(edit, *arguments):

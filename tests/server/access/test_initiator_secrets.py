@@ -62,6 +62,7 @@ async def test_each_initiator_needs_its_own_secret(folder):
                 await log_in(live, name, user)
 
 
+@pytest.mark.slow
 async def test_other_initiators_need_no_secret_if_the_target_has_none(folder):
     config = config_of(folder, disks=DISKS, targets={TARGET: {"initiators": RULES}})
     async with serving(config, folder) as live:
@@ -70,7 +71,7 @@ async def test_other_initiators_need_no_secret_if_the_target_has_none(folder):
             await log_in(live, TWO, None)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("user", ["one", None])
 async def test_login_event_keeps_its_released_format(folder, user):
     """This includes the order of the keys, in both log formats."""

@@ -72,6 +72,7 @@ def check(monkeypatch, config, limit):
     return CliRunner().invoke(main, ["check", str(config)])
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("io_route", ["auto", "threads"])
 def test_check_counts_the_files_that_snapshots_take_here(tmp_path, monkeypatch, io_route):
     setup = lab_with_snapshots(tmp_path, io_route=io_route)

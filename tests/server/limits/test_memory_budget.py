@@ -191,6 +191,7 @@ def test_exceeding_the_budget_is_a_peak():
     assert not budget.is_past_peak()
 
 
+@pytest.mark.slow
 async def test_protocol_error_frees_a_write_without_a_garbage_collection(tmp_path):
     """The budget no longer counts its data, so repeating the error would exceed the limit."""
     data = bytes(MIB)

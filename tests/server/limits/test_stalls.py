@@ -83,6 +83,7 @@ async def test_slow_node_that_answers_the_r2ts_in_order_has_not_stalled(node):
     assert [(await node.peer.finish(tag)).status for tag in tags] == [0] * len(tags)
 
 
+@pytest.mark.slow
 async def test_slow_node_that_sends_one_burst_in_pieces_has_not_stalled(node):
     await node.begin_write()
     r2t = await node.peer.r2t()
@@ -92,6 +93,7 @@ async def test_slow_node_that_sends_one_burst_in_pieces_has_not_stalled(node):
         assert await node.step() is None
 
 
+@pytest.mark.slow
 async def test_slow_node_that_reuses_a_task_tag_has_not_stalled(node):
     """Each check finds a command with the same tag and no data, but it is a new one."""
     for _ in range(6):
@@ -126,6 +128,7 @@ async def test_node_that_withholds_data_has_stalled_although_other_writes_contin
     assert reasons == [None, None, None, CloseReason.DATA_MISSING]
 
 
+@pytest.mark.slow
 async def test_write_data_does_not_extend_the_timer_of_a_cmdsn_gap(node):
     for _ in range(4):
         await node.begin_write()

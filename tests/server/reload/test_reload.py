@@ -360,6 +360,7 @@ async def test_block_device_can_be_reopened(tmp_path):
             assert live.app._units["a"].store.is_ready
 
 
+@pytest.mark.slow
 async def test_new_disk_is_rejected_if_its_parent_is_served_writable(tmp_path):
     """This holds even if the same reload reopens the parent's disk."""
     create_image(tmp_path / "a.vhdx", NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, 8 * MIB))

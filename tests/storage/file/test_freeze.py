@@ -133,7 +133,7 @@ async def test_writes_are_inline_again_after_a_thaw(mounted, method):
     await io.close()
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 def test_undetectable_freeze_is_logged_once(mounted, monkeypatch, caplog):
     monkeypatch.setattr(freeze, "io_uring_probe", refuse)
     subprocess.run(["mount", "-o", "remount,noatime", str(mounted)], check=True)
@@ -160,6 +160,7 @@ async def test_remote_files_are_read_and_written_in_threads(tmp_path, monkeypatc
     await io.close()
 
 
+@pytest.mark.slow(after=2)
 def test_probe_result_is_cached_until_the_root_is_opened(mounted, monkeypatch):
     now_s, asked = 1000.0, 0
 
@@ -198,6 +199,7 @@ def test_probe_result_is_cached_until_the_root_is_opened(mounted, monkeypatch):
     os.close(fd)
 
 
+@pytest.mark.slow(after=4)
 @pytest.mark.parametrize("opened", [".", "disks"])
 def test_opening_a_directory_hints_at_a_freeze_but_a_file_does_not(mounted, opened):
     """`fsfreeze` accepts any directory, but only the root and its children are watched."""
@@ -213,6 +215,7 @@ def test_opening_a_directory_hints_at_a_freeze_but_a_file_does_not(mounted, open
     os.close(fd)
 
 
+@pytest.mark.slow(after=2)
 def test_opening_a_system_directory_is_not_a_hint(mounted):
     openings = FreezeHints()
     folder = mounted / "tmp"
@@ -227,6 +230,7 @@ def test_opening_a_system_directory_is_not_a_hint(mounted):
     os.close(fd)
 
 
+@pytest.mark.slow(after=2)
 def test_a_file_in_the_root_is_not_watched(mounted):
     """A watch would slow down all its I/O, so it is probed before every write instead."""
     fd = file_in(mounted)
@@ -234,6 +238,7 @@ def test_a_file_in_the_root_is_not_watched(mounted):
     os.close(fd)
 
 
+@pytest.mark.slow(after=1)
 def test_bind_mounted_directory_is_not_watched(mounted):
     """A container gets only a directory, and the root is opened outside it."""
     folder = mounted / "given" / "disks"
@@ -249,6 +254,7 @@ def test_bind_mounted_directory_is_not_watched(mounted):
         subprocess.run(["umount", "--lazy", str(given)], check=True)
 
 
+@pytest.mark.slow
 def test_an_overlay_is_not_watched(tmp_path):
     """It is the underlying file system that gets frozen."""
     with small_file_system(tmp_path) as mounted:

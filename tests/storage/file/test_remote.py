@@ -26,7 +26,7 @@ def new_image(path):
     return path
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["disk.img", "disk.vhdx"])
 async def test_data_in_the_write_back_cache_is_not_a_hole(tmp_path, name):
     image = new_image(tmp_path / "share" / name)

@@ -98,6 +98,7 @@ async def test_merge_is_rejected_if_another_image_needs_either_file(image):
     assert await merge_image(grandchild, lambda done, total: None) == two
 
 
+@pytest.mark.slow(after=1)
 async def test_compacted_parent_still_matches_its_child(image):
     await write(image)
     child = image.with_stem("lab")

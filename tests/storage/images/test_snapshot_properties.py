@@ -55,7 +55,7 @@ def test_provisioning_and_physical_sector_size_survive_every_snapshot_operation(
         assert seen(image) == (is_thin, physical_bytes), step
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 def test_thin_child_of_a_fixed_image_stays_thin(tmp_path, without_holes, suffix):
     """Such are the children of a golden image, and those that earlier releases made."""

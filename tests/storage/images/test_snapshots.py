@@ -344,7 +344,7 @@ async def test_hard_link_left_by_a_crash_never_becomes_a_snapshot(dynamic_image)
     assert names(dynamic_image) == ["zero"]
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 async def test_failed_directory_sync_keeps_the_snapshot(dynamic_image, monkeypatch):
     """The new child already depends on it."""
     await change(dynamic_image, b"first")
@@ -389,6 +389,7 @@ async def test_snapshot_fails_if_the_image_name_has_a_backslash(tmp_path):
     assert os.listdir(tmp_path) == [image.name]
 
 
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 async def test_unrelated_image_with_a_snapshot_name_is_never_touched(tmp_path, suffix):
     """It is never overwritten, restored from, or deleted."""

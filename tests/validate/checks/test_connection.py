@@ -151,6 +151,7 @@ async def test_validation_continues_if_only_some_nodes_are_denied(live, breaker)
     assert "node 1" in report.results[1].seen
 
 
+@pytest.mark.slow
 async def test_report_explains_when_every_login_is_denied(live, breaker):
     breaker.patch.setattr(Acl, "rule_for", lambda *_: None)
     report = await run(live, "login", "inquiry")

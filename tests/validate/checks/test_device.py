@@ -210,6 +210,7 @@ async def test_physical_sectors_above_4_kib_are_a_warning(live, breaker, exponen
     assert (await judge(live, "capacity")).verdict is verdict
 
 
+@pytest.mark.slow
 async def test_unlisted_page_check_is_skipped_if_every_page_is_listed(live, breaker):
     breaker.page(0x00, lambda *_: bytes(range(256)))
     assert (await judge(live, "vpd-unlisted")).verdict is Verdict.SKIP

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from pyiscsi_target.scsi.reservations import Change, ServiceAction, State
 from pyiscsi_target.scsi.sense import invalid_cdb_field
 from pyiscsi_target.scsi.task import Result
@@ -123,6 +125,7 @@ BROKEN: list[Breakage] = [
 ]
 
 
+@pytest.mark.slow
 async def test_errors_name_the_node_and_the_request(live, breaker):
     breaker.reservations(does_nothing, IGNORE)
     result = await judge(live, "register")

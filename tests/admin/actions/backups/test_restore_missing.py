@@ -257,6 +257,7 @@ def test_a_backup_cannot_set_a_program_a_path_or_a_cluster(lab, empty):
     assert not config.disks["a"].write_cache  # as it was with `moves`
 
 
+@pytest.mark.slow
 def test_a_secret_outside_the_backup_is_never_read(lab, empty, tmp_path):
     (tmp_path / "private").write_bytes(SECRET)
     chap = f"chap = {{ user = 'u', secret_file = '{tmp_path / 'private'}' }}\ninitiators ="

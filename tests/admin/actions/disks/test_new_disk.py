@@ -44,6 +44,7 @@ def test_init_rejects_an_image_in_a_backup_but_accepts_the_restored_one(lab):
     run("init", "new.toml", "--disk", "NEW_DIRECTORY/config.disks/b.img")
 
 
+@pytest.mark.slow
 def test_image_that_no_manifest_lists_is_accepted(lab):
     image = backed_up_image(lab)
     copy = shutil.copyfile(image.path, image.path.with_name("copy.img"))

@@ -24,6 +24,7 @@ async def detach(directory, disk, *, is_served=True, server=None):
     return file
 
 
+@pytest.mark.slow
 async def test_preview_and_result_name_the_settings_that_no_option_overrides(tmp_path):
     disks = {"data": DATA | {"vendor": "OLD", "max_throughput": "50 MiB/s"}}
     async with serving_web_api(tmp_path, disks=disks, server={"disk_folders": ["."]}) as api:

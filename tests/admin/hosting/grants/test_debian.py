@@ -230,6 +230,7 @@ def test_a_usable_image_of_another_user_only_causes_warnings(drive):
     assert [(step.path, step.access) for step in lacking(image)] == [(drive, 0), (image, 0)]
 
 
+@pytest.mark.slow
 def test_a_directory_must_be_writable_if_one_of_its_images_is_new(drive):
     existing = create(drive / "a.img", 0o666, OTHER)
     os.chown(drive, OTHER, OTHER)

@@ -143,6 +143,7 @@ def test_system_directory_is_rejected_even_through_a_link(machine, shell, tmp_pa
     assert not (shell.system / "new").exists()
 
 
+@pytest.mark.slow
 def test_command_without_elevation_grants_nothing_and_changes_nothing(machine, tmp_path):
     machine.open_shell(elevated=False)
     before = machine.config.read_text()

@@ -261,6 +261,7 @@ async def test_invalid_initiator_name_gets_no_allow_command(tmp_path):
         assert alert["command"] is None
 
 
+@pytest.mark.slow
 async def test_missing_chap_secret_raises_an_alert_until_chap_is_disabled(tmp_path):
     (tmp_path / "secret").write_text("a-secret-of-16-b")
     chap = {"user": "host", "secret_file": "secret"}

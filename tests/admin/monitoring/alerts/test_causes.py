@@ -47,6 +47,7 @@ async def test_failing_flushes_are_an_alert_that_does_not_expire(tmp_path, monke
         assert status["disks"][0]["problem"] == "every flush fails"
 
 
+@pytest.mark.slow
 async def test_io_errors_are_an_alert_for_a_while(tmp_path, monkeypatch):
     async with serving(config_of(tmp_path), tmp_path) as live:
         unit = live.app._units["disk"]
@@ -100,6 +101,7 @@ async def test_reaching_the_space_limit_is_one_alert_until_it_is_raised(tmp_path
         assert live.app.alerts.find() == []
 
 
+@pytest.mark.slow
 async def test_freeing_space_leaves_no_alert_about_the_failed_writes(tmp_path, monkeypatch):
     room_to_grow = "pyiscsi_target.disks.file.room_to_grow"
     monkeypatch.setattr(room_to_grow, lambda *_: 0)
@@ -153,6 +155,7 @@ async def test_disks_in_one_missing_directory_are_one_entry(tmp_path):
     assert [one["disk"] for one in status["summary"]] == [None, "junk"]
 
 
+@pytest.mark.slow
 async def test_denied_initiator_is_one_entry_and_stays_dismissed(tmp_path):
     async def denied(source):
         with pytest.raises(LoginRefused):
@@ -176,6 +179,7 @@ async def test_denied_initiator_is_one_entry_and_stays_dismissed(tmp_path):
         assert len((await request(live, "status"))["problems"]) == 1
 
 
+@pytest.mark.slow
 async def test_placeholder_nodes_are_not_missing_next_to_real_ones(tmp_path):
     targets = {TARGET: {"initiators": [*PLACEHOLDERS, INITIATOR]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:

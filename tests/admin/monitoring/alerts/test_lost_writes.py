@@ -93,6 +93,7 @@ def stored_losses(tmp_path):
     return list(StateReader(tmp_path / "state").load(DOCUMENT)["lost"])
 
 
+@pytest.mark.slow
 async def test_changes_in_consecutive_updates_are_all_stored(start, tmp_path):
     async with start("first") as live:
         await connect(live)

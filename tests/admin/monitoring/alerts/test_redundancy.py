@@ -122,13 +122,14 @@ async def test_shutdown_raises_nothing_even_if_one_path_is_dropped(cluster, monk
     assert cluster.alerts() == []
 
 
+@pytest.mark.slow
 async def test_ipxe_raises_nothing(cluster):
     await cluster.connect(A)
     await cluster.end(await cluster.connect(B, isid=IPXE_ISID + bytes(2)))
     assert cluster.notified() == (0, 0)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("uses_both", [False, True], ids=["boot firmware", "two adapters"])
 async def test_a_new_address_replaces_only_a_silent_one(cluster, monkeypatch, uses_both):
     first = await cluster.connect(A)
@@ -189,6 +190,7 @@ async def test_warning_ends_if_the_config_excludes_the_path(cluster, tmp_path, c
     assert cluster.live.app.status.report()["lost_paths"] == []
 
 
+@pytest.mark.slow
 async def test_warning_lasts_while_the_config_allows_one_of_its_targets(cluster):
     await cluster.connect(A)
     await cluster.end(await cluster.connect(B))

@@ -43,7 +43,7 @@ def portable_python(monkeypatch):
     monkeypatch.setattr(copy_range, "kernel_copies", copies)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("in_thread", [False, True])
 async def test_direct_route_is_kept(portable_python, direct_file, monkeypatch, in_thread):
     monkeypatch.setattr(LateCompletions, "prefers_thread", lambda self: in_thread)

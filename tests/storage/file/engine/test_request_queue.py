@@ -123,6 +123,7 @@ async def test_a_write_to_a_bad_medium_fails_and_so_do_later_flushes(tmp_path, i
                 await file.close()
 
 
+@pytest.mark.slow
 async def test_durable_writes_need_no_thread_and_share_a_system_call(direct_file, monkeypatch):
     monkeypatch.setattr(direct_file._inline, "is_thawed", lambda: True)
     batches, submit = [], aio.AioContext.submit
@@ -168,6 +169,7 @@ async def test_operations_that_io_submit_rejects_use_threads(direct_file, monkey
     context.release()
 
 
+@pytest.mark.slow
 async def test_waiting_writes_share_a_thread_and_then_return_to_the_event_loop(
     direct_file, monkeypatch
 ):
@@ -190,6 +192,7 @@ async def test_waiting_writes_share_a_thread_and_then_return_to_the_event_loop(
     assert direct_file.read_blocking(0, 40 * PAGE) == b"b" * 40 * PAGE
 
 
+@pytest.mark.slow
 async def test_late_completions_move_durable_writes_to_threads_for_a_while(
     direct_file, monkeypatch
 ):
@@ -211,6 +214,7 @@ async def test_late_completions_move_durable_writes_to_threads_for_a_while(
     assert not flags
 
 
+@pytest.mark.slow
 async def test_slow_durable_writes_use_group_commit(direct_file, monkeypatch):
     await submit_write(direct_file, 0, bytes(PAGE), durable=True)
     for slow_s, direct_writes in ((60.0, 1), (0.0, 0)):
@@ -254,6 +258,7 @@ async def test_a_deep_queue_stops_submitting_writes_to_cached_pages_twice(direct
     assert len(attempts) <= direct_io.BLOCKED_WRITES
 
 
+@pytest.mark.slow
 async def test_a_buffered_write_waits_for_a_direct_one_in_its_folio(direct_file):
     direct = submitted(direct_file.submit_write, 0, [b"b" * PAGE], True)
     assert not direct_file.write_now(PAGE, [b"c" * 512])
@@ -315,6 +320,7 @@ async def test_large_buffers_do_not_keep_small_ones_from_being_reused():
     context.release()
 
 
+@pytest.mark.slow
 async def test_an_exhausted_context_falls_back_to_threads(direct_file):
     context = aio.AioContext.acquire()
     context.free -= aio.CAPACITY

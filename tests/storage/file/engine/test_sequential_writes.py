@@ -88,13 +88,13 @@ async def test_data_ahead_is_neither_rewritten_nor_scanned(direct_file, monkeypa
     fill.assert_not_called()
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 async def test_the_file_does_not_grow(thin_file):
     await append(thin_file, SIZE - RUN - PAGE, SIZE)
     assert thin_file.measure_blocking() == SIZE
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_seen", [True, False], ids=["reported", "reported as a hole"])
 async def test_unflushed_data_ahead_is_kept(thin_file, monkeypatch, is_seen):
     if not is_seen:
