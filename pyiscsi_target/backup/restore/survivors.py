@@ -270,7 +270,7 @@ def _doubt_about_age(
         is_current = asyncio.run(_has_content(store, copy, progress))
     else:
         # Earlier releases recorded no time, and their backup of an idle disk is newer than its
-        # file. So without a comparison, only a recorded time shows that the file is outdated.
+        # file. Without a comparison, only a recorded time can show that the file is outdated.
         is_current = not recorded_ns
     return None if is_current else Doubt.OLDER
 

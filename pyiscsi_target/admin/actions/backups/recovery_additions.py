@@ -156,7 +156,7 @@ class Additions:
 
 
 def _move_into_place(temporary: Path, path: Path, state_dir: Path, undo: ExitStack) -> None:
-    # Before the rename, so that a repeated recovery never takes it for a survivor
+    # Before the rename, so that a repeated recovery never mistakes it for a survivor
     announce_new_image(temporary, state_dir)
     undo.callback(take_announcement, temporary, state_dir)
     if path.suffix == ImageFormat.VHDX.value:
