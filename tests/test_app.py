@@ -198,6 +198,7 @@ async def test_many_sighups_do_not_block_other_requests(tmp_path):
         assert len(live.events("reloaded")) == 1
 
 
+@pytest.mark.slow
 async def test_sighup_stays_ignored_under_nohup(tmp_path, monkeypatch):
     monkeypatch.setattr(stop_request, "_has_terminal", lambda: True)  # SIGHUP would stop the server
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -469,6 +470,7 @@ async def test_drain_does_not_wait_for_a_command_that_never_ends(tmp_path, monke
         await live.until(lambda: not live.app.connections.open)
 
 
+@pytest.mark.slow
 async def test_drain_closes_discovery_sessions(tmp_path):
     """They cannot be asked to log out (RFC 7143 section 7.4.3)."""
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -629,6 +631,7 @@ async def test_the_port_opens_only_when_logins_work(tmp_path):
     assert has_targets
 
 
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize("cause", ["disk", "state", "signal"])
 async def test_server_that_will_not_run_never_opens_its_port(tmp_path, monkeypatch, cause):
     def fail(*arguments):

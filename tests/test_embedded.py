@@ -77,6 +77,7 @@ def test_serve_works_as_a_synchronous_context_manager(tmp_path):
         raise AssertionError("it must not start")
 
 
+@pytest.mark.slow
 async def test_drop_closes_connections_and_allows_new_ones():
     async with serve() as target:
         url = parse_url(target.url)
@@ -104,6 +105,7 @@ async def test_corrupt_affects_only_sessions_with_data_digests():
             assert await session.read(0, 0, 1) == bytes(512)
 
 
+@pytest.mark.slow
 async def test_freeze_stalls_only_the_given_initiator():
     async with serve() as target:
         url, node = parse_url(target.url), Initiator("iqn.2026-11.lab.example:node1")

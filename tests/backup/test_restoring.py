@@ -271,6 +271,7 @@ def test_restore_keeps_provisioning_and_optionally_the_format(tmp_path):
     run("backup", lab.into / "config.toml", tmp_path / "again")  # a server can open them all
 
 
+@pytest.mark.slow
 def test_list_shows_disks_status_and_verification_time(lab):
     lab.back_up()
     assert "never" in run("backups", "list", lab.config)

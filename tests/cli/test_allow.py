@@ -63,6 +63,7 @@ def test_allowing_a_node_again_changes_nothing(config):
     assert config.read_text() == CONFIG
 
 
+@pytest.mark.slow
 def test_pasted_initiator_names_are_cleaned_up(config):
     assert not invoke("allow", config, f" InitiatorName={NODE_3},").exit_code
     assert allowed(config)[-1] == NODE_3

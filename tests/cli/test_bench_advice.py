@@ -54,6 +54,7 @@ async def test_reserved_disk_is_reported_without_suggesting_overwrite(tmp_path, 
     assert "--overwrite" not in message
 
 
+@pytest.mark.slow
 async def test_read_only_or_missing_disk_is_reported_before_the_other_is_written(tmp_path):
     (tmp_path / "golden.img").write_bytes(b"x" * MIB)
     disks = {
@@ -83,7 +84,7 @@ async def test_command_that_fails_after_the_probe_is_explained(tmp_path, monkeyp
     assert message.startswith(f"{url}: the disk is read-only")
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["bench", "validate"])
 async def test_name_that_is_not_utf_8_is_a_usage_error(tmp_path, name):
     async with serving(config_of(tmp_path, disks={"a": RAM}), tmp_path) as live:

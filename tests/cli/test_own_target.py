@@ -80,6 +80,7 @@ REMOTE = {"initiators": ["192.0.2.0/24"]}
 MISSING = {"chap": {"user": "nodes", "secret_file": "missing"}}
 
 
+@pytest.mark.slow
 async def test_verdict_has_the_caveats_in_json_and_html(tmp_path, monkeypatch):
     monkeypatch.setattr(RUN_CHECKS, partial(validate, checks=CHECKS[:3]))
     disks = {name: {"path": "ram:", "size": "1MiB"} for name in "ab"}

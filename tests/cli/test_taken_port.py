@@ -32,6 +32,7 @@ async def test_status_does_not_advise_a_second_server_after_the_state_was_delete
     assert START in await fails("status", file, status=1)
 
 
+@pytest.mark.slow
 async def test_status_of_a_stopped_lab_ignores_the_port(tmp_path, taken):
     async with serving(config_of(tmp_path), tmp_path):
         pass

@@ -120,6 +120,7 @@ async def test_closed_port_raises_connection_lost(live):
         await Session.connect(portal, TARGET, Initiator())
 
 
+@pytest.mark.slow
 async def test_unconnected_session_fails_until_it_connects(live):
     session = Session(portal_of(live), TARGET, Initiator())
     assert session.closed

@@ -171,6 +171,7 @@ async def test_every_target_at_every_portal_is_a_port(tmp_path):
         assert [it.is_holder for it in registrations] == [False, False, True, False]
 
 
+@pytest.mark.slow
 async def test_four_nexuses_of_one_initiator_port_are_four_registrants(tmp_path):
     """SPC-5 5.14.7: Each nexus of an initiator port registers separately."""
     async with cluster_of(tmp_path) as cluster:

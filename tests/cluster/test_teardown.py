@@ -254,7 +254,7 @@ async def fill_byte(b, lba):
     return data[:1]
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pairs(IN_TRANSFER, ENDS[1:])
 async def test_write_in_transfer_is_never_partially_applied(tmp_path, stage, end):
     """SAM-6 6.3.4: After a nexus loss, a write whose data has not all arrived writes nothing."""

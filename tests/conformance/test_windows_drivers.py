@@ -260,7 +260,7 @@ START_CHECKS = (
 )
 
 
-@pytest.mark.slow(after=3)
+@pytest.mark.slow
 @each_disk_type
 @needs(HOLES)
 async def test_disk_starts_as_a_writable_thin_disk_with_a_write_cache(tmp_path, disk_type):
@@ -375,7 +375,7 @@ async def mapped_slabs(disk, slabs):
     return mapped
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @each_disk_type
 @needs(HOLES)
 async def test_allocation_is_reported_in_whole_slabs_before_and_after_a_trim(tmp_path, disk_type):
@@ -408,7 +408,7 @@ async def reported_space(disk):
     return space_bytes
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @each_disk_type
 async def test_used_and_available_space_are_reported(tmp_path, disk_type):
     """ClassGetLBProvisioningLogPage leaves the PC field at 0, which selects threshold values.
@@ -444,7 +444,7 @@ async def check_expansion(disk, size_bytes):
     assert await disk.session.run(cdbs.read_16(last_lba, 1), len(data)) == data
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @each_disk_type
 async def test_expansion_is_announced_and_the_new_space_is_usable(tmp_path, disk_type):
     async with connected(tmp_path, disk_type) as disk:

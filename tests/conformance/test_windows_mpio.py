@@ -144,7 +144,7 @@ async def multipath_identity(path, lun):
     pytest.fail("msdsm would identify the disk by its target")
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @each_disk_type
 async def test_paths_are_grouped_by_disk_and_need_no_alua(tmp_path, disk_type):
     """Unless TPGS is 0, DsmInquire rejects a disk that lacks REPORT TARGET PORT GROUPS."""

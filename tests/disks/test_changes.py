@@ -95,6 +95,7 @@ async def test_keys_that_leave_the_content_alone_change_online(tmp_path):
             assert await session.read(0, 0, 1) == BLOCK
 
 
+@pytest.mark.slow
 async def test_ram_disk_is_not_emptied_under_its_sessions(tmp_path):
     file = tmp_path / "config.toml"
     disks = {"data": {"path": "ram:", "size": MIB}}

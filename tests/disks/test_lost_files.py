@@ -219,7 +219,7 @@ async def test_rescued_parent_survives_a_power_failure(tmp_path):
 # False alerts
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "code"), [("image", errno.EAGAIN), ("one", errno.EIO)])
 async def test_file_that_cannot_be_examined_has_no_alert_and_stays_open(
     tmp_path, monkeypatch, name, code
@@ -249,6 +249,7 @@ class FailingPath:
         raise OSError(self._code, os.strerror(self._code))
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("code", "is_disconnected"), [(errno.EHOSTDOWN, False), (errno.EIO, True)])
 async def test_reconnecting_share_is_not_a_disconnected_drive(
     tmp_path, monkeypatch, code, is_disconnected

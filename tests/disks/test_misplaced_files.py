@@ -86,7 +86,7 @@ def deny(monkeypatch, denied, *, may_read):
     monkeypatch.setattr(files, "open_file", checked_open)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "may_read"),
     [

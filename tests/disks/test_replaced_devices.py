@@ -92,6 +92,7 @@ def test_accepted_device_must_not_be_smaller(machine):
     machine.start("disk")
 
 
+@pytest.mark.slow
 def test_device_without_a_serial_differs_only_from_one_with_a_serial(machine):
     nameless = [machine.devices.add(f"sd{name}") for name in "ab"]
     numbered = machine.devices.add("nvme0n1", wwid="eui.17")

@@ -204,6 +204,7 @@ async def test_file_that_appears_during_the_copy_is_not_overwritten(tmp_path, mo
     assert [path.read_text() for path in chain.image.parent.iterdir()] == ["new"]
 
 
+@pytest.mark.slow
 async def test_replacement_and_its_journal_are_renamed_only_if_the_disk_is_named(tmp_path):
     chain = Chain(tmp_path)
     async with chain.served():
@@ -228,6 +229,7 @@ async def test_image_that_was_moved_over_another_is_returned_first(tmp_path):
     assert await data_in(tmp_path / "a.img") == DATA
 
 
+@pytest.mark.slow
 async def test_shared_image_is_copied_once_stays_locked_and_keeps_its_overlay(tmp_path):
     lab, golden = Chain(tmp_path), tmp_path / "golden.vhdx"
     done("create", golden, "--size", "4MiB")
@@ -318,7 +320,7 @@ def require_visible_reserve(image):
             pytest.skip("this file system does not tell reserved space from data")
 
 
-@pytest.mark.slow(after=6)
+@pytest.mark.slow(after=4)
 @pytest.mark.parametrize("obstacle", [None, "no FIEMAP", "full drive", "quota"])
 @pytest.mark.parametrize("suffix", ["img", "vhdx"])
 async def test_reserved_space_is_kept_if_it_fits(tmp_path, monkeypatch, suffix, obstacle):
@@ -399,6 +401,7 @@ async def test_renamed_directory_is_only_to_be_renamed_back(tmp_path):
         assert not chain.image.parent.exists()
 
 
+@pytest.mark.slow
 async def test_target_of_a_deleted_link_is_not_moved(tmp_path):
     chain, target = Chain(tmp_path, "img"), tmp_path / "target.img"
     done("create", target, "--size", "4MiB")

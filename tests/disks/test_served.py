@@ -154,6 +154,7 @@ async def test_a_disk_that_cannot_be_opened_does_not_stop_others(tmp_path, damag
         assert live.app.disks_not_ready() == {}
 
 
+@pytest.mark.slow
 async def test_unexpected_open_error_affects_only_that_disk(tmp_path, monkeypatch):
     """An image file may contain anything."""
 
@@ -567,6 +568,7 @@ async def test_disk_that_disappears_during_a_request_is_not_ready(tmp_path):
 # Files and devices that are extended
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("kind", ["file", "device"])
 async def test_hosts_are_notified_when_the_medium_is_expanded(tmp_path, kind):
     """The kernel announces changes to devices, and files are probed periodically."""
@@ -588,6 +590,7 @@ async def test_hosts_are_notified_when_the_medium_is_expanded(tmp_path, kind):
             assert not (await peer.command(write_16(last, 1), data=b"z" * 512)).status
 
 
+@pytest.mark.slow
 async def test_a_device_that_was_extended_needs_its_new_size_in_the_config(tmp_path):
     with loop_device(tmp_path) as device:
         disks = {"a": {"path": str(device), "size": 16 * MIB}}

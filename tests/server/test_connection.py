@@ -299,7 +299,7 @@ async def test_lost_connection_is_kept_until_its_commands_complete(tmp_path):
         await live.until(lambda: not live.app.connections.open)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("sent_bytes", [0, 48, 48 + 4096])
 async def test_partial_burst_of_a_lost_connection_is_not_written(tmp_path, sent_bytes):
     content = fill(tmp_path, seed=7, length=8 * MIB)
@@ -407,6 +407,7 @@ async def log_out_unread(live):
     return peer
 
 
+@pytest.mark.slow
 async def test_nothing_follows_the_logout_response(tmp_path):
     """This includes responses to late commands and to task management."""
     async with serving(config_of(tmp_path), tmp_path) as live:

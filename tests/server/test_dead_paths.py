@@ -192,7 +192,7 @@ async def test_virtualbox_loses_no_write_or_flush_during_a_pause(tmp_path, monke
         assert [await content(peer, lba) for lba in range(8)] == [b"v"] * 8
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["readable", "timer"])
 async def test_read_that_arrives_during_a_pause_succeeds(tmp_path, monkeypatch, first):
     """A read is harmless. iPXE sends one, and ignores pings."""

@@ -42,6 +42,7 @@ async def settle():
 # Session reinstatement (RFC 7143 section 6.3.5)
 
 
+@pytest.mark.slow
 async def test_a_write_in_transfer_is_never_applied_after_reinstatement(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         old = await live.log_in()
@@ -241,6 +242,7 @@ async def test_closed_session_frees_its_slot(tmp_path):
             await peer.log_out()
 
 
+@pytest.mark.slow
 async def test_tsihs_are_unique_and_wrap(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         first = await live.log_in()

@@ -213,6 +213,7 @@ def test_origin_of_a_vhd_is_read_without_the_bytes_that_smb_locks(tmp_path):
     assert read_origin(read, len(data), "data.vhd").footer.current_size == MIB
 
 
+@pytest.mark.slow
 async def test_image_is_locked_again_after_its_duplicate_is_closed(smb, tmp_path, monkeypatch):
     locked = []
     async with serving_disk(tmp_path) as (live, _):

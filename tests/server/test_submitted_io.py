@@ -100,6 +100,7 @@ async def reserve(rig):
     await reserve_out(rig.one, RESERVE, 1, 0)
 
 
+@pytest.mark.slow
 async def test_nodes_that_write_a_reserved_disk_in_turn_need_no_coroutine(rig):
     await reserve(rig)
     peers = [rig.one, rig.two] * 3
@@ -131,6 +132,7 @@ async def test_a_cached_read_waits_for_a_submitted_write_of_its_blocks(rig):
     assert done.data == bytes(BLOCK) + b"o" * BLOCK
 
 
+@pytest.mark.slow
 async def test_a_write_back_write_waits_for_a_submitted_read_of_its_blocks(rig):
     rig.store.is_cached = False
     tag, pdu = rig.one.scsi(read_16(0, 1), read_bytes=BLOCK)
@@ -205,6 +207,7 @@ async def test_an_aborted_write_gets_no_response_and_later_commands_wait(rig):
     assert rig.one.finished.count(aborted) == 1
 
 
+@pytest.mark.slow
 async def test_memory_counts_until_the_completion_after_a_lost_connection(rig):
     connections = rig.live.app.connections
     for number in range(8):

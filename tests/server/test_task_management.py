@@ -124,6 +124,7 @@ async def fill_up(peer):
         await peer.r2t()
 
 
+@pytest.mark.slow
 async def test_reset_by_another_session_lets_the_next_transfer_start(tmp_path):
     """Its R2T is sent immediately."""
     async with serving(config_of(tmp_path, disks=TWO_DISKS), tmp_path) as live:

@@ -92,6 +92,7 @@ async def test_initiator_with_the_validators_name_and_isid_is_not_hidden(tmp_pat
         validator.drop()
 
 
+@pytest.mark.slow
 async def test_restore_is_blocked_by_the_session_without_blaming_the_absent_node(tmp_path):
     file, disks = tmp_path / "config.toml", {"disk": {"path": "disk.vhdx", "size": "8MiB"}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:

@@ -88,6 +88,7 @@ def test_an_upgrade_keeps_the_settings_and_removes_the_old_version(system):
     assert files_in(system.program_data) == data
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("free_ports")
 def test_an_upgrade_adds_a_firewall_rule_only_on_request(system):
     system.install("1.0.0", portals=("10.0.0.1:3261",), web="127.0.0.1:9860", firewall=False)

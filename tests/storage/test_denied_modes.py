@@ -47,7 +47,7 @@ def test_snapshots_are_recognized_guarded_restored_and_deleted(tmp_path, name):
     assert os.listdir(tmp_path) == [name]
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["data@one.vhdx", "data@two.vhdx"])
 def test_deletion_without_write_access_fails_before_it_marks(tmp_path, monkeypatch, name):
     deletion = plan_deletion(with_snapshots(tmp_path / "data.vhdx"), "one")
@@ -72,6 +72,7 @@ def test_denial_is_an_error_if_the_access_is_missing(tmp_path, monkeypatch):
         set_mode(tmp_path / "data.img", 0o600)
 
 
+@pytest.mark.slow
 def test_vhdx_backups_are_pruned(tmp_path):
     lab = Lab(tmp_path)
     lab.back_up("--format", "vhdx")

@@ -58,6 +58,7 @@ async def test_missing_lun_prevents_the_check(live):
     await cluster.clean_up()
 
 
+@pytest.mark.slow
 async def test_target_without_disks_prevents_the_check(tmp_path):
     config = config_of(tmp_path, targets={TARGET: {"luns": {}}})
     async with serving(config, tmp_path) as live:

@@ -464,6 +464,7 @@ async def test_a_failed_clean_up_is_reported(live, breaker):
     assert "run validate again with the same initiator names" in clean_up.fix
 
 
+@pytest.mark.slow
 async def test_clean_up_does_not_retry_a_failed_restore(live, monkeypatch):
     """The clean-up has a time limit, so there is no second attempt."""
     attempts = []

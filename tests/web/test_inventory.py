@@ -5,6 +5,8 @@ import json
 import re
 import threading
 
+import pytest
+
 from pyiscsi_target.web import inventory
 from pyiscsi_target.web.actions import previews
 from pyiscsi_target.web.actions.forms import MAY_AFFECT_SESSIONS, forms
@@ -45,6 +47,7 @@ async def test_inventory_needs_the_read_token_and_has_no_secrets(tmp_path):
         assert body["targets"][0]["chap_users"] == ["initiator"]
 
 
+@pytest.mark.slow
 async def test_a_hung_file_system_blocks_only_one_thread(tmp_path, monkeypatch):
     calls, release = [], threading.Event()
     read_inventory = inventory.read_inventory

@@ -42,7 +42,7 @@ def edit(directory, keys):
     return file
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("keys", "command"),
     [

@@ -93,6 +93,7 @@ async def test_sessions_on_the_address_are_closed_only_with_force(tmp_path, monk
             await unaffected.ready(0)
 
 
+@pytest.mark.slow
 async def test_disabled_address_is_neither_advertised_nor_suggested(tmp_path):
     server = {**TWO_PORTALS, "advertise": [MANAGEMENT, STORAGE], "disabled_addresses": [MANAGEMENT]}
     async with serving(config_of(tmp_path, server=server), tmp_path) as live:

@@ -96,7 +96,7 @@ async def test_a_disk_that_loses_its_parent_or_its_room_is_reported(lab, tmp_pat
         assert (await command("check", file)).exit_code == 1
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 async def test_a_hung_drive_blocks_no_change(lab, tmp_path, monkeypatch):
     responds, checked = threading.Event(), []
 

@@ -200,7 +200,7 @@ async def test_exempt_snapshot_is_neither_deleted_nor_counted(tmp_path):
         assert first not in left
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keep", "offsets_h"), [(1, [0, -8]), (2, [0, 1, -8, -7, 2]), (2, [0, 9000, 9001, 1, 2, 3])]
 )

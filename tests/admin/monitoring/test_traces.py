@@ -239,6 +239,7 @@ async def test_stalled_client_does_not_keep_the_server_from_stopping(live, monke
     assert not live.events("waiting_for_control_request")
 
 
+@pytest.mark.slow
 async def test_tracing_ends_with_its_client_and_frees_its_place(live):
     await live.log_in()
     [connection] = live.app.connections.open

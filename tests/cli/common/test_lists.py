@@ -21,6 +21,7 @@ DISKS = {
 }
 
 
+@pytest.mark.slow
 @needs(HOLES)
 async def test_disk_list_is_the_same_with_and_without_a_server(tmp_path):
     config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"

@@ -128,6 +128,7 @@ def test_a_decimal_size_is_rounded_to_the_sectors_of_an_image_file():
     assert {done(f"info {name}.vhdx")["size_bytes"] for name in "acd"} == {ROUNDED}
 
 
+@pytest.mark.slow
 async def test_only_a_new_image_is_reported_as_created_at_the_next_start(tmp_path):
     disks = {name: {"path": f"{name}.vhdx", "size": 4 * MIB} for name in ("lost", "new")}
     async with serving(config_of(tmp_path, disks={"lost": disks["lost"]}), tmp_path):

@@ -44,6 +44,7 @@ def test_create_writes_an_image_that_qemu_reads(tmp_path, suffix, kind):
     assert json.loads(shown)["virtual-size"] == 10 * MIB
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 def test_create_with_a_parent_makes_a_differencing_image(tmp_path, suffix):
     parent, child = tmp_path / f"golden{suffix}", tmp_path / f"child{suffix}"
@@ -212,6 +213,7 @@ def test_convert_pads_a_raw_file_to_a_whole_sector(tmp_path):
     assert (tmp_path / "even.img").read_bytes() == b"x" * 1000 + bytes(24)
 
 
+@pytest.mark.slow
 def test_the_replaced_file_stays_locked(source, tmp_path, monkeypatch):
     """A server that opened it meanwhile would lose its writes."""
     target = tmp_path / "target.img"

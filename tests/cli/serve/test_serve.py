@@ -235,7 +235,7 @@ def test_unwritable_ready_file_stops_the_server(tmp_path, application):
     assert application.calls == []  # it never started
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["lab.conf", "lab"])
 def test_a_config_of_any_name_is_never_a_disk(tmp_path, application, name):
     path = tmp_path / name

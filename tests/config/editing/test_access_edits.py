@@ -22,7 +22,7 @@ REFUSED_EDITS = {
 }
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", REFUSED_EDITS)
 async def test_deny_leaves_a_refused_edit_pending(tmp_path, edit):
     file = tmp_path / "config.toml"

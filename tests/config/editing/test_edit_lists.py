@@ -75,6 +75,7 @@ def run(config, command):
     return CliRunner().invoke(main, [*command.split(), "--config", str(config)])
 
 
+@pytest.mark.slow
 def test_sample_lab_keeps_its_other_entries_and_comments(tmp_path):
     config = tmp_path / "lab.toml"
     config.write_text(shipped_config("lab.toml"))

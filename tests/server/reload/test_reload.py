@@ -416,6 +416,7 @@ async def test_specific_portal_can_replace_a_wildcard_on_the_same_port(tmp_path)
             assert await live.log_in(address=live.address(portal), isid=bytes([0, 0, 0, 0, 0, 1]))
 
 
+@pytest.mark.slow
 async def test_removed_portal_keeps_its_sessions_and_rejects_new_ones(tmp_path):
     config = config_of(tmp_path, server={"portals": ["127.0.0.1:0"] * 2})
     async with serving(config, tmp_path) as live:

@@ -72,7 +72,7 @@ def test_probe_detects_a_frozen_file_system(mounted, method):
     os.close(fd)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 def test_probe_can_be_created_while_frozen(mounted):
     fd = file_in(mounted)
     probe_of(fd, "io_uring").close()

@@ -66,6 +66,7 @@ def test_thin_child_of_a_fixed_image_stays_thin(tmp_path, without_holes, suffix)
     assert seen(child)[0]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 async def test_libvhdi_reads_a_child_that_stays_thick(tmp_path, without_holes, suffix):
     image = new_disk(tmp_path / f"data{suffix}", ImageKind.FIXED)

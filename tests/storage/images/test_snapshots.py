@@ -389,7 +389,7 @@ async def test_snapshot_fails_if_the_image_name_has_a_backslash(tmp_path):
     assert os.listdir(tmp_path) == [image.name]
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 async def test_unrelated_image_with_a_snapshot_name_is_never_touched(tmp_path, suffix):
     """It is never overwritten, restored from, or deleted."""

@@ -204,6 +204,7 @@ async def test_truncated_file_is_rejected(clean, dirty):
 # Error messages
 
 
+@pytest.mark.slow
 def test_wrong_file_type_identifier_is_rejected(clean):
     assert_rejected(put(clean, 0, b"conectix"), "file type identifier at byte 0", 0)
 

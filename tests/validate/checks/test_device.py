@@ -172,6 +172,7 @@ async def test_the_reason_is_reported(live, breaker):
     assert result.expected == "GOOD"
 
 
+@pytest.mark.slow
 async def test_target_without_lun_0_is_a_warning(tmp_path):
     config = config_of(tmp_path, targets={TARGET: {"luns": {1: "disk"}}})
     async with serving(config, tmp_path) as live:

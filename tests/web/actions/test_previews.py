@@ -243,6 +243,7 @@ async def test_long_change_of_one_disk_does_not_block_other_changes(tmp_path, mo
         assert (status, (await running)[0]) == (200, 200)
 
 
+@pytest.mark.slow
 async def test_only_the_deletion_of_a_snapshot_walks_its_extents(tmp_path, monkeypatch):
     """On an aged disk, that takes longer than a preview may."""
     plans, plan = [], Merge.plan

@@ -116,6 +116,7 @@ async def test_a_clone_leaves_space_for_the_other_disks(tmp_path):
         assert (file.read_text(), sorted(mounted.iterdir())) == before
 
 
+@pytest.mark.slow
 async def test_a_clone_can_stay_without_a_target(tmp_path):
     file = tmp_path / "config.toml"
     clone = ("disk", "clone", "disk", "copy", "--no-target", "--config", file)

@@ -107,6 +107,7 @@ async def test_disk_that_has_had_several_luns_gets_the_lowest_with_a_warning(tmp
         assert "LUN 2 and LUN 10" in mapped["warnings"][0]
 
 
+@pytest.mark.slow
 async def test_new_disk_gets_the_lowest_lun_with_a_warning_if_it_was_another_disks(tmp_path):
     file = tmp_path / "config.toml"
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path):

@@ -142,6 +142,7 @@ async def test_refusal_names_only_the_hosts_that_respond(lab, monkeypatch):
     assert f"in use by {OTHER}; disconnect it first" in error
 
 
+@pytest.mark.slow
 async def test_interrupted_wait_says_that_nothing_was_restored(lab, monkeypatch):
     monkeypatch.setattr(silent_sessions, "ask", Mock(side_effect=KeyboardInterrupt))
     async with lab.serving():
@@ -203,6 +204,7 @@ async def test_restore_is_refused_if_a_node_responds_and_then_disconnects(lab, m
         assert (await lab.restore())["error_kind"] == "in_use"
 
 
+@pytest.mark.slow
 async def test_restore_is_refused_if_the_server_stops(lab, monkeypatch):
     monkeypatch.setattr(silent_sessions, "GRACE_S", 60)
     async with lab.serving():

@@ -143,6 +143,7 @@ async def test_each_missing_portal_is_notified(tmp_path):
         assert [one.cause for one in queued] == ["127.0.0.1:1", "127.0.0.1:2"]
 
 
+@pytest.mark.slow
 async def test_disks_in_one_missing_directory_are_one_entry(tmp_path):
     disks = {name: {"path": f"share/{name}.img"} for name in "abc"}
     (tmp_path / "state").mkdir()

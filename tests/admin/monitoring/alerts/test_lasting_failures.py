@@ -75,6 +75,7 @@ async def test_web_ui_that_cannot_start_raises_an_alert(tmp_path, monkeypatch):
             assert kinds(live) == ["web_unavailable"]
 
 
+@pytest.mark.slow
 async def test_failed_renewal_raises_an_alert_until_it_succeeds(tmp_path, monkeypatch):
     certificate = certificates.Certificate.choose(tmp_path, None, None)
     certificate.load()

@@ -72,6 +72,7 @@ async def cluster(config, tmp_path):
             session.drop()
 
 
+@pytest.mark.slow
 async def test_vanished_node_is_one_warning_after_the_grace_period(cluster, monkeypatch, tmp_path):
     monkeypatch.setattr(redundancy, "GRACE_S", 3600)
     await cluster.connect(A)
@@ -112,6 +113,7 @@ async def test_lone_host_has_a_warning_only_if_some_paths_work(cluster, monkeypa
     assert cluster.alerts() == [("redundancy_lost", A)]
 
 
+@pytest.mark.slow
 async def test_shutdown_raises_nothing_even_if_one_path_is_dropped(cluster, monkeypatch):
     monkeypatch.setattr(redundancy, "GRACE_S", 3600)
     await cluster.connect(A)
@@ -169,6 +171,7 @@ async def test_vanished_owner_has_one_alert_before_and_after_the_failover(cluste
     assert cluster.alerts() == [("redundancy_lost", A)]
 
 
+@pytest.mark.slow
 async def test_missing_portal_explains_its_lost_paths(cluster):
     app = cluster.live.app
     missing = Alert("portal_missing", "", "", cause=str(app.running.portals[1].endpoint))

@@ -98,6 +98,7 @@ async def test_first_write_completes_inline(disk):
     assert disk.write_now(PAGE, [SECOND])
 
 
+@pytest.mark.slow
 async def test_write_that_the_image_declines_is_not_marked(drive, disk):
     drive.image.slow = True
     drive.image.submit_write = lambda *arguments: False
@@ -108,7 +109,7 @@ async def test_write_that_the_image_declines_is_not_marked(drive, disk):
     assert await after_kill(drive, PAGE, PAGE) == SECOND
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("offset_bytes", "length_bytes"),
     [(PAGE, 512), (2 * PAGE - 512, 512), (MIB - PAGE, 2 * PAGE), (0, 512)],
