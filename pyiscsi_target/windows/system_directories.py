@@ -67,8 +67,8 @@ class SystemDirectories:
             if ancestor.parent == self.profiles:
                 code.update(ancestor / below for below in _CODE_IN_A_PROFILE)
                 shared.update(ancestor / below for below in _SHARED_IN_A_PROFILE)
-            if path.name.lower() == "documents":  # also in OneDrive
-                return True
+                if path.name.lower() == "documents":  # also in OneDrive
+                    return True
         return (
             path == path.parent
             or not _POWERSHELL.isdisjoint(part.lower() for part in path.parts)

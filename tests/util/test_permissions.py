@@ -83,6 +83,7 @@ def test_private_directory_allows_the_administrators_and_the_server(parent, user
         (r"C:\Users\other\AppData\Local\Temp", True),
         (r"C:\Users\other\AppData\Local\Temp\lab", False),
         (r"C:\Users\admin\Documents\lab", False),
+        (r"D:\Documents", False),
         (r"D:\Tools", True),
         (r"D:\Tools\bin", True),
         (r"D:\Tools\disks", False),
