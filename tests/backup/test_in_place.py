@@ -19,7 +19,7 @@ from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.space import SpacePlan
 from tests.support.storage.images import MIB
 from tests.support.storage.store import MemoryStore
-from tests.support.system.capabilities import HOLES, needs
+from tests.support.system.capabilities import ANCHORS, needs
 
 PAGE = 4096
 DATA = b"x" * PAGE
@@ -87,7 +87,7 @@ async def test_image_without_holes_needs_each_missing_block_once(tmp_path, kind,
     assert (estimate.need_bytes, estimate.unit_bytes) == (need_blocks * 2 * MIB, 2 * MIB)
 
 
-@needs(HOLES)
+@needs(ANCHORS)
 async def test_child_needs_space_for_its_parents_data_and_its_own_holes(tmp_path):
     parent, child = new_vhdx(tmp_path), tmp_path / "child.vhdx"
     async with open_image(parent, read_only=False, parent_folders=None) as image:
