@@ -15,7 +15,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "f622c3bc"
+PREVIOUS = "c83fa647"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -95,7 +95,8 @@ COMMANDS = {
     "c82e0c0e": ["disk rescue config.toml"],
     "f119708f": ["disk rescue --config config.toml"],
     "07cf4d9c": ["disk delete-snapshot four vhdx --dry-run --config config.toml"],
-    PREVIOUS: ["disk delete-snapshot four vhdx --config config.toml"],
+    "f622c3bc": ["disk delete-snapshot four vhdx --config config.toml"],
+    PREVIOUS: ["disk change config.toml raw --reset max_iops"],
 }
 NEWEST_FIRST = [*reversed(COMMANDS)]  # CI runs only the previous release
 # One process runs them all, because starting each release's program takes seconds.
