@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from bench.clients import MARGIN_S
-from bench.cluster.slow_ssd import count_flushes
+from bench.cluster.emulated_drive import count_flushes
 from bench.cluster.storage import ORIGINAL, set_cached
 from bench.cluster.workloads import LARGE, LOG_BYTES, Disk, Route, Storage
 from bench.sampling import Sample

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.cluster.slow_ssd import slow_ssd
+from bench.cluster.emulated_drive import emulated_drive
 from bench.cluster.workloads import RAW, RBD, SHARES_BLOCKS, VHDX, Storage
 from bench.targets import disk_command, filled_image
 from pyiscsi_target.storage.base import ImageKind
@@ -64,7 +64,7 @@ def _write_zeroes(device_file: Path, size_bytes: int) -> None:
 
 
 @contextmanager
-def _loop_file_system(directory: Path, storage: Storage) -> Iterator[Path]:
+def loop_file_system(directory: Path, storage: Storage) -> Iterator[Path]:
     """Mount a new file system on a loop device that adds no cache and allocates no blocks."""
     kind = storage.kind
     MOUNTS.require()
@@ -74,7 +74,7 @@ def _loop_file_system(directory: Path, storage: Storage) -> Iterator[Path]:
     device_file, mounted = directory / f"{kind}.fs", directory / kind
     with ExitStack() as stack:
         if storage.flush_s:
-            stack.enter_context(slow_ssd(device_file, size_bytes, storage.flush_s))
+            stack.enter_context(emulated_drive(device_file, size_bytes, storage))
         else:
             _write_zeroes(device_file, size_bytes)
         run_tool([*_MAKE[kind], device_file])
@@ -130,6 +130,6 @@ def filled_images(parent: Path, storage: Storage, names: Sequence[str]) -> Itera
                 cluster.rbd("import", str(original), name)
         else:
             if storage.kind:
-                directory = stack.enter_context(_loop_file_system(directory, storage))
+                directory = stack.enter_context(loop_file_system(directory, storage))
             _fill(directory, storage, names)
         yield directory

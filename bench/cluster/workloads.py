@@ -40,6 +40,8 @@ class Storage:
     snapshots: int = 0  # each run starts from the newest one
     is_sparse: bool = False  # whether there is only a little data in each block of a VHDX child
     flush_s: float = 0  # if not 0, the file system is on an emulated drive with this flush time
+    seek_s: float = 0  # of the emulated drive
+    mb_per_s: int = 500  # of the emulated drive
     mount_options: str = "defaults"
     # For the estimate: how long it takes to make the images, and to prepare one run.
     setup_s: float = 45
@@ -60,6 +62,7 @@ BTRFS = replace(XFS, kind="btrfs", reset_s=0.5)
 EXT4 = replace(XFS, kind="ext4", reset_s=1.4)
 SSD = Storage(GIB, "ext4", flush_s=0.002, setup_s=25, reset_s=0.2)
 SSD_XFS = replace(SSD, kind="xfs", snapshots=1, reset_s=0.5)
+HARD_DISK = Storage(GIB, "ext4", flush_s=0.008, seek_s=0.008, mb_per_s=120)
 CEPH = Storage(256 * MIB, "ceph", setup_s=8, reset_s=0.2)
 
 

@@ -1,4 +1,4 @@
-"""An emulated SSD whose flushes are slow. `slow_ssd.c` describes the model."""
+"""An emulated SSD or hard disk. `emulated_drive.c` describes the model."""
 
 import os
 from collections.abc import Iterator
@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.cluster.workloads import Storage
 from tests.support.storage.images import GIB
 from tests.support.system.process import child, run_tool
 
@@ -15,17 +16,18 @@ _FLUSHES_FIELD = 15  # of a block device's `stat` file, since Linux 5.5
 
 
 @contextmanager
-def slow_ssd(device_file: Path, size_bytes: int, flush_s: float) -> Iterator[None]:
+def emulated_drive(device_file: Path, size_bytes: int, storage: Storage) -> Iterator[None]:
     """Provide the drive as `device_file` during the block. This needs root."""
     if not (_FUSE_HEADER.exists() and Path("/dev/fuse").exists()):
         pytest.skip("needs libfuse3-dev and /dev/fuse to emulate a drive")
     needed_bytes = 2 * size_bytes  # for the drive and for the page cache
     if os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") < needed_bytes:
         pytest.skip(f"needs {needed_bytes / GIB:.0f} GiB of RAM to emulate a drive")
-    program = device_file.with_name("slow_ssd")
+    program = device_file.with_name("emulated_drive")
     run_tool(["cc", "-O2", "-o", program, Path(__file__).with_suffix(".c"), "-lfuse3"])
     device_file.touch()
-    with child([program, device_file, str(size_bytes), f"{flush_s * 1e6:.0f}"]) as process:
+    numbers = (size_bytes, storage.flush_s * 1e6, storage.seek_s * 1e6, storage.mb_per_s)
+    with child([program, device_file, *(f"{number:.0f}" for number in numbers)]) as process:
         process.wait_for_line("ready", timeout_s=600)
         try:
             yield
