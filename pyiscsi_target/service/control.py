@@ -35,8 +35,8 @@ _FAILURE = re.compile(r"event=(?:start_failed error|internal_error exception)=(.
 class Pending:
     """Records that an installer is about to start a service, in case the installer is killed.
 
-    Without it, the next one would treat the service as deliberately stopped, and would
-    not know which version last worked.
+    Without this record, the next installer would treat the service as deliberately stopped, and
+    would not know which version last worked.
     """
 
     previous: Path | None
@@ -67,7 +67,7 @@ def _file(program: ProgramDirectory, name: str) -> Path:
 
 
 def stop(system: System, name: str) -> None:
-    """Stop the service, however long its flush takes. One that hangs in its start is terminated."""
+    """Stop the service, however long its flush takes. Terminate it if it hangs while starting."""
     _wait(lambda: system.service_state(name) != State.START_PENDING, START_S)
     abort(system, name)
 
@@ -99,7 +99,7 @@ def start(system: System, service: InstalledService, config: Config) -> None:
     def has_ended() -> bool:
         return system.service_state(name) != State.RUNNING
 
-    # It could still crash before it handles its first request.
+    # The service could still crash before it handles its first request.
     _wait(lambda: has_ended() or system.server_status(config) is not None, RESPONSE_S)
     if has_ended():
         why = _logged_failure(log, offset) or "see the Application event log"

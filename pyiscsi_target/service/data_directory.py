@@ -83,7 +83,7 @@ def _create(system: System, directory: Path, sid: str) -> None:
             make_private_directory(path)
             if path != directory:
                 system.restrict(path, sid)
-    # Someone else may have created or filled it since it was planned.
+    # Someone else may have created or filled the directory since this step was planned.
     _check_location(system, directory, sid)
     system.restrict(directory, sid)
     if is_link(directory) or any(directory.iterdir()):

@@ -33,7 +33,10 @@ _REMEDIES = {
 
 
 def rule_name(service: str) -> str:
-    """Return the name of the main rule. netsh would take a bare "all" for every rule."""
+    """Return the name of the main firewall rule.
+
+    The suffix matters for a service named "all", which netsh would take to mean every rule.
+    """
     return f"{service}-iSCSI-In"
 
 
@@ -47,7 +50,7 @@ def portal_ports(config: Config) -> list[int]:
 
 
 def package_steps(system: System, name: str, config: Config) -> list[Step]:
-    """Return the steps of `install`, which never opens the web UI to a public network."""
+    """Return the firewall steps of `install`, which never opens the web UI to public networks."""
     web, ports = config.server.web, portal_ports(config)
     if web is not None and not ip_address(web.host).is_loopback:
         ports.append(web.port)
@@ -56,14 +59,17 @@ def package_steps(system: System, name: str, config: Config) -> list[Step]:
 
 
 def service_steps(system: System, name: str, config: Config) -> list[Step]:
-    """Return the steps of `service install`, which only updates a rule for public networks."""
+    """Return the firewall steps of `service install`.
+
+    They update the separate rule for public networks if it exists, but never add it.
+    """
     steps = _steps(system, rule_name(name), portal_ports(config), "any")
     has_second = system.firewall_policy().has_rule(public_rule_name(name), "public")
     return steps + (_public_steps(system, name, config) if has_second else [])
 
 
 def upgrade_notes(system: System, name: str) -> Iterator[str]:
-    """Yield the command that opens the rules which an upgrade does not add."""
+    """If no rule covers public networks, yield a note on how to add one. An upgrade adds none."""
     policy, rules = system.firewall_policy(), (rule_name(name), public_rule_name(name))
     if not any(policy.has_rule(rule, "public") for rule in rules):
         yield (
@@ -93,7 +99,7 @@ def blocked_portals(config: Config, services: Collection[str]) -> Iterator[Messa
 
 
 def blocked_link(url: str, services: Collection[str]) -> Iterator[str]:
-    """Warn if Windows Firewall keeps other computers from a link. Takes a few seconds."""
+    """Warn if Windows Firewall blocks other computers from opening `url`. Takes a few seconds."""
     return _with_firewall(partial(find_blocked_link, url, services))
 
 
@@ -123,7 +129,7 @@ def find_blocked(
 def find_blocked_link(
     url: str, services: Collection[str], policy: Policy, networks: Mapping[str, Network]
 ) -> Iterator[str]:
-    """Yield a warning if the address in a link is blocked. A host name stands for all of them."""
+    """Yield a warning if the address in `url` is blocked. For a host name, check all addresses."""
     parts = urlsplit(url)
     try:
         addresses = [str(ip_address(parts.hostname or ""))]

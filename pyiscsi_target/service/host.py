@@ -57,14 +57,14 @@ class ServiceHost:
         self.on_stop()
 
     def _report_progress(self) -> None:
-        """Advance the checkpoint, or Windows considers a slow start or flush to be a hang."""
+        """Keep reporting progress, so that a slow start or stop does not look like a hang."""
         while self._state is not State.STOPPED:
             time.sleep(CHECKPOINT_S)
             self.report()
 
 
 def run_service(name: str, serve: Callable[[ServiceHost], int]) -> None:
-    """Connect, and call `serve`, which returns the exit status when the service has stopped.
+    """Connect to the service control manager, and call `serve`, which returns the exit status.
 
     Raises UsageError if Windows has not started this process as a service.
     """

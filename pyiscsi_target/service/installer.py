@@ -40,13 +40,13 @@ class Request:
     portals: tuple[str, ...] = ()
     web: str | None = None
     firewall: bool | None = None
-    """None adds the rules, except in an upgrade: the administrator may have removed them."""
+    """If None, the rules are added except in an upgrade: the user may have removed them."""
     autoload_module: bool | None = None
     """None keeps the current setting."""
     allow_downgrade: bool = False
 
     def matches(self, service: InstalledService) -> bool:
-        """Return whether the options permit the service's config."""
+        """Return whether --config and --data-dir, if given, match the service's config."""
         file = service.config
         return (self.config is None or self.config.resolve() == file) and (
             self.data_dir is None or self.data_dir.resolve() == file.parent
@@ -75,7 +75,8 @@ class Installation:
             self.service = installed._replace(python=self._copy / PYTHON)
             self.config = self._load(installed.config)
             self._plan_existing_service(installed)
-        for other in services_of(system, program):  # so that their old version can be removed
+        # Upgrade the other services too, so that their old version can be removed.
+        for other in services_of(system, program):
             if other.name.lower() != self.service.name.lower():
                 self._plan_upgrade(other, load_config(other.config))
         if (current := program.current()) is not None:
@@ -99,7 +100,7 @@ class Installation:
         self._add(f"copy the program to {self._copy}", partial(tree.copy_to, self._copy))
 
     def _plan_entry_points(self) -> None:
-        """Switch everything else to the new version, now that the service has started with it."""
+        """Plan to switch the launcher, module and PATH once the service runs the new version."""
         system, program, version = self._system, self.program, self._package.version
         launcher = self._package.launcher_for(self._copy)
         if not program.launcher.exists() or program.launcher.read_bytes() != launcher:
@@ -172,7 +173,8 @@ class Installation:
     def _plan_new_service(self) -> tuple[InstalledService, Config]:
         system, request, name = self._system, self._request, self._request.name or PRODUCT
         directory = request.data_dir or system.program_data / name
-        for program in (self.program.root, self._package.root):  # users delete these
+        # Users delete the program's directories, so no data may be kept there.
+        for program in (self.program.root, self._package.root):
             if (request.config or directory).resolve().is_relative_to(program.resolve()):
                 raise ExpectedError(f"keep the config and the disks outside {program}")
         file = (request.config or plan_data_directory(system, self.plan, directory, name)).resolve()
@@ -198,14 +200,15 @@ class Installation:
 
         def record_and_register() -> None:
             Pending(None).save(program, name)
-            if exists:  # it may be running the version of the interrupted installation
+            if exists:  # the service may still run the interrupted installation's version
                 control.abort(system, name)
             register.perform()
 
         def start() -> None:
             try:
                 control.start(system, service, config)
-            except BaseException:  # or Windows would keep restarting it
+            except BaseException:
+                # Remove the service, because Windows would keep restarting it.
                 control.abort(system, name)
                 registration.remove(system, name)
                 Pending.clear(program, name)
@@ -225,7 +228,9 @@ class Installation:
         if is_incomplete and not is_running:
             self._plan_first_start(self.service, config, exists=True)
             return
-        if is_incomplete:  # Windows has restarted since
+        if is_incomplete:
+            # The installation was interrupted, but Windows has rebooted since and started the
+            # service.
             self.plan.steps.append(
                 registration.register_step(system, installed, config, exists=True)
             )
@@ -361,7 +366,7 @@ def _is_running(system: System, name: str) -> bool:
 
 
 def _order(version: str) -> tuple[float, ...]:
-    """Return a sort key for X.Y.Z and X.Y.Z.devN, which precedes it."""
+    """Return a sort key for a version, in which X.Y.Z.devN precedes X.Y.Z."""
     release, _, development = version.partition("+")[0].partition(".dev")
     numbers = [int(number) for number in re.findall(r"\d+", release)[:3]]
     return (*numbers, int(development) if development.isdigit() else float("inf"))

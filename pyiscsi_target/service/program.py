@@ -46,7 +46,7 @@ MODULE = "PyIscsiTarget"
 MANIFEST = "installed-files.txt"
 
 _EXAMPLES = "examples"
-# The files of the package, but not what users have put next to them.
+# The package's own files and directories. Whatever users have put next to them is not copied.
 _CONTENTS = ("python", "licenses", _EXAMPLES, "README.txt", LAUNCHER)
 _LIBRARY = Path("python", "Lib", "site-packages", "pyiscsi_target")
 _VERSIONS = "versions"
@@ -79,7 +79,7 @@ class Tree:
             return False
 
     def copy_to(self, directory: Path) -> None:
-        """Copy only the contents, without the permissions or the Mark of the Web of a download."""
+        """Copy the files to `directory`, without their permissions or their Mark of the Web."""
         directory.mkdir(parents=True, exist_ok=True)
         names = "".join(f"{file.as_posix()}\n" for file in self.files)
         write_atomically(directory / MANIFEST, names.encode())
@@ -132,7 +132,7 @@ class Package:
 
     @property
     def autoload(self) -> Tree | None:
-        """A module with the name of Microsoft's, which only loads the real one."""
+        """The stub module that has the name of Microsoft's IscsiTarget, and only loads ours."""
         module = self.module
         return module and Tree.of(module.root / "Autoload")
 
@@ -160,7 +160,7 @@ class ProgramDirectory:
 
     @property
     def autoloads(self) -> bool:
-        """Whether PowerShell loads the module automatically, or an installer has begun that."""
+        """Whether the module that PowerShell loads automatically is installed, even in part."""
         return any(self.autoload.glob(f"{MANIFEST}*"))
 
     def remove_autoload(self) -> None:
@@ -211,7 +211,7 @@ class ProgramDirectory:
         files.copy_to(directory)
 
     def prune(self, keep: Collection[Path | None]) -> None:
-        """Remove the other copies, unless a command such as a backup is still running from them."""
+        """Remove the copies that are not in `keep`, unless a command still runs from them."""
         for copy in self.copies():
             if copy not in keep:
                 with suppress(OSError):  # the next installation tries again
@@ -226,7 +226,8 @@ class ProgramDirectory:
         importlib.invalidate_caches()
         gc.collect()
         for archive in self.versions.glob("*/python/python*.zip"):
-            require_closed(archive, LONG_RETRY_S)  # another command is running, such as a backup
+            # This fails if another command, such as a backup, is running from that copy.
+            require_closed(archive, LONG_RETRY_S)
         self._remove(self.module)
         self._remove(self.examples)
         for copy in self.copies():
@@ -269,7 +270,7 @@ def version_of(copy: Path) -> str:
 
 
 def stable_module_directory() -> Path | None:
-    """Return a path of the PowerShell module that upgrades keep, if this copy is installed."""
+    """Return the PowerShell module's path that survives upgrades, or None if not installed."""
     copy = Path(sys.executable).parent.parent
     module = copy.parent.parent / MODULE
     return module if copy.parent.name == _VERSIONS and (module / MANIFEST).exists() else None
@@ -284,7 +285,8 @@ def _temporary(file: Path) -> Path:
     return file.with_name(f"{file.name}.new")
 
 
-# These avoid `open` and `stat`, whose extra system calls add up over thousands of small files.
+# `_read` and `_write` avoid `open` and `stat`, whose extra system calls add up over thousands of
+# small files.
 
 
 def _read(file: Path) -> bytes:

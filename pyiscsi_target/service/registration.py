@@ -82,7 +82,10 @@ def register_step(
 
 
 def remove(system: System, name: str) -> None:
-    """Remove a stopped service. The rules go first, because only the service leads to them."""
+    """Remove a stopped service and its firewall rules.
+
+    The rules go first, because they could not be found once the service is gone.
+    """
     system.delete_rule(rule_name(name))
     system.delete_rule(public_rule_name(name))
     system.delete_service(name)

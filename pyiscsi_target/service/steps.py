@@ -17,7 +17,7 @@ class Step(NamedTuple):
 
 @dataclass(slots=True)
 class Plan:
-    """Steps in an order that lets a later plan continue after any one of them."""
+    """A list of steps, ordered so that a new plan can continue after any interruption."""
 
     steps: list[Step] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)

@@ -70,7 +70,10 @@ class System(Protocol):
     def repair_steps(
         self, name: str, config: Config, file: Path, warn: Callable[[str], None]
     ) -> list[Step]:
-        """Return the steps that complete earlier grants, and warn of all that is still missing."""
+        """Return the steps that repair access inside directories that were granted before.
+
+        `warn` receives a warning for each other path that the service cannot access.
+        """
 
     def grant_warnings(self, config: Config, file: Path) -> list[str]: ...
 

@@ -18,7 +18,7 @@ EXIT_POLLS = 30  # a service's processes exit shortly after it has reported that
 
 
 class Uninstallation:
-    """The plan. Creating it changes nothing, and raises ExpectedError."""
+    """The plan for `uninstall`. Creating it changes nothing, and may raise ExpectedError."""
 
     def __init__(self, system: System) -> None:
         self._system = system
@@ -52,7 +52,11 @@ class Uninstallation:
             )
 
     def _delete_files(self) -> None:
-        """This must be the last step: if the installed copy is running, it can import no more."""
+        """Delete the installed program.
+
+        This must be the last step, because this process may run from the deleted copy, and can then
+        import no more modules.
+        """
         program = self.program
         Pending.clear(program)
         program.remove()

@@ -108,7 +108,8 @@ class Windows(System):
         local = f"localport={','.join(map(str, ports))}"
         if not _netsh("set", rule, "new", "protocol=TCP", local).returncode:
             return
-        self.delete_rule(rule)  # so that there are never two, whatever the reason for the failure
+        # Whatever made the update fail, delete the rule first, so that it is never duplicated.
+        self.delete_rule(rule)
         inbound = ("dir=in", "action=allow", "protocol=TCP", local, f"profile={profiles}")
         scope = ("remoteip=localsubnet", "interfacetype=lan") if lan_only else ()
         if (added := _netsh("add", rule, *inbound, *scope)).returncode:

@@ -41,7 +41,8 @@ def main() -> None:
     logging.getLogger(__package__).addHandler(EventForwarder(Path(settings["state_dir"])))
     for name, given in settings["sockets"].items():
         Thread(target=partial(_listen, name, given, settings), daemon=True).start()
-    while os.read(sys.stdin.fileno(), 4096):  # reading `sys.stdin` would block its close at exit
+    # Read the descriptor, because a pending read of `sys.stdin` would block its close at exit.
+    while os.read(sys.stdin.fileno(), 4096):
         pass
     os._exit(0)
 

@@ -94,7 +94,7 @@ class Access:
             send = self._while_signed_in(token, send)
         try:
             await self._app({**scope, "auth": role}, _limited(receive, limit), send)
-        except* _SignedOut:  # a task group may have wrapped it
+        except* _SignedOut:  # a task group may have wrapped the exception
             pass
 
     def _warn_of_proxy(self, scope: Scope) -> None:
@@ -118,7 +118,7 @@ class Access:
             return False
         try:
             return await asyncio.to_thread(self._passwords.is_signed_in, token)
-        except OSError:  # signing in again reports the error
+        except OSError:  # the user sees the error when they sign in again
             return False
 
     def _while_signed_in(self, token: str, send: Send) -> Send:
@@ -134,7 +134,10 @@ class Access:
 
 
 class _SignedOut(BaseException):
-    """Unwinds a response that has been ended. No exception handler may send another one."""
+    """Unwinds the request handler after its response was ended because the sign-in had ended.
+
+    It is not an `Exception`, so that no exception handler sends a second response.
+    """
 
 
 def bearer_token(scope: Scope) -> str:
@@ -176,7 +179,7 @@ def _length_denial(limit: int) -> _Denial:
 
 
 def _limited(receive: Receive, limit: int) -> Receive:
-    """Limit the length of a body and the wait for it. The result raises HTTPException."""
+    """Return a `receive` that raises HTTPException if the body is too long or stalls."""
     length, is_complete = 0, False
 
     async def receive_some() -> Message:

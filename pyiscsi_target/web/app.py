@@ -99,8 +99,8 @@ def web_app(
     """Return the application that serves the web UI and the API.
 
     `allows_faults` lets clients with the token inject faults. `open_metrics` makes the metrics
-    public. `context` is the configuration that administrators may change, who have the
-    `admin_token` or have signed in with the password in `passwords`.
+    public. `context` is the configuration that administrators may change. An administrator has the
+    `admin_token`, or has signed in with the password in `passwords`.
     """
     app = FastAPI(
         title=TITLE,
@@ -146,9 +146,10 @@ def _keep_schema_aliases(app: FastAPI) -> None:
 
 
 class _StaticFiles(StaticFiles):
-    """Ignores the system's media types, which any program can change in the Windows registry.
+    """Serves static files with our own media types instead of the system's.
 
-    Browsers refuse scripts and style sheets that have the wrong type.
+    Any program can change the system's types in the Windows registry, and browsers reject scripts
+    and style sheets that have the wrong type.
     """
 
     async def get_response(self, path: str, scope: Scope) -> Response:

@@ -1,7 +1,7 @@
 """Where a request comes from, and whether it has traveled unencrypted.
 
-Anyone can send the headers of a proxy. They never make a request local, and they are believed only
-from a loopback address, where a proxy on the server connects from.
+Anyone can send proxy headers, so they never make a request local. They are trusted only from a
+loopback address, which is what a proxy on the server connects from.
 """
 
 import re
@@ -32,9 +32,10 @@ def is_local(scope: Scope) -> bool:
 
 
 def may_be_unmarked_proxy(scope: Scope) -> bool:
-    """Whether the request comes from the server, for another name, and without a proxy's headers.
+    """Whether the request may come from a proxy on the server that adds no proxy headers.
 
-    Such a proxy would make a client that sends `Host: localhost` local.
+    Such a request comes from a loopback address, but its `Host` is not a loopback name. Behind that
+    proxy, any client that sends `Host: localhost` would count as local.
     """
     return is_loopback(_peer(scope)) and not (is_local(scope) or _is_proxied(Headers(scope=scope)))
 
@@ -60,7 +61,7 @@ def client_address(scope: Scope) -> str:
     """Return the IP address of the client, as a proxy on the server reports it if there is one."""
     peer, forwarded = _peer(scope), _values(Headers(scope=scope), "x-forwarded-for")
     if forwarded and is_loopback(peer):
-        try:  # the proxy appends to whatever the client has sent
+        try:  # the proxy's entry is the last, after any that the client has sent
             return str(ip_address(forwarded[-1].strip().partition("%")[0]))
         except ValueError:
             pass

@@ -25,7 +25,7 @@ _Use = tuple[Path, dict[str, int]]  # a directory, and the bytes of each kind in
 
 
 class DriveInfo(TypedDict):
-    """A file system. `growth_bytes` is what its thin disks need until they are full."""
+    """The usage of a file system. `growth_bytes` is how much its thin disks can still grow."""
 
     path: str
     disk_bytes: int
@@ -54,7 +54,8 @@ def list_drives(config: Config, file: Path) -> list[DriveInfo]:
 
 def _drive(directory: Path, sizes: Counter[str]) -> DriveInfo:
     _, left, free = shutil.disk_usage(directory)
-    for kind in ("disks", "snapshots", "backups"):  # files that share blocks add up to too much
+    # Files that share blocks can add up to more than the drive's used space, so limit each sum.
+    for kind in ("disks", "snapshots", "backups"):
         sizes[kind] = min(sizes[kind], left)
         left -= sizes[kind]
     return {
@@ -75,7 +76,8 @@ def _images(config: Config, file: Path) -> Iterator[_Use]:
             continue
         snapshots = [snapshot["file_bytes"] for snapshot in info["snapshots"]]
         own, size = total - sum(snapshots), info["size_bytes"] or 0
-        # A snapshot takes over the image file, but deleting it would not free the disk's data.
+        # A new snapshot takes over the image file, but deleting it would not free the disk's data.
+        # The largest file therefore counts as the disk, and the rest as snapshots.
         largest = max([own, *snapshots])
         growth = 0 if disk.read_only else max(0, min(size, disk.space_limit or size) - own)
         sizes = {"disks": largest, "snapshots": total - largest, "growth": growth}

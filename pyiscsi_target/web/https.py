@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 
 class Tls:
-    """Provides the context for new connections. An idle server checks nothing."""
+    """Provides the TLS context for new connections, and checks the certificate only then."""
 
     def __init__(self, certificate: Certificate, host: str | None = None) -> None:
         """Load the certificate. See `Certificate.load`."""
@@ -51,7 +51,7 @@ class Tls:
     async def _reload(self) -> None:
         try:
             loaded = await run_in_thread(self._load)
-        except CertificateError as error:  # its files may be half replaced, so keep the old one
+        except CertificateError as error:  # its files may be half replaced; keep the old context
             log_event(_log, logging.WARNING, "certificate_unusable", reason=error)
         else:
             if loaded.fingerprint != self._loaded.fingerprint:

@@ -153,7 +153,7 @@ class _Account:
 
 
 def sign_in_routes(store: PasswordStore, context: ActionContext) -> APIRouter:
-    """Return the routes. `access` lets anyone reach SIGN_IN, and only administrators ACCOUNT."""
+    """Return the sign-in routes. SIGN_IN is public, and `access` limits ACCOUNT to admins."""
     router, account = APIRouter(), _Account(store)
 
     @router.get(SIGN_IN)
@@ -220,7 +220,10 @@ def _require_secure(request: Request) -> None:
 
 
 async def _stored(call: Callable[[], T]) -> T:
-    """Call a method of the store in a thread. The client may be a stranger, so it sees no path."""
+    """Call a method of the password store in a thread.
+
+    An OSError becomes a response that omits the path, because the client may be a stranger.
+    """
     try:
         return await asyncio.to_thread(call)
     except OSError as error:

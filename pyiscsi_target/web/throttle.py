@@ -16,9 +16,9 @@ from time import monotonic
 FREE_FAILURES = 3  # typing errors cost no delay
 FIRST_DELAY_S = 0.5  # doubles with each further failure
 DELAY_MAX_S = 5.0
-FORGET_S = 900.0  # without another failure
+FORGET_S = 900.0  # failures are forgotten after this long without another one
 WAITING_MAX = 24  # attempts per source
-WAITING_MAX_IN_ALL = 64  # attempts of all unknown browsers
+WAITING_MAX_IN_ALL = 64  # attempts of all browsers that have never signed in
 SOURCES_MAX = 4096
 
 
@@ -46,10 +46,10 @@ class Source:
 
     @property
     def share_of_queue(self) -> float:
-        """How full the common queue may be for this source to add an attempt.
+        """The fraction of the shared queue above which this source's attempts are rejected.
 
         A person makes one attempt at a time, and few typing errors. Sources that guess in parallel
-        or keep failing cannot take the part of the queue that this needs.
+        or keep failing get a lower limit, so that the queue always has room for a person.
         """
         if self.waiting:
             return 0.5

@@ -7,7 +7,8 @@ from ...config.model import ServerConfig
 from ...util.errors import ExpectedError
 from .web_process import Https
 
-NOTICE = timedelta(days=14)  # at most; a short-lived certificate gets a sixth of its lifetime
+# How long before its expiry a certificate is reported, but at most a sixth of its lifetime.
+NOTICE = timedelta(days=14)
 
 
 class Finding(NamedTuple):

@@ -52,7 +52,8 @@ def _is_replaced(mount: MountEntry) -> bool:
 def data_without_volume(config: Config, base_dir: Path) -> dict[KeyPath, Path]:
     """Return the state directory and the images that would be deleted with the container. Blocking.
 
-    Disks that keep no writes are omitted, because a derived image can contain them.
+    Read-only and `discard_on_exit` disks are omitted, because a derived container image may
+    deliberately contain them.
     """
     if VOLUME not in os.environ:
         return {}

@@ -17,7 +17,7 @@ from ...storage.vhd.format import DEFAULT_BLOCK_BYTES, DiskType
 from ...storage.vhd.layout import read_origin
 from ...storage.vhdx.metadata import read_header_and_metadata
 
-Folder = tuple[str, Path]  # with its key in [server]
+Folder = tuple[str, Path]  # a key in [server], and a directory that it lists
 
 _LIST_SYNTAX = frozenset(",;[")
 _VHDX_OVERHEAD_BYTES = 4 << 20  # at least: the headers, the log, the metadata and the table
@@ -40,7 +40,7 @@ def server_folders(config: Config) -> list[Folder]:
 
 
 def folder_warnings(folders: Iterable[Folder], base_dir: Path) -> Iterator[Message]:
-    """Warn of directories that do not exist and are probably not meant."""
+    """Warn of configured directories that do not exist and are probably a mistake."""
     for key, folder in folders:
         if os.path.isdir(folder):
             continue
@@ -64,7 +64,8 @@ def space_limit_warnings(config: Config, base_dir: Path) -> Iterator[Message]:
         image = image_path(disk.path, base_dir)
         if image is None or disk.space_limit is None:
             continue
-        with suppress(OSError, StorageError):  # it is new, or reported as a problem
+        # A new image does not exist yet, and an unreadable one is reported elsewhere.
+        with suppress(OSError, StorageError):
             if _length_after_growing(image, disk.image_format) > disk.space_limit:
                 yield (
                     ("disks", name, "space_limit"),

@@ -40,8 +40,8 @@ def next_start_findings(
 ) -> list[Finding]:
     """Return what `check` would report for `after`, but not for `before`. Blocking.
 
-    `own` are the addresses that the server listens on, or None if it is not running. A running one
-    checks the registrations itself. Changes and stores nothing.
+    `own` are the addresses that the server listens on, or None if it is not running. A running
+    server checks the registrations itself. Changes and stores nothing.
     """
     checks: dict[KeyPath, _Check] = {}
     if before.server != after.server:

@@ -73,7 +73,9 @@ def host_problems(
     except (ControlError, StateError) as error:
         state_problem = str(error)
         yield _STATE_DIR, state_problem
-        if is_in_use(state.directory):  # its own disks and ports cannot be told from conflicts
+        if is_in_use(state.directory):
+            # A server is running but cannot be queried, so its own disks and ports would look like
+            # conflicts.
             return
     if config.gateways and own_gateway(config.gateways) is None:
         yield ("gateways",), NO_GATEWAY
@@ -86,7 +88,9 @@ def host_problems(
             config = yield from _without_missing_pools(config)
             stored_state = closing.enter_context(state_to_read(config))
             disks = _make(opened, config, stored_state)
-            if not running["disks"]:  # otherwise the running server owns them, under its own limits
+            if not running["disks"]:
+                # These checks do not apply to a running server, which already owns its disks and
+                # has its own limit on open files.
                 stored_state.require_free()
                 if why := _descriptor_shortage(config, disks):
                     yield ("disks",), why
@@ -110,7 +114,7 @@ def _descriptor_shortage(config: Config, disks: list[ServedDisk]) -> str | None:
 
 
 def _descriptors_of(disk: ServedDisk) -> int:
-    """Count the descriptors of a disk's image and parents. Some file systems take two for each."""
+    """Count the file descriptors of a disk's image and parents. Direct I/O takes two per file."""
     if disk.path is None:
         return 0
     paths = [disk.path]
@@ -197,18 +201,19 @@ def web_problems(server: ServerConfig, own: Sequence[Endpoint]) -> Iterator[Mess
 
 
 def _listeners(server: ServerConfig, running: Json) -> Iterator[Message]:
-    """Try all addresses. `running` is the status of the config's server."""
+    """Try to bind the portals and the web addresses. `running` is the running server's status."""
     own = [*map(parse_endpoint, running["server"]["portals"])]
     yield from try_portals(server, own)[0]
     if "pid" in running["server"]:
         own += _own_web_listeners(server)
     for key, why in web_problems(server, own):
-        if key[-1] in server.model_fields_set:  # several servers may have the default address
+        # Ignore a conflict on the default address, which several servers may share.
+        if key[-1] in server.model_fields_set:
             yield key, why
 
 
 def _own_web_listeners(server: ServerConfig) -> list[Endpoint]:
-    """Ask the running server for its web addresses. An older one may have the configured ones."""
+    """Ask the running server for its web addresses. If it does not say, assume the config's."""
     with suppress(ControlError):
         listeners = ask(server.state_dir, "running_config").get("web_listeners")
         if listeners is not None:

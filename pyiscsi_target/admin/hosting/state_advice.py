@@ -41,7 +41,7 @@ def lost_registrations(config: Config) -> list[Finding]:
 
 
 class _ServedImages:
-    """Finds the disk as which an image was last served. Raises StateError."""
+    """Finds the disk name under which an image was last served. Raises StateError."""
 
     def __init__(self, state_dir: Path) -> None:
         self.records = load_records(StateReader(state_dir))
@@ -60,10 +60,10 @@ class _ServedImages:
                 self._by_mark[image.file] = name
 
     def other_name(self, name: str, disk: DiskConfig) -> str | None:
-        """Return the name under which a disk's image was last served, if that was another one."""
+        """Return the name under which a disk's image was last served, if it differs from `name`."""
         here, own = describe_image(disk.path, self._state_dir), self._served.get(name)
         if own and has_same_path(own.last_image, here) and not own.last_image.has_new_owner:
-            return None  # without accessing the image
+            return None  # the usual case, which needs no access to the image
         image = Path(str(here.path))
         former = self._by_mark.get(file_mark(image))  # its file may have been renamed too
         if former is None and self._paths & {here.path, here.relative}:
@@ -101,7 +101,7 @@ def changed_identities(config: Config, only: Collection[str] | None = None) -> I
 def unknown_images(config: Config, base_dir: Path) -> Iterator[Message]:
     """Warn if images exist, but the state knows none of the disks, as after `state_dir` changed.
 
-    The old directory is recorded nowhere, so this cannot be told from a first start.
+    The old directory is recorded nowhere, so this case cannot be distinguished from a first start.
     """
     state_dir, names = config.server.state_dir, []
     with suppress(StateError):

@@ -58,7 +58,9 @@ def token_of(state_dir: Path, name: Path = TOKEN_FILE) -> str:
     if path != entry:
         _move_token(entry, path)
     token = _read_token(path)
-    if token is None or path.is_symlink():  # the state was moved to a file system with permissions
+    if token is None or path.is_symlink():
+        # A link is left if the state was moved to a file system that has permissions. Replace it
+        # with the token itself.
         token = token or secrets.token_urlsafe()
         write_secret(path, token.encode())
     return token
@@ -72,7 +74,8 @@ def _move_token(entry: Path, path: Path) -> None:
     remove(entry, missing_ok=True)
     with suppress(OSError):  # some file systems have no symbolic links
         entry.symlink_to(path)
-        remove(path, missing_ok=True)  # deleting the link requests a new token
+        # Discard an older token, because deleting the link is how a user requests a new one.
+        remove(path, missing_ok=True)
     if token is not None:
         write_secret(path, token.encode())
 
@@ -249,7 +252,7 @@ class WebProcess:
             if self._stopping.is_set():
                 self._kill()
             assert process.stdin is not None
-            with suppress(OSError):  # it has already exited
+            with suppress(OSError):  # the process has already exited
                 process.stdin.write(self._first_line(process.pid))
                 process.stdin.flush()
             return f"exit status {process.wait()}"

@@ -10,10 +10,12 @@ from ...config.load import ConfigError
 from ...config.model import DiskConfig, ServerConfig, TargetConfig
 from ...util.errors import ErrorKind, ExpectedError
 
-# A key inside [server] or inside a named table. The name of a table is never taken for a key.
+# Matches the path of a config key inside [server] or a named table, such as `disks.data.size`. It
+# never mistakes the table's name for the key.
 _KEY = re.compile(r'(?:server|\w+\.(?:[\w-]+|".*"))(?:\.(?P<key>\w+)(?:\[\d+\])?)+')
 _TABLE = re.compile(r'(?!server\.)\w+\.(?P<name>[\w-]+|"[^"]*")')
-# A word, or else a quoted value, which must stay as the user typed it
+# Matches a possible config key in a message. It also matches quoted values, so that the words
+# inside them stay as the user typed them.
 _WORD = re.compile(r"""(?<!\w)'[^']*'|"[^"]*"|(?<!\S)`?(?P<key>[a-z0-9]+_\w+)`?""")
 _LABELS = {
     key: setting.display.label
@@ -23,7 +25,7 @@ _LABELS = {
 
 
 class FieldError(TypedDict):
-    """`name` is a field of the request or a setting. `message` continues after its label."""
+    """An error in a field of the request, or in a setting. `message` follows the field's label."""
 
     name: str
     message: str

@@ -10,7 +10,7 @@ from ...admin.actions.all import ACTIONS
 from ...admin.control import Json
 from ...config.tables.display import Unit
 
-# The actions that can affect a session. Only their previews mention it if they affect none.
+# The actions that can affect a session. Only their previews say when no sessions are affected.
 MAY_AFFECT_SESSIONS = {
     *("change-disc", "change-disk", "detach", "grow", "map", "unmap", "snapshot", "restore"),
     *("restore-disk", "restore-identity", "accept-device", "free", "deny", "change-target"),

@@ -4,8 +4,8 @@ An operation resembles a QMP job. It is listed while it runs, and if its client 
 also afterwards until it is dismissed.
 
 A short action runs in a thread of the web process. A long one, which is `cancellable`, runs in a
-worker of the server (`admin.jobs.operations`), and its `Operation` only mirrors that. A new web
-process resumes following those.
+worker of the server (`admin.jobs.operations`), and its `Operation` only mirrors the worker's state.
+After a restart, the web process resumes following the long actions.
 """
 
 import asyncio
@@ -92,7 +92,7 @@ class Operation:
     """One run of an action."""
 
     def __init__(self, summary: Summary, run: Callable[["Operation"], Awaitable[Outcome]]) -> None:
-        """Start `run`, which sets `begun` when it has checked the preview and begins the action."""
+        """Start `run` as a task. It must set `begun` after it has checked the preview."""
         self.summary = summary
         self.is_detached = False  # whether a client was told to look for the result later
         self.is_reported = False  # whether a client has received the result
@@ -120,7 +120,7 @@ class Operation:
             if not self.summary.cancellable:
                 raise ExpectedError("this operation cannot be cancelled once it has begun")
             self.cancelling.set()
-            self.is_detached = True  # whoever cancels it needs the result, too
+            self.is_detached = True  # keep the result for the client that cancels
 
     def report(self) -> OperationReport:
         """Describe the operation."""
@@ -194,7 +194,9 @@ class Operations:
             operation.begun.set()
             context = replace(self._context, inform=operation.inform)
             return await run_in_thread(partial(action.run, context))
-        await self.resume()  # later, it could mistake this operation for an earlier process's
+        # Resume first. A later `resume` could mistake this operation for one that an earlier web
+        # process has started.
+        await self.resume()
         if operation.cancelling.is_set():
             raise Cancelled("it was cancelled before it began")
         request, summary = action.model_dump(), operation.summary
@@ -235,7 +237,9 @@ class Operations:
     async def _ask(self, request: str, **arguments: object) -> Json:
         try:
             return await run_in_thread(partial(ask, self._state_dir, request, **arguments))
-        except OutdatedServer:  # until it is restarted, the workers are children of this process
+        except OutdatedServer:
+            # The server is too old to run operations. Until it is restarted, their workers are
+            # children of this process.
             return await self._own_workers.handlers()[request](parse_arguments(request, arguments))
 
     def _finished(self, operation: Operation) -> None:

@@ -29,7 +29,9 @@ T = TypeVar("T")
 PREVIEWS_MAX = 100  # the oldest preview expires first
 READ_TIMEOUT_S = 20.0  # for file systems and disks to respond
 LOCK_TIMEOUT_S = 30.0  # for another change to finish
-EXCLUSIVE_S = 5.0  # a longer change, such as a clone, then continues without delaying others
+# A change blocks other changes for at most this long. A slower one, such as a clone, then continues
+# alongside them.
+EXCLUSIVE_S = 5.0
 
 
 class Outdated(ExpectedError):
@@ -107,8 +109,8 @@ class Previews:
 
     async def start(self, preview_id: str) -> Operation:
         """Start to apply a preview, unless that has already happened. Raises Outdated."""
-        # A new web process finds the operation by this ID. Clients that may only read see it too,
-        # so it must not reveal the preview's.
+        # A new web process finds the operation by this ID. Read-only clients can see it too, so it
+        # must not reveal the preview's ID.
         operation_id = sha256(preview_id.encode(errors="replace")).hexdigest()[:16]
         entry = self._entries.get(preview_id)
         if entry is None:

@@ -24,7 +24,8 @@ from .operations import Operation, OperationReport, Operations, UnknownOperation
 from .previews import Outdated, Previews, read_in_thread
 
 _STATUSES = {Outdated: HTTPStatus.CONFLICT, UnknownOperation: HTTPStatus.NOT_FOUND}
-_NOT_AWAITED = ("backup", "verify-backups")  # clients have always received an immediate response
+# For compatibility, these actions respond as soon as they have started, unless `wait_s` is given.
+_NOT_AWAITED = ("backup", "verify-backups")
 # The actions whose result is a report that the administrator has to read
 _REPORTS = ("validate", "restore-server", "restore-disk", "restore-identity")
 
@@ -190,8 +191,8 @@ async def refused_action(request: Request, error: Any) -> Response:
     """Respond with an action's error message.
 
     `form_detail` omits the hint at --force, because the dialog has a check box instead. `actions`
-    lists the remedies, and `command` does what the web UI may not. `fields` has the same error by
-    field, if it concerns only those.
+    lists the remedies. `command` is the shell command for a change that the web UI may not make. If
+    the error concerns only form fields, `fields` has its message for each of them.
     """
     assert isinstance(error, ExpectedError)
     status = _STATUSES.get(type(error), HTTPStatus.BAD_REQUEST)

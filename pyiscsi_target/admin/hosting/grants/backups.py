@@ -1,8 +1,9 @@
-"""Gives the service the backups that root has made in a directory that is now the server's.
+"""Makes the service the owner of root's backups in a directory that is granted to it.
 
-A job builds on the earlier backups and deletes them, so access to the directory is not enough.
-Only root's backups and bookkeeping files change their owner. The service may be able to rename
-entries of the directory, so a name alone does not identify one. All functions block.
+A job builds on the earlier backups and deletes them, so access to the directory is not enough. Only
+root's backups and bookkeeping files change their owner. The service may be able to rename entries
+of the directory, so a name alone does not prove that an entry is one of those files. All functions
+block.
 """
 
 import os
@@ -27,12 +28,12 @@ _File = tuple[int, Path, bool]
 def plan(destination: Path, account: Account) -> list[Step]:
     """Return a step for each entry that `perform` will hand over."""
     names = []
-    with suppress(OSError), opened(destination, account) as directory:  # it may be new
+    with suppress(OSError), opened(destination, account) as directory:  # it may not exist yet
         if has_owners(destination):
             names = sorted(os.listdir(descriptor_path(directory)))
     steps = []
     for entry in (destination / name for name in names):
-        with suppress(OSError):  # as on NFS with root_squash
+        with suppress(OSError):  # root may be denied access, as on NFS with root_squash
             files = {path: may_give for _, path, may_give in _files_of(entry, account)}
             kept = [path for path, may_give in files.items() if not may_give]
             note = "It replaces root as the owner"
@@ -57,7 +58,8 @@ def _files_of(entry: Path, account: Account) -> Iterator[_File]:
         status = os.fstat(descriptor)
         if parent.missing or status.st_uid != 0:
             return
-        if stat.S_ISLNK(status.st_mode):  # see `pruning.changing`; each backup replaces this link
+        if stat.S_ISLNK(status.st_mode):
+            # `pruning.changing` creates this link, and each backup must be able to replace it.
             if entry.name == REMOVED and os.readlink("", dir_fd=descriptor) == LOCK:
                 yield descriptor, entry, True
             return
@@ -76,7 +78,10 @@ def _files_of(entry: Path, account: Account) -> Iterator[_File]:
 
 
 def _tree(descriptor: int, path: Path, account: Account) -> Iterator[_File]:
-    """Yield a directory after its entries, so that it stays root's while they are opened."""
+    """Yield all files of a tree, each directory after its entries.
+
+    The caller hands each one over, so a directory stays root's while its entries are opened.
+    """
     may_give = _may_give(descriptor, account)
     if may_give and stat.S_ISDIR(os.fstat(descriptor).st_mode):
         for name in sorted(os.listdir(descriptor_path(descriptor))):
@@ -90,7 +95,8 @@ def _may_give(descriptor: int, account: Account) -> bool:
     if status.st_uid != 0:
         return False
     if stat.S_ISDIR(status.st_mode):
-        return not account.may_write(descriptor)  # or it could have moved any file of root there
+        # If the service can write to the directory, it could have moved any of root's files there.
+        return not account.may_write(descriptor)
     return stat.S_ISREG(status.st_mode) and status.st_nlink == 1
 
 

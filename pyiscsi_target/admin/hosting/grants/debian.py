@@ -54,7 +54,7 @@ from ....windows.sddl import Access
 from .grantable import resolved
 
 OPTIONAL_WRITE = Access.CREATE
-"""The need for a directory that is also of use if the service can only read it."""
+"""The access for a directory that the service should write to, but can also use read-only."""
 
 _READ = Access.READ_AND_EXECUTE
 _NOTHING = Access(0)
@@ -65,7 +65,10 @@ _GROUP_SHIFT = 3
 
 
 class Step(NamedTuple):
-    """A grant, with a sentence about its effect on others. Without access, it is a warning."""
+    """A planned grant, with a `note` on how it affects other users.
+
+    If `access` is empty, nothing is granted and `note` is a warning.
+    """
 
     path: Path
     access: Access
@@ -97,7 +100,7 @@ def lacking(named: Mapping[Path, Access], needs: Mapping[Path, Access]) -> Itera
         for step in _plan_or_warn(path, access, contents, granted):
             if step.access:
                 if step.path == path:
-                    _require_no_planted_link(name)  # as it was specified, with its links
+                    _require_no_planted_link(name)  # check the unresolved path, with its links
                 else:
                     _require_no_planted_link(step.path)
                 granted.add(step.path)
@@ -148,14 +151,18 @@ def _require_mounted(path: Path) -> None:
 
 
 def _require_fit(path: Path, images: list[Path], *, writes: bool) -> None:
-    """Raise _Impossible for a system or home directory. A whole home may not even be read."""
+    """Raise _Impossible if the path is in a system or home directory that must not be granted.
+
+    The top of a home directory is not even granted for reading.
+    """
     unfit = why_unfit(path, writes=writes or is_whole_home(path))
     if unfit is None:
         return
     why = f"access to {unfit} is never granted"
     if writes:
         why = f"write {why}"
-    if images and is_home(path):  # one in a system directory may belong to another program
+    # An image in a system directory may belong to another program, so do not suggest moving it.
+    if images and is_home(path):
         raise _Impossible(f"{why}, so {to_move(images)}")
     raise _Impossible(f"{why}: {DEDICATED}")
 
@@ -170,7 +177,7 @@ def _require_reachable(path: Path, granted: set[Path], *, writes: bool) -> None:
 
 
 def _is_usable_read_only(directory: Path, access: Access, contents: list[Path]) -> bool:
-    """Return whether a directory need not be writable, as for an image that exists."""
+    """Return whether the service can do without write access, as when its images all exist."""
     if contents:
         all_exist = all(os.path.isfile(file) for file in contents)
         return all_exist and _passes("x", directory)
@@ -189,7 +196,10 @@ def _plan_reading(image: Path) -> list[Step]:
 
 
 def _plan_for_usable_image(image: Path) -> list[Step]:
-    """Return what its snapshots still need. That is no reason to take it from a user."""
+    """Plan the ownership that snapshots need, for an image that the service can already write.
+
+    Only root's files are handed over. If another user owns one, the result is a warning.
+    """
     not_owned = [file for file in files_of(image) if not _passes("O", file)]
     if not not_owned:
         return []
@@ -266,7 +276,7 @@ def _plan_directory(directory: Path, access: Access, contents: list[Path]) -> St
 
 
 def _is_public(entry: Path) -> bool:
-    """Return whether only its directory keeps other users from a file."""
+    """Return whether a file's mode gives all users access, so only its directory protects it."""
     mode = entry.lstat().st_mode
     if stat.S_ISLNK(mode):
         return False
@@ -274,7 +284,7 @@ def _is_public(entry: Path) -> bool:
 
 
 def _can_change(path: Path) -> bool:
-    """Return whether root can change the permissions of a path, and of nothing else with it."""
+    """Return whether root can change a path's permissions without affecting a hard link to it."""
     assert sys.platform != "win32"  # for mypy
     if not has_owners(path):
         return False
@@ -351,7 +361,10 @@ def _passes(tests: str, path: Path) -> bool:
 
 
 def run_as_service(*command: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run a command without root's terminal and environment, because the service can trace it."""
+    """Run a command as the service's user.
+
+    It gets neither root's terminal nor root's environment, because the service can trace it.
+    """
     assert sys.platform != "win32"  # for mypy
     service = _account()
     return subprocess.run(
@@ -396,7 +409,7 @@ def perform(step: Step, undo: ExitStack) -> None:
     try:
         with opened(path, _account(), on_create) as descriptor:
             _grant(descriptor, path, step.access, undo)
-    except PermissionError:  # as on NFS with root_squash
+    except PermissionError:  # root may be denied access, as on NFS with root_squash
         is_granted = False
     else:
         is_granted = _has_taken_effect(step)
@@ -406,7 +419,7 @@ def perform(step: Step, undo: ExitStack) -> None:
 
 
 def _has_taken_effect(step: Step) -> bool:
-    """Some file systems accept a change and ignore it."""
+    """Return whether the service now has the access. Some file systems silently ignore grants."""
     access = step.access
     if os.path.isfile(step.path):  # a snapshot stays read-only
         access = _READ
@@ -414,7 +427,7 @@ def _has_taken_effect(step: Step) -> bool:
 
 
 def _create_as_service(directory: Path, existing: Path, undo: ExitStack) -> None:
-    """This also works where root cannot change the owner afterwards."""
+    """Create a directory as the service, which works even where root cannot change owners."""
     missing = [path for path in (directory, *directory.parents) if existing in path.parents]
     undo.callback(run_as_service, "/bin/rmdir", *missing)
     created = run_as_service("/bin/mkdir", "-p", directory)
@@ -458,13 +471,14 @@ def _allow_creating(descriptor: int, old: os.stat_result, service: Account) -> N
     hand_over(descriptor, _UNCHANGED, service.group)
     mode = stat.S_IMODE(old.st_mode) | stat.S_ISVTX | stat.S_IRWXG
     os.chmod(directory, mode)
-    if posix_acl.read(directory) is not None:  # the service's entry overrides that of its group
+    if posix_acl.read(directory) is not None:
+        # An ACL entry for the service's user would override its group's permissions.
         permissions = posix_acl.READ | posix_acl.WRITE | posix_acl.EXECUTE
         posix_acl.allow(directory, service.user, permissions)
 
 
 def _keep_mode_of_srv(descriptor: int, undo: ExitStack) -> None:
-    """Without this rule, systemd resets the mode of /srv at each boot."""
+    """Add a tmpfiles.d rule, without which systemd would reset the mode of /srv at each boot."""
     if _SRV_RULE.exists():
         return
     mode = stat.S_IMODE(os.fstat(descriptor).st_mode)

@@ -16,9 +16,10 @@ from ....windows.system_directories import SystemDirectories, has_programs
 
 
 def why_unfit(path: Path, access: Access, *, is_named: bool) -> str | None:
-    """Describe a resolved path if it must not be granted.
+    """Return why a resolved path must not be granted, such as "a whole drive", or None.
 
-    A directory that merely contains programs, as a lab's often does, is fit if a command names it.
+    A directory that merely contains programs, as is common in a lab, may be granted if the command
+    names it (`is_named`).
     """
     if access == Access.CREATE:
         is_unfit = _system().is_unfit_root(path, _entries(path))

@@ -59,13 +59,13 @@ class Grant:
     path: Path
     access: Access
     private: tuple[Path, ...] = ()
-    """The private directories inside it that exclude the service, because they inherit nothing."""
+    """The private directories inside `path`, which inherit nothing and need their own grant."""
     note: str = ""
     """A sentence about what this changes for another user."""
 
     @property
     def description(self) -> str:
-        """An imperative, as in "let the service read"."""
+        """The grant as an installation step: `let service "NAME" read PATH`."""
         return f'let service "{self.service}" {self._verb} {self.path}'
 
     @property
@@ -111,7 +111,7 @@ def _restore_acl(path: Path, sddl: str) -> None:
 
 @contextmanager
 def granted(grants: Sequence[Grant]) -> Iterator[ExitStack]:
-    """Perform the grants, and revert them if the block fails or closes the stack that it gets.
+    """Perform the grants, and yield a stack that reverts them if it is closed or the block fails.
 
     Raises ExpectedError.
     """
@@ -164,12 +164,12 @@ def services_of(file: Path) -> list[str]:
 
 
 def directory_needs(directory: Path) -> Needs:
-    """Return what a command asks for by naming a directory that the server will write to."""
+    """Return the access to request when a command names a directory that the server writes to."""
     return {directory: _MODIFY}
 
 
 def image_needs(image: Path, parent: Path | None = None) -> Needs:
-    """Return what a command asks for by naming an image, and the parent of that image."""
+    """Return the access to request when a command names an image and, optionally, its parent."""
     needs: dict[Path, Access] = {}
     for file, access in ((parent, _READ), (image, _MODIFY)):
         if file is not None:
@@ -179,12 +179,12 @@ def image_needs(image: Path, parent: Path | None = None) -> Needs:
 
 
 def disc_needs(disc: Path) -> Needs:
-    """Return what a command asks for by naming an ISO file."""
+    """Return the access to request when a command names an ISO file."""
     return dict.fromkeys(image_needs(disc), _READ)
 
 
 def for_install(service: str, config: Config, file: Path) -> list[Grant]:
-    """Return all that a service lacks to serve a config. Blocking. Raises ExpectedError."""
+    """Return the grants that a service needs to serve a config. Blocking. Raises ExpectedError."""
     return _permitted(_lacking(service, config, _needs(config, file)), [resolved(file).parent])
 
 
@@ -212,7 +212,7 @@ def for_change(
     named: Needs | None,
     may_grant: bool = True,
 ) -> list[Grant]:
-    """Return what the config's service, if any, lacks for the `named` paths that `new` uses.
+    """Return the grants that the config's service, if any, needs for the `named` paths in `new`.
 
     `named` has the paths in the command's arguments. It is None for a reload, which asks for all
     paths that the running config lacks. `saved` is the config in the file. Blocking. Raises
@@ -269,7 +269,7 @@ def _grants_of(steps: Iterable[debian_grants.Step], warn: Callable[[str], None])
 
 
 def _grant_named(service: str, config: Config, named: Needs, needs: Needs) -> list[Grant]:
-    """Return what the service lacks of the access that is both `named` and needed."""
+    """Return the grants for access that is both `named` and needed, if the service lacks it."""
     sid, real = service_sid(service), {path: resolved(path) for path in named}
     asked = {real[path]: named[path] & needs[real[path]] for path in named if real[path] in needs}
     outer = {parent for path in asked for parent in path.parents if parent in needs}
@@ -315,7 +315,7 @@ def _needs(config: Config, file: Path) -> Needs:
     """Return the local paths that the service uses. Only writable directories may be missing."""
     readable = requirements.parent_directories(config) | requirements.secret_files(config)
     needs = dict.fromkeys(filter(os.path.exists, readable), _READ)
-    for disk in config.disks.values():  # a file that was moved there has kept its old ACL
+    for disk in config.disks.values():  # an image that was moved keeps its old ACL
         image = image_path(disk.path, file.parent)
         if image is not None and os.path.isfile(image):
             needs[image] = _READ if disk.read_only else _MODIFY
@@ -325,7 +325,8 @@ def _needs(config: Config, file: Path) -> Needs:
     if _secrets(file).is_dir():
         needs[_secrets(file)] = _MODIFY
     for directory in map(resolved, requirements.disk_folders(config)):
-        # An unfit one is an error once it gets a disk. Until then, it may hold only ISO files.
+        # A directory that must not be granted is an error only once a disk is created in it. Until
+        # then, it may just hold ISO files.
         if sys.platform != "win32":
             needs[directory] = needs.get(directory, Access(0)) | debian_grants.OPTIONAL_WRITE
         elif not why_unfit(directory, _MODIFY, is_named=True):
@@ -378,7 +379,7 @@ def _permitted(grants: Sequence[Grant], named: Collection[Path]) -> list[Grant]:
 
 
 def _is_granted(sid: str, path: Path, access: Access, outer: Path | None) -> bool:
-    """Return whether a path has the service's entry, or gets it from the grant for `outer`."""
+    """Return whether a path's ACL allows the service, or will inherit that from `outer`'s grant."""
     if _allows(path, access, [sid]):
         return True
     if outer is None:

@@ -48,11 +48,15 @@ def _as_json(needs: _Needs) -> dict[str, int]:
     return {str(path.absolute()): access for path, access in needs.items()}
 
 
-# Its root parent
+# The command's root parent
 
 
 class RootGrants:
-    """Grants what the `scopes` permit. `arguments` also has the paths that lead through a link."""
+    """Plans and performs a command's grants in its root parent, as far as the `scopes` permit.
+
+    `arguments` are the paths on the command line, including those that have no scope because they
+    lead through a link.
+    """
 
     def __init__(
         self, arguments: Sequence[Path], scopes: Sequence[Scope], account: Account
@@ -71,7 +75,9 @@ class RootGrants:
         for path, access in _from_json(named).items():
             if most := self._most_access(resolved(path)):
                 asked[path] = access & most
-            elif path in self._arguments:  # no error if the service has the access anyway
+            elif path in self._arguments:
+                # This path leads through a link. That is an error below, but only if the service
+                # lacks the access.
                 asked[path] = access
         needed = _from_json(needs)
         steps = [*debian_grants.lacking(asked, needed)]
@@ -102,7 +108,7 @@ class RootGrants:
         return steps
 
     def _most_access(self, path: Path) -> Access:
-        """Return what may be granted for a path without links."""
+        """Return the most access that the scopes permit for a resolved path."""
         most = Access(0)
         for scope in self._scopes:
             is_entry = path.parent == scope.directory and scope.includes(path)

@@ -29,7 +29,7 @@ from ....util.regular_file import open_regular
 from .files import write_secret
 
 VALIDITY = timedelta(days=825 - 1)  # Apple's systems reject more than 825 days
-RENEWAL = timedelta(days=30)  # before it expires
+RENEWAL = timedelta(days=30)  # a self-signed certificate is renewed this long before it expires
 _CLOCK_SKEW = timedelta(days=1)
 _FILE_MAX = 1 << 20  # bytes
 
@@ -58,7 +58,7 @@ class Certificate:
 
     @classmethod
     def choose(cls, directory: Path, file: Path | None, key_file: Path | None) -> "Certificate":
-        """Return the user's certificate, or without one the self-signed one in `directory`."""
+        """Return the user's certificate if `file` is set, or else the self-signed one."""
         if file is not None:
             return cls(file, key_file or file)
         return cls(directory / "certificate.pem", directory / "private-key.pem", True)
@@ -85,7 +85,7 @@ class Certificate:
             why = f"{self.file}: {reason(error)}"
             if existing is None:
                 raise CertificateError(why) from error
-            return replace(existing, why_not_renewed=why)  # a full disk only postpones it
+            return replace(existing, why_not_renewed=why)  # a full disk only postpones the renewal
         return self._load()
 
     def _is_current(self, host: str | None) -> bool:

@@ -105,7 +105,7 @@ class PasswordStore:
         self._password = directory / _PASSWORD_FILE
         self._setup = directory / _SETUP_FILE
         self._sign_ins = directory / _SIGN_INS_FILE
-        self._unsaved: _SignIns | None = None  # replaces the file while that cannot be written
+        self._unsaved: _SignIns | None = None  # used instead of the file if writing it failed
         self._lock = Lock()  # Windows cannot replace a file that another thread is reading
 
     # The password
@@ -159,7 +159,8 @@ class PasswordStore:
         with self._lock:
             if not self.is_setup_token(token):
                 return False
-            _write(self._password, new)  # first, so that a full disk does not cost the link
+            # Write the password first, so that the link stays valid if the disk is full.
+            _write(self._password, new)
             self.revoke_setup_link()
             return True
 
@@ -183,7 +184,9 @@ class PasswordStore:
             password, entries = _read(self._password, PasswordHash), self._unexpired()
             if password is not None and entries.pop(password.sign(token), None) is not None:
                 self._save(entries)
-                if self._unsaved is not None:  # or a restart would revive the sign-in
+                if self._unsaved is not None:
+                    # The file could not be updated. Delete it, so that a restart does not revive
+                    # the sign-in.
                     remove_secret(self._sign_ins)
 
     def sign_out_everywhere(self) -> None:
@@ -192,7 +195,10 @@ class PasswordStore:
             remove_secret(self._sign_ins)
 
     def _save(self, expiry_by_hash: dict[str, float]) -> None:
-        """Store the sign-ins, if only in memory: a full disk is a reason to sign in."""
+        """Save the sign-ins, or keep them in memory if that fails.
+
+        The administrator must be able to sign in while the disk is full.
+        """
         self._unsaved = _SignIns(expiry_by_hash=expiry_by_hash)
         with suppress(OSError):
             _write(self._sign_ins, self._unsaved)
