@@ -160,7 +160,7 @@ class ChapChange(NamedTuple):
     switch: Switch
     user: str | None
     secret: SecretStr | None
-    secret_field: str  # of the action, for error messages
+    secret_field: str  # the name of the action's field for the secret, for error messages
 
     @property
     def is_given(self) -> bool:
@@ -178,7 +178,7 @@ def changed_authentication(
     """Return the new values of `chap` and `mutual_chap`, if they change. None removes the key.
 
     A new secret gets a new file, because the old one is in effect until the config changes. The
-    file is deleted if `files` is left with an error, or after a dry run. Raises UsageError.
+    file is deleted if the `files` stack exits with an error, or after a dry run. Raises UsageError.
     """
     if chap.switch == "off" and mutual.switch == "on":
         raise UsageError("mutual CHAP requires CHAP")
@@ -274,7 +274,7 @@ def _overwrite_keeping_copy(
 
 
 def _how_to_enter(copy: Path, old: ChapConfig, target: str, config: Path) -> str:
-    """Return the advice that makes the `copy` of the `old` secret the target's secret again."""
+    """Return instructions for restoring the target's `old` secret from its `copy`."""
     command = SetChapSecret(target=target, secret=SecretStr("")).command_line(config)
     if sys.platform == "win32":
         if not old.secret.reveal().isascii():  # Windows PowerShell would pipe question marks
@@ -328,7 +328,7 @@ def _drop_old(context: ActionContext, config: Config, target: str) -> Outcome:
 
 
 def _turn_off(context: ActionContext, target: str) -> Outcome:
-    """Remove the target's CHAP settings. Initiators that have their own keep them."""
+    """Remove the target's CHAP settings, but not those of individual initiators."""
     with context.edit() as edit:
         if not edit.config.targets[target].chap:
             raise config_error(context.file, ("targets", target, "chap"), "CHAP is already off")
@@ -340,7 +340,10 @@ def _turn_off(context: ActionContext, target: str) -> Outcome:
 
 
 def _warn_of_lockout(context: ActionContext, config: Config, target: str) -> None:
-    """Warn in place of the server, which cannot preview a secret that is not in its file yet."""
+    """Warn of the connected initiators that will need the new secret for their next login.
+
+    The server cannot give this warning, because in a preview the secret is not in its file yet.
+    """
     targets, status = ConfiguredTargets(config), current_status(config)
     if not status:
         return
@@ -348,7 +351,7 @@ def _warn_of_lockout(context: ActionContext, config: Config, target: str) -> Non
         session["initiator"]
         for session in host_sessions(status["sessions"])
         if session["target"] == target
-        # Other initiators have their own secret.
+        # Skip the initiators that have their own secret.
         and targets.authentication(target, session["initiator"], address_of(session))
         is targets.get(target)
     }

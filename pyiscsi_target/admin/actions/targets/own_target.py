@@ -140,7 +140,10 @@ def _has_several_lun_maps(target: TargetConfig) -> bool:
 
 
 def source_address_for(portal: Portal) -> str:
-    """Return where a local connection comes from: for a secondary address, the primary one."""
+    """Return the source address of a local connection to `portal`.
+
+    If the portal is a secondary address of its interface, that is the primary address.
+    """
     with suppress(OSError):
         family, destination = resolve(portal.host, portal.port)
         return source_address(family, destination)
@@ -165,7 +168,7 @@ def _allowed_names(target: TargetConfig, count: int) -> Iterator[list[str]]:
     names = [rule.name for rule in target.initiators if rule.name is not None]
     for pattern in filter(is_pattern, names):
         numbers = range(1, count + 1)
-        with suppress(ValueError):  # the pattern covers more than the end of the name
+        with suppress(ValueError):  # skip a pattern that does not yield a valid name
             yield [check_name(_instance_of(pattern, number)) for number in numbers]
     yield [name for name in names if not is_pattern(name)]
 
@@ -178,7 +181,7 @@ def _instance_of(pattern: str, number: int) -> str:
 def _largest_group(
     targets: ConfiguredTargets, target: str, names: Sequence[str], host: str
 ) -> tuple[str, ...]:
-    """Return the most `names` that are allowed with the same CHAP settings and LUN map."""
+    """Return the largest group of `names` that are allowed with the same CHAP secrets and LUNs."""
     groups: dict[object, list[str]] = defaultdict(list)
     for name in dict.fromkeys(names):
         if (luns := targets.luns_for(target, name, host)) is not None:

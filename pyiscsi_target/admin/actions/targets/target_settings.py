@@ -201,13 +201,14 @@ class ChangeTarget(Action):
     def _set_plain_keys(
         self, context: ActionContext, edit: ConfigEdit, target: str, name: str
     ) -> None:
-        """Change the keys that differ from their current values, and leave the others unwritten."""
+        """Write the alias, description, state and burst limits, but only those that change."""
         current = edit.config.targets[target]
         before = display_name(target, current.alias)
         if self.alias is not None and normalise(self.alias) != normalise(before):
             require_unused_name(edit.config, context.file, self.alias, but=target)
         if (shown := self.alias or before) != display_name(name, current.alias):
-            set_target_key(edit.document, target, "alias", shown)  # a new IQN keeps the old name
+            # Also store the alias when the IQN changes, so that the target keeps its display name.
+            set_target_key(edit.document, target, "alias", shown)
         if self.description not in (None, current.description):
             set_target_key(edit.document, target, "description", self.description or None)
         if self.state is not None and (self.state == "enabled") != current.enabled:
@@ -265,7 +266,10 @@ class ChangeTarget(Action):
 def _move_if_hidden(
     context: ActionContext, edit: ConfigEdit, target: str, entry: str, keys: Sequence[AccessKey]
 ) -> str:
-    """Move an entry so that its new settings apply. Return a sentence to append to the result."""
+    """Move an entry ahead of another that would override its new settings, if there is one.
+
+    Returns a sentence to append to the result, or "" if nothing was moved.
+    """
     written = written_entries(edit.document, target)
     if SETTINGS.keys().isdisjoint(written.get(entry, ())):
         return ""
@@ -286,7 +290,8 @@ def _replace_initiators(
 ) -> None:
     """Make `texts` the target's initiators, keeping the order and settings of those that stay."""
     rules = edit.config.targets[target].initiators
-    # An entry with both a name and an address has no other notation than that of the lists.
+    # First match the texts against the existing entries as the lists show them. An entry that has
+    # both a name and an address cannot be written in any other way.
     exact = {form.lower(): str(rule) for rule in rules for form in (str(rule), microsoft_id(rule))}
     wanted = [exact[text.lower()] for text in texts if text.lower() in exact]
     others = [text for text in texts if text.lower() not in exact]

@@ -180,14 +180,17 @@ class RemoveTarget(Action):
             harmful: tuple[str, ...] = ()
             mapped = config.targets[target].disks
             ignored = ignored_reservations(context, config, mapped, self.ignore_reservations)
-            if self.keep_disks:  # the server objects only to the removal of disks
+            if self.keep_disks:
+                # The server checks for users only when a disk is removed, so check for them here.
                 uses = uses_of(config, target, mapped, ignored)
                 harmful, disks = require_unused(context, uses, force=self.force), []
             elif not self.force:
                 context = replace(context, ignored_reservations=ignored)
             remove_target(edit.document, target)
             for name, job in config.snapshot_jobs.items():
-                if job.target == target:  # the disks that remain keep getting snapshots
+                if job.target == target:
+                    # List the job's disks by name, so that those that remain keep getting
+                    # snapshots.
                     set_job_disks(edit.document, name, config.disks_of_job(job))
             for disk in disks:
                 explain_removal(disk, config.disks[disk], context)

@@ -86,7 +86,8 @@ async def _validate(options: Options, context: ActionContext) -> Report:
                 task.cancel()
 
     report = await run_checks(options, on_progress=show)
-    if errors and report.results[-1].verdict is Verdict.PASS:  # otherwise, report what is left
+    # The last check is the cleanup. If it failed, return the report, which shows what is left.
+    if errors and report.results[-1].verdict is Verdict.PASS:
         raise errors[0]
     return report
 

@@ -1,4 +1,4 @@
-"""Announces a validation, or only a command's connections, to the server."""
+"""Tells the server about a validation, and which connections belong to a command."""
 
 import secrets
 from collections.abc import Callable, Iterator
@@ -11,7 +11,8 @@ from ...control import ControlError, ask
 
 
 def _report(state_dir: Path | None, target: str, run: str, **fields: str) -> None:
-    with suppress(ControlError):  # an older server lists all of the events
+    # An older server lacks this request, and then lists each event of the validation separately.
+    with suppress(ControlError):
         if state_dir is not None:
             ask(state_dir, "validation", target=target, run=run, **fields)
 
@@ -37,7 +38,10 @@ def announced_connections(state_dir: Path | None, target: str) -> Iterator[str]:
 
 @contextmanager
 def announced(state_dir: Path, target: str) -> Iterator[Callable[[str], None]]:
-    """Report the block as one validation event. It passes its result to the yielded function."""
+    """Make the server list the block as a single validation event.
+
+    The block passes its result to the yielded function.
+    """
     results = ["It did not finish."]
     with announced_connections(state_dir, target) as run:
         _report(state_dir, target, run)

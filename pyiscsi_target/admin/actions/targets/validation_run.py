@@ -18,7 +18,7 @@ from .validation_events import announced
 
 @contextmanager
 def only_validation(state_dir: Path) -> Iterator[None]:
-    """Raise ControlError during another such block.
+    """Hold the validation lock during the block. Raises ControlError if another run holds it.
 
     Two runs would use the same initiator ports, and remove each other's rules.
     """
@@ -58,7 +58,8 @@ def _with_rule(
         one_time_secret = Credentials(granted["user"], granted["secret"].encode())
         report = run(replace(options, credentials=one_time_secret))
     finally:
-        with suppress(ControlError):  # the rule is useless without its secret
+        # Remove the temporary rule. If that fails, the rule is useless without its one-time secret.
+        with suppress(ControlError):
             was_lost = request().get("was_lost", False)
     if was_lost:
         return replace(report, config_changed=True, refused="")
