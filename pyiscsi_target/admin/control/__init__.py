@@ -9,7 +9,8 @@ A client first sends `hello`, which reports the server's requests and features. 
 request declares the locks that it needs: some disks, the config, or nothing. A reload locks the
 config and only the disks that it changes. The locks end with the request.
 
-The config file can be ahead of the server, so lists are made from `applied_config`.
+The config file may have edits that the server has not applied, so commands that list targets or
+disks use `applied_config`.
 
 Released container health checks import `ask` from here.
 """

@@ -34,8 +34,8 @@ def running_text(state_dir: Path) -> str | None:
 def running_config(file: Path, state_dir: Path, loaded: Config | None = None) -> Config:
     """Return the config that is being served, or the file's if no server reports one. Blocking.
 
-    It may have placeholders for the CHAP secrets, whose files can be gone by now. `loaded` is the
-    file's config, if the caller has it. Raises ExpectedError.
+    The result may have placeholders for the CHAP secrets, whose files can be gone by now. `loaded`
+    is the file's config, if the caller has it. Raises ExpectedError.
     """
     text = running_text(state_dir)
     if loaded is not None and text in (None, loaded.source.text):

@@ -66,7 +66,8 @@ async def listen(
 def stop_listening(listening: socket.socket) -> None:
     """Close the socket. Connections that were already accepted still reach `on_connection`.
 
-    `asyncio.Server.close` would leave those open and unanswered if they have no transport yet.
+    `asyncio.Server.close` would leave such connections open and unanswered if they have no
+    transport yet.
     """
     asyncio.get_running_loop().remove_reader(listening)
     listening.close()
@@ -100,7 +101,7 @@ def _unix_socket(folder: Path) -> tuple[socket.socket, Tokens]:
 
 def _loopback_socket(directory: Path) -> tuple[socket.socket, Tokens]:
     client, server = (secrets.token_hex(TOKEN_LENGTH // 2) for _ in range(2))
-    from ...server.portal import bind  # clients do not need it
+    from ...server.portal import bind  # imported late, because clients do not need it
 
     listening = bind(Endpoint("127.0.0.1", 0))
     try:
@@ -149,7 +150,7 @@ def connect(directory: Path, timeout_s: float) -> Iterator[socket.socket]:
 def _read_file(path: Path) -> tuple[int, str, str]:
     try:
         port, client, server = json.loads(path.read_bytes())
-    except ValueError as error:  # it is being written
+    except ValueError as error:  # the server is still writing the file
         raise ConnectionRefusedError(f"{path}: {error}") from error
     return port, client, server
 

@@ -53,7 +53,8 @@ def _is_served(path: Path) -> bool:
 def server_configs(directory: Path) -> list[Path]:
     """Return the files in `directory` that may be server configs, valid or not. Blocking.
 
-    A file that is in doubt counts, so that a typo in one config never makes another the only one.
+    A doubtful file is included. Otherwise, a typo in one config could make another config look like
+    the only one.
     """
     try:
         paths = sorted(directory.iterdir())

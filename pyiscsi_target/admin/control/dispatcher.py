@@ -25,7 +25,8 @@ from .validation import describe_error
 LOCKING_MAXIMUM = 24  # requests that hold locks or wait for them
 NOTICE_DELAY_S = 0.5  # a client is not told about a shorter wait
 PROGRESS_INTERVAL_S = 0.2
-# Changes that log no dedicated event that could record their origin
+# Requests that change something but log no event of their own. The dispatcher logs `request_done`
+# for them, to record their origin.
 _SILENT = {
     "backup",
     "corrupt",
@@ -128,7 +129,7 @@ class Dispatcher:
     async def _run(
         self, name: str, request: Request, client: Client | None, held: ExitStack
     ) -> Json:
-        """Call the handler under its locks. Those that outlast the call are added to `held`."""
+        """Call the handler under its locks. Locks that outlast the call are added to `held`."""
         row, scope = REQUESTS[name], request.scope()
         handler = self._hello if name == "hello" else self._handlers[name]
         if scope == NOTHING and not row.activity:

@@ -11,8 +11,8 @@ from typing import Self
 
 from .messages import ControlError, Json, OutdatedServer
 
-# Versions without `hello` list their requests when they reject it. Each feature maps to a request
-# that first appeared in the same release.
+# Versions without `hello` reject it with a list of their requests, but report no features. So each
+# feature here is inferred from a request that first appeared in the same release.
 _INTRODUCED_WITH: Mapping[str, str] = {
     "--dry-run": "connect",
     "disabled targets": "dismiss_denied_login",
@@ -21,7 +21,7 @@ _INTRODUCED_WITH: Mapping[str, str] = {
 # Version 0.1.0 rejects `hello` without listing its requests.
 _REJECTED_BY_FIRST_RELEASE = "this server has no request 'hello'"
 
-# Arguments that a request can do without. Each is also the name of its feature.
+# Arguments that are dropped if the server does not know them. Each is also a feature's name.
 _HINTS = frozenset({"offers_force", "reopen", "keeps_identity", "skips_estimate"})
 
 
@@ -63,7 +63,7 @@ class Features:
         return {name: value for name, value in arguments.items() if name not in unknown}
 
     def require_request(self, request: str, arguments: Json) -> None:
-        """Raise OutdatedServer unless the server would do what the request means."""
+        """Raise OutdatedServer unless the server supports the request and its arguments."""
         self.require(request)
         if request == "snapshot" and arguments.get("description"):
             self.require("snapshot descriptions")
@@ -76,7 +76,8 @@ class Features:
         if arguments.get("defer"):
             self.require("deferred keys")
         is_plain_reload = request == "reload" and "candidate" not in arguments
-        if arguments.get("dry_run") and not is_plain_reload:  # that has always had a dry run
+        # A plain reload has had a dry run in every version.
+        if arguments.get("dry_run") and not is_plain_reload:
             self.require("--dry-run")
 
 

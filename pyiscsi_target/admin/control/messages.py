@@ -38,7 +38,7 @@ class OutdatedServer(ControlError):
 
 
 def without_override(reason: str) -> str:
-    """Return a reason without the final hint at the option that overrides it."""
+    """Return a reason without its final hint at --force or --connected."""
     return reason.removesuffix(OR_FORCE).removesuffix(THEN_CONNECTED)
 
 

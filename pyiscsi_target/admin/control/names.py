@@ -107,7 +107,7 @@ class Namesakes:
     """Finds the nodes whose short name `expand_name` gives to another initiator.
 
     `node1` expands to a name that ends with `:node1`, even if the real node has since appeared as
-    `node1.corp.example`, or under another naming authority than the assumed one of Windows.
+    `node1.corp.example`, or under a naming authority other than the Windows one that was assumed.
     """
 
     def __init__(self, names: Collection[str]) -> None:
@@ -184,7 +184,8 @@ def split_initiators(text: str) -> list[str]:
     A space in an ID such as `DNSName:my node` must not allow a second computer called "node".
     """
     words = copied_names(text) or [text]
-    if "at" in words[1:-1]:  # as the lists show an entry that requires both
+    # Lists show an entry that requires both a name and an address as "NAME at ADDRESS".
+    if "at" in words[1:-1]:
         raise ValueError("would allow the name or the address; to require both, edit the config")
     if _MICROSOFT_ID.fullmatch(words[0]) and not all(map(_MICROSOFT_ID.fullmatch, words)):
         raise ValueError("is not a single initiator ID; remove the spaces and commas")

@@ -2,7 +2,8 @@
 
 This is normally the state directory. Some file systems do not support permissions: NTFS (ntfs-3g),
 exFAT, and often SMB and 9p. On those, any local user could control the server, so the files go to
-the user's home directory instead. Commands of every version follow the links that are left behind.
+the user's home directory instead. Links to them remain in the state directory, and commands of
+every version follow those links.
 
 Nothing is moved in a container, where the home directory is neither persistent nor shared.
 """

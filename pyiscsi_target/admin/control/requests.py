@@ -105,7 +105,7 @@ class MetricsRequest(Request):
 
 class TraceRequest(Request):
     initiators: list[str] = Field(default_factory=list)
-    """Full or short names, patterns, addresses or networks. Empty for all, like `disks`."""
+    """Full or short names, patterns, addresses or networks. This and `disks` default to all."""
     disks: list[str] = Field(default_factory=list)
     all: bool = False
     """Include successful reads and writes."""
@@ -125,7 +125,7 @@ class NotifyRequest(Request):
 class NotificationRequest(Request):
     name: str
     digest: str
-    """Of its URL in the config file, which must match the server's."""
+    """The digest of the notification's URL in the config file, which must match the server's."""
 
 
 # Initiators
@@ -140,11 +140,13 @@ class InitiatorChangeRequest(InitiatorRequest):
 
 
 class DismissAlertRequest(Request):
-    initiator: str | None = None  # that has lost redundancy
-    disk: str | None = None  # that has two writers
-    unsteady_initiator: str | None = None  # whose connections keep failing
+    """Dismisses the alert that one argument selects, or by default the alert about a crash."""
+
+    initiator: str | None = None  # an initiator that has lost redundancy
+    disk: str | None = None  # a disk that has two writers
+    unsteady_initiator: str | None = None  # an initiator whose connections keep failing
     no_volume: bool = False
-    recreated_disk: str | None = None  # without any argument, the crash is dismissed
+    recreated_disk: str | None = None
 
 
 class ConnectionsRequest(Request):
@@ -173,7 +175,7 @@ class ResizeRequest(DiskRequest):
 
 class ReleaseNameRequest(DiskRequest):
     keeps_identity: bool = False
-    """Only remove the reservations, because a RAM disk returns under its name."""
+    """Remove only the reservations, because a RAM disk is being added again under its name."""
 
 
 class AcceptDeviceRequest(DiskRequest):
@@ -205,11 +207,11 @@ class SnapshotRequest(Request):
     dry_run: bool = False
     description: Annotated[str, Field(max_length=MAX_DESCRIPTION_LENGTH)] = ""
     job: str = ""
-    """The scheduled job that takes the snapshot, or that deletes it only if it has taken it."""
+    """The name of the scheduled job that sends this. A job deletes only snapshots that it took."""
     with_reservations: bool = False
-    """A restore also returns to the snapshot's reservations."""
+    """Whether a restore also reverts the reservations to those saved with the snapshot."""
     skips_estimate: bool = False
-    """The dry run of a deletion does not check the space, which takes long after many writes."""
+    """Skip the space check in the dry run of a deletion, because it is slow after many writes."""
 
     def scope(self) -> Scope:
         return Scope.of(self.disks)
@@ -220,20 +222,21 @@ class ChangeSnapshotRequest(Request):
     snapshot: str
     description: Annotated[str, Field(max_length=MAX_DESCRIPTION_LENGTH)] | None = None
     exempt: bool | None = None
-    """Whether the job that took the snapshot must keep it. None changes nothing, as above."""
+    """Whether the job that took the snapshot must keep it. None leaves this unchanged."""
     dry_run: bool = False
 
     def scope(self) -> Scope:
-        return Scope.of(self.disks)  # so that the job is not about to delete it
+        # Lock the disks, so that a snapshot job cannot be deleting the snapshot at the same time.
+        return Scope.of(self.disks)
 
 
 class RescueRequest(Request):
     disks: list[str] = Field(default_factory=list)
-    """Empty for all that have lost a file, except where another file has taken its path."""
+    """Empty for all disks that have lost a file, unless another file has taken its path."""
     dry_run: bool = False
 
     def scope(self) -> Scope:
-        return Scope.of(self.disks)  # the handler locks the others that it needs
+        return Scope.of(self.disks)  # the handler locks any further disks that it needs
 
 
 class PingSessionsRequest(Request):
@@ -258,7 +261,7 @@ class BackupRequest(Request):
     bitmaps: bool = False
     """The client accepts dirty bitmaps in the stream."""
     yields: bool | None = None
-    """End the backup when a server wants to start. The oldest clients do not send this."""
+    """Whether to end the backup when a server wants to start. The oldest clients omit this."""
     dry_run: bool = False
 
     def scope(self) -> Scope:
@@ -273,7 +276,10 @@ class RestoreDiskRequest(DiskRequest):
     file_is_missing: bool = False
     """The client will create a new file, so the disk need not be writable."""
     new_image: str | None = None
-    """The name of a temporary file next to the image, which replaces it. No content follows."""
+    """The name of a temporary file next to the image, which will replace the image.
+
+    If it is set, no data follows the request.
+    """
     estimate: bool = False
     """Only check that the content would fit. Needs `spare_blocks` in a dry run."""
 
@@ -352,14 +358,20 @@ class ReloadRequest(Request):
     defer: list[str] = []
     """Keys in [server] that may change although they take effect only after a restart."""
     reopen: list[str] | None = None
-    """The disks to reopen if their file was replaced or, with `force`, has failed. Default: all."""
+    """The disks that may be reopened, or None for all.
+
+    A disk is reopened if its file was replaced or, with `force`, if it has failed.
+    """
     only_access: bool = False
     """Ignored. Older commands do not name their `access_keys`, so they get all edits or none."""
     access_keys: list[Annotated[list[str | None], Field(min_length=3, max_length=3)]] = []
-    """Apply only these, and leave all other edits pending. See `AccessKey`."""
+    """Apply only these keys, and leave all other edits pending. See `AccessKey`."""
     offers_force: bool = False
-    """Whether the user could pass `force`. If so, losing a registration or the ability to start
-    requires it, and is otherwise a warning."""
+    """Whether the user's command has a `force` option.
+
+    If so, a change that loses a registration or prevents the next start requires `force`.
+    Otherwise, such a change only causes a warning.
+    """
     force: bool = False
     dry_run: bool = False
 
@@ -388,7 +400,7 @@ class DemoRequest(Request):
 
 class Flags(Flag):
     NONE = 0
-    CHANGES = auto()  # has an effect, so it is dropped if its client has gone
+    CHANGES = auto()  # the request changes something, so it is dropped if its client has gone
     ACTIVE = auto()  # a standby gateway rejects it
     LOCKS_STREAM = auto()  # keeps its locks until the data after the response has been transferred
 
@@ -462,7 +474,7 @@ REQUESTS: Mapping[str, RequestRow] = {
         RestoreDiskRequest, _CHANGES_DISKS | Flags.LOCKS_STREAM, "restoring {disks} from a backup"
     ),
     "forget_changes": RequestRow(ForgetChangesRequest, _CHANGES_DISKS),
-    # A report is true even if the command that sent it has been killed since.
+    # These two lack CHANGES, because a backup's report counts even if its sender has been killed.
     "backup_began": RequestRow(BackupReportRequest, _ACTIVE),
     "backup_ended": RequestRow(BackupReportRequest, _ACTIVE),
     "run_backup_job": RequestRow(RunBackupJobRequest, _CHANGES | _ACTIVE),

@@ -1,7 +1,8 @@
 """The responses of the requests that overwrite or close a disk, for both ends of the socket.
 
-A field with a default may be missing, and its comment says when. These are models, because mypy
-accepts any key in `get` on a TypedDict, where a misspelling would look like an older server.
+A field with a default may be missing, and its comment says when. These are models rather than
+TypedDicts, because mypy accepts any key in a TypedDict's `get`, so a misspelled key would look like
+a field that an older server omits.
 """
 
 from pydantic import BaseModel, ConfigDict
@@ -11,7 +12,7 @@ from .messages import Json
 
 
 class Response(BaseModel):
-    """A client reads it with `model_validate`, which keeps the fields of a newer server."""
+    """The base of all responses. `model_validate` keeps the unknown fields of a newer server."""
 
     model_config = ConfigDict(extra="allow", defer_build=True)
 
@@ -45,7 +46,7 @@ class SnapshotReservations(Response):
     gains: list[str]  # the initiators that gain write access
     loses: list[str]
     missing_ports: list[int]
-    error: str | None  # why they could not be restored
+    error: str | None  # why the snapshot's reservations could not be restored
 
 
 class SnapshotResponse(Response):
@@ -60,16 +61,17 @@ class SnapshotResponse(Response):
 
 
 class ReloadResponse(Response):
-    """The changes of a config, and what has become of them."""
+    """The response to `reload`: the changes in the config, and whether they were applied."""
 
     applied: bool
     changes: list[Json]
     problems: list[Problem]  # errors in the file, and changes that need a restart
     harmful: list[Problem]  # changes that need `force`
     reasons: list[str] = []  # `harmful` without locations; older servers and standbys omit it
-    warnings: list[str] = []  # about the next login or start; older servers and standbys omit it
+    # Warnings about the next login or start. Older servers and standbys omit them.
+    warnings: list[str] = []
     errors: list[str]  # what is not working yet, such as a hung disk
-    text: str | None = None  # of the resulting config, if the request had `access_keys`
+    text: str | None = None  # the resulting config's text, if the request had `access_keys`
 
 
 class RescuedFile(Response):
@@ -78,8 +80,8 @@ class RescuedFile(Response):
     disk: str
     path: str
     copied: bool  # otherwise it was renamed
-    still_open: bool  # the disk still reads the original of the copy
-    moved_to: str | None  # where it was found
+    still_open: bool  # the disk still reads the lost file, not its copy
+    moved_to: str | None  # the path to which the file had been moved, if any
     set_aside: str | None  # the new name of another file that was at its path
 
 

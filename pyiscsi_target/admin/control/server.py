@@ -13,7 +13,7 @@ from .streams import Client, StreamingResponse, Subscription
 LINE_LENGTH_MAXIMUM = 1 << 20  # in bytes; a request may list thousands of disks
 REQUEST_TIMEOUT_S = 5.0  # for the request to arrive
 CONNECTIONS_MAXIMUM = 8  # not counting requests that need locks, which the dispatcher limits
-LAST_DATA_S = 0.1  # for subscribers to receive the rest when the server stops
+LAST_DATA_S = 0.1  # for subscribers to receive their remaining data when the server stops
 
 
 class ControlServer:
@@ -23,7 +23,8 @@ class ControlServer:
         self._directory = directory
         self._dispatcher = dispatcher
         self._socket: socket.socket | None = None
-        self._silent: dict[Client, None] = {}  # their request has not arrived; oldest first
+        # The clients whose request has not arrived yet, oldest first.
+        self._silent: dict[Client, None] = {}
         self._running: set[asyncio.Task[Any]] = set()
         self._streams: dict[Client, StreamingResponse] = {}
         self._subscriptions: dict[asyncio.Task[Any], tuple[Client, Subscription]] = {}
@@ -103,7 +104,7 @@ class ControlServer:
             return
         finally:
             self._silent.pop(client, None)
-        if self._socket is None:  # closed meanwhile
+        if self._socket is None:  # `close` was called while the request was being read
             client.abort()
             return
         task = asyncio.current_task()
@@ -125,7 +126,7 @@ class ControlServer:
             task.add_done_callback(self._subscriptions.pop)
         elif isinstance(response, StreamingResponse):
             self._streams[client] = response
-            if self._socket is None:  # closed while the handler ran
+            if self._socket is None:  # `close` was called while the handler ran
                 _end_stream(client, response)
         try:
             await client.respond(response)

@@ -53,8 +53,8 @@ class StreamingResponse(dict[str, Any]):
 class Subscription(StreamingResponse):
     """A stream that only watches the server, and lasts until its client leaves.
 
-    It does not count as a running request, so it takes no other command's place, and the server
-    does not wait for it when it stops.
+    It does not count as a running request, so it does not count against the connection limit, and
+    the server does not wait for it when it stops.
     """
 
 
