@@ -74,7 +74,8 @@ from .stop_request import StopRequest
 
 LOGOUT_GRACE_S = 1.0  # for initiators to read the notice that their connection is closing
 ANSWER_S = 0.2  # for a control response to be delivered before the server restarts
-EDIT_WAIT_S = 5.0  # a suspended command must not prevent the start
+# How long the start waits for a command that is editing the config, and may be suspended.
+EDIT_WAIT_S = 5.0
 
 _DAMAGED_HINT = (
     "; restore its files from a backup. If you delete them instead, the disks may get new WWNs"
@@ -83,7 +84,8 @@ _DAMAGED_HINT = (
 _log = logging.getLogger(__name__)
 
 load_backends()
-import_module("ifaddr")  # this runs ldconfig, which cannot start while a FUSE file system hangs
+# Import this early: it runs ldconfig, which cannot start while a FUSE file system hangs.
+import_module("ifaddr")
 
 
 class StartError(Exception):
@@ -108,7 +110,7 @@ class Application:
     _lost_writes: LostWrites  # from `start` on
 
     def __init__(self, config: Config, base_dir: Path, file: Path | None = None) -> None:
-        """Missing directories are created only inside `base_dir`.
+        """Create the server's parts. Missing directories are created only inside `base_dir`.
 
         `file` is the config file that a reload reads. Without it, reloading is not available.
 
@@ -150,7 +152,7 @@ class Application:
         self._control = ControlServer(config.server.state_dir, dispatcher)
 
     def _handlers(self) -> dict[str, Handler]:
-        """Return the control requests' handlers. The lambdas refer to what `start` creates."""
+        """Return the request handlers. The lambdas defer the use of what `start` creates."""
         handlers: dict[str, Handler] = {
             **operator_requests(self._disks, self.running.denied_logins),
             **self.faults.handlers(),
@@ -267,8 +269,8 @@ class Application:
     async def _require_unedited(self) -> None:
         """Raise EditedWhileStarting if a command has saved an edit without noticing this server.
 
-        Commands notice it once it has locked the state directory. One that is running just then
-        reverts its edit, so wait for that.
+        Commands notice the server once it has locked the state directory. A command that is editing
+        the config at that moment reverts its edit, so wait until it has finished.
         """
         assert self._file is not None
         with suppress(TimeoutError):
@@ -383,7 +385,7 @@ class Application:
         return [report_of(unit) for unit in self._units.values()]
 
     async def _restore_snapshot(self, restore: Handler, request: SnapshotRequest) -> Json:
-        """Restore a snapshot, and forget that its hosts were stopped or unplugged before."""
+        """Restore a snapshot, and forget earlier disconnects of the hosts that use its disks."""
 
         def uses_disks(initiator: str) -> bool:
             return any(self.running.targets.may_use(initiator, disk) for disk in request.disks)
@@ -395,7 +397,7 @@ class Application:
         return response
 
     async def _dismiss_alert(self, request: DismissAlertRequest) -> Json:
-        """Dismiss the alert that the request's argument selects, or else the crashes."""
+        """Dismiss the alert that the request selects, or by default the alert about crashes."""
         if request.recreated_disk is not None:
             await self.alerts.lost_disks.dismiss(request.recreated_disk)
             self.alerts.notifier.dismissed.add(("disk_recreated", request.recreated_disk))
@@ -417,7 +419,7 @@ class Application:
         return {}
 
     async def _dismiss_lost_writes(self, request: InitiatorRequest) -> Json:
-        """Clear the alert of an `initiator`, and return whether one was `reported`."""
+        """Clear an initiator's lost-writes alert. The response's `reported` says if it had one."""
         self.alerts.notifier.dismissed.add(("writes_lost", request.initiator))
         return {"reported": self._lost_writes.dismiss(request.initiator)}
 
@@ -524,7 +526,9 @@ class Application:
         if self._ownership.failover is None:
             self.connections.request_logout(timeout_s)
             await self._wait_for_users(timeout_s)
-        else:  # initiators reconnect to the other gateway; a logout request would cost Linux 15 s
+        else:
+            # Initiators reconnect to the other gateway. A logout request would delay Linux
+            # initiators by 15 s.
             self._ownership.disconnect_initiators("the server stops")
         self.connections.close(CloseReason.SHUTDOWN)
         await self.connections.wait_until_ended(LOGOUT_GRACE_S)
@@ -536,7 +540,8 @@ class Application:
             await self._control.finished()
         await self._control.end_subscriptions()
         await self._history.stop()
-        await self._ownership.close()  # the request may have opened one again
+        # This closes the disks again, because a late control request may have reopened one.
+        await self._ownership.close()
         log_event(_log, logging.INFO, "stopped")
         self._events.stop()
 

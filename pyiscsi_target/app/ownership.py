@@ -36,7 +36,9 @@ from .stop_request import StopRequest
 
 LEAVE_TIMEOUT_S = 5.0  # for releasing the pools of an unresponsive Ceph cluster
 CHECK_S = 5.0  # between checks that other servers can see who owns the Ceph disks
-PONG_S = 5.0  # for a ping response; after that, the other gateway may take over the disks
+# How long an initiator has to respond to a ping. After that it counts as unresponsive, and the
+# other gateway may take over the disks.
+PONG_S = 5.0
 
 _log = logging.getLogger(__name__)
 
@@ -87,7 +89,7 @@ class DiskOwnership:
         return await serve_available(self.running.config, open_available)
 
     def start(self, config: Config, why_deferred: str | None) -> None:
-        """Start the background tasks. The arguments are those of `_retry_deferred`."""
+        """Start the background tasks. With `why_deferred`, also retry the deferred targets."""
         if self.failover is not None:
             self._background.start(self.failover.run())
         self._retry_deferred(config, why_deferred)
@@ -140,7 +142,7 @@ class DiskOwnership:
         running.change(running.config, running.portals, numbers.ports, numbers.luns)
 
     def reloader(self) -> Reloader:
-        """Return what applies a changed config to the open disks."""
+        """Return a `Reloader`, which applies a changed config to the open disks."""
         assert self.state is not None
         return Reloader(self.running, self._disks, self._portals, self._connections(), self.state)
 
@@ -191,7 +193,8 @@ class DiskOwnership:
                 await run_in_thread(state.leave_pools)
                 raise
             self.serve(numbers)
-            # Deferred until this gateway is active, which releases all waiting logins.
+            # Start the retries only after this gateway has become active, which releases all
+            # waiting logins.
             asyncio.get_running_loop().call_soon(self._retry_deferred, config, why_deferred)
 
     async def leave_disks(self, successor: str) -> None:

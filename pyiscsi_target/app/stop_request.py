@@ -12,8 +12,10 @@ from math import inf
 from ..log import log_event
 from ..privileges.channel import has_root_parent
 
-REPEAT_S = 0.5  # `timeout` and closing terminals signal twice; within this time, count it once
-CONFIRM_S = 60.0  # for a second Ctrl-C, after the first has found a lost file
+# Signals within this time count as one, because timeout(1) and a closing terminal send two.
+REPEAT_S = 0.5
+# After Ctrl-C was refused because of a lost file, a second one within this time stops the server.
+CONFIRM_S = 60.0
 
 _HANGUP: signal.Signals | None = getattr(signal, "SIGHUP", None)  # not on Windows
 _BREAK: signal.Signals | None = getattr(signal, "SIGBREAK", None)  # only on Windows: Ctrl-Break
@@ -30,7 +32,7 @@ class StopRequest:
     def __init__(self, count_connections: Callable[[], int]) -> None:
         self._count_connections = count_connections
         self._requested_at_s = 0.0
-        self._probe: asyncio.Task[None] | None = None  # for the last Ctrl-C
+        self._probe: asyncio.Task[None] | None = None  # looks for lost files after a Ctrl-C
         self._warned_at_s = -inf
         self.requested = asyncio.Event()
         self.skip_wait = asyncio.Event()  # set by a second request: do not wait for initiators
@@ -80,7 +82,8 @@ class StopRequest:
 
     async def _stop_unless_lost(self, find_lost: FindLostDisks) -> None:
         disks = await find_lost()
-        if self.requested.is_set():  # meanwhile; another request would cut the drain short
+        if self.requested.is_set():
+            # A stop was requested during the probe. A second request would cut the drain short.
             return
         if not disks:
             self.request()
@@ -99,7 +102,7 @@ def _logs_to_terminal() -> bool:
 
 def _has_terminal() -> bool:
     """Return whether the process has a controlling terminal, which sends SIGHUP when closed."""
-    if has_root_parent():  # which has kept the terminal, and forwards its signals
+    if has_root_parent():  # the root parent keeps the terminal, and forwards its signals
         return sys.stdin.isatty() or sys.stderr.isatty()
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
