@@ -78,7 +78,10 @@ def space_used(path: Path, status: os.stat_result) -> int:
 
 
 def make_sparse(fd: int) -> None:
-    """Let the file have holes, which Windows requires a flag for. Extend it with `set_length`."""
+    """Let the file have holes, which on Windows requires the sparse flag.
+
+    To extend the file with a hole afterwards, use `set_length`.
+    """
     if sys.platform == "win32":
         windows.set_sparse(fd)
 
@@ -144,9 +147,10 @@ def can_punch(fd: int, size_bytes: int, *, becomes_sparse: bool = False) -> bool
 def data_runs(
     fd: int, start_bytes: int, end_bytes: int, *, before_bytes: int | None = None
 ) -> Iterator[tuple[int, int]]:
-    """Yield (start, end) of each run of data in the range, or of those starting `before_bytes`.
+    """Yield (start, end) of each run of data in the range.
 
-    The whole range is data unless the file system reports holes reliably.
+    With `before_bytes`, only the runs that start before that offset are yielded. The whole range
+    counts as data unless the file system reports holes reliably.
     """
     stop_bytes = end_bytes if before_bytes is None else before_bytes
     if start_bytes >= stop_bytes:
@@ -184,7 +188,7 @@ def _seek_runs(
 
 
 def next_hole(fd: int, position: int) -> int:
-    """Return where the data at `position` ends, or `position` if there is none or it is unknown."""
+    """Return the offset of the first hole at or after `position`, or `position` if unknown."""
     try:
         return os.lseek(fd, position, os.SEEK_HOLE)
     except (OSError, AttributeError):
@@ -192,10 +196,11 @@ def next_hole(fd: int, position: int) -> int:
 
 
 def runs_without_cached_zeroes(fd: int, size_bytes: int) -> Iterator[tuple[int, int]]:
-    """Like `data_runs` for a whole file, without the reserved ranges that have only been read.
+    """Like `data_runs` for a whole file, but omit ranges that are reserved and unwritten.
 
-    Those look like data while they are in the page cache, so they are evicted. Cached writes are
-    written back first, after which their ranges are no longer reserved, and stay in the cache.
+    Once such a range has been read, its cached zeroes look like data, so it is evicted from the
+    page cache. Cached writes are written back first, so that their ranges no longer count as
+    unwritten and stay in the cache.
     """
     may_have_reserved = has_fiemap(fd)
     is_written_back = False
@@ -251,8 +256,8 @@ def _hole_extents(fd: int, start_bytes: int, end_bytes: int, *, anchors: bool) -
 def can_anchor(fd: int, directory: Path) -> bool:
     """Return whether the file can have space without data, and its file system reports where.
 
-    This is tested on an unnamed file in `directory`, which must be the file's own. Returns False if
-    none can be created.
+    This is tested on an unnamed file in `directory`, which must be the directory of `fd`. Returns
+    False if no unnamed file can be created.
     """
     flag = getattr(os, "O_TMPFILE", None)
     try:
@@ -434,9 +439,9 @@ def _queue_limit(disk: Path, name: str) -> int:
 
 
 def _unmaps_zeroes(disk: Path) -> bool:
-    """Return whether the disk frees blocks that Linux zeroes.
+    """Return whether the disk frees the blocks that Linux asks it to zero.
 
-    Some SCSI disks write them instead.
+    Some SCSI disks write zeroes to those blocks instead.
     """
     modes = disk.glob("device/scsi_disk/*/zeroing_mode")
     return all("unmap" in mode.read_text() for mode in modes)

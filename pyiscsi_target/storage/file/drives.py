@@ -14,7 +14,7 @@ from pathlib import Path
 Drive = str | int
 """The sysfs directory of a block device, a file system's device number, or a backend's name."""
 
-_served: dict[object, Drive] = {}  # by disk
+_served: dict[object, Drive] = {}  # the drive of each served disk
 _disk_counts: Counter[Drive] = Counter()
 
 

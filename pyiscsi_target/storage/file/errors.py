@@ -58,7 +58,8 @@ def storage_error(
     fault = FAULTS.get(error.errno or 0, StorageFault.MEDIUM)
     where = "" if offset_bytes is None else f" at byte {offset_bytes}"
     failure = StorageError(fault, f"{action}{where}: {reason(error)}", offset_bytes, subject=name)
-    failure.is_permanent = error.errno in (errno.ESTALE, errno.EBADF)  # a share has lost the handle
+    # These errors mean that a network share has lost the file's handle.
+    failure.is_permanent = error.errno in (errno.ESTALE, errno.EBADF)
     return failure
 
 

@@ -18,7 +18,7 @@ _EMPTY_CLUSTER = bytes(512)  # the smallest hole
 def fill_ntfs_holes(
     path: Path, require_space: Callable[[int], None] | None = None, *, name: Path | None = None
 ) -> None:
-    """Fill the holes of a VHD or VHDX file that NTFS has marked as sparse, without changing it.
+    """Write zeroes to the holes of a VHD or VHDX file that NTFS has marked as sparse.
 
     Windows refuses to mount sparse images. ntfs-3g marks a file as sparse for as long as it has a
     hole, and does not report where the holes are. `name` is the future name of a temporary file.

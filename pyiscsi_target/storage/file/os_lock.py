@@ -98,7 +98,7 @@ def try_lock_byte(fd: int, offset: int, *, shared: bool) -> bool:
     try:
         if hasattr(fcntl, "F_OFD_SETLK"):
             _set_lock(fd, fcntl.F_RDLCK if shared else fcntl.F_WRLCK, offset)
-        elif hasattr(fcntl, "lockf"):  # this does not exclude other threads
+        elif hasattr(fcntl, "lockf"):  # these locks do not exclude other threads of this process
             fcntl.lockf(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB, 1, offset)
         elif sys.platform == "win32":
             from ...windows.files import lock_byte
@@ -122,7 +122,8 @@ def _lock_description(fd: int, shared: bool) -> bool:
                 raise BlockingIOError(errno.EAGAIN, "a writer has it open")
             _set_lock(fd, fcntl.F_UNLCK, WRITES)
         else:
-            # This byte comes first, so that a rejected writer does not keep readers out.
+            # Lock this byte before `WRITES`, so that a writer that is rejected never holds
+            # `WRITES`, which would keep readers out.
             _set_lock(fd, fcntl.F_WRLCK, DOES_NOT_SHARE_WRITING)
             _set_lock(fd, fcntl.F_WRLCK, WRITES)
     except OSError as error:

@@ -1,7 +1,7 @@
 """Temporary files, for probes and for data that does not outlive the process.
 
 They have no name, so that a kill leaves nothing behind. 9p and SMB cannot use a deleted file, so
-there they keep a name and a lock, and each new one removes those of killed processes.
+there they keep a name and a lock, and creating one removes the files that killed processes left.
 Everything here blocks, and raises OSError.
 """
 
@@ -19,7 +19,9 @@ from .engine import FileIo
 from .file_system import renames_open_files_in
 from .os_lock import lock_image
 
-_CLONED_BYTES = 64 << 10  # Linux's SMB client "clones" an empty file on any server
+# The probe file is not empty, because Linux's SMB client reports success for cloning an empty file
+# even if the server cannot clone.
+_CLONED_BYTES = 64 << 10
 
 
 @contextmanager

@@ -29,7 +29,8 @@ READ, WRITE, DATA_SYNC = 0, 1, 3  # linux/aio_abi.h: IOCB_CMD_PREAD, _PWRITE, _F
 DSYNC, NOWAIT = 0x02, 0x08  # linux/fs.h: RWF_DSYNC, RWF_NOWAIT
 CAPACITY = 1024  # operations in flight, for all files together
 NO_BUFFER = memoryview(b""), 0
-REJECTED = -(1 << 16)  # a result, but no errno: the kernel does not support the operation
+# A result that is not an errno. It means that the kernel does not support the operation.
+REJECTED = -(1 << 16)
 
 # struct iocb: tag, RWF flags, opcode, fd, address, length, offset, IOCB flags, eventfd
 _IOCB = Struct("=Q4xIH2xIQQQ8xII")
@@ -37,10 +38,10 @@ _EVENT = Struct("=Q8xq8x")  # struct io_event: tag, result
 _pack_iocb = _IOCB.pack_into
 _IOCB_BYTES, _EVENT_BYTES, _POINTER_BYTES = _IOCB.size, _EVENT.size, 8
 _SIGNAL_EVENTFD = 1  # IOCB_FLAG_RESFD
-_IDLE_BUFFER_BYTES = 2 << 20  # of each size, which is a power of two
+_IDLE_BUFFER_BYTES = 2 << 20  # the most idle memory to keep for each buffer size (a power of two)
 
-# The numbers of io_setup, io_submit and io_getevents. The structures above are laid out for these
-# little-endian, 64-bit architectures.
+# The system call numbers of io_setup, io_submit and io_getevents. The structures above are laid out
+# for these little-endian, 64-bit architectures.
 _SYSTEM_CALLS = {
     "x86_64": (206, 209, 208),
     "ppc64le": (227, 230, 229),
@@ -105,7 +106,7 @@ class AioContext:
     """
 
     _by_loop: ClassVar[dict[asyncio.AbstractEventLoop, "AioContext"]] = {}
-    last_failure: ClassVar[str] = ""  # why `acquire` has last returned None
+    last_failure: ClassVar[str] = ""  # the reason why `acquire` last returned None
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         is_supported = sys.platform == "linux" and sys.maxsize > 1 << 32
@@ -121,7 +122,8 @@ class AioContext:
             _idle_contexts.append(created.value)
         self._context = ctypes.c_long(_idle_contexts.pop())
         try:
-            for number in (self._io_submit, get_events):  # a seccomp filter may deny only these
+            # Test both calls, because a seccomp filter may deny them although it allows io_setup.
+            for number in (self._io_submit, get_events):
                 if self._call(number, self._context, 0, 0, None, None):
                     raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
             self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -131,7 +133,7 @@ class AioContext:
         self._loop = loop
         self._users = 0
         self._in_flight: dict[int, tuple[Any, OnEnded[Any]]] = {}
-        self._iocbs = _Iocbs(CAPACITY)  # the kernel copies them during io_submit
+        self._iocbs = _Iocbs(CAPACITY)  # reusable, because io_submit copies the iocbs
         events = ctypes.create_string_buffer(CAPACITY * _EVENT_BYTES)
         self._events = memoryview(events).cast("B")
         self._get_events = partial(self._call, get_events, self._context, 0, CAPACITY, events, None)
@@ -196,7 +198,10 @@ class AioContext:
     def prepare(
         self, operations: list[T], fd: int, flags: int, on_complete: OnEnded[T]
     ) -> Callable[[], None]:
-        """Like `submit`, but return a function for a thread, which must be called exactly once."""
+        """Like `submit`, but return a function that submits the operations from a thread.
+
+        The function must be called exactly once.
+        """
         iocbs = _Iocbs(len(operations))
         self._pack(iocbs, operations, fd, flags)
         self._register(operations, on_complete)
@@ -255,7 +260,11 @@ class AioContext:
 
 
 class LazyContext:
-    """One file's use of the `AioContext`. A file is opened in a thread, and may never need it."""
+    """One file's reference to the `AioContext`, which is acquired on first use.
+
+    It cannot be acquired earlier, because files are opened in a thread, without an event loop. A
+    file may also never need it.
+    """
 
     __slots__ = ("_context", "_is_wanted")
 

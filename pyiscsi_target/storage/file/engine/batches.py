@@ -1,8 +1,9 @@
-"""Decides when the event loop waits for one thread that makes all calls of a round.
+"""Decides when one thread makes all calls of a round, while the event loop waits for it.
 
 With a job for each cached call, the threads and the loop spend most of their time passing the
-interpreter lock back and forth. One thread is much faster, but only while the loop leaves it the
-lock. Unlike an inline call, such a wait can be given up, and these rules bound what it costs:
+interpreter lock back and forth. One thread is much faster, but only while the loop waits instead of
+competing for the lock. Unlike an inline call, that wait can time out. These rules bound what it
+costs:
 
   the waits of one round, for all files     end after `WAIT_S`; the rest use separate threads
   a file whose batch is still running       is not waited for
@@ -21,16 +22,16 @@ from ..workers import Job, Workers
 from . import miss_budget
 from .blocking_budget import CREDIT_S, LONGEST_PAUSE_S
 
-WAIT_S = 0.001  # Windows' timers can stretch a missed wait to 15.6 ms
+WAIT_S = 0.001  # the longest wait per round; Windows' timers can stretch a timeout to 15.6 ms
 LOST_SHARE = 0.01
 
 
 class LoopBudget:
-    """The time that one event loop has spent waiting, for all of its files."""
+    """The time that one event loop has spent waiting for batches, for all of its files."""
 
     def __init__(self) -> None:
-        self.round_s = 0.0  # in this round
-        self.repaid_at_s = 0.0  # when the lost time will be down to its share
+        self.round_s = 0.0  # the time spent waiting in this round
+        self.repaid_at_s = 0.0  # when the lost time will have fallen to `LOST_SHARE` of the total
 
     def end_round(self) -> None:
         self.round_s = 0.0
@@ -40,7 +41,7 @@ _budgets: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopBudget] = WeakKeyDict
 
 
 class Batches:
-    """The batches of one file's reads, or of its writes."""
+    """Runs one file's reads, or its writes, in batches that the event loop waits for."""
 
     def __init__(self, workers: Workers) -> None:
         self._workers = workers
@@ -49,10 +50,15 @@ class Batches:
         self._debt_s = 0.0
 
     def run(self, jobs: list[Job], length_bytes: int) -> bool:
-        """Run jobs that transfer this much in all, or return False if they need separate starts."""
+        """Run the jobs in one thread and wait briefly for it, or return False without running them.
+
+        After False, the caller must start each job separately. `length_bytes` is their total
+        length.
+        """
         budget = self._budget
         copy_s = length_bytes * miss_budget.COPY_S_PER_BYTE
-        # A file that gets only the end of the round's time would miss it however fast it is.
+        # Start no batch once half of the round's waiting time would be used, because even a fast
+        # file would then time out.
         if len(jobs) == 1 or budget.round_s + copy_s > WAIT_S / 2 or self._workers.is_late:
             return False
         started_s = perf_counter()

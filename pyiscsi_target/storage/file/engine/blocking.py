@@ -43,11 +43,13 @@ def remaining(data: Sequence[Buffer], written_bytes: int) -> list[Buffer]:
 
 
 class Medium(Enum):
-    """What a call on the file may wait for."""
+    """The kind of storage that a file is on, which determines what a call may wait for."""
 
-    MEMORY = auto()  # nothing
-    LOCAL = auto()  # a local device, unless the page cache serves the call
-    REMOTE = auto()  # anything: a network file system, FUSE, Windows by default, or threads only
+    MEMORY = auto()  # calls never wait
+    LOCAL = auto()  # calls wait for a local device, unless the page cache serves them
+    # Any call may block, so all use threads. This applies to network file systems, FUSE, Windows by
+    # default, and `io_route = "threads"`.
+    REMOTE = auto()
 
 
 class BlockingFile:
@@ -88,11 +90,11 @@ class BlockingFile:
             self.medium = Medium.REMOTE
         self.needs_guard = self.medium is Medium.LOCAL and not self.calls.runs_inline
         self.syncs_ranges = self.calls.durable_writes and syncs_ranges(fd)  # see `write_through`
-        self._range_sync_fds: list[int] = []  # those that are not in use
+        self._range_sync_fds: list[int] = []  # idle descriptors for `write_through`
         self.direct_fd = -1  # the same file, opened with O_DIRECT
         self.direct_alignment_bytes = 0
-        # The event loop checks the length with SEEK_END. That needs another open file, because a
-        # thread's SEEK_DATA locks the position of `fd` while it waits for the disk.
+        # The event loop checks the length with SEEK_END. That needs a separately opened descriptor,
+        # because a thread's SEEK_DATA locks the position of `fd` while it waits for the disk.
         self._length_fd = self._control_fd
         if self.medium is Medium.LOCAL and self.length.is_file and not self.needs_guard:
             skip_access_times(fd)
@@ -171,10 +173,11 @@ class BlockingFile:
         return self._write_all(self.calls.write, self.fd, offset_bytes, data)
 
     def write_through(self, offset_bytes: int, data: Sequence[Buffer]) -> float:
-        """Like `write_all`, and sync only this range.
+        """Like `write_all`, but also sync the written range, and nothing else.
 
-        Linux reports a write-back error to one sync of each open file. Each call therefore uses a
-        separate open file, so that it takes no error away from a flush or from another call.
+        Linux reports a write-back error to only one sync of each open file. Each call therefore
+        uses a separately opened descriptor, so that it cannot consume an error that a flush or
+        another call must see.
         """
         try:
             fd = self._range_sync_fds.pop()
@@ -194,7 +197,9 @@ class BlockingFile:
         self.write_all(offset_bytes, data)
         try:
             sync_file(self.fd)
-        except OSError:  # it may be the error of an older write, which is reported only once
+        # The error may belong to an older write. Such an error is reported only once, so a second
+        # attempt shows whether this write has failed.
+        except OSError:
             self.write_all(offset_bytes, data)
             try:
                 sync_file(self.fd)
@@ -232,7 +237,7 @@ class BlockingFile:
         return copied
 
     def read_blocking(self, offset_bytes: int, length_bytes: int) -> bytes:
-        """Return the bytes of the range. The fault is SHORT if the file ends before it does."""
+        """Return the bytes of the range. Raises StorageError (SHORT) if the file is too short."""
         data = bytearray(length_bytes)
         self.read_all(offset_bytes, memoryview(data))
         return bytes(data)
@@ -310,9 +315,10 @@ class BlockingFile:
         self.length.written_bytes = min(self.length.written_bytes, size_bytes)
         try:
             set_length(self._control_fd, size_bytes)
-            self.is_resized = True  # before the new size is visible
+            # Set before the new size is visible, so that the next sync includes it.
+            self.is_resized = True
             minimum_size_bytes = size_bytes
-        except OverflowError:  # more than an offset can hold
+        except OverflowError:  # the size does not fit into a file offset
             error = OSError(errno.EFBIG, os.strerror(errno.EFBIG))
             raise storage_error(error, "resize", self.name) from None
         except OSError as error:
@@ -339,10 +345,11 @@ class BlockingFile:
             self._zero_range(ZERO, offset_bytes, length_bytes)
 
     def _zero_range(self, mode: int, offset_bytes: int, length_bytes: int) -> int:
-        """Use `fallocate` for whole allocation units, write the rest, and return the bytes written.
+        """Zero a range, and return how many bytes of it had to be written.
 
-        A file's unit is one byte, because the kernel zeroes the partial blocks of a hole itself.
-        Block devices accept only whole logical blocks.
+        Whole allocation units are zeroed with `fallocate`, and the rest is written. A file's unit
+        is one byte, because the kernel zeroes the partial blocks of a hole itself. Block devices
+        accept only whole logical blocks.
         """
         unit = self._allocation_unit_bytes
         end = offset_bytes + length_bytes

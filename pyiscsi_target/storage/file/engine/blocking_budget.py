@@ -30,12 +30,16 @@ except ImportError:  # Windows
     resource = None  # type: ignore[assignment]
 
 SLOW_S = 0.003  # an inline call that takes longer is slow
-SLOW_IN_THREAD_S = 0.025  # the same in a thread, including waits for the interpreter lock
-CREDIT_S = 0.010  # the debt that is tolerated
-REPAYMENT = 1 / 30  # seconds of debt forgiven per second
+# A call in a thread that takes longer is slow. This includes waits for the interpreter lock.
+SLOW_IN_THREAD_S = 0.025
+# Once stalls have blocked the event loop for this long (the debt), calls use threads.
+CREDIT_S = 0.010
+REPAYMENT = 1 / 30  # each second that passes reduces the debt by this many seconds
 LONGEST_PAUSE_S = 60.0
-WARY_CALLS = 64  # consecutive fast inline calls that end wariness
-RECOVERY_CALLS = 256  # fast calls in threads that end the first pause
+# After a slow call, calls are checked for waits until this many in a row have been fast.
+WARY_CALLS = 64
+# This many fast calls in threads end the first pause of inline calls early.
+RECOVERY_CALLS = 256
 
 Arguments = TypeVarTuple("Arguments")
 
@@ -65,7 +69,8 @@ class BlockingBudget:
         self._waits = waits or count_waits()
         self._wary_calls_left = 0
         self._resume_s = 0.0
-        self._repaid_s = float("-inf")  # when the last inline stall would have been repaid in full
+        # When the pause after the last inline stall would end, if fast calls did not end it early.
+        self._repaid_s = float("-inf")
         self._debt_s = 0.0
         self._debt_since_s = 0.0
         self._recovery_calls = self._recovery_calls_left = RECOVERY_CALLS
@@ -81,14 +86,15 @@ class BlockingBudget:
         return self._resume_s > 0 and self._clock() < self._resume_s
 
     def slow_call(self) -> None:
-        """Record that a call took so long that it may have waited."""
+        """Record a call that was slow enough to have slept, so that the next calls are checked."""
         self.wary = True
         self._wary_calls_left = WARY_CALLS
 
     def attempt(self, call: Callable[[*Arguments], bool], *arguments: *Arguments) -> bool:
-        """Make the call and return its result, or return False while calls are paused."""
+        """Run the call inline and return its result, or return False if calls must use threads."""
         if self.wary:
-            return self.attempt_unchecked(math.inf, call, *arguments)  # no duration is a miss
+            # With an infinite length, the call never counts as a cache miss, however long it takes.
+            return self.attempt_unchecked(math.inf, call, *arguments)
         started_s = self._clock()
         try:
             return call(*arguments)
@@ -99,7 +105,10 @@ class BlockingBudget:
     def attempt_unchecked(
         self, length_bytes: float, call: Callable[[*Arguments], bool], *arguments: *Arguments
     ) -> bool:
-        """Like `attempt`, for a transfer of this length that may miss the cache."""
+        """Like `attempt`, for a read or write whose data is not known to be in the page cache.
+
+        Time beyond what copying `length_bytes` should take is counted as a cache miss.
+        """
         if self.wary and self.is_paused:
             return False
         waits = self._waits() if self.wary else None
@@ -118,7 +127,7 @@ class BlockingBudget:
     def _suspect_call(self, elapsed_s: float, lost_s: float, waits: int | None) -> None:
         if waits is None:
             self.slow_call()
-        elif self._waits() == waits:  # it was only preempted
+        elif self._waits() == waits:  # the thread did not sleep, so it was only preempted
             self._fast_call()
         elif elapsed_s > SLOW_S:
             self._stalled(elapsed_s)

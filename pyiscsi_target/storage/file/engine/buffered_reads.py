@@ -18,7 +18,8 @@ from .in_flight import Request
 from .libc import flagged_io
 from .route import Handler, Parts, Route
 
-MAX_UNPOLLED_BATCHES = 64  # the longest back-off after polling has timed out
+# After polling has timed out, at most this many batches go straight to threads.
+MAX_UNPOLLED_BATCHES = 64
 SCRATCH_BYTES = 256 * 1024  # larger reads are not polled
 
 
@@ -33,7 +34,7 @@ _scratch = _Scratch()
 
 
 class BufferedReads(Route):
-    """The cache misses of a file."""
+    """Completes a file's reads that missed the page cache, by polling or in threads."""
 
     def __init__(
         self, parts: Parts, aio: AioContext | None, complete: Handler, repeat: Handler
@@ -44,7 +45,7 @@ class BufferedReads(Route):
         self._backoff = self._unpolled_batches = 0
 
     def start(self, reads: list[Request]) -> None:
-        """Wait for the data of these reads."""
+        """Start waiting for the data of these reads, either by polling or in threads."""
         if not self._inline.may_start_read():
             self._read_in_threads(reads, NOWAIT)
         elif any(read.length_bytes > SCRATCH_BYTES for read in reads):

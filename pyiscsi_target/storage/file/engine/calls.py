@@ -43,7 +43,7 @@ _HAS_DSYNC = _is_available(flagged_io, "pwritev", DSYNC)
 
 
 def missing_for_durable_writes() -> str | None:
-    """Return what writes with RWF_DSYNC need and this system lacks, or None."""
+    """Return what this system lacks for writes with RWF_DSYNC, or None if they are supported."""
     # Before Linux 4.13, only one sync of a file reports a write-back error, whichever descriptor it
     # uses. A write with RWF_DSYNC could therefore hide the error from the next flush.
     if linux_version() < (4, 13):
@@ -78,11 +78,17 @@ class PositionedCalls(ABC):
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
 
     def why_never_inline(self) -> str | None:
-        """Without `runs_inline`, return why not even a `WindowsGuard` makes inline calls safe."""
+        """Return why calls on this file are never safe inline, even with a `WindowsGuard`, or None.
+
+        This applies only if `runs_inline` is False.
+        """
         return None
 
     def why_not_inline_now(self) -> str | None:
-        """Without `runs_inline`, return why any call may block for long at present. May block."""
+        """Return why a call on this file may currently block for long, or None. May block.
+
+        This applies only if `runs_inline` is False.
+        """
         return None
 
     def control_fd(self, fd: int) -> int:
@@ -90,7 +96,7 @@ class PositionedCalls(ABC):
         return fd
 
     def bypass_cache(self, fd: int) -> None:  # noqa: B027
-        """Read from the medium from now on, on systems that cannot drop a file's cache."""
+        """Make later reads bypass the cache, on systems that cannot drop a file's cached data."""
 
     def close(self) -> None:  # noqa: B027
         """Release any resources other than the descriptor."""

@@ -9,7 +9,7 @@ import os
 from ..file_system import ZFS, file_system_type, is_remote, linux_version
 from .libc import kernel_copies
 
-# Older kernels lack checks; see "Bugs" in copy_file_range(2).
+# Kernels before 5.3 do not validate these copies properly; see "Bugs" in copy_file_range(2).
 IS_POSSIBLE = hasattr(kernel_copies, "copy_file_range") and linux_version() >= (5, 3)
 
 
@@ -29,7 +29,8 @@ def copy_range(source: int, target: int, from_bytes: int, to_bytes: int, length_
     error. Files on a remote file system or another disk are not copied, because a hung source would
     stall the target.
     """
-    if file_system_type(source) == ZFS:  # it may clone stale blocks: see `clones_reliably`
+    # ZFS may clone stale blocks; see `clones_reliably`
+    if file_system_type(source) == ZFS:
         return 0
     copied = 0
     if IS_POSSIBLE and not is_remote(source) and _share_file_system(source, target):

@@ -16,17 +16,18 @@ from weakref import WeakValueDictionary
 
 from ..drives import Drive
 
-DEFAULT_DEPTH = 64  # of SATA disks
+DEFAULT_DEPTH = 64  # the request queue depth of a SATA disk
 SPLIT_BYTES = 128 * 1024  # the block layer may split a request into parts of this size
-SAMPLE_S = 0.01  # how long a sample is trusted
+SAMPLE_S = 0.01  # how long a sample of the disk's requests in flight is trusted
 
-_IN_FLIGHT = 8  # the index in `stat`; see Linux's Documentation/block/stat.rst
+# The index of the in-flight count in `stat`; see Linux's Documentation/block/stat.rst.
+_IN_FLIGHT = 8
 
 
 class DeviceQueue:
-    """The request queue of the disk that has the sysfs directory `disk`, if that is known.
+    """Tracks how full a disk's request queue is. `disk` is its sysfs directory, if known.
 
-    Users subtract their block layer requests from `room` while these are in flight.
+    Callers subtract their block layer requests from `room` while those are in flight.
     """
 
     __slots__ = ("__weakref__", "_is_busy", "_limit", "_sampled_until_s", "_stat", "room")
@@ -49,7 +50,10 @@ class DeviceQueue:
 
 
 def _count_in_flight(statistics: bytes) -> int:
-    """Read a disk's `stat` file. It is not kept open, because the disk may be removed."""
+    """Return the number of requests in flight according to a disk's `stat` file, or 0.
+
+    The file is not kept open, because the disk may be removed.
+    """
     try:
         fd = os.open(statistics, os.O_RDONLY)
         try:

@@ -1,8 +1,8 @@
 """Reads and durable writes with O_DIRECT.
 
 They are submitted to Linux AIO on the event loop with RWF_NOWAIT, in one system call per batch. If
-that may block, or the kernel reports that it would, a thread submits them instead. Each write of a
-short queue is a blocking call in a thread while AIO completes late (`late_completions`).
+that may block, or the kernel reports that it would, a thread submits them instead. While the queue
+is short and AIO completes late (`late_completions`), each write is a blocking call in a thread.
 `sequential_writes` keeps most writes of a log from needing a thread or a second flush.
 """
 
@@ -20,14 +20,22 @@ from .libc import flagged_io
 from .route import Handler, Parts, Route
 from .sequential_writes import SequentialWrites
 
-STALL_S = 0.02  # above this latency, a queue below the file's device may be full
-BLOCKED_WRITES = 8  # after this many, the range that is being written is probably cached or a hole
+# Above this latency, a device below the file's own may have a full queue, so threads
+# submit the I/O.
+STALL_S = 0.02
+# Once this many writes in a row would have blocked, the range that is being written is probably
+# cached or a hole. The next `SKIPPED_ATTEMPTS` requests of a deep queue then go straight to
+# threads.
+BLOCKED_WRITES = 8
 SKIPPED_ATTEMPTS = 64
-DEEP_BATCHES = 32  # how long a queue counts as deep; it is briefly short after each burst
+# A deep queue counts as deep for this many more batches, because it is briefly short after a burst.
+DEEP_BATCHES = 32
 
-# EAGAIN: cached pages, holes and contended locks. The others: no support for RWF_NOWAIT.
+# The results for which a thread retries a request. EAGAIN means cached pages, a hole or a contended
+# lock. The other two mean that RWF_NOWAIT is not supported.
 _WOULD_BLOCK = -errno.EAGAIN, -errno.EOPNOTSUPP, REJECTED
-_UNSUPPORTED = -errno.EINVAL, -errno.EOPNOTSUPP, REJECTED  # EINVAL: it needs another alignment
+# The results that turn direct I/O off. EINVAL means that the file needs another alignment.
+_UNSUPPORTED = -errno.EINVAL, -errno.EOPNOTSUPP, REJECTED
 
 
 class DirectIo(Route):
@@ -40,9 +48,11 @@ class DirectIo(Route):
         self.alignment_bytes = parts.file.direct_alignment_bytes
         self._late = LateCompletions()
         self._sequential = SequentialWrites(parts)
-        self._deep_batches = 0  # left; a deep queue has more requests than there are threads
-        self._blocked_writes = 0  # consecutive ones that the event loop could not submit
-        self._skipped_attempts = 0  # left; requests of a deep queue that go straight to threads
+        # For how many more batches the queue counts as deep: having more requests than
+        # there are threads.
+        self._deep_batches = 0
+        self._blocked_writes = 0  # consecutive writes that the event loop could not submit
+        self._skipped_attempts = 0  # how many more requests go straight to threads
 
     def start(self, requests: list[Request]) -> None:
         """Start requests that have a buffer. The writes must be in `WriteExclusion.direct`."""
@@ -66,7 +76,8 @@ class DirectIo(Route):
         if (
             skips
             or self._aio.free < len(requests)
-            # Even with RWF_NOWAIT, the update of the timestamps waits for a journal commit.
+            # Even with RWF_NOWAIT, a write's timestamp update can wait for the file
+            # system's journal.
             or (has_writes and (in_flight.calls or not holds_all_disks(inline.drive)))
             or in_flight.latency_s > STALL_S
             or requests[-1].started_s - oldest.started_s > STALL_S
@@ -89,7 +100,11 @@ class DirectIo(Route):
         return True
 
     def _start_in_thread(self, requests: list[Request]) -> None:
-        """Submit reads and writes separately, because only writes wait for a thaw."""
+        """Submit the requests from threads.
+
+        Reads and writes are submitted separately, because only writes block on a frozen file
+        system.
+        """
         file = self._file
         for opcode in (READ, WRITE):
             batch = [request for request in requests if request.opcode == opcode]
@@ -128,7 +143,7 @@ class DirectIo(Route):
 
     def _writes_ended(self, jobs: list[Job]) -> None:
         self._ended([job.context for job in jobs])
-        self._reactor.stop_polling()  # on busy CPUs, that would use up the time slice
+        self._reactor.stop_polling()  # on busy CPUs, polling would use up our time slice
 
     def _ended_inline(self, requests: list[Request]) -> None:
         if blocked := [request for request in requests if request.result in _WOULD_BLOCK]:

@@ -79,7 +79,7 @@ class FileIo(BlockingFile):
         self._queue: RequestQueue | None = None
         self._accepts_requests = True
         self._closed = False
-        self.stays_open = False  # closing it does nothing; see `storage.kept_layers`
+        self.stays_open = False  # if set, `close` does nothing; see `storage.kept_layers`
         self.read_now, self.write_now = inline.read, inline.write
 
     @property
@@ -97,7 +97,8 @@ class FileIo(BlockingFile):
     def is_truncated(self) -> bool:
         if not super().is_truncated():
             return False
-        self._accepts_requests = False  # from now on, threads check each range
+        # From now on, all I/O uses threads, which check each range against the truncation.
+        self._accepts_requests = False
         self._inline.stop()
         return True
 
@@ -203,7 +204,8 @@ class FileIo(BlockingFile):
         return self.length.minimum_size_bytes if self.length.is_file else self.measure_blocking()
 
     async def set_size(self, size_bytes: int) -> None:
-        # The kernel zeroes the rest of the last page.
+        # Resizing also modifies the page at the end of the file, because the kernel
+        # zeroes its remainder.
         end_bytes = min(size_bytes, self.length.minimum_size_bytes)
         await self._threaded.reallocate(end_bytes, 1, partial(self.set_size_blocking, size_bytes))
 
@@ -236,7 +238,8 @@ class FileIo(BlockingFile):
 
     @property
     def _copies_in_kernel(self) -> bool:
-        # A remote file would stall the target's threads, and so may `close`.
+        # If a remote source hangs, it would stall the target's threads, and closing its
+        # descriptor may block.
         return self.medium is not Medium.REMOTE and not self.needs_guard
 
     async def send(
@@ -247,11 +250,15 @@ class FileIo(BlockingFile):
         end_bytes = offset_bytes + length_bytes
         await self._threaded.run(partial(self._require_intact, offset_bytes, end_bytes))
         try:
-            fd = os.dup(self.fd)  # if this file is closed meanwhile, no other gets its number
+            # Use a duplicate, because if this file is closed meanwhile, another could
+            # get its number.
+            fd = os.dup(self.fd)
         except OSError:
             return 0
         try:
-            with self._in_flight:  # the kernel locks both files while it shares blocks
+            # Count the copy as in flight here too, because the kernel locks both files
+            # to share blocks.
+            with self._in_flight:
                 return await target.receive(fd, offset_bytes, at_bytes, length_bytes)
         finally:
             os.close(fd)
@@ -279,7 +286,8 @@ class FileIo(BlockingFile):
                 await self.drain()
                 await self.durability.wait_until_idle()
                 self._aio.close()
-                await self._workers.close(self._release)  # waits while the file system is frozen
+                # Close the file in a thread, because that waits while the file system is frozen.
+                await self._workers.close(self._release)
             finally:
                 self._release()
 

@@ -24,7 +24,7 @@ from .device_queue import DeviceQueue
 from .in_flight import InFlight
 from .late_completions import LateCompletions
 
-LITTLE_BYTES = 256 * 1024  # dirty data that is cheaper to write back than one more sync
+LITTLE_BYTES = 256 * 1024  # writing back this much dirty data costs less than an extra sync
 WRITTEN_BACK_S = 60.0  # after this time, the kernel has written dirty data back automatically
 
 OnSynced = Callable[[BaseException | None], None]
@@ -37,16 +37,17 @@ class Durability:
     __slots__ = ("_name", "_served", "_start_sync", "_waiting", "_writes", "failure")
 
     def __init__(self, start_sync: Callable[[OnSynced, Sequence[Job]], None], name: str) -> None:
-        """`start_sync` starts to run the jobs and to put all completed writes on the medium.
+        """Create the flush state of the file `name`.
 
-        It calls back later, or raises instead. Only an OSError is a permanent failure.
+        `start_sync` starts a sync of all completed writes, which first runs the given jobs. It
+        either calls back later or raises. Only an OSError makes the failure permanent.
         """
         self._start_sync = start_sync
         self._name = name
-        self._served: list[OnSynced] = []  # by the sync that is running
-        self._waiting: list[OnSynced] = []  # for the next one
-        self._writes: list[Job] = []  # which its thread makes first
-        self.failure: StorageError | None = None  # of every flush from now on
+        self._served: list[OnSynced] = []  # the flushes that the running sync will complete
+        self._waiting: list[OnSynced] = []  # the flushes that wait for the next sync
+        self._writes: list[Job] = []  # the writes that the next sync's thread makes first
+        self.failure: StorageError | None = None  # once set, every flush fails with this error
 
     def request_flush(self, on_flushed: OnSynced, writes: Sequence[Job] = ()) -> None:
         """Call back, never during this call, once everything written before is on the medium.
@@ -60,7 +61,10 @@ class Durability:
             self._start_next()
 
     async def flush(self) -> None:
-        """Wait as for `request_flush`. Raises StorageError. Cancelling does not stop the sync."""
+        """Wait until everything written before is on the medium. Raises StorageError.
+
+        Cancelling the wait does not stop the sync.
+        """
         if self.failure is not None:
             raise FlushFailed(self.failure.fault, str(self.failure))
         if (error := await self._result_of(self.request_flush)) is not None:
@@ -100,10 +104,11 @@ class Durability:
             on_flushed(error)
 
     def durable_write_failed(self, code: int | None) -> None:
-        """Record the errno of a call that both writes and syncs, on another descriptor.
+        """Record the errno of a failed durable write that used a separate descriptor.
 
-        A write-back error is also reported to the next flush, so the error needs no interpretation.
-        The exception is EIO, which may be the only report that the device has lost its cache.
+        Most errors need no action here, because the kernel also reports a write-back error to the
+        next flush. EIO makes all later flushes fail, because it may be the only report that the
+        device has lost its cache.
         """
         if code == errno.EIO:
             self.fail_from_now_on(OSError(code, os.strerror(code)))
@@ -119,7 +124,7 @@ class Durability:
 
 
 class DirtyData:
-    """An estimate of the data that a sync of the file would write back, without durable writes."""
+    """An estimate of how much dirty data a sync would write back, not counting durable writes."""
 
     __slots__ = ("_seen_bytes", "_unchanged_since_s", "size_bytes")
 
@@ -136,7 +141,7 @@ class DirtyData:
         self.size_bytes = max(0, self.size_bytes - length_bytes)
 
     def is_little(self, writes: int) -> bool:
-        """Return whether writing it back costs less than a separate sync for each of `writes`."""
+        """Return whether syncing all dirty data is cheaper than `writes` separate range syncs."""
         if self.size_bytes <= LITTLE_BYTES * max(writes, 1):
             return True
         now_s = monotonic()
@@ -159,10 +164,10 @@ class Syncs:
     _device: DeviceQueue
     _late: LateCompletions = field(default_factory=LateCompletions)
     has_aio_sync: bool = True
-    _latency_s: float = 0.0  # of the last sync through AIO
+    _latency_s: float = 0.0  # the duration of the last sync through AIO
 
     def start(self, on_synced: OnSynced, writes: Sequence[Job]) -> None:
-        """Start a sync, which follows `writes`. Raises StorageError if no thread can be started."""
+        """Start a sync that first runs `writes`. Raises StorageError if no thread can start."""
         dirty_bytes = self._dirty.size_bytes
         load = dirty_bytes // PAGESIZE  # at worst, each page is written back separately
 
@@ -207,7 +212,8 @@ class Syncs:
                 self._late.record(self._latency_s)
                 on_synced(OSError(-sync.result, os.strerror(-sync.result)) if sync.result else None)
                 return
-            self.has_aio_sync = sync.result != REJECTED  # as before Linux 4.18
+            # Linux before 4.18 rejects AIO syncs
+            self.has_aio_sync = sync.result != REJECTED
             try:
                 self._start_in_thread(on_synced)
             except StorageError as error:

@@ -16,9 +16,9 @@ class Request(Operation):
 
     data: Buffer | None
     durable: bool
-    load: int  # its part of `DeviceQueue.room`
+    load: int  # what the request subtracts from `DeviceQueue.room` while it is in flight
     on_complete: OnComplete
-    outcome: bytes | StorageError | None  # once it is complete
+    outcome: bytes | StorageError | None  # set on completion: the data of a read, an error, or None
     started_s: float
     token: object
 
@@ -29,11 +29,11 @@ class InFlight:
     __slots__ = ("calls", "latency_s", "reallocations", "requests", "syncs")
 
     def __init__(self) -> None:
-        self.requests: dict[Request, None] = {}  # those of the request queue, oldest first
-        self.calls = 0  # syncs, and the calls of coroutines
-        self.reallocations = 0  # those of `calls` that lock the page cache, such as punching a hole
-        self.syncs = 0  # also among `calls`
-        self.latency_s = 0.0  # of recent operations; a peak decays by half with each one
+        self.requests: dict[Request, None] = {}  # the submitted requests, oldest first
+        self.calls = 0  # the number of running syncs and threaded calls of coroutines
+        self.reallocations = 0  # how many of `calls` lock the page cache, as punching a hole does
+        self.syncs = 0  # how many of `calls` are syncs
+        self.latency_s = 0.0  # the recent peak latency, which halves with each operation
 
     def __enter__(self) -> None:
         self.calls += 1
@@ -43,7 +43,7 @@ class InFlight:
 
     @contextmanager
     def reallocating(self) -> Iterator[None]:
-        """Count one of `reallocations` during the block."""
+        """Count the block as a call that allocates or frees space, which locks the page cache."""
         self.reallocations += 1
         try:
             yield

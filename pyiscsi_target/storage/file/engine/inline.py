@@ -42,7 +42,7 @@ from .windows_guard import WindowsGuard
 
 
 class InlineIo:
-    """The inline I/O of `file`. `read` and `write` either complete or return False."""
+    """The I/O that runs on the event loop. `read` and `write` either complete or return False."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class InlineIo:
             self.write = _decline
 
     def stop(self) -> None:
-        """Decline everything from now on. Any thread may call this."""
+        """Decline all inline reads and writes from now on. Any thread may call this."""
         self._fd, self.reads_nowait, self.is_thawed = -1, False, never
 
     def close(self) -> None:
@@ -93,7 +93,8 @@ class InlineIo:
     def may_start_read(self) -> bool:
         """Return whether a read that misses the cache can be started without blocking.
 
-        Even with RWF_NOWAIT, it waits for room in the device's queue, and for a reallocation.
+        Even with RWF_NOWAIT, such a read waits for room in the device's queue, and for any call
+        that allocates or frees the file's blocks.
         """
         return not (self._in_flight.reallocations or self.device.is_congested())
 
@@ -114,7 +115,8 @@ class InlineIo:
         return False
 
     def _read_within_budget(self, offset_bytes: int, into: memoryview) -> bool:
-        # Windows' calls have their own handle, so they would not notice `stop`.
+        # Check `_fd` explicitly: Windows' calls use a separate handle, so `stop` does
+        # not make them fail.
         if self._fd < 0 or self._in_flight.reallocations or not holds_all_disks(self.drive):
             return False
         if self._guard is not None and not self._guard.may_read():
@@ -152,7 +154,11 @@ class InlineIo:
     def _write_unchecked(
         self, offset_bytes: int, length_bytes: int, data: Sequence[Buffer], dirties: bool
     ) -> bool:
-        """Write without knowing whether the rest of a page, or of a ZFS record, must be read."""
+        """Write inline if the budget allows it, and return whether the data was written.
+
+        Without RWF_NOWAIT, it is unknown whether the write must first read the rest of a page or of
+        a ZFS record.
+        """
         budget, guard = self.write_budget, self._guard
         if guard is not None and not guard.may_write(offset_bytes, length_bytes):
             return False
@@ -166,7 +172,7 @@ class InlineIo:
     def write_queued(
         self, offset_bytes: int, data: Sequence[Buffer], *, unstarted: int, durable: bool
     ) -> bool:
-        """Like `write`, for a caller that knows that `unstarted` of the requests are only waiting.
+        """Like `write`, but ignore `unstarted` requests in flight, which are known to be waiting.
 
         `durable` data is synced next, and so does not count as dirty.
         """

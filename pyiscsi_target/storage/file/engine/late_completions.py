@@ -9,14 +9,16 @@ power-loss protection, looks the same, and there a thread costs little compared 
 
 from time import monotonic
 
-LATE_S = 0.002  # less than a time slice; only a drive with fast flushes stays below it
+# A completion that takes longer is late. The limit is less than a time slice, so only a drive with
+# fast flushes stays below it.
+LATE_S = 0.002
 SAMPLES = 16  # the number of completions that the average covers, roughly
 LATE_SHARE = 0.2
 RETRY_S = 1.0
 
 
 class LateCompletions:
-    """The recent AIO completions of one file that included a sync."""
+    """Tracks how many of one file's recent syncs and durable writes AIO has completed late."""
 
     __slots__ = ("_late_share", "_retry_at_s")
 

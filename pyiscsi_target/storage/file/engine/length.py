@@ -14,8 +14,9 @@ _log = logging.getLogger(__name__)
 
 
 def _length(fd: int) -> int:
-    # On Linux, `fstat` also queries the modification time. The next write then gets a fine-grained
-    # timestamp, and its sync takes a third longer. Without `pread`, the file position is in use.
+    # Prefer `lseek`. On Linux, `fstat` also queries the modification time, after which the next
+    # write gets a fine-grained timestamp, and its sync takes a third longer. But on systems without
+    # `pread`, reads and writes depend on the file position, so it must not be moved.
     try:
         return os.lseek(fd, 0, os.SEEK_END) if hasattr(os, "pread") else os.fstat(fd).st_size
     except OSError:  # after an SMB reconnect, `lseek` fails until a read or write reopens the file
@@ -31,7 +32,8 @@ class FileLength:
         status = os.fstat(fd)
         self.is_file = stat.S_ISREG(status.st_mode)
         self.minimum_size_bytes = status.st_size if self.is_file else 0
-        self.written_bytes = 0  # Windows' valid data length is at least this
+        # The end of the furthest write. On Windows, the valid data length is at least this.
+        self.written_bytes = 0
         self._name = name
         self._truncated_bytes: int | None = None
 
@@ -39,7 +41,7 @@ class FileLength:
         """Return whether the file is, or ever was, too short. Raises OSError."""
         if self._truncated_bytes is None and (minimum_size_bytes := self.minimum_size_bytes):
             size_bytes = _length(fd)
-            # Another thread may extend or shrink the file meanwhile.
+            # Read the minimum again, because another thread may have resized the file meanwhile.
             if size_bytes < min(minimum_size_bytes, self.minimum_size_bytes):
                 self._truncated_bytes = size_bytes
                 _log.error(

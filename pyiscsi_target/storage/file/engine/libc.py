@@ -21,7 +21,7 @@ _Memory = ctypes.c_char * 0  # refers to a buffer of any length
 
 
 class Libc:
-    """The functions of `os` with the same names, on 64-bit Linux."""
+    """Replacements for the `os` functions of the same names, which call 64-bit Linux's libc."""
 
     RWF_DSYNC, RWF_NOWAIT = DSYNC, NOWAIT
 
@@ -56,7 +56,10 @@ class Libc:
 
 
 def _call(function: Any, *arguments: object) -> int:
-    """Return the number of bytes, which Linux limits to what a C int holds, or raise OSError."""
+    """Call a C function, retrying on EINTR, and return its byte count or raise OSError.
+
+    The default result type suffices, because Linux limits the count to what a C int holds.
+    """
     while True:
         result: int = function(*arguments)
         if result >= 0:

@@ -14,9 +14,13 @@ Threads gain nothing at queue depth 1, so a pause ends early if its calls overla
 
 THREAD_S = 50e-6  # what a call in a thread costs the event loop
 COPY_S_PER_BYTE = 1e-9  # a generous estimate for a cache hit
-CREDIT_S = 0.004  # the loss that is tolerated
-PAUSE_CALLS = 2400  # a trial then adds a thirtieth to the cost of the threads
-LONE_CALLS = 16  # consecutive calls without an overlap that end a pause
+# Once inline calls have cost the event loop this much more than threads would, calls use threads.
+CREDIT_S = 0.004
+# The number of calls that then use threads. With this many, trying inline calls again after each
+# pause adds only a thirtieth to the cost of the threads.
+PAUSE_CALLS = 2400
+# A pause ends early after this many calls in a row that overlapped no other call.
+LONE_CALLS = 16
 
 
 class Overlaps:
@@ -32,11 +36,14 @@ class Overlaps:
         return has_overlapped
 
 
-_overlaps = Overlaps()  # of all files, because an inline wait delays the other disks too
+_overlaps = Overlaps()  # shared by all files, because an inline wait delays other disks too
 
 
 def loss_s(elapsed_s: float, length_bytes: float) -> float:
-    """Return how much of the event loop's time a thread would have saved. A hit is negative."""
+    """Return how much event loop time an inline call has lost compared with using a thread.
+
+    The result is negative for a cache hit.
+    """
     return elapsed_s - THREAD_S - length_bytes * COPY_S_PER_BYTE
 
 

@@ -11,9 +11,12 @@ from ..file_system import EXT4, XFS, file_system_type, has_direct_io
 from .aio import Operation
 
 MISSES_PER_REVIEW = 128
-HITS_PER_REVIEW = 16  # a cache that serves fewer reads than this per review is of little use
+# The hit ratio is reviewed after every `MISSES_PER_REVIEW` misses. With fewer hits than this in
+# between, the cache is of little use.
+HITS_PER_REVIEW = 16
 BYPASSES_PER_REVIEW = 3 * MISSES_PER_REVIEW
-DEEP_QUEUE = 4  # with fewer requests in flight, the event loop is not the bottleneck
+# Reads bypass the cache only from this queue depth on. Below it, the event loop is no bottleneck.
+DEEP_QUEUE = 4
 WRITES_PER_REVIEW = 64
 
 _PAGE_SHIFT = mmap.PAGESIZE.bit_length() - 1
@@ -88,7 +91,7 @@ class WriteExclusion:
 
     def __init__(self) -> None:
         self.direct: set[Operation] = set()
-        self.buffered: set[Operation] = set()  # those that run in threads
+        self.buffered: set[Operation] = set()  # the buffered writes that run in threads
         self._changed: asyncio.Event | None = None
 
     def direct_ended(self, writes: Iterable[Operation]) -> None:
@@ -99,11 +102,11 @@ class WriteExclusion:
             self._changed = None
 
     def lock_file(self, write: Operation) -> bool:
-        """Keep new writes out of the whole file. Return False unless `write` is the only one."""
+        """Keep new writes out of the whole file, or return False if other writes are running."""
         if self.buffered or self.direct != {write}:
             return False
-        self.direct.add(_WHOLE_FILE)  # buffered writes wait for it
-        self.buffered.add(_WHOLE_FILE)  # no write goes direct
+        self.direct.add(_WHOLE_FILE)  # makes new buffered writes wait
+        self.buffered.add(_WHOLE_FILE)  # keeps new writes from going direct
         return True
 
     def unlock_file(self) -> None:

@@ -11,7 +11,7 @@ from ..file_system import ZFS, file_system_type
 
 REMEMBERED_S = 5.0  # how long a run of data is remembered; another program may punch holes
 POOL_SYNC_S = 0.02  # a lookup on ZFS that takes longer has waited for a pool sync
-POOL_SYNC_SHARE = 0.1  # of the time, at most
+POOL_SYNC_SHARE = 0.1  # the largest share of the time that lookups may wait for pool syncs
 _SMALL_BYTES = 1 << 20
 
 
@@ -34,7 +34,8 @@ class ExtentFinder:
 
     def forget(self) -> None:
         """Discard the remembered run. Call this after anything that can create a hole."""
-        self._runs = [(0, 0, 0.0)]  # a new list, which lookups in other threads cannot update
+        # Replace the list, so that a lookup in another thread cannot store its outdated result.
+        self._runs = [(0, 0, 0.0)]
 
     def find(
         self, fd: int, size_bytes: int, ranges: Sequence[tuple[int, int]], limit: int
@@ -65,7 +66,8 @@ class ExtentFinder:
         is_known = data_start <= start and end <= data_end and now_s < expires_s
         if is_known or now_s < self._paused_until_s:
             return [Extent(start, end - start, Provisioning.MAPPED)]
-        # A child asks about thousands of small ranges, and almost all of them are data.
+        # A differencing image asks about thousands of small ranges, and almost all of them are
+        # data. One SEEK_HOLE call confirms that.
         is_small = end - start <= _SMALL_BYTES
         if is_small and self._anchors and (data_end := next_hole(fd, start)) >= end:
             runs[0] = start, data_end, now_s + REMEMBERED_S

@@ -1,4 +1,4 @@
-"""Prepares the range ahead of a log, so that its durable writes are plain direct overwrites.
+"""Prepares the range ahead of sequential durable writes, such as those to a database's log.
 
 A direct write needs a thread if its range is in the page cache or in a hole. The sync of a hole
 must also write the file system's metadata, even after `fallocate`. The range ahead of a run of
@@ -20,29 +20,33 @@ from ..workers import Job
 from .aio import Operation
 from .route import Parts
 
-MAX_WRITE_BYTES = 64 * 1024  # for larger writes, filling costs more than it saves
+MAX_WRITE_BYTES = 64 * 1024  # for larger writes, filling holes ahead costs more than it saves
 MIN_RUN_BYTES = 128 * 1024
 MAX_AHEAD_BYTES = 1024 * 1024
 
 
 class SequentialWrites:
-    """Detects runs among the direct writes of a file that need a thread."""
+    """Detects sequential direct writes that need a thread, and prepares the range ahead of them."""
 
     __slots__ = ("_exclusion", "_file", "_run_end", "_run_start", "_workers")
 
     def __init__(self, parts: Parts) -> None:
         self._file, self._workers = parts.file, parts.workers
         self._exclusion = parts.threaded.exclusion
-        self._run_start = self._run_end = 0  # the end includes the prepared range
+        # The file offsets of the current run of sequential writes. The end includes the
+        # prepared range.
+        self._run_start = self._run_end = 0
 
     def prepare(self, write: Operation, on_prepared: Callable[[], None]) -> bool:
-        """Start to prepare the range from `write` on. Return False if that is not worthwhile.
+        """Start evicting and filling the range ahead of `write`, or return False if not worthwhile.
 
-        The write must be in `exclusion.direct`, and must not be submitted before `on_prepared`.
+        The write must be in `exclusion.direct`. If this returns True, the write must not be
+        submitted until `on_prepared` is called.
         """
         start_bytes = write.offset_bytes
         end_bytes = start_bytes + write.length_bytes
-        # The fill stops at the first data, so it must skip what the write shares with the run.
+        # Filling holes stops at the first data. If this write overlaps the end of the sequential
+        # run, the fill must therefore start after the overlap.
         unprepared_bytes = self._run_end
         if not self._run_start < start_bytes <= self._run_end:
             self._run_start = unprepared_bytes = start_bytes
@@ -58,7 +62,8 @@ class SequentialWrites:
 
         def ended(jobs: list[Job]) -> None:
             self._exclusion.unlock_file()
-            on_prepared()  # even after an error, which the write reports if it is affected
+            # Ignore a failure to prepare. If it affects the write, the write reports it.
+            on_prepared()
 
         fill = partial(self._evict_and_fill, unprepared_bytes, self._run_end)
         self._workers.start(Job(fill, ended))

@@ -42,12 +42,12 @@ class ThreadedIo:
     exclusion: WriteExclusion
 
     def __post_init__(self) -> None:
-        self._durable_writes = 0  # on the first two routes
+        self._durable_writes = 0  # the number of writes that use a range sync or group commit
         self._no_durable_writes: asyncio.Event | None = None
         self._writing_alone = asyncio.Lock()
 
     async def run(self, call: Callable[[], R]) -> R:
-        """Make a call that does not write to the file."""
+        """Run a call that does not write to the file in a thread, and return the result."""
         with self._in_flight:
             return await self._workers.run(call)
 
@@ -79,7 +79,8 @@ class ThreadedIo:
         """Write to the page cache."""
         elapsed_s = await self._write(self._file.write_all, offset_bytes, data)
         self._dirty.add(sum(map(len, data)))
-        # Otherwise the write may have waited for a thaw or another call, and the disk is not slow.
+        # Record the duration only during a pause of inline writes. At other times, the write may
+        # have waited for a frozen file system or another call, although the disk is not slow.
         if self._inline.write_budget.is_paused:
             self._inline.write_budget.threaded_call(elapsed_s)
 
@@ -144,5 +145,6 @@ class ThreadedIo:
             while self._durable_writes:
                 self._no_durable_writes = asyncio.Event()
                 await self._no_durable_writes.wait()
-            await self._durability.wait_until_idle()  # that sync could take this write's error
+            # Wait for any running sync, because it could consume this write's error.
+            await self._durability.wait_until_idle()
             await self._write(self._file.write_and_sync, offset_bytes, data)

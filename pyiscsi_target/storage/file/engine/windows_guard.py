@@ -20,8 +20,8 @@ from .blocking import BlockingFile
 from .in_flight import InFlight
 from .page_cache import WriteExclusion
 
-REFRESH_S = 0.1  # the age at which a result is replaced
-TRUST_S = 0.2  # the age at which it is no longer used
+REFRESH_S = 0.1  # the age at which the last check for blocking conditions is repeated
+TRUST_S = 0.2  # the age at which the result of that check is no longer trusted
 
 
 @dataclass(eq=False)
@@ -50,7 +50,10 @@ class WindowsGuard:
         return not self._extends(offset_bytes, length_bytes) and self._is_clear()
 
     def why_threads(self) -> str | None:
-        """Return why all calls use threads according to the last check, and start a new one."""
+        """Return why all calls use threads according to the last check, or None.
+
+        If that check is old, a new one is started.
+        """
         self._is_clear()
         return self._obstacle
 

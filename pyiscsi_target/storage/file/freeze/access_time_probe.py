@@ -35,7 +35,7 @@ def access_time_probe(fd: int, opened: ExitStack) -> Callable[[], bool]:
             if not _was_read(file):
                 return False
             os.utime(file, ns=_NEVER_READ)
-        except OSError:  # the write in a thread reports the error
+        except OSError:  # the write then runs in a thread, which reports any real error
             return False
         return True
 

@@ -23,14 +23,17 @@ _EVENTS_BYTES = 1 << 16
 
 
 class FreezeHints:
-    """One instance serves all files of the process, because inotify instances are limited."""
+    """Watches file system roots for being opened, which precedes a freeze.
+
+    One instance serves all files of the process, because inotify instances are limited.
+    """
 
     __slots__ = ("_fd", "_library", "_of_system", "_opened_s", "_poller")
 
     def __init__(self) -> None:
         self._fd = -1
         self._of_system = -1  # the watch of "/"
-        self._opened_s = -math.inf  # the last hint
+        self._opened_s = -math.inf  # when a watched root was last opened
         if sys.platform == "linux":
             self._library = ctypes.CDLL(None)
             self._fd = self._library.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)

@@ -22,7 +22,8 @@ _NEEDED_FEATURES = 0x801  # IORING_FEAT_SINGLE_MMAP and IORING_FEAT_CQE_SKIP (Li
 _SQES_OFFSET = 0x1000_0000  # IORING_OFF_SQES
 _WRITE, _SKIP_SUCCESS, _NOWAIT = 23, 0x40, 0x08
 _SQE = struct.Struct("=BBHiQQII32x")  # opcode, flags, priority, fd, offset, address, length, rw
-_SQE_FD = 1  # in 32-bit words, like everything below
+# This index and all indexes below count 32-bit words.
+_SQE_FD = 1
 _CQ_ENTRIES, _CQE_WORDS, _CQE_RESULT = 2, 4, 2
 
 # struct io_uring_params
@@ -88,4 +89,5 @@ class _Ring:
 
 
 _shared_ring = cache(_Ring)
-_creating_ring = Lock()  # or the threads that open the first disks would create several
+# Without this lock, the threads that open the first disks could each create a ring.
+_creating_ring = Lock()

@@ -25,7 +25,9 @@ from .hints import FreezeHints
 from .io_uring_probe import io_uring_probe
 
 TRUST_S = 0.002
-IMMINENT_S = 0.25  # writes stopped at most 27 ms after the root was opened, on a busy machine
+# How long writes use threads after the file system's root was opened. On a busy machine, a freeze
+# blocked writes at most 27 ms after that.
+IMMINENT_S = 0.25
 RECENT_S = 1.0
 
 _log = logging.getLogger(__name__)
