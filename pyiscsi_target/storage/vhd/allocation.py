@@ -22,9 +22,10 @@ from ..blocks.parent import parent_is_zero
 from .format import SECTOR
 from .tables import ABSENT, Tables, clear_runs, set_run
 
-COPIED_BYTES = 64 * 1024  # the minimum copied from the parent, so that few writes need a flush
-_COPY_BYTES = 1 << 20  # per read and write
-_FREED_BLOCKS = 256  # per batch
+# Copy at least this much from the parent at a time, so that few writes need a flush.
+COPIED_BYTES = 64 * 1024
+_COPY_BYTES = 1 << 20  # the most that one read and write copies from the parent
+_FREED_BLOCKS = 256  # the number of blocks that are freed in one batch
 
 
 @dataclass(slots=True, eq=False)
@@ -57,7 +58,8 @@ class Allocator:
     async def prepare(self, block: int, start: int, end: int) -> int:
         """See `BlockImage._prepare`."""
         first, stop = start // SECTOR, -(-end // SECTOR)
-        # Looked up again after each change: the block may have been freed before this task ran.
+        # Look the block up again after each change, because it may be freed before this
+        # task resumes.
         while not (file_offset := self._tables.offset_if_present(block, first, stop)):
             await self._change(block, first, stop)
         return file_offset
@@ -113,7 +115,8 @@ class Allocator:
         if change.is_new:
             self._tables.space.free(change.file_offset)
         change.done.set_exception(error)
-        change.done.exception()  # retrieved, so that asyncio does not log it if nobody is waiting
+        # Retrieve the exception, so that asyncio does not log it if nobody is waiting.
+        change.done.exception()
 
     async def _find_offset(self, change: _Change) -> None:
         """Set the change's file offset and its current bitmap."""
@@ -168,7 +171,9 @@ class Allocator:
             set_run(change.bitmap, first, end)
         bitmap = await self._tables.write_bitmap(change.block, change.file_offset, change.bitmap)
         if change.is_new:
-            change.is_new = False  # the file may refer to it, even after an error
+            # Do not free the slot from now on, because the BAT may refer to it even if
+            # the write fails.
+            change.is_new = False
             await self._tables.write_entry(change.block, change.file_offset)
         self._tables.changed(change.block, bitmap)
         change.done.set_result(None)
@@ -179,7 +184,8 @@ class Allocator:
         """See `BlockImage._discard`."""
         free: list[int] = []
         zeroed: list[int] = []
-        # A writable parent is being merged into, and this disk must keep hiding those writes.
+        # A writable parent is the target of a merge. Zero blocks instead of freeing them then, so
+        # that this disk keeps hiding what the merge writes.
         parent = self._disk.parent
         may_free = parent is None or parent.capabilities.read_only
         for block in blocks:
@@ -203,7 +209,7 @@ class Allocator:
                     file_offsets[block] = await tables.remove(block)
         await self._disk.in_use.wait(file_offsets)
         for file_offset in file_offsets.values():
-            if self._disk.has_holes:  # otherwise it is zeroed only when it is reused
+            if self._disk.has_holes:  # without holes, the block is zeroed only when it is reused
                 await tables.file.punch(file_offset, tables.block_bytes)
             tables.space.free(file_offset)
 

@@ -41,7 +41,10 @@ async def findings(tables: Tables) -> list[Finding]:
 
 
 async def _hidden_data(tables: Tables) -> AsyncIterator[Finding]:
-    """Find data in sectors marked unused. They read as zeroes here, but QEMU ignores the bitmap."""
+    """Yield a finding for each block that has data in sectors that are marked as unused.
+
+    Those sectors read as zeroes here, but QEMU ignores the bitmap and returns the data.
+    """
     for block in tables.blocks_in_file():
         if block * tables.block_bytes >= tables.disk_bytes:
             continue

@@ -33,7 +33,7 @@ async def compact(
         end = min(start + disk.block_bytes, disk.size_bytes)
         if await allocator.is_zero_below(block) and await first_data(disk, start, end) is None:
             await allocator.free([block])
-    await tables.flush()  # before the freed space is reused
+    await tables.flush()  # make the freeing durable before the space is reused
     async with disk.changing:
         await _bring_table_to_front(tables)
     moves = iter(_moves(tables))

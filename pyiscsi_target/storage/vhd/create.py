@@ -80,7 +80,8 @@ def new_dynamic(
     if parent:
         locators: list[Locator] = []
         for code, data in encode_paths(parent.paths).items():
-            space = round_up(len(data), SECTOR)  # bytes, like Hyper-V; VHD 1.0 specifies sectors
+            # Like Hyper-V, store this length in bytes, although VHD 1.0 specifies sectors.
+            space = round_up(len(data), SECTOR)
             locators.append(Locator(code, space, len(data), end))
             pieces.append((end, data))
             end += space

@@ -31,8 +31,10 @@ class VhdDisk(BlockImage):
             tables.file, tables.disk_bytes, tables.block_bytes, capabilities, tables.blocks, parent
         )
         self.tables = tables
-        self._allocator = Allocator(proxy(self), tables)  # a cycle would keep the tables in memory
-        self._merging = False  # the disk is written, but its children must stay valid
+        # Pass a weak reference, because a cycle would keep the tables in memory.
+        self._allocator = Allocator(proxy(self), tables)
+        # During a merge, the disk is written, but its children must stay valid.
+        self._merging = False
 
     @property
     def footer(self) -> Footer:
@@ -45,11 +47,11 @@ class VhdDisk(BlockImage):
 
     @property
     def may_be_incomplete(self) -> bool:
-        """Whether the file was not closed, or not copied completely."""
+        """Whether the footer is missing, as after a crash or an incomplete copy."""
         return self.tables.layout.footer_missing
 
     def accepts_parent(self, file: ImageFile) -> bool:
-        """Return whether this child would open on a file. Blocking. Raises StorageError."""
+        """Return whether `file` is a valid parent of this child. Blocking. Raises StorageError."""
         return fits_parent(self.tables.layout, file)
 
     # `BlockImage` methods
@@ -100,7 +102,11 @@ class VhdDisk(BlockImage):
 
     @property
     def expands_in_use(self) -> bool:
-        """Not while a larger parent must be masked, which would conflict with first writes."""
+        """Whether the disk can be expanded while it is in use.
+
+        It cannot if its parent is larger. The parent's extra data must then be masked with zeroes,
+        which would conflict with first writes.
+        """
         return self.parent is None or self.parent.size_bytes <= self.size_bytes
 
     async def resize(self, size_bytes: int) -> None:
@@ -131,8 +137,8 @@ class VhdDisk(BlockImage):
     async def stamp(self) -> None:
         """Write a new timestamp durably, which invalidates existing children.
 
-        The size is recorded too, because programs that derive it from the geometry would not show
-        the end of the new data. Raises StorageError.
+        An ambiguous size is resolved too, because otherwise programs that derive the size from the
+        geometry would miss new data at the end of the disk. Raises StorageError.
         """
         footer = self.footer.stamped().without_map().shown_as(self.tables.disk_bytes)
         await self.tables.space.replace_footer(footer)

@@ -26,13 +26,15 @@ class FixedVhd(RawStore):
         self.footer = layout.footer
         self._footer_offset = layout.footer_offset
         self._is_stamped = False
-        self._merging = False  # the disk is written, but its children must stay valid
+        # During a merge, the disk is written, but its children must stay valid.
+        self._merging = False
         self._stamping = asyncio.Lock()
 
-    # Writing: the time stamp changes before the first write, as in `disk`
+    # Writing. As in `VhdDisk`, the footer's time stamp changes before the first write.
 
     async def _require_stamp(self) -> None:
-        if self._is_stamped:  # a long expansion holds the lock
+        # Check before taking the lock, which an expansion may hold for a long time.
+        if self._is_stamped:
             return
         async with self._stamping:
             if not self._is_stamped:
@@ -40,7 +42,10 @@ class FixedVhd(RawStore):
                 self._is_stamped = True
 
     def _with_one_size(self, footer: Footer) -> Footer:
-        """Return a footer from which all programs derive this size, unless the file is short."""
+        """Return the footer with an ambiguous size resolved, so that all programs agree on it.
+
+        The footer is unchanged if the disk is served with another size than its `current_size`.
+        """
         is_whole = self.size_bytes == footer.current_size
         return footer.shown_as(self.size_bytes) if is_whole else footer
 
@@ -118,7 +123,8 @@ class FixedVhd(RawStore):
         self._require_writable()
         await require_no_data(self, self.file.name, size_bytes, self.size_bytes)
         if size_bytes > self.size_bytes:
-            await self._require_stamp()  # or the first write would wait for the expansion
+            # Stamp the footer now, or the first write would have to wait for the expansion.
+            await self._require_stamp()
         async with self._stamping:
             footer = self.footer if self._merging else self.footer.stamped()
             await self._move_footer(footer.resized(size_bytes))
@@ -140,7 +146,8 @@ class FixedVhd(RawStore):
             await self.file.zero(self.size_bytes, length)
             await self.file.flush()
         shrinks = new_offset < self._footer_offset
-        if shrinks:  # the size comes first, or the new footer would appear as data
+        # Record the smaller size first, or a crash could leave the new footer visible as disk data.
+        if shrinks:
             await self._set_size(footer)
         await self._put_footer(footer, new_offset)
         if shrinks:

@@ -26,7 +26,8 @@ UNUSED = 0xFFFFFFFF  # the BAT entry of an unallocated block
 NO_OFFSET = 0xFFFFFFFFFFFFFFFF
 VERSION_1_0 = 0x00010000
 DEFAULT_BLOCK_BYTES = 2 << 20
-ALIGNMENT_BYTES = 4096  # of new blocks' data, so that disk pages line up with page cache pages
+# The alignment of the data of new blocks, so that the disk's pages line up with the page cache.
+ALIGNMENT_BYTES = 4096
 DYNAMIC_READ_MAX_BYTES = 2 << 40  # the most that a block allocation table can address
 FIXED_MAX_BYTES = 16 << 40
 EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
@@ -34,9 +35,11 @@ EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 # New disks use the creator "win ", for which every reader takes the size from `current_size`. For
 # unknown creators, QEMU takes it from the geometry.
 CREATOR_APPLICATION = b"win "
-STAYS_THICK_VERSION = 0x000A7F01  # as a child's creator version; see `Capabilities.stays_thick`
+# A child with this creator version has `Capabilities.stays_thick` set.
+STAYS_THICK_VERSION = 0x000A7F01
 XEN_CREATOR = b"tap\0"
-GEOMETRY_CREATORS = frozenset({b"vpc ", b"vs  ", b"qemu"})  # see `Footer.geometry_bytes`
+# These creators derive the size from the geometry; see `Footer.geometry_bytes`.
+GEOMETRY_CREATORS = frozenset({b"vpc ", b"vs  ", b"qemu"})
 
 
 class FormatError(ValueError):

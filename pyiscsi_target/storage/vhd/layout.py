@@ -45,7 +45,8 @@ Read = Callable[[int, int], bytes]
 MAX_BLOCKS = 4 << 20  # 2040 GiB in blocks of 512 KiB; the table takes 16 MiB
 PATH_BYTES_MAX = 64 * 1024  # twice the longest Windows path
 FREE_OFFSETS_MAX = 64 << 10  # limits the free offsets that are tracked for a fragmented file
-# XenServer stores private data between the structures and the first block. These creators do not.
+# The creators whose files have only standard structures, so that all gaps can be reused. XenServer
+# stores private data between the structures and the first block.
 PLAIN_CREATORS = frozenset({CREATOR_APPLICATION, b"qemu", b"qem2", b"vpc "})
 SORT_BLOCKS = 512 << 10  # entries per sorted run, which bounds the memory for Python integers
 
@@ -188,7 +189,11 @@ class _Reader:
         return Layout(footer, offset)
 
     def _has_copy(self, footer: Footer) -> bool:
-        """`origin` must not call this, because on SMB, a served image's lock covers the copy."""
+        """Return whether the file starts with an intact copy of the footer.
+
+        `origin` must not call this, because on SMB, a served image's lock prevents reading the
+        copy.
+        """
         try:
             return parse_footer(self._read(0, FOOTER_BYTES)) == footer
         except FormatError:
@@ -313,7 +318,8 @@ class _Reader:
         self, extent: _Extent, table: array[int], sectors: int, header: Header
     ) -> None:
         """Reject blocks that overlap the extent."""
-        first = extent.start_bytes // SECTOR - sectors  # a block that starts here ends before it
+        # A block that starts at this sector ends just before the extent.
+        first = extent.start_bytes // SECTOR - sectors
         last = div_round_up(extent.end_bytes, SECTOR)
         for start in table:
             if first < start < last and start != UNUSED:
@@ -363,7 +369,9 @@ def free_offsets(layout: Layout, end_bytes: int) -> list[int]:
         while len(offsets) < FREE_OFFSETS_MAX:
             data_offset = aligned_offset(position, bitmap)
             if data_offset + block > start:
-                data_offset = position + bitmap  # a gap left by another tool's unaligned block
+                # Try an unaligned offset, because the gap may be from another tool's
+                # unaligned block.
+                data_offset = position + bitmap
             if data_offset + block > start:
                 break
             offsets.append(data_offset)

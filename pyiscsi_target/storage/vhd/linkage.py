@@ -13,10 +13,11 @@ CLOCK_SLACK_S = 2  # file systems round modification times
 
 
 def check_parent(child: Layout, child_name: str, footer: Footer, name: str) -> str | None:
-    """Raise StorageError unless this is the disk that the child was created from.
+    """Raise StorageError unless `footer` belongs to the disk that the child was created from.
 
-    VHD 1.0, "Dynamic Disk Header Format": Parent Unique ID and Parent Time Stamp. Returns a warning
-    if the time differs, but that proves nothing.
+    See VHD 1.0, "Dynamic Disk Header Format": Parent Unique ID and Parent Time Stamp. If only the
+    time stamp differs and another program created the child, that proves nothing, so a warning is
+    returned instead.
     """
     header = child.header
     if footer.unique_id != header.parent_unique_id:
@@ -39,12 +40,13 @@ def check_parent(child: Layout, child_name: str, footer: Footer, name: str) -> s
 
 
 def fits_parent(child: Layout, parent: ImageFile) -> bool:
-    """Return whether a child would open on this file. Blocking. Raises StorageError."""
+    """Return whether the file is a valid parent of `child`. Blocking. Raises StorageError."""
     footer = read_origin(parent.read_blocking, parent.size_bytes, parent.name).footer
     try:
         check_parent(child, "the child", footer, parent.name)
     except StorageError:
-        return child.footer.identity == footer.identity  # the child has been merged into it
+        # The same identity means that the child has been merged into this parent.
+        return child.footer.identity == footer.identity
     return True
 
 

@@ -35,8 +35,8 @@ def open_vhd(
     The disk is writable if the file is. `find_parent` opens the parent of a differencing disk
     read-only. `punches` indicates whether the file supports hole punching. For `served_bytes`, see
     `choose_size`. With `accepts_parent`, a modified parent is accepted, and a writable child
-    records the parent's current identity. If `known` are the tables with which the file was closed,
-    and it has not changed since, its BAT is not read.
+    records the parent's current identity. `known` may be the tables from when the file was last
+    closed. They save reading the BAT if the file has not changed since.
 
     Raises StorageError: INVALID with the structure and offset, or an error from reading or from the
     parent. In that case the caller still owns the file.
@@ -62,7 +62,10 @@ def open_vhd(
 
 
 def _known_layout(file: ImageFile, known: Tables) -> Layout | None:
-    """Return the layout of a file unless it has changed. A write changes the time stamp first."""
+    """Return the file's layout with the BAT from `known`, or None if the file has changed.
+
+    Comparing the footer and the size suffices, because the time stamp changes before any write.
+    """
     layout = read_origin(file.read_blocking, file.size_bytes, file.name)
     is_same = (layout.footer, file.size_bytes) == (known.footer, known.file.size_bytes)
     if not is_same or layout.footer_offset is None:
@@ -74,7 +77,7 @@ def _known_layout(file: ImageFile, known: Tables) -> Layout | None:
 
 
 def restack_vhd(disk: VhdDisk, find_parent: FindParent) -> VhdDisk:
-    """Return a disk with the file and tables of a read-only one, on the parent that it has now."""
+    """Return a new disk that reuses a read-only disk's file and tables on its current parent."""
     parent = disk.parent and _open_parent(disk.file, disk.tables.layout, find_parent, accepts=False)
     return VhdDisk(disk.tables, disk.capabilities, parent)
 

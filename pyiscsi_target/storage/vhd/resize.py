@@ -15,7 +15,8 @@ from .format import size_problem
 from .layout import MAX_BLOCKS
 from .tables import Tables
 
-_MASK_BATCH_BYTES = 1 << 30  # of parent data to mask; a batch shares its flushes
+# How much parent data is masked at a time. The blocks of a batch share their flushes.
+_MASK_BATCH_BYTES = 1 << 30
 
 
 def require_size(name: str, size_bytes: int, block_bytes: int) -> None:
@@ -50,10 +51,13 @@ async def resize(
     async with disk.changing:
         footer = tables.footer.stamped() if stamps else tables.footer
         await tables.space.resize(footer.resized(size_bytes), blocks - tables.block_count())
-        if size_bytes > low:  # its bitmap may have gaps that were beyond the end
+        # The old last block's bitmap may have clear bits that are now within the disk,
+        # so reload it.
+        if size_bytes > low:
             tables.forget(low // disk.block_bytes)
         disk.size_bytes = tables.disk_bytes = size_bytes
-    if size_bytes == low:  # only now, because these blocks masked the parent's data
+    # After shrinking, free the blocks beyond the end. Until now, they masked the parent's data.
+    if size_bytes == low:
         await allocator.free(behind)
 
 

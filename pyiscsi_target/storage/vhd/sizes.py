@@ -37,10 +37,12 @@ def choose_size(
     if not keeps and layout.has_room_for(footer.current_size):
         layout.size_bytes = footer.current_size
     if served_bytes is None or file.read_only or footer.disk_type == DiskType.FIXED:
-        return  # a fixed disk must end where its file does
+        # Do not record the size. A fixed disk's size must keep matching the length of its file.
+        return
     assert layout.footer_offset is not None
     layout.footer = footer.shown_as(layout.size_bytes)
-    for offset in (layout.footer_offset, 0):  # one of them is always intact
+    # Write the footer and its copy in turn, so that one of them is always intact.
+    for offset in (layout.footer_offset, 0):
         file.write_blocking(offset, layout.footer.pack())
         file.flush_blocking()
 

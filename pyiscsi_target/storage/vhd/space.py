@@ -17,7 +17,7 @@ from .format import FOOTER_BYTES, SECTOR, UNUSED, Footer
 from .layout import aligned_offset
 
 FIRST_BATCH_BYTES = 64 << 20
-LARGEST_BATCH_BYTES = 1 << 30  # of holes
+LARGEST_BATCH_BYTES = 1 << 30  # the most space that is prepared at a time, as holes
 
 
 class Space:
@@ -68,7 +68,7 @@ class Space:
         self._free.append(offset)
 
     def unused(self) -> tuple[list[int], int]:
-        """Return the arguments `free` and `missing` for reopening the file."""
+        """Return the free slots and the number of unallocated blocks, for reopening the file."""
         slots = self._free + self._ready
         return [at for at in slots if at + self._block_bytes <= self._end_bytes], self._missing
 
@@ -96,7 +96,8 @@ class Space:
         Raises StorageError.
         """
         async with self._lock:
-            at = round_up(self._end_bytes, SECTOR)  # other tools may end within a sector
+            # Other tools' files may end partway through a sector.
+            at = round_up(self._end_bytes, SECTOR)
             end = at + len(structure)
             await self._file.set_size(end + FOOTER_BYTES)
             await self._file.write(end, (self.footer.pack(),))

@@ -22,10 +22,12 @@ from .format import SECTOR, UNUSED, DiskType, Footer, bitmap_bytes
 from .layout import Layout, free_offsets
 from .space import Space
 
-ABSENT = -1  # in `Tables.blocks`: the block is not in the file
-PARTIAL = -2  # in `Tables.blocks`: the bitmap shows which sectors are in the file
+# Values in `Tables.blocks`. An absent block is not in the file.
+ABSENT = -1
+PARTIAL = -2  # the block's bitmap shows which sectors are in the file
 _BITMAP_MEMORY_BYTES = 16 << 20
-_SEARCHED_BLOCKS_MAX = 64  # for the end of a run, because callers may ask again for each block
+# Limits the search for the end of a run of absent blocks, because callers may repeat it for each.
+_SEARCHED_BLOCKS_MAX = 64
 
 
 class Tables:
@@ -37,7 +39,10 @@ class Tables:
     """
 
     def __init__(self, file: ImageFile, layout: Layout, known: Tables | None = None) -> None:
-        """`known` are the tables with which the file was closed, if `layout` has their BAT."""
+        """Build the tables, reusing `known`, those from when the file was last closed.
+
+        Pass `known` only if `layout` shares its BAT.
+        """
         assert layout.footer_offset is not None or file.read_only
         self.file = file
         self.layout = layout
@@ -45,7 +50,8 @@ class Tables:
         self.block_bytes = layout.header.block_size
         self.bitmap_bytes = bitmap_bytes(self.block_bytes)
         has_parent = layout.footer.disk_type == DiskType.DIFFERENCING
-        self._absent = Source.PARENT if has_parent else Source.ZEROES  # of sectors not in the file
+        # Where the content of sectors that are not in the file comes from.
+        self._absent = Source.PARENT if has_parent else Source.ZEROES
         # A counter that is incremented before and after each change, and its last flushed value.
         self._changes = 0
         self._durable_changes = 0
@@ -54,7 +60,8 @@ class Tables:
         self._bitmaps_max = max(8, _BITMAP_MEMORY_BYTES // self.bitmap_bytes)
         end = layout.footer_offset or 0
         self._gaps: list[int] | None = None  # see `find_free_slots`
-        self._last_entry: int | None = None  # None if it must be searched for
+        # The BAT entry of the last block in the file, or None if it must be searched for.
+        self._last_entry: int | None = None
         if known is not None and (known.disk_bytes, known.footer) == (
             self.disk_bytes,
             layout.footer,
@@ -89,13 +96,19 @@ class Tables:
         return blocks, missing
 
     def find_free_slots(self) -> list[int]:
-        """Return the gaps in an unchanged file. They are remembered for opening it for writing."""
+        """Return the data offsets of the unused block slots. The file must be unchanged.
+
+        The result is cached, so that reopening the file for writing need not search again.
+        """
         if self._gaps is None:
             self._gaps = free_offsets(self.layout, self.layout.footer_offset or 0)
         return self._gaps
 
     def used_end_bytes(self) -> int:
-        """Like `Layout.used_end_bytes`, and searches the BAT only if the last block was freed."""
+        """Return where the file's used space ends, searching the BAT only when necessary.
+
+        That is the case after the last block has been freed or moved.
+        """
         if self._last_entry is None:
             self._last_entry = self.layout.last_entry()
         return self.layout.used_end_bytes(self._last_entry)
@@ -170,7 +183,8 @@ class Tables:
         """
         changes = self._changes
         bitmap = await self.read_bitmap(block)
-        if changes != self._changes:  # this bitmap may have changed
+        # The tables changed during the read, so the bitmap may be outdated.
+        if changes != self._changes:
             async with changing:
                 await self._load_unchanged(block)
         elif self._is_unknown(block):
@@ -262,7 +276,7 @@ class Tables:
         """
         file_offset = self.data_offset(block)
         await self.write_entry(block, None)
-        self._changes += 1  # as in `changed`
+        self._changes += 1  # a flush that began meanwhile may not include the change
         self.blocks[block] = ABSENT
         self._bitmaps.pop(block, None)
         return file_offset
