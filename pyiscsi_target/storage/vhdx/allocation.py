@@ -1,8 +1,8 @@
 """Allocates and frees the blocks of a VHDX file.
 
-One task processes all first writes, and those that arrive meanwhile form its next `Batch`. A
-durable write needs a second flush for its log entry, which is also the first flush of the next
-batch if there is one.
+One task processes all first writes (writes to sectors that are not in the file yet), and those that
+arrive meanwhile form its next `Batch`. A durable write needs a second flush for its log entry,
+which is also the first flush of the next batch if there is one.
 """
 
 import asyncio
@@ -53,7 +53,7 @@ class Allocator:
         return offset_and_state(self._tables.blocks[block])[0]
 
     def reserve_now(self, block: int) -> PendingBlock | None:
-        """Return the marks of a block in which a journaled write can start now, or None."""
+        """Return a block's `PendingBlock` if a journaled write can start in it now, or None."""
         tables = self._tables
         if block in tables.pending.excluded or tables.pending.failure is not None:
             return None
@@ -73,7 +73,7 @@ class Allocator:
         return None
 
     async def reserve(self, block: int) -> PendingBlock | None:
-        """Like `reserve_now`, after a batch if that is necessary. Raises StorageError."""
+        """Like `reserve_now`, but first allocate the block if necessary. Raises StorageError."""
         if (pending := self.reserve_now(block)) is not None:
             return pending
         done = asyncio.get_running_loop().create_future()
@@ -83,10 +83,11 @@ class Allocator:
     async def _is_in_file(self, block: int, start: int, end: int) -> bool:
         """Return whether the range can be written in place. Raises StorageError.
 
-        The caller must have committed the range. A change would invalidate the checksums of a
-        pending page, and the BAT may lack its block, which would then seem to be at offset 0.
+        The caller must have committed the range's pending marks. Writing to a pending page would
+        invalidate its checksum in the journal. Also, its block may not be in the BAT yet, and would
+        then seem to be at offset 0.
         """
-        if self._tables.own_sectors(block, start, end) == 0:  # the common case, which is cheaper
+        if self._tables.own_sectors(block, start, end) == 0:  # a shortcut for the common case
             return False
         while (pieces := self._tables.pieces(block, start, end)) is None:
             await self._tables.load(block)
@@ -122,7 +123,8 @@ class Allocator:
             if len(requests) == 1:
                 _complete(requests, error)
                 return
-            for request in requests:  # the error may concern only some of them
+            # Retry each request separately, because the error may concern only some of them.
+            for request in requests:
                 await self._allocate_or_fail([request])
 
     async def _allocate(self, requests: list[Request]) -> None:
@@ -156,7 +158,8 @@ class Allocator:
 
     async def _flush_logged(self) -> None:
         if self._logged:
-            with suppress(StorageError):  # the writes have received it
+            # `_flush` has passed the error to the waiting writes
+            with suppress(StorageError):
                 await self._flush()
 
     async def discard(self, blocks: Sequence[int]) -> None:
@@ -171,12 +174,13 @@ class Allocator:
                         if tables.blocks[block] == UNKNOWN:
                             await tables.load(block)
                     freed += await self._remove(part, state)
-        finally:  # even after an error, for the blocks that were removed from the table
+        # Even after an error, release the space of the blocks that were removed from the BAT.
+        finally:
             await self._disk.in_use.wait(blocks)
             await tables.space.release(freed, self._disk.block_bytes)
 
     async def _remove(self, blocks: Sequence[int], state: BlockState) -> list[int]:
-        """Log a state without space for the blocks, and return the file offsets that they had."""
+        """Log the blocks as unallocated, with `state`, and return their former file offsets."""
         tables = self._tables
         file_offsets = [offset_and_state(tables.blocks[block])[0] for block in blocks]
         try:

@@ -29,9 +29,10 @@ from .metadata import Span
 from .space import SpaceMap
 
 ENTRIES_PER_SECTOR = LOG_SECTOR_BYTES // BAT_ENTRY_BYTES
-NOT_PRESENT = ~int(BlockState.NOT_PRESENT)  # in a `BlockTable`
+NOT_PRESENT = ~int(BlockState.NOT_PRESENT)  # the `BlockTable` value of a block that is not present
 _WITH_SPACE = frozenset({BlockState.FULLY_PRESENT, BlockState.PARTIALLY_PRESENT})
-_KEEPS_SPACE = frozenset({BlockState.UNDEFINED, BlockState.UNMAPPED})  # if the entry has an offset
+# A block in one of these states keeps its space in the file if its entry has an offset.
+_KEEPS_SPACE = frozenset({BlockState.UNDEFINED, BlockState.UNMAPPED})
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +94,7 @@ class Bat:
         self._name = name
         self._file_bytes = file_bytes
         self._ratio = geometry.chunk_ratio
-        # QEMU ends a fixed file where the disk ends, not its last block.
+        # The last block may be short, because QEMU ends a fixed file where the disk ends.
         self._last = geometry.index(geometry.block_count - 1)
         self._last_bytes = (geometry.disk_bytes - 1) % geometry.block_bytes + 1
         if geometry.entry_count * BAT_ENTRY_BYTES > region.length:
@@ -184,13 +185,13 @@ class Bat:
                 yield chunk, True, value
                 continue
             if index - chunk >= self.geometry.block_count:
-                continue  # between the last block and the last bitmap
+                continue  # an unused entry between the last block and the last bitmap
             value = self.payload(index, entry)
             offset, state = offset_and_state(value)
             if offset and state in _WITH_SPACE:
                 self._claim(index, offset, self.geometry.block_bytes, space)
             elif offset and not space.claim(offset, self.geometry.block_bytes):
-                value = ~state  # another block has this space
+                value = ~state  # another block uses this space, so drop the stale offset
             yield index - chunk, False, value
 
     def _claim(self, index: int, offset: int, length: int, space: SpaceMap) -> None:
@@ -208,7 +209,8 @@ class Bat:
             if within == self._ratio:
                 offset = bitmaps[chunk]
                 entries[index - first] = offset | BlockState.FULLY_PRESENT if offset else 0
-            elif index - chunk < len(table):  # else between the last block and the last bitmap
+            # The entries between the last block and the last bitmap stay zero.
+            elif index - chunk < len(table):
                 value = table[index - chunk]
                 assert value != UNKNOWN
                 entries[index - first] = raw_entry(value)

@@ -5,10 +5,10 @@ reads as either the parent's data or the new data after any crash. A batch there
 steps: write the data, flush, and log the sectors' bits, including any pending ones in its blocks.
 Most write-back writes use the `journal` instead, and need a batch at most to reserve their block.
 
-A scattered write only completes its 4 KiB pages. But each batch costs a flush, so a write that is
-close to an earlier one also copies the parent's data up to the next 64 KiB boundaries, and later
-writes there need none. More is copied ahead of small sequential writes. Durable writes that share a
-batch wait for its flush anyway, so their neighbors are ignored.
+For a scattered write, only the rest of its 4 KiB pages is copied from the parent. But each batch
+costs a flush, so a write that is close to an earlier one copies up to the next 64 KiB boundaries,
+and later writes there need no batch. More is copied ahead of small sequential writes. Durable
+writes that share a batch wait for its flush anyway, so their neighbors are ignored.
 
 Where the parent is known to be zeroes, nothing is copied or flushed. A block is FULLY_PRESENT, and
 needs no bitmap, if the child has all its sectors or the parent is all zeroes there.
@@ -32,12 +32,14 @@ from .format import BITMAP_BYTES, KIB, MIB, BlockState
 from .marks import PartialBlock, log_marks
 from .tables import Tables
 
-BLOCKS_PER_ENTRY = 64  # per log entry; each may change a different BAT sector
-_PAGE_BYTES = 4 * KIB  # libvhdi misreads a bitmap byte whose bits differ
+# The most blocks in one log entry. Each of them may change a different BAT sector.
+BLOCKS_PER_ENTRY = 64
+# Sectors are marked in whole pages, because libvhdi misreads a bitmap byte whose bits differ.
+_PAGE_BYTES = 4 * KIB
 _COPY_UNIT_BYTES = 64 * KIB
 SEQUENTIAL_UNIT_BYTES = 256 * KIB
 _SEQUENTIAL_RUN_BYTES = 32 * KIB  # a write that follows this much of the child's data is sequential
-_COPY_BYTES = MIB  # per read and write
+_COPY_BYTES = MIB  # the most that one read and write copies from the parent
 _COPY_BUFFER_BYTES = 4 * MIB
 _BLOCKS_PER_HOLE_SEARCH = 16
 _BLOCKS_PER_HOLE_SEARCH_MAX = 512
@@ -59,11 +61,11 @@ class Request:
     durable: bool = False
     becomes_zero: bool = False
     is_written: bool = False
-    only_reserves: bool = False  # the block gets space, and a journaled write follows
+    only_reserves: bool = False  # only allocate the block, for a journaled write that follows
 
 
 class _Parent(Protocol):
-    """What is needed of a `VhdxDisk`."""
+    """The attributes of a parent `VhdxDisk` that this module uses."""
 
     tables: Tables
     block_bytes: int
@@ -74,14 +76,14 @@ class InheritedZeroes:
 
     def __init__(self, disk: BlockImage) -> None:
         self._disk = disk
-        self._ranges_with_data = 0  # since the last one that was a hole
-        self._next_search = 0  # when there have been that many
+        self._ranges_with_data = 0  # ranges with data since the last one that was a hole
+        self._next_search = 0  # search for holes again when that count reaches this value
 
     async def cover(self, offset_bytes: int, length_bytes: int) -> bool:
-        """Return whether the range is known to be zeroes. Raises StorageError.
+        """Return whether the parents are known to have only zeroes here. Raises StorageError.
 
-        Allocated blocks may be holes in their file. Finding that out takes a thread, so while the
-        search finds data, more and more calls skip it.
+        A parent's allocated blocks may be holes in its file. Searching for holes takes a thread, so
+        as long as the search keeps finding data, it is skipped for more and more calls.
         """
         if await self._is_unallocated(offset_bytes, offset_bytes + length_bytes):
             return True
@@ -95,7 +97,10 @@ class InheritedZeroes:
         return False
 
     def rules_out_now(self, offset_bytes: int, length_bytes: int) -> bool:
-        """Return True if `cover` would return False without any I/O, and count that as a call."""
+        """Return True if it is known without I/O that `cover` would return False for the range.
+
+        That result counts as a call of `cover`, when deciding how often to search for holes.
+        """
         if not 0 < self._ranges_with_data < self._next_search:
             return False
         layer, length = self._disk.owners.next_run_now(offset_bytes, length_bytes)
@@ -139,9 +144,9 @@ class Batch:
         self._block_bytes = disk.block_bytes
         self._sector_bytes = tables.bat.geometry.sector_bytes
         self._empty: dict[int, int] = {}  # the file offsets of blocks that read as zeroes
-        self._punched: set[int] = set()  # those among them that already had space
+        self._punched: set[int] = set()  # the blocks in `_empty` that already had space
         self._partial: dict[int, PartialBlock] = {}
-        self._requests: list[Request] = []  # for partial blocks
+        self._requests: list[Request] = []  # the requests for the blocks in `_partial`
 
     async def add(self, request: Request) -> None:
         """Find or allocate the space of the request's block."""
@@ -177,7 +182,10 @@ class Batch:
         self._partial[number] = block
 
     async def _reserve(self, number: int) -> None:
-        """Allocate a block that has no space. Only one of zeroes is logged."""
+        """Allocate space for a block that has none, so that a journaled write can follow.
+
+        The block is logged only if it reads as zeroes. Otherwise it becomes a pending block.
+        """
         if number in self._partial or number in self._tables.pending.blocks:
             return
         if self._tables.blocks[number] != NOT_PRESENT:
@@ -266,7 +274,10 @@ class Batch:
     def _claim_missing(
         self, block: PartialBlock, request: Request, unit_bytes: int
     ) -> list[tuple[int, int]]:
-        """Add the whole units around the request to `own`. Return (start, length) of the gaps."""
+        """Mark the aligned units around the request in `block.own`, and return what to copy.
+
+        The result has (start, length) of the ranges that were not in `block.own` before.
+        """
         size, gaps = self._sector_bytes, list[tuple[int, int]]()
         position = request.start & -unit_bytes
         first = position // size

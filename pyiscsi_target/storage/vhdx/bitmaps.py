@@ -8,10 +8,12 @@ from ..blocks.image_file import ImageFile
 from .bat import Geometry
 from .format import LOG_SECTOR_BYTES
 
-_SECTORS_MAX = 4096  # up to 16 MiB in memory, besides the pinned ones
+# The most log sectors to cache (16 MiB), in addition to the pinned ones.
+_SECTORS_MAX = 4096
 _PINNED_MAX = 1024
-_READ_BYTES = 8 * LOG_SECTOR_BYTES  # takes hardly longer than one sector
-# Shared by all caches, because each snapshot has one, and most of its sectors are often empty.
+_READ_BYTES = 8 * LOG_SECTOR_BYTES  # reading this much takes hardly longer than one sector
+# All caches share one object for empty sectors. This saves memory, because each snapshot has a
+# cache, and often most of its sectors are empty.
 _EMPTY_SECTOR = bytes(LOG_SECTOR_BYTES)
 
 
@@ -66,7 +68,9 @@ class SectorBitmaps:
         data = memoryview(bytearray(_READ_BYTES))
         unpin_count = self._unpin_count
         await self._file.read(offset, data)
-        if unpin_count == self._unpin_count:  # otherwise a newer version may have been evicted
+        # If sectors were unpinned during the read, a newer version of this data may
+        # have been evicted.
+        if unpin_count == self._unpin_count:
             self._add(offset, data)
 
     def _add(self, offset: int, data: memoryview) -> None:
@@ -97,9 +101,10 @@ class SectorBitmaps:
         return int.from_bytes(data, "little") >> (first & 7) & (1 << (last - first)) - 1
 
     def patch(self, changed: dict[int, bytes], block: int, bits: int) -> None:
-        """Replace all bits of a loaded block in the log sectors `changed`, adding what is missing.
+        """Replace all bits of a loaded block in `changed`, which maps offsets to log sectors.
 
-        Log those sectors, then call `store`.
+        A sector that must change and is not in `changed` yet is added from the cache. Log those
+        sectors, then call `store`.
         """
         start, data = self._bitmap_offset(block), bits.to_bytes(self._block_bytes, "little")
         for at in self._range(block):

@@ -82,7 +82,8 @@ DEFAULT_BLOCK_BYTES = {
 def child_block_bytes(disk_bytes: int, parent_block_bytes: int) -> int:
     """Return the default block size of a child, which is never larger than its parent's.
 
-    Each scattered write allocates a block, so they are 2 MiB, as in Hyper-V, for up to 4 TiB.
+    Each scattered write allocates a block, so blocks are small: 2 MiB, as in Hyper-V, for disks of
+    up to 4 TiB.
     """
     block_bytes = DEFAULT_BLOCK_BYTES[ImageKind.DIFFERENCING]
     while block_bytes * _CHILD_BLOCKS_MAX < disk_bytes:
@@ -110,7 +111,7 @@ class NewDisk:
     parent: ParentLink | None = None
     disk_id: UUID | None = None  # a child inherits its parent's ID
     log_bytes: int = 0  # 0 selects a size that suits the block size
-    stays_thick: bool = False  # of a child; see `Capabilities`
+    stays_thick: bool = False  # applies only to a child; see `Capabilities.stays_thick`
 
     @property
     def blocks_of_bytes(self) -> int:

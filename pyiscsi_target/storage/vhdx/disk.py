@@ -61,7 +61,8 @@ class VhdxDisk(BlockImage):
             parent,
         )
         self.tables = tables
-        self._allocator = Allocator(proxy(self), tables)  # a cycle would keep the tables in memory
+        # Pass a weak reference, because a cycle would keep the tables in memory.
+        self._allocator = Allocator(proxy(self), tables)
         self._resizing = asyncio.Lock()
         self._journaled: FirstWrites | None = None
         if journal is not None and not self.file.read_only:
@@ -89,7 +90,7 @@ class VhdxDisk(BlockImage):
         return isinstance(self.file, OverlaidFile)
 
     def accepts_parent(self, file: ImageFile) -> bool:
-        """Return whether this child would open on a file. Blocking. Raises StorageError."""
+        """Return whether `file` is a valid parent of this child. Blocking. Raises StorageError."""
         parent_guid = read_headers(file).current.data_write_guid
         return self.metadata.fits_parent(self.data_write_guid, parent_guid)
 
@@ -101,7 +102,10 @@ class VhdxDisk(BlockImage):
         return self.tables.has_lost_writes
 
     async def forget_lost_writes(self) -> None:
-        """Record that the loss has been reported. Until then, each open finds it again."""
+        """Record that the lost writes have been reported, by removing the old journal.
+
+        Until then, they are detected again each time the image is opened.
+        """
         self.tables.has_lost_writes = False
         if self._journaled is not None and not self._closed:
             await self._journaled.committer.remove_old_journal()
@@ -114,7 +118,10 @@ class VhdxDisk(BlockImage):
         return RouteInUse(route.name, [*route.fallbacks, fallback])
 
     def _enable_journal(self) -> None:
-        """Use the journal, unless a merge could copy data to the parent before it is committed."""
+        """Enable the journal, unless the parent is writable for a merge.
+
+        A merge could otherwise copy data to the parent before that data is committed.
+        """
         if self._journaled is not None and self.parent is not None:
             self._journaled.committer.is_enabled = self.parent.capabilities.read_only
 
@@ -127,7 +134,10 @@ class VhdxDisk(BlockImage):
         return was_enabled
 
     async def _commit_range(self, block: int, start: int, end: int) -> None:
-        """Prepare for a change that bypasses the journal, and would invalidate its checksums."""
+        """Commit the range's pending marks before a change that bypasses the journal.
+
+        Such a change would invalidate the checksums in the journal.
+        """
         if self._journaled is not None and self.tables.is_pending(block, start, end):
             await self._journaled.committer.commit()
 
@@ -198,7 +208,7 @@ class VhdxDisk(BlockImage):
         async with self.changing:
             if self._writes_now:
                 return
-            if self.metadata.leave_block_allocated:  # it may never need a log
+            if self.metadata.leave_block_allocated:  # a fixed disk may never need a log
                 await self.tables.headers.update(data_write_guid=uuid4())
             else:
                 await self.tables.log.begin(uuid4())
@@ -301,7 +311,8 @@ class VhdxDisk(BlockImage):
         """Take over the child's DataWriteGuid durably, so that its children accept this disk."""
         assert isinstance(child, VhdxDisk)
         physical_bytes = child.metadata.physical_sector_bytes
-        if physical_bytes != self.metadata.physical_sector_bytes:  # initiators know the child's
+        # Take over the child's physical sector size, because that is the one that initiators know.
+        if physical_bytes != self.metadata.physical_sector_bytes:
             async with self.changing:
                 offset = self.metadata.items[PHYSICAL_SECTOR_ITEM].offset
                 await self._patch_metadata({offset: physical_bytes.to_bytes(4, "little")})
@@ -309,17 +320,18 @@ class VhdxDisk(BlockImage):
 
     async def _patch_metadata(self, patch: dict[int, bytes]) -> None:
         await self.tables.open_log()
-        await self.tables.settle()  # the patch is applied to sectors that are read from the file
+        # Apply the log first, because the patch modifies sectors that are read from the file.
+        await self.tables.settle()
         await self.tables.log.append(await patched_sectors(self.file, patch))
         await self.tables.settle()
 
     async def _identify(self, data_write_guid: UUID) -> None:
-        await self._disable_journal()  # its records have the old one
+        await self._disable_journal()  # the journal's records have the old DataWriteGuid
         async with self.changing:
             await self.tables.headers.update(data_write_guid=data_write_guid)
 
     async def _record_parent(self) -> None:
-        """Record the parent's DataWriteGuid if it has changed; see the module docstring."""
+        """Record the parent's DataWriteGuid in this child if it has changed, as after a merge."""
         if not isinstance(self.parent, VhdxDisk):
             return
         async with self.changing:
@@ -393,7 +405,7 @@ def open_vhdx(
 
 
 def restack_vhdx(disk: VhdxDisk, find_parent: FindParent) -> VhdxDisk:
-    """Return a disk with the file and tables of a read-only one, on the parent that it has now."""
+    """Return a new disk that reuses a read-only disk's file and tables on its current parent."""
     return VhdxDisk(disk.tables, _open_parent(disk.tables, find_parent, accepts=False))
 
 

@@ -98,7 +98,7 @@ LOG_VERSION = 0
 
 @dataclass(frozen=True, slots=True)
 class FileIdentifier(Structure):
-    """Section 2.2.1."""
+    """The file type identifier at the start of the file (section 2.2.1)."""
 
     SIGNATURE = b"vhdxfile"
     LAYOUT = Struct("<8x512s")
@@ -108,7 +108,7 @@ class FileIdentifier(Structure):
 
 @dataclass(frozen=True, slots=True)
 class Header(Structure):
-    """Section 2.2.2."""
+    """One of the file's two headers (section 2.2.2)."""
 
     SIGNATURE = b"head"
     LAYOUT = Struct("<8xQ16s16s16sHHIQ4016x")
@@ -125,7 +125,7 @@ class Header(Structure):
 
 @dataclass(frozen=True, slots=True)
 class RegionTableHeader(Structure):
-    """Section 2.2.3."""
+    """The header of the region table (section 2.2.3)."""
 
     SIGNATURE = b"regi"
     LAYOUT = Struct("<8xI4x")
@@ -135,7 +135,7 @@ class RegionTableHeader(Structure):
 
 @dataclass(frozen=True, slots=True)
 class RegionEntry(Structure):
-    """Section 2.2.3."""
+    """An entry of the region table (section 2.2.3)."""
 
     LAYOUT = Struct("<16sQII")
 
@@ -153,7 +153,7 @@ LOG_DESCRIPTOR_BYTES = 32
 
 @dataclass(frozen=True, slots=True)
 class LogEntryHeader(Structure):
-    """Section 2.3.1.1."""
+    """The header of a log entry (section 2.3.1.1)."""
 
     SIGNATURE = b"loge"
     LAYOUT = Struct("<8xIIQI4x16sQQ")
@@ -169,7 +169,7 @@ class LogEntryHeader(Structure):
 
 @dataclass(frozen=True, slots=True)
 class ZeroDescriptor(Structure):
-    """Section 2.3.1.2."""
+    """The part of a log entry that zeroes a range of the file (section 2.3.1.2)."""
 
     SIGNATURE = b"zero"
     LAYOUT = Struct("<8xQQQ")
@@ -181,7 +181,10 @@ class ZeroDescriptor(Structure):
 
 @dataclass(frozen=True, slots=True)
 class DataDescriptor(Structure):
-    """Section 2.3.1.3. The other bytes of the log sector are in a `DataSector`."""
+    """The part of a log entry that writes one sector (section 2.3.1.3).
+
+    It holds the sector's first and last bytes. The rest is in a `DataSector`.
+    """
 
     SIGNATURE = b"desc"
     LAYOUT = Struct("<4x4s8sQQ")
@@ -194,7 +197,7 @@ class DataDescriptor(Structure):
 
 @dataclass(frozen=True, slots=True)
 class DataSector(Structure):
-    """Section 2.3.1.4."""
+    """The bulk of a sector that a log entry writes (section 2.3.1.4)."""
 
     SIGNATURE = b"data"
     LAYOUT = Struct("<4xI4084sI")
@@ -236,7 +239,7 @@ IS_USER, IS_VIRTUAL_DISK, IS_REQUIRED = 0x1, 0x2, 0x4
 
 @dataclass(frozen=True, slots=True)
 class MetadataTableHeader(Structure):
-    """Section 2.6.1.1."""
+    """The header of the metadata table (section 2.6.1.1)."""
 
     SIGNATURE = b"metadata"
     LAYOUT = Struct("<10xH20x")
@@ -246,7 +249,7 @@ class MetadataTableHeader(Structure):
 
 @dataclass(frozen=True, slots=True)
 class MetadataEntry(Structure):
-    """Section 2.6.1.2."""
+    """An entry of the metadata table (section 2.6.1.2)."""
 
     LAYOUT = Struct("<16sIII4x")
 
@@ -271,7 +274,7 @@ LEAVE_BLOCK_ALLOCATED, HAS_PARENT = 0x1, 0x2  # flags in the File Parameters
 
 @dataclass(frozen=True, slots=True)
 class FileParameters(Structure):
-    """Section 2.6.2.1."""
+    """The File Parameters metadata item (section 2.6.2.1)."""
 
     LAYOUT = Struct("<II")
 
@@ -289,7 +292,7 @@ ABSOLUTE_PATH = "absolute_win32_path"
 
 @dataclass(frozen=True, slots=True)
 class ParentLocatorHeader(Structure):
-    """Section 2.6.2.6.1."""
+    """The header of the Parent Locator item (section 2.6.2.6.1)."""
 
     LAYOUT = Struct("<16s2xH")
 
@@ -299,7 +302,7 @@ class ParentLocatorHeader(Structure):
 
 @dataclass(frozen=True, slots=True)
 class ParentLocatorEntry(Structure):
-    """Section 2.6.2.6.2."""
+    """The location of one key and its value in the Parent Locator (section 2.6.2.6.2)."""
 
     LAYOUT = Struct("<IIHH")
 

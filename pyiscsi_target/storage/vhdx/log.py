@@ -33,7 +33,7 @@ class _State(Enum):
     WRITTEN = auto()
     DURABLE = auto()
     APPLIED = auto()
-    DONE = auto()  # applied, and that is durable
+    DONE = auto()  # applied in place, and flushed since
 
 
 @dataclass(slots=True)
@@ -60,7 +60,7 @@ class LogWriter:
         self._headers = headers
         self._guid: UUID = NO_GUID
         self._half_bytes = headers.current.log_length // 2
-        self._half = 1  # `begin` changes it
+        self._half = 1  # the half of the log that is in use; `begin` switches it
         self._position = 0  # within the current half
         self._sequence_number = 0
         self._entries: deque[_Entry] = deque()
@@ -97,11 +97,13 @@ class LogWriter:
         if header.log_length < MIB:
             raise damaged(self._file.name, "log", header.log_offset, "there is no room for a log")
         guid = uuid4()
-        # After a failed attempt, one header may refer to a log in the half that it used.
+        # Switch halves, because after a failed attempt, one header may still refer to a log in the
+        # half that the attempt used.
         self._half, self._position, self._sequence_number = self._half ^ 1, 0, 0
         self._entries.clear()
         self._last_change = None
-        # Make the flush cover the size too, which a crashed process may have changed.
+        # Set the unchanged size, so that the next flush also makes it durable. A crashed process
+        # may have changed it without a sync.
         await self._file.set_size(self._file.size_bytes)
         # The file may be shorter than when the last log ended.
         self._durable_bytes = self._file.size_bytes
@@ -199,7 +201,7 @@ class LogWriter:
         """Record that everything written before the mark is now on the medium."""
         self._durable_bytes = max(self._durable_bytes, mark.size_bytes)
         for entry in mark.written:
-            if entry.state is _State.WRITTEN:  # unless a concurrent flush has advanced it
+            if entry.state is _State.WRITTEN:  # a concurrent flush may have advanced it already
                 entry.state = _State.DURABLE
         for entry in mark.applied:
             entry.state = _State.DONE

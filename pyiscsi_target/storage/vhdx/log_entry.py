@@ -15,7 +15,8 @@ from .format import (
 )
 
 ENTRY_BYTES_MAX = 16 << 20  # larger entries are rejected; typical ones are a few KiB
-SECTORS_PER_ENTRY_MAX = 126  # when writing, so that the descriptors fit into one sector
+# The most sectors in an entry that we write, so that its descriptors fit into one sector.
+SECTORS_PER_ENTRY_MAX = 126
 
 _LEADING_BYTES, _TRAILING_BYTES = 8, 4
 _SIGNATURE_BYTES = 4
@@ -113,7 +114,8 @@ def build_entry(header: LogEntryHeader, sectors: Mapping[int, bytes]) -> bytes:
     """Build an entry that writes each of `sectors` (LOG_SECTOR_BYTES each) at its file offset."""
     number = header.sequence_number
     high, low = divmod(number, 1 << 32)
-    # The layouts are used directly, because a batch of first writes has a sector for each write.
+    # Pack with the layouts directly, for speed: a batch of first writes has a sector
+    # for each write.
     pack_descriptor, pack_sector = DataDescriptor.LAYOUT.pack_into, DataSector.LAYOUT.pack_into
     entry = bytearray(entry_length(len(sectors)))
     descriptor_at, sector_at = LogEntryHeader.LAYOUT.size, _descriptor_bytes(len(sectors))

@@ -10,8 +10,9 @@ from .format import BlockState
 from .log_entry import SECTORS_PER_ENTRY_MAX
 from .tables import Tables
 
-_SECTORS_PER_BLOCK_MAX = 17  # the bitmap of a 256 MiB block, and its BAT sector
-_BLOCKS_MAX = 128  # per call, so that other tasks do not wait for long
+# The most log sectors that one block can change: the bitmap of a 256 MiB block, and its BAT sector.
+_SECTORS_PER_BLOCK_MAX = 17
+_BLOCKS_MAX = 128  # per call of `log_marks`, so that other tasks do not wait for long
 
 
 @dataclass(slots=True)
@@ -26,7 +27,7 @@ class PartialBlock:
 
 
 async def log_marks(tables: Tables, blocks: Iterable[PartialBlock]) -> list[int]:
-    """Add the sectors of as many blocks as fit into one log entry, and return their numbers.
+    """Log the marks of as many blocks as fit into one log entry, and return their numbers.
 
     An iterator can be passed again for the remaining blocks. Raises StorageError.
     """
@@ -55,7 +56,7 @@ async def _patch(tables: Tables, block: PartialBlock, sectors: dict[int, bytes])
         return block.file_offset
     own = block.own
     stored = await tables.loaded_bits(block.number)
-    if value != NOT_PRESENT:  # otherwise its bits are undefined
+    if value != NOT_PRESENT:  # the stored bits of a block that is not present are undefined
         own |= stored
     if not ~own & all_sectors:
         return block.file_offset

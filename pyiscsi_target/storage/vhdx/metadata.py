@@ -317,7 +317,7 @@ def _checked_item(file: ImageFile, region: Span, at: int, entry: MetadataEntry) 
 
 # Section 2.6.2.6: parent locator
 
-_LOCATOR_ENTRIES_MAX = 64  # five keys are known
+_LOCATOR_ENTRIES_MAX = 64  # far more than the five known keys
 
 
 def _read_locator(items: _Items) -> dict[str, str]:

@@ -16,8 +16,8 @@ class PendingBlock:
 
     number: int
     file_offset: int
-    sectors: int = 0  # a bit for each, from bit 0
-    writes: int = 0  # in flight, which will add marks
+    sectors: int = 0  # one bit for each pending sector, starting at bit 0
+    writes: int = 0  # the number of writes in flight, which will add marks
 
 
 class PendingMarks:
@@ -26,9 +26,9 @@ class PendingMarks:
     def __init__(self) -> None:
         self.blocks: dict[int, PendingBlock] = {}
         self.excluded: set[int] = set()
-        """The blocks in which no write may start. The holder of `changing` clears it."""
+        """The blocks in which no journaled write may start. Cleared by whoever holds `changing`."""
         self.failure: StorageError | None = None
-        """A failed sync, after which the page cache may have dropped the data of any mark."""
+        """The error of a failed sync, after which the data of any pending mark may be lost."""
         self._write_ended: asyncio.Event | None = None
 
     def end_write(self, block: PendingBlock, sectors: int) -> None:
@@ -49,7 +49,10 @@ class PendingMarks:
         return block
 
     def logged(self, number: int, sectors: int) -> None:
-        """Remove marks that the tables show now, along with the block's space."""
+        """Remove a block's pending marks for `sectors`, which have been logged.
+
+        The BAT now holds the block's space, so a block without marks or writes is dropped.
+        """
         block = self.blocks.get(number)
         if block is not None:
             block.sectors &= ~sectors

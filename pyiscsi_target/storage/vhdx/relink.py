@@ -39,18 +39,20 @@ from .tables import patched_sectors
 async def renew_parent(
     child: ImageFile, parent: ImageFile, grandparent: UUID | None
 ) -> dict[Header, Header]:
-    """Take the steps above, and return the new header of each file by its previous one.
+    """Give the parent a new DataWriteGuid, and link the child to it. Raises StorageError.
 
-    Both files are writable and not open as disks, and no BAT is read. `grandparent` is the
-    DataWriteGuid of the parent's parent. This also makes blocking calls. Raises StorageError.
+    Returns a map from each file's previous header to its new one. Both files must be writable and
+    not open as disks. No BAT is read. `grandparent` is the DataWriteGuid of the parent's parent.
+    This also makes blocking calls.
     """
     own, parents = _Editor(child), _Editor(parent)
     old, new = parents.headers.current.data_write_guid, uuid4()
     if not own.metadata().fits_parent(own.headers.current.data_write_guid, old):
         raise StorageError(StorageFault.INVALID, f"{parent.name}: was changed by another program")
-    await parent.flush()  # a killed process may have written `old`
+    await parent.flush()  # a killed process may have written `old` without syncing it
     if grandparent is not None and grandparent not in parents.metadata().parent_linkages:
-        # An interrupted deletion gave both the same GUID, and nothing else links them; see `disk`.
+        # An interrupted snapshot deletion left the parent and the grandparent with the same GUID,
+        # which is all that links them (see `disk`). Record it before the parent's changes.
         await parents.link(grandparent)
     # Parents are also looked up without replaying the log, so the locator must never be torn.
     for patch in _new_locator(child, own.region, _with_linkages(own.metadata().locator, old, new)):
@@ -76,7 +78,7 @@ class _Editor:
         return read_metadata(self._file, self.region)
 
     async def change(self, patch: Mapping[int, bytes]) -> None:
-        """Apply a patch, after the previous one is on the medium."""
+        """Write a patch through the log. It is applied once the previous patch is on the medium."""
         if not self.log.is_open:
             await self.log.begin()
         await self.log.append(await patched_sectors(self._file, patch))

@@ -44,8 +44,9 @@ from .log_entry import Update, parse_header, parse_updates
 _LOG_BYTES_MAX = 256 * MIB  # typical logs are a few MiB
 _CHECKED_BYTES_MIN = 64 * MIB  # checksum budget, in addition to four times the log's length
 _ZERO_BYTES_MAX = 4 * GIB  # the total that zero descriptors may clear
-_MEMORY_BYTES_MAX = 32 * MIB  # of entries that are replayed in memory
-_MEMORY_SECTORS_MAX = 1 << 18  # most of them zeroes, which share one buffer
+_MEMORY_BYTES_MAX = 32 * MIB  # the largest total size of entries to replay in memory
+# The most sectors to replay in memory. Most of so many would be zeroes, which share one buffer.
+_MEMORY_SECTORS_MAX = 1 << 18
 _REGION_TABLES = (REGION_TABLE_OFFSETS[0], REGION_TABLE_OFFSETS[-1] + REGION_TABLE_BYTES)
 
 _SHORTER = (
@@ -164,7 +165,7 @@ class Log:
         zero_bytes = 0
         for offset, _ in sequence.entries:
             found = self._entry(offset)
-            if found is None:  # it was valid before
+            if found is None:  # the entry was valid when the sequence was found
                 raise self._damaged(f"the entry at offset {offset} changed while it was being read")
             for update in found[1]:
                 self._require_allowed(update)

@@ -218,7 +218,8 @@ async def compact_bat(tables: Tables) -> None:
     old, entry_count = tables.bat.region, tables.bat.geometry.entry_count
     length = round_up(entry_count * BAT_ENTRY_BYTES, MIB)
     gap = await tables.space.take_below(length, old.start)
-    if gap is not None:  # `_copy_bat` takes it again, as the first clean range
+    # Free the gap again, so that `_copy_bat` gets it as the first clean range.
+    if gap is not None:
         tables.space.free(gap, length, clean=True)
     moves = gap is not None
     if not moves and length == old.length:

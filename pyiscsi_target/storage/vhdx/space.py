@@ -20,8 +20,9 @@ from ..blocks.image_file import ImageFile
 from .format import MIB
 
 GROWTH_BYTES_MAX = 256 * MIB
-_GAPS_MAX = 1024  # punched per pass
-_ZEROED_BYTES = 32 * MIB  # per pass without holes, unless one allocation needs more
+_GAPS_MAX = 1024  # the most gaps that one call of `_clean` punches
+# Without hole support, `_clean` zeroes this much at a time, unless one allocation needs more.
+_ZEROED_BYTES = 32 * MIB
 
 
 class SpaceMap:
@@ -34,7 +35,8 @@ class SpaceMap:
 
     def __init__(self) -> None:
         self._map = bytearray()
-        self._search_starts: dict[int, int] = {}  # by length: no clean range begins before this
+        # For each length in MiB, where to start searching: no clean range that long begins earlier.
+        self._search_starts: dict[int, int] = {}
 
     @property
     def end_bytes(self) -> int:
@@ -103,13 +105,13 @@ class Space:
         self.punches = punches
         self._file = file
         self.map = used
-        self._punched: list[tuple[int, int]] = []  # since the last flush
+        self._punched: list[tuple[int, int]] = []  # the ranges punched since the last flush
         self._grown_bytes = 0
 
     async def take(self, length_bytes: int) -> int:
         """Allocate clean space, extending the file if necessary. Raises StorageError."""
         offset = None
-        with suppress(StorageError):  # growing may succeed anyway
+        with suppress(StorageError):  # if reusing space fails, extending the file may still succeed
             offset = await self.take_below(length_bytes, self._file.size_bytes)
         return await self._grow(length_bytes) if offset is None else offset
 
@@ -170,7 +172,8 @@ class Space:
         ranges: list[tuple[int, int]] = []
         for _ in range(1 if self.punches else max(1, _ZEROED_BYTES // length_bytes)):
             if (start := self.map.find_free(length_bytes, end_bytes)) is not None:
-                self.map.claim(start, length_bytes)  # until it is clean, as in `release`
+                # Keep the range marked as used until a flush has made it clean.
+                self.map.claim(start, length_bytes)
                 ranges.append((start, length_bytes))
         for start, length in list(islice(self.map.gaps(end_bytes), _GAPS_MAX * self.punches)):
             self.map.claim(start, length)

@@ -45,8 +45,8 @@ from .pending import PendingBlock, PendingMarks
 from .space import Space, SpaceMap
 
 _BLOCKS_KEPT_MAX = 1 << 22  # larger disks load their entries on demand
-_BAT_SECTORS_MAX = 256  # cached as they were logged
-_BAT_PART_BYTES = 64 << 10  # read at a time when a file is opened
+_BAT_SECTORS_MAX = 256  # the most BAT sectors to cache as they were last logged
+_BAT_PART_BYTES = 64 << 10  # how much of the BAT is read at a time when a file is opened
 _BLOCKS_PER_SLICE = 4096  # examined before other tasks may run
 _PARTIALLY_PRESENT = int(BlockState.PARTIALLY_PRESENT)  # looking up an enum member is slow
 
@@ -63,8 +63,9 @@ class Tables:
     ) -> None:
         """Read and validate the structures of a file whose log has been replayed. Blocking.
 
-        `punches` means that the file supports holes. If `known` are the tables with which the file
-        was closed, and it has not changed since, its BAT is not read. Raises StorageError.
+        `punches` means that the file supports holes. `known` may be the tables from when the file
+        was last closed. They save reading the BAT if the file has not changed since. Raises
+        StorageError.
         """
         regions = read_regions(file, headers.current)
         self.file = file
@@ -88,7 +89,9 @@ class Tables:
             blocks, bitmap_offsets = _read_bat(file, self.bat, used)
         self.blocks: BlockTable = blocks
         if not file.read_only and used.end_bytes > file.size_bytes:
-            file.set_size_blocking(used.end_bytes)  # blocks may move and grow only as a whole
+            # The file may end partway through its last block. Extend it, because blocks are moved
+            # and expanded only as a whole.
+            file.set_size_blocking(used.end_bytes)
         self.bitmaps: SectorBitmaps = SectorBitmaps(file, geometry, bitmap_offsets)
         self.space: Space = Space(file, used, punches=punches)
         self.log = LogWriter(file, headers)
@@ -97,7 +100,10 @@ class Tables:
         self._bat_sectors: dict[int, bytes] = {}
 
     def _is_unchanged_since(self, known: "Tables") -> bool:
-        """Every writer changes the FileWriteGuid first (section 2.2.2)."""
+        """Return whether the file is unchanged since `known` were its tables.
+
+        The header shows that, because every writer changes the FileWriteGuid first (section 2.2.2).
+        """
         header = self.headers.current
         return (
             header == known.headers.current
@@ -177,7 +183,10 @@ class Tables:
         return bool(pending.sectors & mask(start // size, -(-end // size)))
 
     def overwritable_offset(self, block: int, start: int, end: int) -> int:
-        """Return the file offset of a partial block's range whose marks are all logged, or 0."""
+        """Return the file offset at which a range of a partial block can be overwritten, or 0.
+
+        All sectors of the range must be present in the logged bitmap, and none may be pending.
+        """
         value = self.blocks[block]
         if value >= 0 or ~value & BAT_STATE_MASK != _PARTIALLY_PRESENT:
             return 0
@@ -219,7 +228,8 @@ class Tables:
             chunk, within = divmod(at, ratio + 1)
             number = at - chunk
             is_other = within == ratio or number >= len(self.blocks)
-            if not is_other and self.blocks[number] == UNKNOWN:  # it may have changed
+            # Keep loaded entries, which may have changed since the sector was read.
+            if not is_other and self.blocks[number] == UNKNOWN:
                 self.blocks.load(number, self.bat.payload(at, entry))
 
     async def blocks_with_space(self, first: int) -> AsyncIterator[int]:
@@ -269,7 +279,8 @@ class Tables:
     ) -> None:
         """Log new values for blocks, offsets of chunk bitmaps, and bitmap sectors.
 
-        Raises StorageError, after which nothing has changed unless there were thousands of blocks.
+        Raises StorageError. Nothing has changed then, unless the change needed several log entries,
+        which takes thousands of blocks.
         """
         await self.open_log()
         index = self.bat.geometry.index
@@ -386,9 +397,10 @@ class Tables:
         self.bat = Bat(self.file.name, region, geometry, self.file.size_bytes)
 
     async def clear_entries_behind(self, entry_count: int) -> None:
-        """Clear the entries beyond the disk, up to `entry_count`, which other programs may leave.
+        """Clear stale BAT entries from the end of the disk up to `entry_count`.
 
-        This includes those between the last block and the last sector bitmap. Raises StorageError.
+        Other programs may leave such entries. This includes those between the last block and the
+        last sector bitmap. Raises StorageError.
         """
         geometry = self.bat.geometry
         first = geometry.index(geometry.block_count) // ENTRIES_PER_SECTOR
@@ -446,15 +458,17 @@ def _read_bat(file: ImageFile, bat: Bat, used: SpaceMap) -> tuple[BlockTable, "a
 
 
 def _nonzero_parts(file: ImageFile, start: int, length: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the parts of a region that are not all zero, by their offsets in it.
+    """Yield (offset in the region, data) for each part of a region that is not all zero.
 
-    The BAT of a large backup is mostly holes, and a whole chain is opened at a time.
+    In a read-only file, holes are not read. That matters because the BAT of a large backup is
+    mostly holes, and all images of a chain are opened together.
     """
     stored = [(start, start + length)]
     if isinstance(file, FileIo) and file.read_only:
         with suppress(OSError):
             stored = [*data_runs(file.fd, start, start + length)]
-    if file.size_bytes < start + length:  # reading reports that the file is truncated
+    # The file is truncated. Read the whole region, so that the read reports the error.
+    if file.size_bytes < start + length:
         stored = [(start, start + length)]
     empty, done = bytes(_BAT_PART_BYTES), 0
     for first, end in stored:

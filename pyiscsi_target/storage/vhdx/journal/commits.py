@@ -1,9 +1,9 @@
 """Commits pending marks, and keeps a journal open for as long as hosts make first writes.
 
-Writes continue during a commit, in the other half of the journal, but more slowly. The load of a
-write estimates what it costs to sync. A commit starts when most of the permitted load has
-accumulated, and at the limit, writes wait for that. The limit follows the speed of the drive, so
-that such a wait is short.
+Writes continue during a commit, in the other half of the journal, but more slowly. A write's load
+is an estimate of what it costs to sync. A commit starts when most of the permitted load has
+accumulated, and at the limit, writes wait for the next commit. The limit follows the speed of the
+drive, so that such a wait is short.
 
 Committing less often is not an option: a rewrite of a pending page is journaled with its data, so
 on a small disk, a burst fills the journal within a second. On a large disk, nearly every write
@@ -27,56 +27,63 @@ from .file import JournalFile
 from .records import HALF_BYTES
 from .writer import JournalWriter
 
-INTERVAL_S = 3.0  # between commits that nothing has asked for
-RETRY_S = 30.0  # after the journal could not be created or written
+INTERVAL_S = 3.0  # the time between periodic commits
+RETRY_S = 30.0  # how long to wait after the journal could not be created or written
 LOAD_MIN, LOAD_INITIAL, LOAD_MAX = 8 * MIB, 64 * MIB, 1024 * MIB
-DUE_SHARE = 0.75  # of the permitted load, or of a half of the journal, at which a commit starts
+# A commit starts at this share of the permitted load, or of one half of the journal.
+DUE_SHARE = 0.75
 _DUE_BYTES = DUE_SHARE * HALF_BYTES
 _COMMIT_S = 2.0  # the time in which the drive should sync the permitted load
-_GROWTH_MAX = 16  # of the permitted load, per commit
+_GROWTH_MAX = 16  # the largest factor by which one commit raises the permitted load
 
 _log = logging.getLogger(__name__)
 
 
 def load_per_write(block_bytes: int) -> int:
-    """Return the load of a write besides its length. It also bounds the memory of the marks."""
+    """Return the fixed cost of syncing one write, in bytes, which is added to its length.
+
+    Counting this cost against the load limit also bounds the memory that pending marks use.
+    """
     return max(32 * KIB, block_bytes // 64)
 
 
 class Committer:
-    """The commits of one child. `changing` is the lock of its tables."""
+    """Commits one child's pending marks, and manages its journal. `changing` locks its tables."""
 
     def __init__(self, tables: Tables, changing: asyncio.Lock, file: JournalFile) -> None:
         self.is_enabled = False
-        self.accepting: JournalWriter | None = None  # the journal, while writes may start
+        self.accepting: JournalWriter | None = None  # the journal, while it accepts new writes
         self.failure: StorageError | None = None  # why there is no usable journal
         self._tables = tables
         self._changing = changing
         self._file = file
         self._journal: JournalWriter | None = None
         self._retry_at_s = 0.0
-        self._load = 0  # since the last commit began
+        self._load = 0  # the estimated cost of syncing the writes since the last commit began
         self._load_limit = LOAD_INITIAL
-        self._writes = 0  # that have not been acknowledged
-        self._was_used = False  # since the timer last ran
-        self._started = self._completed = 0  # the numbers of the last commits
+        self._writes = 0  # the number of journaled writes that have not been acknowledged
+        self._was_used = False  # whether the journal was used since the timer last ran
+        # Sequence numbers of the last started and completed commit.
+        self._started = self._completed = 0
         self._timer: asyncio.Task[None] | None = None
         self._opening = asyncio.Lock()  # also held while the journal is closed
         self._committing = asyncio.Lock()
         self._is_due = asyncio.Event()
-        self._changed = asyncio.Event()  # `has_room`, `accepting` or `_writes`
+        # Set when `has_room`, `accepting` or `_writes` may have changed.
+        self._changed = asyncio.Event()
 
     # Writes
 
     @property
     def has_room(self) -> bool:
-        """Whether the load permits another write."""
+        """Whether the uncommitted writes are below the load limit, so that another may start."""
         return self._load < self._load_limit
 
     @property
     def may_open(self) -> bool:
-        """Whether `prepare` is worth trying."""
-        if self._tables.has_lost_writes:  # a new journal would replace the evidence
+        """Whether the journal may be used: it is enabled, and has not failed recently."""
+        # Keep the old journal, which is the evidence of the lost writes, until they are reported.
+        if self._tables.has_lost_writes:
             return False
         return self.is_enabled and monotonic() >= self._retry_at_s
 
@@ -104,7 +111,7 @@ class Committer:
         self._writes += 1
 
     def end_writes(self, count: int) -> None:
-        """End that many writes."""
+        """Record that `count` writes have ended, which were counted by `begin_write`."""
         self._writes -= count
         if not self._writes:
             self._changed.set()
@@ -143,7 +150,8 @@ class Committer:
             self._adapt_limit(load, monotonic() - started_s)
         if journal is not None:
             journal.end_commit()
-            if not self._needs_commit(journal):  # the limit may have grown since a write reached it
+            # Cancel a request for another commit if the limit has grown since a write reached it.
+            if not self._needs_commit(journal):
                 self._is_due.clear()
         self._changed.set()
 
@@ -181,7 +189,8 @@ class Committer:
                 await self.commit()
                 return None
             await uninterrupted(self._close())
-        except StorageError as error:  # the journal keeps the writes, and flushes report it
+        # The writes are still in the journal, and the next flush reports the error.
+        except StorageError as error:
             self.suspend(error)
             if not error.is_permanent:
                 return None
@@ -207,7 +216,7 @@ class Committer:
             )
 
     def suspend(self, error: StorageError) -> None:
-        """Start no more writes for a while."""
+        """Stop journaling new writes for `RETRY_S` after an error."""
         if self.failure is None:
             _log.warning("%s; meanwhile, each first write waits for a sync", error)
         self.failure = error
@@ -216,7 +225,7 @@ class Committer:
         self._changed.set()
 
     async def _close(self) -> None:
-        """Commit durably, and remove the journal. Raises StorageError, and keeps it then."""
+        """Commit durably, and remove the journal. On StorageError, the journal is kept."""
         async with self._opening:
             self.accepting = None
             self._changed.set()
@@ -236,7 +245,7 @@ class Committer:
             await self._file.remove_in_thread()
 
     async def disable(self) -> None:
-        """Leave no pending mark and no journal. Raises StorageError."""
+        """Stop journaling, commit all marks, and remove the journal. Raises StorageError."""
         self.is_enabled = False
         await uninterrupted(self._close())
         await self._stop_timer()

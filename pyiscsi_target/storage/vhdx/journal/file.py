@@ -61,7 +61,8 @@ class JournalFile:
         if status.st_size > JOURNAL_BYTES:
             raise self._unusable("too large for a journal")
         if sys.platform != "win32" and self._path.parent.stat().st_mode & stat.S_ISVTX:
-            # In any other directory, whoever can create a journal can also replace the image.
+            # Check the owner only in a sticky directory. In any other directory, whoever can create
+            # a journal can also replace the image.
             owners = (0, os.geteuid(), os.fstat(self._image.fd).st_uid)
             if status.st_uid not in owners:
                 raise self._unusable("belongs to another user than the image")

@@ -3,9 +3,9 @@
 Each method may decline a write. `Batch` then handles it, after a commit if it changes a
 pending page.
 
-A flush costs two syncs if marks are pending. `Batch` also needs one for a first write, but copies
-ahead so that the next writes need none. It therefore still gets the first write after each flush of
-a host that writes little between flushes.
+A flush costs two syncs if marks are pending. `Batch` also needs an extra sync for a first write,
+but copies ahead so that the next writes need none. If a host writes little between flushes, its
+first write after each flush therefore goes to `Batch` instead of the journal.
 """
 
 from collections.abc import Sequence
@@ -27,7 +27,8 @@ from .commits import Committer, load_per_write
 from .records import PAGE_BYTES
 from .writer import JournalWriter
 
-_REWRITE_BYTES_MAX = MIB  # the journal holds a copy of the data
+# The largest rewrite of pending pages to journal, because the journal holds a copy of the data.
+_REWRITE_BYTES_MAX = MIB
 
 
 class _Submitted(NamedTuple):
@@ -40,7 +41,7 @@ class _Submitted(NamedTuple):
 
 
 class FirstWrites:
-    """The journaled writes of one child. The caller never overlaps two changes."""
+    """The journaled writes of one child. The caller must not run overlapping writes at once."""
 
     def __init__(self, tables: Tables, allocator: Allocator, committer: Committer) -> None:
         self.committer = committer
@@ -67,7 +68,7 @@ class FirstWrites:
         if not self._file.write_now(file_offset, data):
             return False
         if not journal.append_now((records.written(offset_bytes, file_offset, data),)):
-            return False  # without its marks, the data is invisible
+            return False  # declining is safe: without marks, the written data is invisible
         block.sectors |= self._sectors(start, length_bytes)
         self._count(journal, length_bytes)
         return True
@@ -106,7 +107,10 @@ class FirstWrites:
     def _block_now(
         self, number: int, start: int, length_bytes: int, *, is_rewrite: bool = False
     ) -> PendingBlock | None:
-        """Return the block if a write can start now. Only a rewrite may include its own pages."""
+        """Return the pending block if a journaled write to this range can start now, or None.
+
+        Unless `is_rewrite`, the range must not include pages that the child already has.
+        """
         end = start + length_bytes
         if (
             (start | end) % PAGE_BYTES
@@ -121,16 +125,17 @@ class FirstWrites:
     def _start_rewrite(
         self, write: _Submitted, offset_bytes: int, file_offset: int, data: bytes
     ) -> bool:
-        """Journal the data and start to write it, or return False.
+        """Journal the new data of pending pages and start to write it, or return False.
 
-        Recovery may apply the record, so the write is not declined once that has been appended.
-        It runs inline if possible, because a write in a thread sends the next ones there too.
+        Once the record has been appended, the write is never declined, because recovery may apply
+        the record. The write runs inline if possible, because while one write is in a thread, the
+        next ones use threads too.
         """
         if len(data) > _REWRITE_BYTES_MAX:
             return False
         if not write.journal.append_now((records.rewriting(offset_bytes, file_offset, data),)):
             return False
-        with suppress(StorageError):  # the next attempt reports it
+        with suppress(StorageError):  # the write is retried below, which reports the error
             if self._file.write_now(file_offset, (data,)):
                 running_reactor().defer(partial(self._on_written, [(write, None)]))
                 return True
@@ -222,7 +227,10 @@ class FirstWrites:
     async def _write_data(
         self, journal: JournalWriter, block: PendingBlock, start: int, data: Buffer
     ) -> bool:
-        """Write and mark the pages, unless some are pending and the journal cannot protect them."""
+        """Write the data to the image and mark its pages as pending. Return whether that was done.
+
+        It is not done if some pages are already pending and their rewrite cannot be journaled.
+        """
         offset_bytes = block.number * self._block_bytes + start
         file_offset = block.file_offset + start
         sectors = self._sectors(start, len(data))
@@ -241,7 +249,11 @@ class FirstWrites:
         return True
 
     async def _record(self, journal: JournalWriter, bodies: list[bytes]) -> None:
-        """Make writes whose marks are pending survive a kill. Raises StorageError."""
+        """Append the records of completed writes, so that the writes survive a kill.
+
+        If the journal cannot take the records, the pending marks are committed instead. Raises
+        StorageError.
+        """
         if not await journal.append(bodies):
             if journal.failure is not None:
                 self.committer.suspend(journal.failure)

@@ -25,7 +25,8 @@ PAGE_BYTES = 4 * KIB
 HALF_BYTES = 4 * MIB
 JOURNAL_BYTES = 2 * HALF_BYTES
 
-WRITTEN = 1  # the pages are in the image
+# The kinds of record. WRITTEN means that the pages are in the image.
+WRITTEN = 1
 REWRITING = 2  # pending pages are about to be overwritten, which a kill could leave half done
 
 _SIGNATURE = b"pij1"
@@ -82,14 +83,17 @@ class Record(NamedTuple):
 
 @dataclass(slots=True)
 class Contents:
-    """The records of a journal, oldest first. It `is_damaged` if a kill cannot explain a gap."""
+    """The records of a journal, oldest first.
+
+    `is_damaged` means that the journal has a defect that a killed process cannot have caused.
+    """
 
     records: list[Record] = field(default_factory=list)
     is_damaged: bool = False
 
 
 def parse(journal: bytes) -> Contents:
-    """Return the records in any bytes."""
+    """Return the valid records of a journal, whose content may be arbitrarily damaged."""
     contents = Contents(is_damaged=len(journal) not in (0, JOURNAL_BYTES))
     for start in (0, HALF_BYTES):
         _parse_half(journal[start : start + HALF_BYTES], contents)
@@ -119,5 +123,6 @@ def _parse_half(half: bytes, contents: Contents) -> None:
         record = Record(guid, epoch, kind, pages, offset_bytes, file_offset, payload)
         contents.records.append(record)
         position = payload_end + _CHECKSUM.size
-    if half.find(prefix, position + 1) >= 0:  # a kill can tear only the last record
+    # A kill can tear only the last record, so a record after an invalid one means damage.
+    if half.find(prefix, position + 1) >= 0:
         contents.is_damaged = True

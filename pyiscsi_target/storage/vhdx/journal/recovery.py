@@ -9,7 +9,7 @@
 | anything else                                         | lost: it reads as the parent's   |
 
 An earlier copy of the image has the same DataWriteGuid, and zeroes in place of the pages. If any
-page is lost, so are therefore those of zeroes and those that were being rewritten.
+page is lost, pages of zeroes and pages that were being rewritten therefore count as lost too.
 """
 
 import logging
@@ -33,7 +33,8 @@ from .commits import LOAD_MAX, load_per_write
 from .file import JournalFile
 from .records import PAGE_BYTES, WRITTEN, Record, parse
 
-_JOURNAL_LOAD_MAX = 4 * LOAD_MAX  # both halves, and the writes that were in flight
+# The most load that a real journal can hold: both halves, and the writes that were in flight.
+_JOURNAL_LOAD_MAX = 4 * LOAD_MAX
 _ZERO_CHECKSUM = crc32c(bytes(PAGE_BYTES))
 
 LOST_WRITES = (
@@ -47,8 +48,9 @@ _log = logging.getLogger(__name__)
 def recover(tables: Tables, journal: JournalFile) -> Tables:
     """Return the tables of a file that has just been opened, with any journal applied. Blocking.
 
-    A read-only file gets pending marks instead. A journal with lost writes is kept until they have
-    been reported; applying it again changes nothing. Raises StorageError.
+    A read-only file is not changed: its recovered pages become pending marks in memory. A journal
+    with lost writes is kept until they have been reported; applying it again changes nothing.
+    Raises StorageError.
     """
     content = journal.read()
     if content is None:
@@ -84,7 +86,10 @@ class _Candidates:
 
 
 class _Recovery:
-    """Finds the `blocks` with recovered sectors, and the `repaired` pages by file offset."""
+    """Checks a journal's records against the image.
+
+    The results are the `blocks` with recovered sectors, and the `repaired` pages by file offset.
+    """
 
     def __init__(self, file: ImageFile) -> None:
         self.blocks: list[PartialBlock] = []
@@ -97,7 +102,7 @@ class _Recovery:
         self._candidates: dict[int, _Candidates] = {}
 
     def verify(self, journal: bytes) -> None:
-        """Apply the table above to all records."""
+        """Decide for each page of the journal whether it is recovered, ignored or lost."""
         contents = parse(journal)
         self.has_lost_writes = contents.is_damaged
         load = 0
@@ -161,7 +166,7 @@ class _Recovery:
         return own == self._page_sectors(0)
 
     def _claim(self, number: int, file_offset: int) -> bool:
-        """Return whether the block can be at this offset, and keep others from being there."""
+        """Return whether the block can be at this file offset, and if so, reserve that space."""
         value = self._tables.blocks[number]
         if value != NOT_PRESENT:
             return offset_and_state(value)[0] == file_offset
@@ -174,14 +179,19 @@ class _Recovery:
         )
 
     def _compare(self, block: _Candidates) -> tuple[int, int]:
-        """Return the sectors whose data proves that they were written, and the plausible ones."""
+        """Compare a block's pages with their checksums, and return two masks of sectors.
+
+        The first has the pages whose data proves that they were written. The second has those that
+        are only plausible: pages of zeroes, and pages repaired from a rewrite record.
+        """
         proven = plausible = 0
         for at, checksum in block.checksums.items():
             file_offset = block.file_offset + at
             page = self._file.read_blocking(file_offset, PAGE_BYTES)
             is_intact = crc32c(page) == checksum
             if is_intact and not self._file.read_only:
-                # After a failed sync, a page can be clean in the cache without being on the medium.
+                # Write the page again, because after a failed sync, it can be clean in the cache
+                # without being on the medium.
                 self._file.write_blocking(file_offset, page)
             if is_intact and checksum != _ZERO_CHECKSUM:
                 proven |= self._page_sectors(at)

@@ -1,6 +1,7 @@
 """Appends records to an open journal, one call at a time, so that a kill leaves no gap.
 
-Each call writes whole pages, because a partial one runs inline only if it is known to be cached.
+Each call writes whole pages, because a write of a partial page runs inline only if that page is
+known to be cached.
 """
 
 import asyncio
@@ -13,13 +14,17 @@ from .records import HALF_BYTES, PAGE_BYTES, prefix_of, seal
 
 
 class JournalWriter:
-    """A new journal. If a record is declined, its write must be committed instead."""
+    """Appends records to a new journal.
+
+    If it declines a record, the caller must commit the marks of that write instead.
+    """
 
     def __init__(self, file: ImageFile, data_write_guid: UUID) -> None:
         self.file = file
-        self.failure: StorageError | None = None  # the file may end in part of a record
-        self.used_bytes = 0  # of the current half
-        self._last_page = b""  # as far as it is used
+        # Once set, nothing more is appended, because the file may end with a partial record.
+        self.failure: StorageError | None = None
+        self.used_bytes = 0  # how much of the journal's current half is used
+        self._last_page = b""  # the used part of the last page, which the next append rewrites
         self._guid = data_write_guid
         self._epoch = 0
         self._prefix = prefix_of(data_write_guid, self._epoch)
@@ -28,7 +33,7 @@ class JournalWriter:
         self._appending: asyncio.Task[None] | None = None
 
     def append_now(self, bodies: Sequence[bytes]) -> bool:
-        """Append records if that is not expected to block, and return whether it has."""
+        """Append records if that is not expected to block. Return True if they were appended."""
         if self._appending is not None or not (records := self._sealed(bodies)):
             return False
         try:
@@ -90,7 +95,7 @@ class JournalWriter:
         self._last_page = data[len(data) & -PAGE_BYTES :]
 
     def begin_commit(self) -> bool:
-        """Continue in an empty half. Returns False if an unfinished commit still needs that."""
+        """Switch to the journal's other half, or return False if an unfinished commit needs it."""
         if not self._is_other_half_free:
             return False
         if self.used_bytes:
