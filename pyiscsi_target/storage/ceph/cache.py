@@ -12,7 +12,7 @@ from typing import ClassVar
 
 from .calls import check, libraries
 
-_OPTIONS = 128  # initial array size
+_OPTIONS = 128  # the initial size of the array that receives the options
 
 
 class _Option(Structure):

@@ -26,8 +26,8 @@ from ...log import log_event
 from ..base import StorageError, StorageFault
 from ..file.errors import open_error
 
-# Result and argument types; the default `int` would truncate handles to 32 bits. All of these
-# functions exist in Ceph 16.2.0. The oldest tested release is 16.2.15.
+# The result and argument types of each function. Without them, ctypes would truncate handles to 32
+# bits. All of these functions exist in Ceph 16.2.0. The oldest tested release is 16.2.15.
 CALLS: Mapping[str, tuple[Any, list[Any]]] = {
     "rados_create": (c_int, [c_void_p, c_char_p]),
     "rados_conf_read_file": (c_int, [c_void_p, c_char_p]),

@@ -19,7 +19,7 @@ CLAIMS = "pyiscsi-target.images"
 class Claim:
     """The assignment of an image to a state object."""
 
-    image_id: str  # its name may later be reused for another image
+    image_id: str  # identifies the image, because its name may be reused for another one
     state_object: str
 
     def encode(self) -> bytes:

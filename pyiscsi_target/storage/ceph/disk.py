@@ -63,7 +63,10 @@ class _UpdateWatch:
 
 
 class CephDisk(BackingStore):
-    """An open RBD image. `changed` is called, on any thread, if it may be resized or renamed."""
+    """An open RBD image.
+
+    `changed` is called, on any thread, when the image may have been resized or renamed.
+    """
 
     def __init__(
         self,
@@ -82,7 +85,7 @@ class CephDisk(BackingStore):
             deallocate_granularity_bytes=_FREED_BYTES,
             physical_block_bytes=_PHYSICAL_BLOCK_BYTES,
         )
-        # Ceph does not notify read-only clients.
+        # Ceph does not notify read-only clients of changes, so they need no watch.
         self._watch = None if read_only else _UpdateWatch(image.handle, image.name, changed)
         self._operations = Operations(image.handle)
 
@@ -92,7 +95,8 @@ class CephDisk(BackingStore):
             return result
         reason = f"{self.image.name}: {action} at byte {offset_bytes}: {os.strerror(-result)}"
         if result in _LOST:
-            # Send no error: the server closes the session, and the initiator retries elsewhere.
+            # This client has been fenced or has lost the lock. Delay the error, so that the server
+            # closes the session first and the initiator retries on another gateway.
             self.image.lost(reason)
             await asyncio.sleep(_NO_ANSWER_S)
         raise StorageError(_FAULTS.get(-result, StorageFault.MEDIUM), reason, offset_bytes)
@@ -150,7 +154,8 @@ class CephDisk(BackingStore):
         await self._run("write zeroes", offset_bytes, call)
 
     async def anchor(self, offset_bytes: int, length_bytes: int) -> None:
-        raise NotImplementedError  # not in the capabilities
+        # `capabilities` does not offer anchoring
+        raise NotImplementedError
 
     async def extents(self, offset_bytes: int, length_bytes: int, limit: int) -> list[Extent]:
         end = offset_bytes + length_bytes
@@ -160,7 +165,7 @@ class CephDisk(BackingStore):
         return list(_with_holes(offset_bytes, used, known_end))[:limit]
 
     async def resize(self, size_bytes: int) -> None:
-        if self.capabilities.read_only:  # another client has extended it
+        if self.capabilities.read_only:  # another client has already extended the image
             await self._operations.all_ended()
             await run_in_thread(self.image.reopen)
             self._operations.attach()
@@ -171,7 +176,9 @@ class CephDisk(BackingStore):
             end_bytes = min(before_bytes, self.image.size_bytes)  # it may have been truncated
             if size_bytes < end_bytes:
                 await require_no_data(self, self.image.name, size_bytes, end_bytes)
-            self.size_bytes = size_bytes  # first, or a probe could report it as truncated
+            # Lower the size before the image shrinks, or a probe could report the image
+            # as truncated.
+            self.size_bytes = size_bytes
         try:
             await run_in_thread(partial(self.image.resize, size_bytes))
         except BaseException:

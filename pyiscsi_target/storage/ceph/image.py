@@ -24,7 +24,7 @@ from .used_ranges import used_ranges
 
 _EXCLUSIVE_LOCK = 1 << 2  # RBD_FEATURE_EXCLUSIVE_LOCK
 _NAME_BYTES = 4096
-_RANGES = 1 << 16  # per request
+_RANGES = 1 << 16  # the most used ranges to fetch with one request
 _DEFAULT_CONF = Path("/etc/ceph/ceph.conf")
 
 
@@ -154,7 +154,7 @@ class Image:
             yield self.handle
 
     def require_unused(self, *, read_only: bool) -> None:
-        """Raise StorageError if another client could write to it, even if it never has."""
+        """Raise StorageError if another client could write to the image, even if it never has."""
         with self._open() as handle:
             is_primary = users.is_primary(handle, self.name)
             found = {*users.watchers(handle, self.name)} - {self.address} - fenced
@@ -165,7 +165,9 @@ class Image:
                 f" the primary image and run: {self.command('mirror', 'image', 'promote')}"
             )
             raise StorageError(StorageFault.BUSY, message)
-        if is_primary and self.can_be_locked:  # rbd-mirror keeps it open, but never locks it
+        # rbd-mirror keeps a primary image open but never locks it, so count only
+        # clients with a lock.
+        if is_primary and self.can_be_locked:
             found &= {locker.address for locker in lockers}
         if found:
             message = (
@@ -184,7 +186,7 @@ class Image:
         return f"{self.name}: the RBD cache could lose acknowledged writes; run: {command}"
 
     def require_no_manual_lock(self) -> None:
-        """Raise StorageError if the image has a manual lock, for which `lock` would wait."""
+        """Raise StorageError if `rbd lock add` has locked the image, which would block `lock`."""
         with self._open() as handle:
             locks = [locker for locker in users.lockers(handle, self.name) if locker.is_manual]
         for locker in locks:

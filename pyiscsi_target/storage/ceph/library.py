@@ -17,7 +17,7 @@ from ..base import StorageError, StorageFault
 from .calls import check, libraries
 from .pool_space import PoolSpace
 
-CONNECT_TIMEOUT_S = 5  # a missing monitor would block for minutes
+CONNECT_TIMEOUT_S = 5  # without it, an unreachable monitor would block for minutes
 _DATA_POOL = 10  # an option of `rbd_create4`
 
 
@@ -41,8 +41,9 @@ class Cluster:
                 "rbd_cache": "false",
                 "rbd_cache_writethrough_until_flush": "true",
                 "rbd_persistent_cache_mode": "disabled",
-                # With a limit, one hung OSD would stall the disks on all other OSDs too. The data
-                # in flight is already bounded by the server's memory budget for commands.
+                # Remove the limits on requests in flight. With a limit, one hung OSD would stall
+                # the disks on all other OSDs too. The data in flight is already bounded by the
+                # server's memory budget for commands.
                 "objecter_inflight_ops": "0",
                 "objecter_inflight_op_bytes": "0",
                 # With zero-copy, a write through an image's cache would never complete.
@@ -174,10 +175,11 @@ class Pool:
 
 
 class SharedCluster:
-    """One reference-counted client for all disks in a cluster, since each has about 15 threads.
+    """A reference-counted client that all disks in a cluster share.
 
-    `on_lost` is called with the reason when another client may have taken over the disks. It can be
-    called more than once, on any thread.
+    Sharing matters because each client has about 15 threads. `on_lost` is called with the reason
+    when another client may have taken over the disks. It can be called more than once, on any
+    thread.
     """
 
     cluster: Cluster

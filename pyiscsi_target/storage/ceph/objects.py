@@ -20,7 +20,9 @@ _OnError = ctypes.CFUNCTYPE(None, c_void_p, c_uint64, c_int)
 
 _EQUAL = 1  # LIBRADOS_CMPXATTR_OP_EQ
 _WATCH_TIMEOUT_S = 30  # after this, the cluster drops a disconnected watcher
-FENCED_S = 365 * 24 * 3600  # by the monitors' clock, so a short period could expire immediately
+# How long a fenced client stays blocklisted. The expiry is checked against the monitors' clock, so
+# a short period could end immediately.
+FENCED_S = 365 * 24 * 3600
 
 fenced: set[str] = set()
 """The addresses of the clients that this process has fenced. Their watches linger for a while."""
@@ -31,7 +33,7 @@ class Fenced(StorageError):
 
 
 def check(result: int, name: str) -> int:
-    """Like `calls.check`, but raises Fenced if that is the reason."""
+    """Like `calls.check`, but raise Fenced if the cluster has blocklisted this client."""
     if result == -errno.ESHUTDOWN:
         raise Fenced(StorageFault.GONE, f"{name}: the Ceph cluster has blocklisted this client")
     return check_result(result, name)
@@ -118,7 +120,8 @@ class SharedObject:
         try:
             if result == -errno.ENOENT:
                 return []
-            if result != -errno.ETIMEDOUT:  # a timeout only means that some did not respond
+            # A timeout only means that some watchers did not respond.
+            if result != -errno.ETIMEDOUT:
                 check(result, self.name)
             return _answers(ctypes.string_at(reply, length.value)) if reply else []
         finally:
@@ -189,7 +192,8 @@ class Watch:
         """Stop watching. Idempotent. Must not be called from `answer` or `on_error`."""
         if not self._handle:
             return
-        self._rados.rados_unwatch2(self._pool.handle, self._handle)  # fails if it has ended
+        # Ignore the result, because this call fails if the watch has already ended.
+        self._rados.rados_unwatch2(self._pool.handle, self._handle)
         self._handle = c_uint64()
         self._rados.rados_watch_flush(self._rados.rados_ioctx_get_cluster(self._pool.handle))
 

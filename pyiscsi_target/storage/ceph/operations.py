@@ -39,7 +39,8 @@ class Operations:
     def __init__(self, image: c_void_p) -> None:
         _, self._rbd = libraries()
         self._image = image
-        self._begun: dict[int, _Operation] = {}  # by the address of their completions
+        # The operations in flight, by the address of their librbd completion.
+        self._begun: dict[int, _Operation] = {}
         self._ended = (c_void_p * _BATCH)()
         self._fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -102,9 +103,10 @@ class Operations:
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
-        """Reject further operations, around a block that closes the image. Idempotent.
+        """Reject further operations, and close the eventfd after the block. Idempotent.
 
-        If the block fails, librbd may still use the file descriptor, so it stays open.
+        The block must close the image. If it fails, librbd may still use the eventfd, which
+        therefore stays open.
         """
         self._is_closed = True
         loop, self._loop = self._loop, None

@@ -7,7 +7,7 @@ from time import monotonic
 from typing import Any
 
 _VALID_S = 5.0  # all disks in a cluster share one cached report
-_OBJECT_BYTES = 4 << 20  # the default for images
+_OBJECT_BYTES = 4 << 20  # the default object size of RBD images
 
 
 class PoolSpace:

@@ -6,11 +6,14 @@ from ctypes import c_int, c_size_t, c_uint64, c_void_p
 from .calls import check, libraries
 
 _FAST_DIFF = 1 << 4  # RBD_FEATURE_FAST_DIFF: the image has a map of its objects
-_FAST_BYTES = 1 << 38  # scanned per call, which takes a tenth of a second
-_SLOW_BYTES = 1 << 30  # without the map, each object takes a request
-_QUICK_RANGES = 8  # `QUICK_EXTENTS`, which an older server that imports this module late lacks
-_QUICK_DIVISOR = 64  # a quick query scans only this fraction of those lengths
-_FULL = -1  # stops the iteration; librbd returns it
+_FAST_BYTES = 1 << 38  # the length that one call scans with the map, in a tenth of a second
+_SLOW_BYTES = 1 << 30  # the length without the map, when each object takes a request
+# This repeats `QUICK_EXTENTS`. Importing that would fail in an older server that first loads this
+# module after an upgrade.
+_QUICK_RANGES = 8
+# A query for at most `_QUICK_RANGES` ranges scans a length that is smaller by this factor.
+_QUICK_DIVISOR = 64
+_FULL = -1  # the callback returns this to stop the iteration, and librbd passes it on
 
 _OnRange = ctypes.CFUNCTYPE(c_int, c_uint64, c_size_t, c_int, c_void_p)
 

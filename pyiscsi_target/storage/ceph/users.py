@@ -24,7 +24,9 @@ from typing import ClassVar
 from .calls import check, libraries
 
 _TEXT_BYTES = 4096  # initial buffer size
-_NOT_MIRRORED = 2  # RBD_MIRROR_IMAGE_DISABLED; a mirror has other states while it is created
+# RBD_MIRROR_IMAGE_DISABLED. Every other state counts as mirrored, including that of a mirror that
+# is being created.
+_NOT_MIRRORED = 2
 
 
 class _Watcher(Structure):

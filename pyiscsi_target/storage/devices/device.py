@@ -56,7 +56,8 @@ class Device:
 
 def device_at(path: Path) -> Device | None:
     """Return the block device at `path`, or None if there is none in sysfs. Blocking."""
-    if sys.platform == "win32":  # its drives are block devices too, but have no number
+    # Windows drives are block devices too, but have no device number.
+    if sys.platform == "win32":
         return None
     try:
         status = path.stat()

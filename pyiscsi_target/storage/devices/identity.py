@@ -45,7 +45,7 @@ class DeviceIdentity:
     primary: str | None
     """The best ID, usually the WWN. None if the device has no persistent ID."""
     serials: tuple[str, ...] = ()
-    """Further IDs that no other device has, best first, for when the primary ID is not unique."""
+    """Further IDs that no other device has, best first. They matter if `primary` is not unique."""
 
     def __str__(self) -> str:
         if self.primary is None:
@@ -123,7 +123,10 @@ def _links(device: Device, directories: Sequence[str]) -> list[Path]:
 
 
 def _with_offset(disk_id: str, device: Device) -> str:
-    """Identify a partition by its offset: its number can change, and its UUID is disk content."""
+    """Return `disk_id`, followed by the start sector if the device is a partition.
+
+    The start identifies a partition, because its number can change and its UUID is disk content.
+    """
     return disk_id if device.disk is device else f"{disk_id}, from sector {device.read('start')}"
 
 

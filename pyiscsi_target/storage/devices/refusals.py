@@ -56,7 +56,10 @@ def _permission(path: Path, device: Device) -> str | None:
 
 
 def rule_for(device: Device, user: str) -> str | None:
-    """Return a udev rule that gives the device to `user`, or None without a persistent link."""
+    """Return a udev rule that makes `user` the device's owner.
+
+    Returns None if the device has no persistent link in /dev for the rule to match.
+    """
     link = persistent_link(device)
     if link is None:
         return None
@@ -69,6 +72,6 @@ def user_name() -> str:
     number = os.getuid()
     try:
         name = pwd.getpwuid(number).pw_name
-    except KeyError:  # as in a container
+    except KeyError:  # the user has no passwd entry, as in a container
         return str(number)
     return str(number) if _UNSAFE.search(name) else name

@@ -15,7 +15,8 @@ from ...linux.mount_table import mount_table, table_rows
 from .device import ROOT, Device
 from .identity import persistent_link
 
-_OWN_SYSTEM = re.compile(r"/|/usr|/var|/(boot|etc)(/.*)?")  # in a container, parts of /etc
+# The mount points of the server's operating system. In a container, files in /etc are mount points.
+_OWN_SYSTEM = re.compile(r"/|/usr|/var|/(boot|etc)(/.*)?")
 _SERVE_ANOTHER = "the server's operating system runs from it, so choose another device"
 _FIRST_PART = re.compile(r"((?:[^-]|--)+)-(?!-)")  # the volume group in a device-mapper name
 
@@ -52,7 +53,8 @@ def uses_of(device: Device) -> list[Use]:
     found += _uses(device, device)
     if device.disk is not device:
         found += _uses(device.disk, device)
-    own = [use for use in found if use.advice == _SERVE_ANOTHER]  # never advise unmounting these
+    # If the operating system runs from the device, report only that, and never advise unmounting.
+    own = [use for use in found if use.advice == _SERVE_ANOTHER]
     return own[:1] or list(dict.fromkeys(found))
 
 
@@ -94,7 +96,8 @@ def _stacked_use(served: Device, holder: Device) -> Use:
 
 def _hide_from_lvm(served: Device) -> str:
     """Return instructions that keep LVM from activating the volumes on a device again."""
-    if (ROOT / "etc/lvm/devices/system.devices").exists():  # then LVM ignores its filters
+    # If this file exists, LVM ignores its filters.
+    if (ROOT / "etc/lvm/devices/system.devices").exists():
         return shlex.join(["lvmdevices", "--deldev", str(served.node)])
     pattern = re.sub(r"[^\w/:=@-]", ".", str(persistent_link(served) or served.node))
     return f'add "r|^{pattern}$|" to global_filter in /etc/lvm/lvm.conf'
@@ -103,7 +106,7 @@ def _hide_from_lvm(served: Device) -> str:
 def _mounted_at(device: Device) -> Iterator[str]:
     number = device.read("dev")
     for mount in mount_table(ROOT):
-        # btrfs reports an anonymous device number.
+        # Also compare the mount's source, because btrfs reports an anonymous device number.
         if mount.device_number == number or _is_node_of(mount.source, device):
             yield mount.point
 

@@ -46,7 +46,8 @@ def _scan() -> list[_Writer]:
     """Return all writable loop devices and swap files."""
     blocks = ROOT / "sys/block"
     names = os.listdir(blocks) if blocks.is_dir() else []
-    # A snapshot scans several times for each disk, and only attached devices have this directory.
+    # Only attached loop devices have a `loop` directory. Skip other devices cheaply, because a
+    # snapshot runs this scan several times for each disk.
     attached = [name for name in sorted(names) if os.access(f"{blocks}/{name}/loop", os.F_OK)]
     loops = [Device(blocks / name) for name in attached]
     written = [(loop.read("loop/backing_file"), loop) for loop in loops if loop.read("ro") == "0"]
@@ -63,7 +64,10 @@ def _uses_of(image: Path, writers: list[_Writer]) -> Use | None:
 
 
 def _is_same(path: str, image: Path) -> bool:
-    """Return whether the kernel's `path` is the image, which a container may mount elsewhere."""
+    """Return whether a path that the kernel reports refers to the image.
+
+    In a container, the same file may be mounted at another path.
+    """
     candidates = [path]
     if not os.path.lexists(path):
         candidates += [
