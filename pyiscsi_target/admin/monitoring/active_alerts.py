@@ -14,7 +14,7 @@ from .alerts.secrets import SecretAlerts
 from .notifier import Notifier
 
 Source = Callable[[str], Iterable[Alert]]
-"""Returns current alerts, given the config file for the commands that they suggest.
+"""Returns current alerts. Its argument is the config file to use in suggested commands.
 
 It is called on the event loop at least once per second, so it must not block.
 """

@@ -1,4 +1,4 @@
-"""The process that sends one notification with Apprise, which no other process imports.
+"""The process that sends one notification with Apprise. No other process imports Apprise.
 
 It reads a JSON object with a `url`, its `format`, and the `messages` by target. A target is one of
 the URL's mailboxes, topics or chats, and "" stands for all others. Without messages, the URL is
@@ -24,7 +24,7 @@ from .delivery_errors import RESPONSE_S, Diagnosis
 Message = Mapping[str, str]  # title, body, type and link
 
 _INVALID = "the URL is incomplete or invalid for this service"
-_DISCORD_LENGTH = 1900  # of 2000, less the link
+_DISCORD_LENGTH = 1900  # Discord's limit of 2000 characters, less room for the link
 _TEXT, _MARKDOWN = apprise.NotifyFormat.TEXT, apprise.NotifyFormat.MARKDOWN
 # A payload extra of Apprise's JSON service removes a key if it is empty, or else renames it.
 _ONLY_MESSAGE = dict.fromkeys(("version", "title", "type", "attachments"), "")
@@ -40,11 +40,13 @@ def _instantiate(url: str, format: str, path: str | None) -> Any:
         service = apprise.Apprise.instantiate(_with_placeholders(url), asset)
     if _is_rejected(service):
         return None
-    service.overflow_mode = apprise.OverflowMode.SPLIT  # or a long message would always fail
+    # Split long messages, which would otherwise always fail.
+    service.overflow_mode = apprise.OverflowMode.SPLIT
     service.socket_connect_timeout, service.socket_read_timeout = 15.0, RESPONSE_S
-    service.wrap = True  # or Teams shows only one line
+    service.wrap = True  # otherwise, Teams shows only one line
     if url.startswith("json"):
-        parts = service.parse_url(url)  # its own attributes have been decoded a second time
+        # Parse the URL again, because Apprise has decoded the service's attributes twice.
+        parts = service.parse_url(url)
         service.params, service.headers = parts["qsd-"], parts["qsd+"]
         service.payload_extras = parts["qsd:"]
         if path is not None:
@@ -65,7 +67,10 @@ def _is_rejected(service: Any) -> bool:
 
 
 def _with_placeholders(url: str) -> str:
-    """Replace the addresses that `_use_exact_addresses` restores, as Apprise rejects iscsi@hv01."""
+    """Replace a mail URL's addresses with placeholders, because Apprise rejects iscsi@hv01.
+
+    `_use_exact_addresses` puts the real addresses back.
+    """
     address, _, query = url.partition("?")
     has_path = "/" in address.partition("://")[2]
     pairs = []
@@ -80,7 +85,10 @@ def _with_placeholders(url: str) -> str:
 
 
 def _use_exact_addresses(service: Any, parts: Mapping[str, Any]) -> None:
-    """Apprise silently drops root@nas, and takes o'neil@example.com for neil@example.com."""
+    """Set the sender and the recipients exactly as the URL has them.
+
+    Apprise silently drops root@nas, and takes o'neil@example.com for neil@example.com.
+    """
     sender, recipients = parts["qsd"].get("from", ""), parts["qsd"].get("to", "").split(",")
     if PLAIN_ADDRESS.fullmatch(sender) and service.from_addr[1] != sender:
         service.from_addr = (False, sender)
@@ -89,8 +97,10 @@ def _use_exact_addresses(service: Any, parts: Mapping[str, Any]) -> None:
 
 
 def _targets(service: Any) -> tuple[str | None, dict[str, Any]]:
-    """Return the attribute that lists the service's targets, and those by name."""
-    if hasattr(service, "bcc"):  # Apprise would send these a copy for each other recipient
+    """Return the name of the attribute that lists a service's targets, and the targets by name."""
+    if hasattr(service, "bcc"):
+        # Turn CC and BCC addresses into targets. Otherwise, Apprise would send them one copy for
+        # each other recipient.
         known = {address for _, address in service.targets}
         service.targets += [
             (False, copied_to) for copied_to in sorted({*service.cc, *service.bcc} - known)
@@ -118,7 +128,8 @@ def _render(format: str, message: Message) -> tuple[str, str]:
     elif format == "discord":
         body = _escape_markdown(body)
         body = body if len(body) <= _DISCORD_LENGTH else f"{body[: _DISCORD_LENGTH - 3]}..."
-    elif format == "teams":  # Apprise never escapes the title, and older versions nothing
+    elif format == "teams":
+        # Apprise never escapes the title, and its older versions do not escape the body either.
         title, body = _escape_markdown(title), _escape_markdown(body)
     return title, f"{body}\n\n{link}" if link else body
 
@@ -126,7 +137,10 @@ def _render(format: str, message: Message) -> tuple[str, str]:
 def send(
     url: str, messages: Mapping[str, Message], format: str = "", path: str | None = None
 ) -> Iterator[dict[str, str]]:
-    """Send each target its message. Yield the failures so far; a pending one has no reason."""
+    """Send each target its message, and yield the failures before each one and at the end.
+
+    A target that has not been tried yet counts as a failure with an empty reason.
+    """
     diagnosis = Diagnosis()
     service, sender = _instantiate(url, format, path), apprise.Apprise()
     if service is None or not sender.add(service) or getattr(service, "topics", None) == []:

@@ -26,15 +26,16 @@ from ...config.tables.notifications import Recipient
 from ...util.long_lists import abbreviated
 from ...util.printable import one_line
 
-TIMEOUT_S = 60.0  # for a process
+TIMEOUT_S = 60.0  # for a delivery process to finish
 ENTRIES_MAX = 20  # per notification
 _SUBJECT_LENGTH = 120
-_OUTPUT_LENGTH = 500  # that is shown
-_OUTPUT_BYTES = 1 << 16  # that is kept
+_OUTPUT_LENGTH = 500  # characters of a program's output that are shown
+_OUTPUT_BYTES = 1 << 16  # bytes of a program's output that are kept
 _OUTPUT_GRACE_S = 1.0  # after the program exits; a background child may keep its pipe open
 _DOMAIN = re.compile(r"[\w-]+(\.[\w-]+)*")
 
-ALL = ""  # among the targets of a recipient: all that are not listed separately
+# The key for all of a recipient's mailboxes or chats that are not listed separately.
+ALL = ""
 
 
 class Severity(IntEnum):
@@ -60,7 +61,7 @@ class Delivery:
     """Runs the processes. The methods that send block, and several may run at the same time."""
 
     def __init__(self) -> None:
-        self.web_url: Callable[[], str | None] = lambda: None  # without a token
+        self.web_url: Callable[[], str | None] = lambda: None  # the web UI's URL, without a token
         self._processes: set[subprocess.Popen[bytes]] = set()
 
     def kill(self) -> None:
@@ -80,16 +81,17 @@ class Delivery:
     def to_recipient(
         self, recipient: Recipient, entries: Mapping[str, Sequence[Entry]]
     ) -> dict[str, str]:
-        """Send each target its entries, or without any only check the URL.
+        """Send each target its entries. If there are none, only check the URL.
 
-        Return the targets that have not received theirs, and why.
+        Return the targets that have not received their entries, and why.
         """
         messages = {
             target: _message(target_entries, self.web_url())
             for target, target_entries in entries.items()
         }
         request = {"url": recipient.url, "path": recipient.path}
-        if recipient.service.schemes != ("slack",):  # Apprise formats those for Slack itself
+        # Apprise formats the messages for slack:// URLs itself.
+        if recipient.service.schemes != ("slack",):
             request["format"] = recipient.service.key
         # -P: do not import from the current directory. The Windows service runs with -I.
         python = sys.executable, "-I" if sys.flags.isolated else "-P"
@@ -98,7 +100,7 @@ class Delivery:
         status, output, failure = self._run(command, data, {}, subprocess.DEVNULL)
         why = failure or f"the process exited with status {status}; check that Apprise is installed"
         for line in reversed(output.splitlines()):
-            with suppress(ValueError):  # it may have been killed in the middle of the line
+            with suppress(ValueError):  # the process may have been killed in mid-line
                 return {target: reason or why for target, reason in json.loads(line).items()}
         return {ALL: why}
 
@@ -160,7 +162,8 @@ def _decode(output: bytes) -> str:
 def _communicate(process: subprocess.Popen[bytes], data: bytes, output: bytearray) -> None:
     """Write the program's input, then collect the end of its output until the pipe closes.
 
-    Background children inherit the pipe. It stays open for them, or they would get SIGPIPE.
+    Background children inherit the pipe. It is kept open for them, because they would otherwise get
+    SIGPIPE.
     """
     assert process.stdin is not None
     assert process.stdout is not None

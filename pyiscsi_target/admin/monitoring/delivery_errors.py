@@ -17,7 +17,9 @@ from typing import Any
 
 import requests
 
-RESPONSE_S = 55.0  # a service that is given up on may still deliver, and the retry is a duplicate
+# How long to wait for a response. This is generous, because a service may still deliver the message
+# after a timeout, and the retry would then be a duplicate.
+RESPONSE_S = 55.0
 
 _UNKNOWN = "the service did not accept the message"
 _NO_GREETING = (
@@ -58,7 +60,7 @@ class Diagnosis(logging.Handler):
         self.reset()
 
     def reset(self) -> None:
-        """Begin with the next target."""
+        """Forget the last failure, before sending to the next target."""
         self._found: str | None = None
         self._was_reached = False
 

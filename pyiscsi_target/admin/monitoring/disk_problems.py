@@ -1,6 +1,7 @@
-"""What the web process of an earlier release imports from here when it denies an initiator.
+"""Keeps `held_by_denied` importable for the web process of an earlier release.
 
-Such a process keeps running after the package has been upgraded.
+That process keeps running after the package has been upgraded, and imports this module when it
+denies an initiator.
 """
 
 from .alerts.reservations import held_by_denied

@@ -34,7 +34,9 @@ COLLECT_S = 5.0  # alerts within this time share a notification
 INTERVAL_S = 60.0  # minimum time between two notifications
 RETRY_MAX_S = 3600.0
 KEPT_MAX = 1000  # alerts that wait for the next notification
-_NOTE_S = 5.0  # for the state directory, whose failure may be what the alert is about
+# The timeout for saving `last_run`, because the state directory's failure may be what the alert is
+# about.
+_NOTE_S = 5.0
 _FAILED = "notification_failed"
 _PROGRAM = ""  # the name of `on_problem` among the recipients
 
@@ -42,7 +44,7 @@ _log = logging.getLogger(__name__)
 
 
 class LastDelivery(NamedTuple):
-    """The latest message or test that a notification was given."""
+    """The time and the error of the latest message or test sent to a notification."""
 
     time: str
     error: str | None
@@ -91,7 +93,8 @@ def _entry_of(alert: Alert, names: Mapping[str, str]) -> Entry:
     text = one_line(shorten(f"{alert.level.capitalize()}: {alert.text} {alert.remedy}", names))
     if alert.command:
         text += f"\n  {one_line(str(alert.command))}"
-    # Webhooks recognize a problem of the server by the type `failure`, whatever its level.
+    # Webhooks rely on the type `failure` to recognize a problem of the server, so even an alert of
+    # level "warning" gets that type unless it is advisory.
     if KINDS[alert.kind].is_advisory:
         return Entry(text, Severity.WARNING)
     return Entry(text, Severity.FAILURE)
@@ -116,12 +119,13 @@ class Notifier:
         self.short_names: Callable[[set[str]], Mapping[str, str]] = lambda names: {}
         """Returns the short names of these initiators, and of all that the web UI shows."""
         self.dismissed: set[tuple[str, str | None]] = set()
-        """The kinds and subjects of alerts that were just dismissed, and so are not resolved."""
+        """The kinds and subjects of just dismissed alerts, which are not reported as resolved."""
         self._queue = _Queue()
         self._pending = asyncio.Event()
         self._backlogs: dict[str, _Backlog] = {}  # by recipient
         self._backoff_s: float | None = None
-        self._notifications = config().notifications  # to which `last_deliveries` refer
+        # The notification settings to which `last_deliveries` refer.
+        self._notifications = config().notifications
 
     def add(self, begun: Iterable[Alert], ended: Iterable[Alert], events: Iterable[Event]) -> None:
         """Queue alerts that began or ended, and the failovers among the new log `events`."""
@@ -272,7 +276,8 @@ class Notifier:
         if name == _PROGRAM:
             program = config.server.on_problem
             status, output = await self._run_program(entries[ALL])
-            # A command line that is written as one string may contain a webhook URL.
+            # Show only the first word, because a command line in one string may contain a webhook
+            # URL.
             failure = f"{program[0].partition(' ')[0]}: {output or f'exit status {status}'}"
             return {ALL: failure} if status else {}
         notification = config.notifications.get(name)

@@ -30,10 +30,10 @@ class _Group(Enum):
     SESSIONS = auto()  # what logged-in initiators do, where the order of repeats matters
     SERVER = auto()
     FAILOVERS = auto()
-    JOBS = auto()  # their routine work, but not their failures
+    JOBS = auto()  # the routine work of jobs, but not their failures
 
 
-# Events that `_group_of` cannot tell by their fields
+# Events whose group `_group_of` cannot derive from their fields
 _GROUPS = {
     "accept_failed": _Group.ANONYMOUS,
     "backup_job_started": _Group.JOBS,
@@ -49,9 +49,10 @@ _GROUPS = {
     "password_set": _Group.SERVER,
     "signed_in": _Group.SERVER,
 }
-_VARYING = {"time", "peer", "isid", "tsih", "left_out", "last_activity"}  # between repeats
-_VARYING |= {"number", "count", "first_time"}  # which a restored event already has
-# Logged at every start, and of no interest after the next one
+# The fields that may differ between the repeats of an event.
+_VARYING = {"time", "peer", "isid", "tsih", "left_out", "last_activity"}
+_VARYING |= {"number", "count", "first_time"}  # a restored event already has these
+# Events that are logged at every start, and are of no interest after the next start
 _OF_THIS_RUN = {"listening", "web", "metrics", "certificate", "config_warning"}
 
 
@@ -79,7 +80,8 @@ class RecentEvents(logging.Handler):
     def restore(self, events: Iterable[Event]) -> None:
         """Insert the events of earlier runs, with their numbers. Call this before any are read.
 
-        Recent ones merge with their repeats, so that a crash loop does not displace its own cause.
+        Recent events merge with their repeats, so that a crash loop does not displace its own
+        cause.
         """
         self.acquire()
         try:
@@ -104,7 +106,8 @@ class RecentEvents(logging.Handler):
         key = _identity(event) if can_repeat and merges else number
         if group is not _Group.ANONYMOUS and name not in _OF_THIS_RUN:
             self.last_important = number
-        if name == "validation" and merges:  # its result replaces its start
+        # A validation's result replaces the event of its start.
+        if name == "validation" and merges:
             retained.pop(key := ("validation", event.get("run")), None)
         if (earlier := retained.pop(key, None)) is not None:
             event["count"] = int(earlier.get("count") or 1) + 1
@@ -155,7 +158,7 @@ class RecentEvents(logging.Handler):
         return {"events": self.later_than(request.after)}
 
     async def answer_record(self, request: RecordEventRequest) -> Json:
-        """Retain an event of another process, and log it unless that process has."""
+        """Retain an event of another process, and log it unless that process has done so."""
         if request.is_logged:
             fields = {"event_fields": request.fields}
             level = {"levelno": request.level, "levelname": logging.getLevelName(request.level)}

@@ -36,7 +36,7 @@ PATHS_FILE = "history-paths.gz"
 EVENTS_S = 2.0  # between two saves
 GRAPHS_S = 120.0
 RETRY_S = 60.0  # after a failed save
-WAIT_S = 5.0  # for the state directory, at a stop
+WAIT_S = 5.0  # how long a stop waits for the history to be saved
 FAILOVERS_MAX = 200
 
 T = TypeVar("T")
@@ -52,7 +52,8 @@ def _parse(records: Iterable[Any]) -> tuple[list[Event], _Failovers, dict[str, L
     deliveries = {}
     for kind, value in records:
         if kind == "event":
-            datetime.fromisoformat(value["time"])  # these three are relied on
+            # Validate the time, event name, level and number, because other code relies on them.
+            datetime.fromisoformat(value["time"])
             names = {"event": str(value["event"]), "level": str(value["level"])}
             events.append({**value, **names, "number": int(value["number"])})
         elif kind == "failover":
@@ -76,14 +77,21 @@ def _parse(records: Iterable[Any]) -> tuple[list[Event], _Failovers, dict[str, L
 
 
 def _with_beginning(failover: Failover, began_s: float) -> Failover:
-    """Add `began_s`, and the basis that the release without "failover_basis" derived from it."""
+    """Return a failover with `began_s`, and with `interrupts_writes` derived from it.
+
+    One release stored no "failover_basis" record, and derived the value in this way.
+    """
     first = failover.steps[0]
     interrupts_writes = first.type is StepType.LAST_WRITE and began_s - first.time_s <= BUSY_S
     return replace(failover, began_s=began_s, interrupts_writes=interrupts_writes)
 
 
 def _failover_records(failovers: _Failovers) -> Iterator[object]:
-    """Encode failovers. Earlier releases reject a longer record, but skip an unknown one."""
+    """Encode failovers for the history file.
+
+    Newer fields get their own records, because earlier releases reject a record that is longer than
+    they expect, but skip one of an unknown kind.
+    """
     for (disk, _), failover in failovers.items():
         steps = [(step.time_s, step.type, step.initiator) for step in failover.steps]
         yield "failover", (disk, failover.old, failover.new, steps)
@@ -106,7 +114,7 @@ class _File:
     """Returns a value that changes with the content."""
     snapshot: Callable[[], Iterable[object]]
     """Returns the records. The event loop calls it, and a thread iterates over the result."""
-    saved: object = None  # the version
+    saved: object = None  # the `version` that was last saved
     due_s: float = 0.0
     is_failing: bool = False
     lock: Lock = field(default_factory=Lock)  # a cancelled save continues in its thread

@@ -154,7 +154,7 @@ class _Samples:
         self._before, self._read_at_s = counters, now_s
 
     def all(self, counters: Mapping[str, _Counters], now_s: float, time_s: float) -> list[_Sample]:
-        """Return the samples, and one for the step that has begun."""
+        """Return the samples, plus a partial one for the current step."""
         has_begun = counters is not self._before and now_s > self._read_at_s
         return [*self._kept, *([self._sample(counters, now_s, time_s)] if has_begun else [])]
 
@@ -169,7 +169,8 @@ class _Samples:
         return _Sample(round(time_s, 3), tuple(busy), values)
 
     def append(self, sample: _Sample) -> None:
-        if self._kept and self._kept[-1].disks == sample.disks:  # share one tuple among many
+        # To save memory, consecutive samples share one tuple of disk names.
+        if self._kept and self._kept[-1].disks == sample.disks:
             sample = _Sample(sample.time_s, self._kept[-1].disks, sample.values)
         self._kept.append(sample)
         self._values += len(sample.disks)

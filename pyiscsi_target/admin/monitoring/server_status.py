@@ -102,10 +102,10 @@ class ServerStatus:
         self._alert_log = AlertLog(self._is_off)
         self._redundancy = redundancy
         self._aliases: dict[str, str] = {}  # including those of disconnected initiators
-        self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start
-        self._last_event = (
-            events.last_restored
-        )  # the number of the last event passed to the notifier
+        # The placeholder initiator names that have not logged in since the start.
+        self._unused_placeholders = PLACEHOLDERS
+        # The number of the last event that was passed to the notifier.
+        self._last_event = events.last_restored
         self.web: str | None = None  # the URL of the web UI
         self.allows_faults = False
         is_file = config_file is not None and not is_pipe(config_file)
@@ -114,7 +114,8 @@ class ServerStatus:
         self._started_s = time.time()
         self._name = socket.gethostname()
         self._loop = asyncio.get_running_loop()
-        initiators.update([], self._loop.time())  # a session may drop before `measure`
+        # Initialize the trackers now, because a session may drop before the first `measure`.
+        initiators.update([], self._loop.time())
         self.loop_lag = Durations(FINE_DURATIONS_S)
         self.samples = history.samples
         alerts.notifier.delivery.web_url = lambda: self.web
@@ -352,7 +353,7 @@ class ServerStatus:
 
     def _missing(self, connected: set[str]) -> list[str]:
         if self._gateway is not None and not self._gateway.is_active:
-            return []  # they are connected to the other gateway
+            return []  # the initiators are connected to the other gateway
         config, offline = self._running.config, self._running.offline
         named = {
             rule.name
@@ -361,7 +362,8 @@ class ServerStatus:
             for rule in target.initiators
             if rule.name is not None and not is_pattern(rule.name)
         }
-        if connected - PLACEHOLDERS or named - PLACEHOLDERS:  # the real nodes have other names
+        # If the real nodes have other names, unused placeholders do not count as missing.
+        if connected - PLACEHOLDERS or named - PLACEHOLDERS:
             named -= self._unused_placeholders
         registered = {
             device_name(port)

@@ -27,9 +27,12 @@ from .decoding import describe_record
 
 TRACES_MAX = 4
 QUEUE_LENGTH = 10_000
-ROUTINE_QUEUE_LENGTH = 5_000  # reads and writes leave room for the command that explains them
+# Successful reads and writes may fill only this much of the queue, so that there is room for the
+# other commands, which explain them.
+ROUTINE_QUEUE_LENGTH = 5_000
 BATCH_LENGTH = 32  # about half a millisecond of decoding
-PAUSE_FACTOR = 9  # after a batch, so that a trace uses at most a tenth of the time
+# Pause this many times as long as a batch took, so that a trace uses at most a tenth of the time.
+PAUSE_FACTOR = 9
 PAUSE_MAX_S = 0.1  # a batch also seems long if the process was suspended during it
 
 

@@ -32,60 +32,67 @@ class Kind:
     settles_s: float = 0.0  # how long the alert must be present, or absent, before that is logged
     spreads: bool = False  # one cause can affect many disks, which `summary` merges
     former_names: tuple[str, ...] = ()  # also exported as metrics, because alert rules match them
-    worsens_to: str | None = None  # if that kind takes its place, the alert is not resolved
+    # The kind that this alert can turn into. If it does, the alert is not reported as resolved.
+    worsens_to: str | None = None
     is_advisory: bool = False
     """Nothing is wrong with the server now, so `problems` and `pyiscsi_problems` omit the kind.
 
-    Scripts and alert rules treat everything in those as a failure.
+    Scripts and alert rules treat everything in those two as a failure.
     """
 
 
-# fmt: off
-# Alerts of the same level are shown in this order.
+# Alerts of the same level are shown in this order. The comments name the log events that `begins`
+# and `ends` refer to, unless those have the kind's name.
 KINDS: dict[str, Kind] = {
-    "disk_not_ready":    Kind(CRITICAL, begins=True, ends=True, spreads=True),  # and disk_back
-    "reservations_lost": Kind(CRITICAL, begins=True, ends=True),  # and lost_reservations_cleared
-    "identity_lost":     Kind(CRITICAL, spreads=True),
-    "disk_hangs":        Kind(CRITICAL, begins=True, ends=True, spreads=True),  # and disk_answers
-    "disk_errors":       Kind(CRITICAL, begins=True, spreads=True),  # disk_error
-    "disk_file_lost":    Kind(CRITICAL, begins=True),
-    "image_harmed":      Kind(CRITICAL, begins=True),
-    "local_writer":      Kind(CRITICAL, former_names=("used_here",)),
-    "two_writers":       Kind(CRITICAL, begins=True),
+    # This alert ends with the event disk_back.
+    "disk_not_ready": Kind(CRITICAL, begins=True, ends=True, spreads=True),
+    # This alert ends with the event lost_reservations_cleared.
+    "reservations_lost": Kind(CRITICAL, begins=True, ends=True),
+    "identity_lost": Kind(CRITICAL, spreads=True),
+    # This alert ends with the event disk_answers.
+    "disk_hangs": Kind(CRITICAL, begins=True, ends=True, spreads=True),
+    "disk_errors": Kind(CRITICAL, begins=True, spreads=True),  # event: disk_error
+    "disk_file_lost": Kind(CRITICAL, begins=True),
+    "image_harmed": Kind(CRITICAL, begins=True),
+    "local_writer": Kind(CRITICAL, former_names=("used_here",)),
+    "two_writers": Kind(CRITICAL, begins=True),
     "identities_copied": Kind(CRITICAL, begins=True),
-    "writes_lost":       Kind(CRITICAL),
-    "ceph_silent":       Kind(CRITICAL, begins=True, ends=True),  # waiting_for_ceph, ceph_answers
+    "writes_lost": Kind(CRITICAL),
+    # This alert begins with the event waiting_for_ceph, and ends with ceph_answers.
+    "ceph_silent": Kind(CRITICAL, begins=True, ends=True),
     "secret_unavailable": Kind(CRITICAL),
-    "portal_missing":    Kind(WARNING, begins=True, ends=True),  # and listening
-    "port_contested":    Kind(WARNING),
-    "gateways_differ":   Kind(WARNING, begins=True),  # config_differs
-    "gateway_silent":    Kind(WARNING, settles_s=TRANSIENT_S),
-    "gateway_cut_off":   Kind(CRITICAL),
-    "disk_full":         Kind(CRITICAL, spreads=True),
-    "disk_nearly_full":  Kind(WARNING, settles_s=TRANSIENT_S, spreads=True, worsens_to="disk_full"),
-    "state_not_saved":   Kind(CRITICAL, begins=True),  # see `logged`
-    "control_unavailable": Kind(WARNING, begins=True),  # no_control_socket
-    "no_volume":         Kind(WARNING, is_advisory=True),
-    "disk_recreated":    Kind(WARNING, is_advisory=True),
-    "redundancy_lost":   Kind(WARNING, is_advisory=True),
-    "unclean_stop":      Kind(WARNING, begins=True, ends=True, is_advisory=True),  # request_done
-    "backup_failed":     Kind(WARNING),
+    "portal_missing": Kind(WARNING, begins=True, ends=True),  # ends with the event listening
+    "port_contested": Kind(WARNING),
+    "gateways_differ": Kind(WARNING, begins=True),  # event: config_differs
+    "gateway_silent": Kind(WARNING, settles_s=TRANSIENT_S),
+    "gateway_cut_off": Kind(CRITICAL),
+    "disk_full": Kind(CRITICAL, spreads=True),
+    "disk_nearly_full": Kind(WARNING, settles_s=TRANSIENT_S, spreads=True, worsens_to="disk_full"),
+    "state_not_saved": Kind(CRITICAL, begins=True),  # its events are listed in `logged`
+    "control_unavailable": Kind(WARNING, begins=True),  # event: no_control_socket
+    "no_volume": Kind(WARNING, is_advisory=True),
+    "disk_recreated": Kind(WARNING, is_advisory=True),
+    "redundancy_lost": Kind(WARNING, is_advisory=True),
+    # Dismissing this alert logs the event request_done.
+    "unclean_stop": Kind(WARNING, begins=True, ends=True, is_advisory=True),
+    "backup_failed": Kind(WARNING),
     "backup_destination_changed": Kind(WARNING),
-    "backup_denied":     Kind(WARNING),
-    "backup_late":       Kind(WARNING),
+    "backup_denied": Kind(WARNING),
+    "backup_late": Kind(WARNING),
     "snapshot_job_failed": Kind(WARNING),
     "time_zone_unknown": Kind(WARNING),
-    "restart_required":  Kind(WARNING),
-    "notification_failed": Kind(WARNING, begins=True),  # not_told
-    "web_unavailable":   Kind(WARNING, begins=True),  # no_web, web_ended or sign_in_error
+    "restart_required": Kind(WARNING),
+    "notification_failed": Kind(WARNING, begins=True),  # event: not_told
+    "web_unavailable": Kind(WARNING, begins=True),  # events: no_web, web_ended, sign_in_error
     "certificate_invalid": Kind(WARNING),
     "certificate_expiring": Kind(WARNING),
-    "name_shared":       Kind(CRITICAL),
-    "host_unsteady":     Kind(WARNING),
+    "name_shared": Kind(CRITICAL),
+    "host_unsteady": Kind(WARNING),
     "registration_left": Kind(CRITICAL, begins=True, spreads=True),
-    "holder_gone":       Kind(CRITICAL, settles_s=TRANSIENT_S, spreads=True),  # may be a reboot
-    "holder_removed":    Kind(CRITICAL, spreads=True),
-    "initiator_refused": Kind(WARNING, begins=True, ends=True),  # login_denied; login
+    # The holder may only be rebooting, so this alert is logged after a delay.
+    "holder_gone": Kind(CRITICAL, settles_s=TRANSIENT_S, spreads=True),
+    "holder_removed": Kind(CRITICAL, spreads=True),
+    "initiator_refused": Kind(WARNING, begins=True, ends=True),  # events: login_denied, login
 }
 # fmt: on
 
@@ -102,15 +109,15 @@ class Alert:
     initiator: str | None = None
     port: str | None = None  # the initiator port of a stale registration
     harm: str | None = None  # a short phrase: why the disk is unusable or its data is at risk
-    address: str | None = None  # of the initiator
-    target: str | None = None  # of a denied login
-    destination: str | None = None  # of backups
+    address: str | None = None  # the initiator's address
+    target: str | None = None  # the target of a denied login
+    destination: str | None = None  # a backup destination
     needs_password: bool = False  # the login was denied because it offered no CHAP secret
     cause: str | None = None  # separates alerts that have the same kind and remedy
     others: Sequence[Remedy] = ()  # alternatives, and actions that need the operator's input
     extent: int = 1  # how much has failed; the alert is reported again if this grows
     is_harmless: bool = False  # nothing is harmed now, so it is a warning whatever its kind
-    settles_s: float = 0.0  # delays its report, because better advice is about to be found
+    settles_s: float = 0.0  # delays its report while better advice is being searched for
     ended_because: str | None = None  # why it has ended, if it was not resolved
 
     @property
@@ -153,7 +160,8 @@ def summary(alerts: Iterable[Alert]) -> list[Alert]:
     entries: dict[object, list[Alert]] = {}
     for alert in alerts:
         key: object = id(alert)
-        if alert.kind == "initiator_refused":  # discovery and logins, over any number of paths
+        # Merge an initiator's denied discoveries and logins, over all of its paths.
+        if alert.kind == "initiator_refused":
             key = alert.kind, alert.initiator
         elif KINDS[alert.kind].spreads:
             subject = alert.kind, alert.initiator, alert.port
@@ -167,7 +175,8 @@ def _merged(same: list[Alert]) -> Alert:
     first, *others = same
     if not others:
         return first
-    if first.disk is None:  # denied logins: the latest one, preferably at a known target
+    if first.disk is None:
+        # These are denied logins. Show the latest one, preferably one at a known target.
         return max(reversed(same), key=lambda alert: alert.target is not None)
     names = abbreviated((f'"{other.disk}"' for other in others), NAMES_SHOWN)
     text = f"{first.text} Also affected: {', '.join(names)}."

@@ -21,7 +21,7 @@ class CertificateAlerts:
         self._finding: Finding | None = None
 
     async def run(self) -> None:
-        """Check until cancelled. Without a certificate of the user's, return immediately."""
+        """Check until cancelled. Return immediately unless the user has set a certificate."""
         if self._server.web is not None and self._server.web_certificate is not None:
             await periodically(self._check, CHECK_S, immediately=True)
 

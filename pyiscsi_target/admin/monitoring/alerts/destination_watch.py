@@ -1,4 +1,4 @@
-"""Reads the backup destinations for denied access, or the return of a drive."""
+"""Checks the backup destinations for denied access, and for a usual drive that has returned."""
 
 import asyncio
 import os
@@ -25,14 +25,14 @@ from .alert import Alert
 from .last_backups import DriveFound, LastBackups
 from .lost_disks import LostDisks
 
-RETURN_CHECK_S = 60.0  # only while a destination is on an unexpected drive
-ACCESS_CHECK_S = 5.0  # only while access to a destination is denied
+RETURN_CHECK_S = 60.0  # between checks while a destination is on an unexpected drive
+ACCESS_CHECK_S = 5.0  # between checks while access to a destination is denied
 
 _SYSTEM_DIRECTORIES = ("lost+found", "System Volume Information")
 
 
 class DestinationWatch:
-    """Checks after the start and after changes, so that idle backup drives can stay asleep."""
+    """Checks the destinations only at the start and after changes, so that drives can sleep."""
 
     def __init__(self, config: Callable[[], Config], lost_disks: LostDisks) -> None:
         self._config = config
@@ -116,7 +116,10 @@ def _why_denied(folder: Path) -> str | None:
 
 
 def _chown(folder: Path) -> str | None:
-    """Return the command that gives a directory to the server, unless that is in a container."""
+    """Return the command that makes the server's user the owner of a directory, or None.
+
+    There is none on Windows, in a container, or for a general-purpose directory.
+    """
     if sys.platform == "win32" or VOLUME in os.environ:
         return None
     if is_general_purpose(folder):  # most of what is in /mnt has nothing to do with the server

@@ -33,7 +33,7 @@ class _Shortage:
     """The state of a disk since its writes began to fail for lack of space."""
 
     limit_bytes: int | None
-    free_bytes: int  # the least that has been seen
+    free_bytes: int  # the lowest free space seen since then
 
 
 class DiskAlerts:
@@ -119,7 +119,8 @@ class DiskAlerts:
         text = f'The drive of disk "{disk.name}" was disconnected or unmounted.'
         if not disk.unit.read_only:
             text += " Writes that were not flushed may be lost."
-        text += (  # a notification is then the only advice that the operator gets
+        # This is part of the text, because a notification may then be the operator's only advice.
+        text += (
             " If state_dir was on that drive too, commands cannot reach the server, so follow"
             ' "A drive was disconnected" under Emergencies in the manual.'
         )
@@ -164,10 +165,10 @@ class DiskAlerts:
         yield Alert("disk_errors", f"{text}: {reason}.", remedy, action, disk=disk.name, harm=harm)
 
     def _failure_for_space(self, disk: ServedDisk) -> str | None:
-        """Return the error of a recent write that lacked space, unless the disk has gained some.
+        """Return the error of a recent write that lacked space, unless space has been freed since.
 
-        The free space alone does not tell, because an image grows by whole blocks, and because of
-        quotas.
+        The free space alone does not show whether writes fail, because an image grows by whole
+        blocks, and quotas may apply.
         """
         reason, time_s = disk.unit.monitor.last_out_of_space or (None, 0.0)
         if time.time() - time_s >= ERRORS_S:
@@ -192,7 +193,8 @@ class DiskAlerts:
         if failure is None and not _is_low_on_space(disk):
             return
         free_bytes = disk.available_bytes or 0
-        # `summary` merges the images of a directory, except those that need their own button.
+        # `summary` merges the alerts of all images in a directory. A disk with a `space_limit`
+        # stays separate, because it has its own button.
         remedy = f"Free up space {_space_source(disk)}."
         raises = self._remedy("Raise the limit", "change-disk", disk=disk.name, set=["space_limit"])
         alert = partial(Alert, disk=disk.name)
@@ -277,5 +279,5 @@ def _storage_of(disk: ServedDisk) -> str:
 
 
 def _without_file_name(reason: str, disk: ServedDisk) -> str:
-    """Return what a reason has in common with those of other disks in the same directory."""
+    """Replace the image's path in `reason` with its directory, so that alerts can be merged."""
     return reason if disk.path is None else reason.replace(str(disk.path), str(disk.path.parent))

@@ -7,9 +7,10 @@ logs in again.
 A host that changes its address also replaces its session, but the old address reappears once at
 most. An alert therefore requires `RETURNS_MIN` returns to an earlier address.
 
-Behind NAT, clones have the same address. They differ from one host in that the replaced session was
-still in use: a host gives up on a connection only after it has been silent for `PATH_TIMEOUT_S`.
-A host that notices a dropped link sooner looks the same, so the alert then mentions both causes.
+Behind NAT, clones have the same address. They can be told from a single host because the replaced
+session was still in use: a host gives up on a connection only after it has been silent for
+`PATH_TIMEOUT_S`. A host that notices a dropped link sooner looks the same, so the alert then
+mentions both causes.
 """
 
 from collections import deque
@@ -21,8 +22,10 @@ from ....server.transport.liveness import PATH_TIMEOUT_S
 from .flapping import IPXE_ISID
 
 RETURNS_MIN = 2  # from a to b, back to a, and back to b
-REPLACEMENTS_MIN = 4  # of a session that was in use, in different seconds
-WINDOW_S = 120.0  # for those changes; initiators reconnect within seconds
+# An alert needs this many replacements of a session that was in use, in different seconds.
+REPLACEMENTS_MIN = 4
+# The returns or replacements must fall within this time. Initiators reconnect within seconds.
+WINDOW_S = 120.0
 CHANGES_KEPT = 12  # per port: enough to detect several clones
 ABSENT_KEPT = 256  # ports without a session, which may be about to reconnect
 
@@ -35,7 +38,7 @@ class DuplicateNames:
         self._addresses: dict[SessionKey, list[tuple[float, str]]] = {}
         # The times and addresses of the last sessions that were replaced while in use
         self._replaced: dict[SessionKey, deque[tuple[float, str]]] = {}
-        self._now_s = 0.0  # of the last update
+        self._now_s = 0.0  # the time of the last update
 
     def update(self, sessions: Iterable[Session], now_s: float) -> None:
         """Record the address of each session. Called every second."""
@@ -57,7 +60,7 @@ class DuplicateNames:
         if session.silent_s >= PATH_TIMEOUT_S:
             return
         if session.login_result.isid.startswith(IPXE_ISID):
-            return  # it abandons its session at every boot
+            return  # iPXE abandons its session at every boot
         recent = self._replaced.pop(session.key, None) or deque(maxlen=REPLACEMENTS_MIN)
         # Clones keep replacing each other, whereas a program that reconnects is done in a moment.
         if not recent or recent[-1][0] < self._now_s:

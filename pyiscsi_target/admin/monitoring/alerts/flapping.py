@@ -27,7 +27,7 @@ SILENCE_S = 4.0  # an initiator that reconnects deliberately is silent for less 
 PROOF_S = 60.0  # how long the arrival of large packets rules out an MTU mismatch
 HOSTS_KEPT = 256
 
-IPXE_ISID = bytes.fromhex("40002723")  # its IANA enterprise number
+IPXE_ISID = bytes.fromhex("40002723")  # how iPXE's ISIDs begin: with its IANA enterprise number
 
 
 @dataclass(slots=True)
@@ -36,8 +36,8 @@ class FlappingPath:
 
     initiator: str
     address: str
-    packet_length: int | None = None  # with the IP header
-    hung_at_s: float | None = None  # large packets did not arrive
+    packet_length: int | None = None  # the size of a full packet, including the IP header
+    hung_at_s: float | None = None  # when large packets last failed to arrive
     lost_at_s: deque[float] = field(default_factory=lambda: deque(maxlen=100))
 
     @property
@@ -62,8 +62,9 @@ class _Traffic:
 
     state: TcpState
     received_at_s: float
-    received_bytes: int  # when packet loss began
-    timeouts_at_data: int | None = None  # the timeout count when data first arrived after that
+    received_bytes: int  # the total of received bytes when packet loss began
+    # The count of TCP timeouts when data first arrived after packet loss began.
+    timeouts_at_data: int | None = None
     proven_at_s: float | None = None  # when large packets last arrived
 
 
@@ -73,8 +74,10 @@ class FlappingPaths:
     def __init__(self) -> None:
         self._hosts: dict[tuple[str, str], FlappingPath] = {}
         self._traffic: dict[Connection, _Traffic] = {}
-        self._turned_off: set[Connection] = set()  # those of clusters that fell silent together
-        self._now_s = 0.0  # of the last update
+        # The connections of clusters whose hosts all stopped responding, as if they were turned
+        # off.
+        self._turned_off: set[Connection] = set()
+        self._now_s = 0.0  # the time of the last update
 
     def update(self, sessions: Sequence[Session], now_s: float) -> None:
         """Compare each connection's TCP state with the previous one. Called every second."""
@@ -94,7 +97,7 @@ class FlappingPaths:
             del self._hosts[key]
 
     def _notice_turned_off(self, sessions: Iterable[Session]) -> None:
-        """Update `_turned_off`. A connection stays in it until it responds or is closed."""
+        """Record the connections of clusters that fell silent, until they respond or close."""
         self._turned_off = {
             off_session
             for off_session in self._turned_off
@@ -136,7 +139,8 @@ class FlappingPaths:
     def closed(self, session: Session, connection: Connection, reason: CloseReason | str) -> None:
         """Record a session that ended without a logout."""
         if session.login_result.isid.startswith(IPXE_ISID):
-            return  # it abandons its connection at every boot; `_compare` detects a wrong MTU
+            # iPXE abandons its connection at every boot. `_compare` still detects a wrong MTU.
+            return
         if connection in self._turned_off:
             return
         traffic = self._traffic.get(connection)
@@ -160,7 +164,7 @@ class FlappingPaths:
         return self._hosts.setdefault(key, FlappingPath(*key))
 
     def forget(self, is_meant: Callable[[str], bool]) -> None:
-        """Forget the failures of the initiators whose name `is_meant`."""
+        """Forget the failures of each initiator for whose name `is_meant` returns True."""
         for key, host in [*self._hosts.items()]:
             if is_meant(host.initiator):
                 del self._hosts[key]
@@ -175,8 +179,8 @@ class FlappingPaths:
 def _large_packets_arrived(before: TcpState, after: TcpState) -> bool:
     """Return whether the initiator has acknowledged large packets between two states.
 
-    The kernel reports only totals, so this judges by the average length. That is less than a full
-    packet, because each response ends with a short one.
+    The kernel reports only totals, so this judges by the average length. The average is less than a
+    full packet, because each response ends with a short one.
     """
     length = after.acknowledged_bytes - before.acknowledged_bytes
     if length < after.packet_length:

@@ -113,7 +113,8 @@ class HostAlerts:
             yield Alert("name_shared", text, remedy, initiator=initiator)
 
     def _flapping_paths(self) -> Iterator[Alert]:
-        shared = self.names.current()  # these disconnect each other, and have their own alert
+        # Hosts that share a name disconnect each other, and have their own alert.
+        shared = self.names.current()
         for host in self.flapping:
             who = f"{host.initiator} at {host.address}"
             if host.hung_at_s is not None:
@@ -145,13 +146,15 @@ class HostAlerts:
             )
 
     def _refused(self) -> Iterator[Alert]:
-        """Yield the recently denied logins that would still be denied."""
+        """Yield alerts for the recently denied logins that would still be denied."""
         since, targets = iso_time(time.time() - REFUSED_S), self._running.config.targets
         for login in self._running.denied_logins:
             if login.time < since:
                 continue
             remedy, action = self._denial_remedy(login)
-            allows = action is not None and action.action == "admit"  # the others need input
+            # Only "admit" can be offered as a command, because the other actions need the user's
+            # input.
+            allows = action is not None and action.action == "admit"
             dismiss = self._remedy("Dismiss", "dismiss", initiator=login.initiator)
             if remedy is not None:
                 yield Alert(
@@ -167,7 +170,7 @@ class HostAlerts:
                 )
 
     def _refused_unnamed(self) -> Iterator[Alert]:
-        """Yield the recent denials of hosts that did not get as far as naming themselves."""
+        """Yield alerts for recent denials of hosts that had not sent an initiator name yet."""
         since = iso_time(time.time() - REFUSED_S)
         for login in self._running.denied_logins.unnamed():
             if login.time >= since:

@@ -43,7 +43,7 @@ _ROWS = {
         "web_unavailable",
         "The web UI keeps exiting",
         "The server keeps restarting it. See the server's log for the cause.",
-        lasts_s=150.0,  # more than twice the longest delay of a restart
+        lasts_s=150.0,  # more than twice the longest delay before a restart
         repeats=3,
     ),
     "no_control_socket": _Row(

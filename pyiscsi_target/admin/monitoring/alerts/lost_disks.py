@@ -1,4 +1,4 @@
-"""The alerts that the catalog of backups explains: a lost image, identity or disk."""
+"""Alerts about a lost image, identity or disk, which are found by searching the backups."""
 
 import asyncio
 import os
@@ -43,8 +43,10 @@ from ...handlers.snapshots import unknown_disk
 from .alert import TRANSIENT_S, Alert
 from .last_backups import Results, absent_destinations, destinations_of, load_results
 
-CHECK_S = 60.0  # only while a disk is not ready, or a destination that may matter has no backups
-WAIT_S = 2.0  # for which `status` waits for a search
+# The time between searches, which repeat only while a disk is not ready, or while a destination
+# that may matter has no backups.
+CHECK_S = 60.0
+WAIT_S = 2.0  # the longest that `status` waits for a search
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +55,7 @@ class _Loss:
 
     image: Path
     copy: Image | None
-    snapshot: Snapshot | None  # the newest usable one, unless the copy is newer
+    snapshot: Snapshot | None  # the newest usable snapshot, unless `copy` is newer
     is_parent: bool
 
 
@@ -73,11 +75,13 @@ class _Findings:
     not_ready: Collection[str] = ()
     images: dict[str, _Loss] = field(default_factory=dict)
     identities: dict[str, LostIdentity] = field(default_factory=dict)
-    earlier: dict[str, EarlierDisk] = field(default_factory=dict)  # of the disks that began empty
+    # For each disk that was created empty, the earlier disk that it may have replaced.
+    earlier: dict[str, EarlierDisk] = field(default_factory=dict)
     wrong_times: Collection[str] = ()  # the disks whose `began_s` cannot be trusted
     absent: Absent = field(default_factory=dict)
     awaited: Collection[Path] = ()  # the destinations without backups, whose drive may return
-    unplugged: Collection[Backup] = ()  # those that an alert had named before they became absent
+    # The backups that an alert had named before their drive was disconnected.
+    unplugged: Collection[Backup] = ()
 
     @property
     def backups(self) -> set[Backup]:
@@ -89,7 +93,10 @@ class _Findings:
 
 
 class LostDisks:
-    """Reads the destinations only after the start and after changes, so that drives can sleep."""
+    """Searches the backups for lost disks, and raises their alerts.
+
+    It reads the destinations only at the start and after changes, so that drives can sleep.
+    """
 
     def __init__(self, config: Callable[[], Config], disks: ServedDisks) -> None:
         self._config = config
@@ -101,7 +108,7 @@ class LostDisks:
         self._waits_until_s: float | None = None
 
     def search_again(self, *, everything: bool = False) -> None:
-        """Notice changed disks and destinations, or with `everything`, also changed backups."""
+        """Request a search. Without `everything`, it may skip the backups if nothing changed."""
         if everything or self._found.identities or self._found.earlier:
             self._found = replace(self._found, basis=None)
         self._is_current.clear()
@@ -129,9 +136,12 @@ class LostDisks:
             found = await run_in_thread(partial(_find, self._config(), not_ready, orphaned, last))
         except StateError:  # a damaged state has its own alerts
             found = last
-        if self._found is last:  # otherwise it is outdated, and another search follows
+        # If `_found` was replaced meanwhile, this result is outdated and another search follows.
+        if self._found is last:
             self._found = replace(found, not_ready=not_ready, wrong_times=())
-        for disk in found.wrong_times:  # or the warning would change once the clock is corrected
+        # Discard untrustworthy times. Otherwise, the alert would change once the clock is
+        # corrected.
+        for disk in found.wrong_times:
             with suppress(ControlError):
                 await self._change_record(disk, IdentityRecord(began_s=None))
         if not self._wake.is_set():
@@ -150,7 +160,7 @@ class LostDisks:
                 await self._is_current.wait()
 
     async def dismiss(self, disk: str) -> None:
-        """Accept that a disk began empty. Raises ControlError."""
+        """Dismiss the alert that a disk was created empty. Raises ControlError."""
         await self._change_record(disk, IdentityRecord(began_empty=False))
         others = {
             name: earlier_disk for name, earlier_disk in self._found.earlier.items() if name != disk
@@ -211,7 +221,8 @@ def _recreated(disk: str, earlier: EarlierDisk, absent: Absent, config_file: str
     dismiss = {"alert": f"disk_recreated:{disk}"}
     if earlier.is_certain:
         which = "an earlier disk"
-        # Not a button: on a disk that is still empty, it lets retention delete the old backups.
+        # This is not offered as a button, because on a disk that is still empty, restoring the
+        # identity would let retention delete the old backups.
         identity = Remedy("Restore identity", "restore-identity", {"disk": [disk]}, config_file)
         advice = (
             "Only if you have since replaced its image with a rescued copy of the old one, run"
@@ -281,7 +292,8 @@ def _with_copies(alert: Alert, loss: _Loss, absent: Absent, config_file: str) ->
         remedy=f"{remedy} Otherwise, restore the {source}, which loses all later writes:",
         command=restores[0],
         others=[*restores[1:], *others],
-        extent=alert.extent + 1,  # in case a slow search has let the plain alert be reported
+        # A higher extent reports the alert again, in case it was first sent without these remedies.
+        extent=alert.extent + 1,
     )
 
 
@@ -332,7 +344,8 @@ def _find(
     for disk, image in missing.items():
         copy = _copy_to_restore(disk, config, available)
         snapshot = None
-        if not config.disks[disk].is_volatile:  # the server would refuse to revert it
+        # The server cannot revert a volatile disk to a snapshot.
+        if not config.disks[disk].is_volatile:
             snapshot = _newer_snapshot(image, copy)
         images[disk] = _Loss(image, copy, snapshot, is_parent=disk in orphaned)
 
@@ -360,7 +373,8 @@ def _is_unplugged(
 ) -> bool:
     """Return whether a backup's drive is absent, as opposed to the backup having been deleted."""
     folder = backup.path.parent
-    if folder not in results and folder.parent != config.server.backup_folder:  # it is forgotten
+    if folder not in results and folder.parent != config.server.backup_folder:
+        # The user has made the server forget this destination.
         return False
     ids = {
         available_backup.manifest.destination
@@ -392,14 +406,14 @@ def _lost_images(
 
 
 def _is_lost(image: Path, names: SimilarNames) -> bool:
-    """Return False for an unmounted drive or a misspelled name, which need no restore."""
+    """Return whether an image is really gone, rather than unmounted or misspelled."""
     if may_exist(image) or image.is_symlink() or image.is_relative_to("/dev"):
         return False
     return not missing_mount(image) and not any(names.of(image))
 
 
 def _copy_to_restore(disk: str, config: Config, catalog: Catalog) -> Image | None:
-    """Return the newest good copy that a restore accepts, which most namesakes are not."""
+    """Return the newest good copy that a restore would accept. It rejects most namesakes."""
     copies = catalog.copies(disk, config.disks[disk].path)
     namesakes = (copy for copy in copies.namesakes if copy.disk == disk)
     accepted = (copy for copy in namesakes if yields_identity(disk, catalog.records, copy))
@@ -409,8 +423,9 @@ def _copy_to_restore(disk: str, config: Config, catalog: Catalog) -> Image | Non
 def _newer_snapshot(image: Path, copy: Image | None) -> Snapshot | None:
     """Return the newest snapshot that can be restored, unless `copy` is newer."""
     with suppress(StorageError):  # its directory may be lost too
-        snapshots = list_snapshots(Path(os.path.realpath(image)))  # next to a link's target
-        restorable = snapshot_sizes(snapshots)  # the others have lost a parent
+        # If the image is a link, its snapshots are next to the link's target.
+        snapshots = list_snapshots(Path(os.path.realpath(image)))
+        restorable = snapshot_sizes(snapshots)  # omits the snapshots that have lost a parent
         for snapshot in reversed(snapshots):
             is_usable = snapshot.is_intact and snapshot.name in restorable
             if is_usable and (copy is None or snapshot.taken_s > copy.manifest.time_s):

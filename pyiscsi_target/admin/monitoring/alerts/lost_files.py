@@ -14,7 +14,7 @@ _HARM = "its file was moved, replaced or deleted"
 def lost_file_alert(disk: ServedDisk, config_file: str) -> Alert:
     """Return the alert for a disk that has `lost_files`."""
     lost = disk.lost_files
-    # The Overview's headline has room only for the first words.
+    # The web UI's Overview shows only the first words of an alert, so put the warning there.
     headline = f'Disk "{disk.name}" has lost a file: do not stop the server.'
     if all(file.fate is Fate.OVERWRITTEN for file in lost):  # the server has no better copy
         headline = f'Disk "{disk.name}" has lost a file.'

@@ -14,7 +14,8 @@ from ....server.sessions import Session
 from ...control.schema import LostPathReport
 from .flapping import HOSTS_KEPT, IPXE_ISID
 
-KEPT_S = 86400.0  # an initiator that has a new address never uses its old path again
+# A lost path expires after this time, because an initiator with a new address never uses it again.
+KEPT_S = 86400.0
 
 
 class NetworkPath(NamedTuple):
@@ -31,7 +32,7 @@ class Loss:
 
     time_s: float
     targets: set[str]
-    """Those on which the path is still expected: none once it has been denied or replaced."""
+    """The targets on which the path is still expected. Empty once it is denied or replaced."""
     other_paths: set[NetworkPath]
     """The paths that the initiator had at the same time."""
     was_sharing: bool = False
@@ -46,7 +47,7 @@ class Loss:
 
     @property
     def is_kept(self) -> bool:
-        """Whether it has an alert, or will have one again if its cluster resumes."""
+        """Whether the loss has an alert, or will have one again if its cluster resumes."""
         return self.has_alert or self.was_missing
 
 
@@ -64,7 +65,8 @@ class LostPaths:
         self._open = {}
         self.in_use = {}
         for session in sessions:
-            if session.login_result.isid.startswith(IPXE_ISID):  # it abandons its connections
+            # iPXE abandons its connections at every boot, which is not a lost path.
+            if session.login_result.isid.startswith(IPXE_ISID):
                 continue
             for connection in session.connections.values():
                 self._open[connection] = session

@@ -7,8 +7,9 @@ list after closing its disks. A list with a different boot ID dates from a power
 
 The boot ID stored with the reservations is not enough: with `moves`, it also changes at a failover.
 
-The journal of a VHDX child shows a loss even without a reboot, but not whose writes they were. That
-alert is for the first initiator that uses the disk, and for those that follow within a minute.
+The journal of a VHDX child shows a loss even without a reboot, but not whose writes were lost. The
+alert then goes to the first initiator that uses the disk, and for those that follow within a
+minute.
 """
 
 import asyncio
@@ -28,7 +29,9 @@ from ....util.tasks import periodically
 from ....util.threads import run_in_thread
 
 DOCUMENT = "hosts"
-KEPT_S = 60.0  # after a session ends; by then, Linux has written back its cached data
+# How long an initiator stays in the list after its session ends. By then, Linux has written back
+# the cached data.
+KEPT_S = 60.0
 REPORTED_S = 24 * 3600.0
 HOSTS_MAX = 1000  # bounds the stored list, because initiators choose their own names
 

@@ -1,9 +1,10 @@
 """The alert for lost redundancy: a node of a shared disk, or one of a host's paths, has vanished.
 
-Raising it takes more than keeping it. A lost path raises it after reducing redundancy for
-`GRACE_S`, unless another alert explains the loss. It then lasts, even across a restart, until the
-path is used again or replaced, the config no longer allows it, or the operator dismisses it. A
-host that later loses its last path is therefore never reported as resolved.
+The conditions for raising the alert are stricter than those for keeping it. A lost path raises it
+after reducing redundancy for `GRACE_S`, unless another alert explains the loss. It then lasts, even
+across a restart, until the path is used again or replaced, the config no longer allows it, or the
+operator dismisses it. A host that later loses its last path is therefore never reported as
+resolved.
 
 A cluster with no node connected is off, and has no such alert. Once it has been off for `GRACE_S`,
 its nodes are no longer expected, so that they can start one after the other. A node that was
@@ -41,7 +42,7 @@ class Redundancy:
         overdue = set()
         for path, loss in self.paths.losses.items():
             if not self._is_allowed(path, loss) or self._is_replaced(path, loss):
-                loss.targets.clear()  # it is no longer expected on any of them
+                loss.targets.clear()  # the path is no longer expected on any target
                 loss.has_alert = False
                 loss.was_missing = False
                 loss.degraded_since_s = None
@@ -84,14 +85,17 @@ class Redundancy:
             _stop_expecting(loss)
 
     def expect_new_start(self, is_meant: Callable[[str], bool]) -> None:
-        """Let the initiators whose name `is_meant` start in any order, if their cluster is off."""
+        """Stop expecting the initiators that `is_meant` selects, if their cluster is off.
+
+        They can then start in any order without raising an alert.
+        """
         for path, loss in self.paths.losses.items():
             if is_meant(path.initiator) and not self._is_cluster_running(path, loss):
                 _stop_expecting(loss)
 
     def _notice_if_missing(self, path: NetworkPath, loss: Loss, now_s: float) -> None:
         if path.initiator in self.paths.in_use:
-            if loss.was_missing:  # it gets time to log in on its other paths
+            if loss.was_missing:  # the returned initiator gets time to log in on its other paths
                 loss.degraded_since_s = None
             loss.was_missing = False
         elif loss.was_sharing and loss.off_since_s is None and loss.degraded_since_s is not None:

@@ -57,7 +57,8 @@ class ReservationAlerts:
     def _absent_holder(self, disk: ServedDisk) -> Iterator[Alert]:
         """Yield an alert if the reservation holder is disconnected or no longer allowed."""
         unit, state = disk.unit, disk.unit.reservations
-        if state.reservation is None or not unit.target_ports:  # it blocks no initiator
+        # No initiator is blocked if the disk is not reserved, or not mapped to any target.
+        if state.reservation is None or not unit.target_ports:
             return
         if self._running.validations.has_reserved(unit):
             return
@@ -66,7 +67,7 @@ class ReservationAlerts:
         removed = held_by_denied(holders, disk.name, self._running.targets, self._config_file)
         if removed is not None:
             if not (unit.monitor.is_off or _blocks_a_host(unit)):
-                # The cause keeps it apart from the critical ones in the summary.
+                # The `cause` keeps `summary` from merging this alert with critical ones.
                 yield replace(removed, is_harmless=True, cause="harmless")
             else:
                 yield replace(removed, extent=_BLOCKING)
@@ -74,7 +75,8 @@ class ReservationAlerts:
         if not holders or holders & unit.hosts or disk.name in self._running.offline:
             return
         holder = device_name(ports[0])
-        if _has_validator_isid(ports[0]):  # it will not return, even if the cluster is only off
+        # A validator never returns, so report it even if the cluster is merely off.
+        if _has_validator_isid(ports[0]):
             yield Alert(
                 "holder_gone",
                 _left_by_validator(disk, "reservation"),
@@ -110,7 +112,7 @@ class ReservationAlerts:
 
 
 def with_safe_purges(alerts: list[Alert], units: Iterable[LogicalUnit]) -> Iterator[Alert]:
-    """Yield the alerts, so that none offers a purge without naming the hosts that it unfences."""
+    """Yield the alerts, adding to each offer of a purge the hosts that it would unfence."""
     unfenced = None
     for alert in alerts:
         if not isinstance(alert.command, Remedy) or alert.command.action != "free":
@@ -118,9 +120,11 @@ def with_safe_purges(alerts: list[Alert], units: Iterable[LogicalUnit]) -> Itera
             continue
         if unfenced is None:
             unfenced = unfenced_by_purge(units)
-        # A validator's leftover has no `initiator`, so the host whose name it has borrowed counts.
+        # An alert about a validator's leftover has no `initiator`, so the host whose name the
+        # validator has borrowed also counts as unfenced.
         hosts = unfenced[alert.command.arguments["initiator"]] - {alert.initiator}
-        extent = alert.extent + len(hosts)  # an earlier notification has not named a new one
+        # If another host would be unfenced, report the alert again so that it names that host.
+        extent = alert.extent + len(hosts)
         if hosts and alert.kind == "registration_left" and alert.initiator is not None:
             yield replace(alert, remedy=advice_without_purge(hosts), command=None, extent=extent)
         else:
@@ -128,7 +132,7 @@ def with_safe_purges(alerts: list[Alert], units: Iterable[LogicalUnit]) -> Itera
 
 
 def with_unfenced(advice: str, hosts: Collection[str]) -> str:
-    """Add the hosts that a purge would let write to the advice that introduces its command."""
+    """Return `advice` for a purge, with a warning about the hosts that it would let write."""
     if not hosts:
         return advice
     return (
@@ -138,13 +142,16 @@ def with_unfenced(advice: str, hosts: Collection[str]) -> str:
 
 
 def _blocks_a_host(unit: LogicalUnit) -> bool:
-    """Return whether the reservation prevents a host that responds from writing on any path."""
+    """Return whether the reservation keeps a responsive host from writing on some path."""
     hosts = [nexus for nexus in unit.attentions.nexuses if nexus.is_live_host]
     return any(unit.reservations.conflicts(nexus.key, Access.WRITES) for nexus in hosts)
 
 
 def _has_validator_isid(port: str) -> bool:
-    """Return whether a port looks like the validator's. Anyone can, so this hides no alert."""
+    """Return whether an initiator port has the validator's ISID.
+
+    Any initiator can use that ISID, so the result must never suppress an alert.
+    """
     return f",i,0x{VALIDATOR_ISID.hex()}" in port
 
 

@@ -19,7 +19,8 @@ class SecretAlerts:
 
     def __init__(self, config: Callable[[], Config]) -> None:
         self._config = config
-        self._searched: Config | None = None  # alerts are polled, and a config can be large
+        # The config that `_unusable` was computed for, because searching a large one is slow.
+        self._searched: Config | None = None
         self._unusable: list[SecretUse] = []
 
     async def run(self) -> None:
@@ -52,9 +53,10 @@ class SecretAlerts:
 
 
 def _unusable_now(config: Config) -> Iterator[SecretUse]:
-    """Yield the secrets that the config lacks, and those whose files are lost since. Blocking."""
+    """Yield the secrets that could not be loaded, or whose files are now unusable. Blocking."""
     for use in secret_uses(config):
-        if use.secret.problem is not None:  # only a reload takes its new value
+        # Even if its file has been restored, the secret stays unusable until a reload.
+        if use.secret.problem is not None:
             yield use
             continue
         try:
@@ -64,7 +66,7 @@ def _unusable_now(config: Config) -> Iterator[SecretUse]:
 
 
 def _replacement(use: SecretUse, config_file: str) -> Remedy:
-    """Return the action that stores a new secret for this use. Its form asks for the empty one."""
+    """Return the action that replaces a secret. Its form asks for the argument that is empty."""
     arguments: dict[str, object]
     if use.notification is not None:
         arguments = {"name": use.notification, "url": None}

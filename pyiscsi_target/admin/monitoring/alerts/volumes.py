@@ -20,7 +20,10 @@ from .alert import NAMES_SHOWN, Alert
 
 
 class VolumeAlert:
-    """Raises one alert for all such paths. A dismissal lasts until a restart or a new path."""
+    """Raises one alert for all state and images that are on no volume of the container.
+
+    A dismissal lasts until the server restarts, or until another path is affected.
+    """
 
     def __init__(self, config: Callable[[], Config], base_dir: Path) -> None:
         self._config = config
@@ -34,7 +37,8 @@ class VolumeAlert:
         """Examine the running config. The mounts of a container do not change."""
         if VOLUME not in os.environ:
             return
-        async with self._lock:  # or the result for an older config could arrive last
+        # Without the lock, the result for an older config could arrive last.
+        async with self._lock:
             config = self._config()
             found = await run_in_thread(partial(data_without_volume, config, self._base_dir))
         self._paths = set(found.values())
@@ -72,7 +76,8 @@ def _alert_for(paths: dict[KeyPath, Path]) -> Alert:
         remedy = "To keep them, first make a backup to a volume, and then restore it onto a volume."
         return Alert("no_volume", text, remedy, extent=len(paths))
     saved = f"saved-{container.id}"
-    steps = [f"mkdir {saved}", f"docker stop -t 70 {container.id}"]  # never overwrite a copy
+    # `mkdir` fails if the directory exists, so an earlier copy is never overwritten.
+    steps = [f"mkdir {saved}", f"docker stop -t 70 {container.id}"]
     volumes = []
     for path in _paths_to_copy(paths):
         source = shlex.quote(f"{container.id}:{path}")

@@ -44,7 +44,8 @@ def write_records(path: Path, records: Iterable[object]) -> None:
 def write_new(path: Path, content: bytes) -> None:
     """Replace a file, unless the disks or the config may need the space. Raises OSError."""
     temporary = path.with_name(f"{path.name}.new")
-    remove(temporary, missing_ok=True)  # first, because that frees space
+    # Delete a leftover before checking the free space, because that frees some.
+    remove(temporary, missing_ok=True)
     if not has_plenty_of_space(path.parent, len(content)):
         raise OSError(errno.ENOSPC, "the file system is almost full")
     with replacing(path, temporary, open_for_owner, syncs_directory=False) as file:

@@ -1,4 +1,4 @@
-"""Detects an unclean stop, and keeps a server that crashes in a loop from flooding anyone.
+"""Detects an unclean stop, and keeps a crash loop from causing a flood of notifications.
 
 One small file records whether a server is running, and what has been reported. It is overwritten in
 place, so that a clean stop is recorded even on a full drive. The first unclean stop is reported
@@ -19,7 +19,7 @@ from ....util.regular_file import open_regular
 from .files import DAMAGE, write_new
 
 FILE = "last-run"
-QUIET_S = 3600.0  # after a report of unclean stops
+QUIET_S = 3600.0  # the minimum time between two reports of unclean stops
 STARTUP_S = 120.0  # within this time, a new server raises the alerts that the last one had
 _SIZE_BYTES = 2048
 ADVICE = "Check the system log for a crash, a lack of memory or a power failure."
@@ -29,11 +29,12 @@ ADVICE = "Check the system log for a crash, a lack of memory or a power failure.
 class _Record:
     is_running: bool = False
     started_s: float = 0.0
-    unreported: int = 0  # unclean stops
-    last_activity_s: float = 0.0  # before the latest of them
+    unreported: int = 0  # the number of unclean stops that have not been reported
+    last_activity_s: float = 0.0  # the last activity before the latest unclean stop
     reported_s: float = 0.0
     reported_kinds: list[str] = field(default_factory=list)  # alerts sent since `reported_s`
-    undismissed: int = 0  # unclean stops; earlier releases do not store this
+    # Unclean stops that the operator has not dismissed. Earlier releases do not store this.
+    undismissed: int = 0
 
 
 class LastRun:
@@ -56,7 +57,7 @@ class LastRun:
             record.last_activity_s = max(record.started_s, last_activity_s)
             if self._is_quiet():
                 self._repeated_kinds = frozenset(record.reported_kinds)
-        if not has_recipients:  # whoever is added later is not interested
+        if not has_recipients:  # a recipient that is added later need not hear of old crashes
             record.unreported = 0
         record.is_running, record.started_s = True, time.time()
         self._save()
@@ -87,9 +88,10 @@ class LastRun:
         return kind in self._repeated_kinds and time.time() - self._record.started_s < STARTUP_S
 
     def report(self, kinds: Set[str]) -> str | None:
-        """Record the `kinds` of the alerts that are about to be sent, and return a due report.
+        """Record the `kinds` of alerts about to be sent, and return the crash report if it is due.
 
-        The report is dropped if that cannot be recorded, because each new server would repeat it.
+        The report is dropped if the record cannot be saved, because each new server would then
+        repeat it.
         """
         record = self._record
         if not self.is_report_due():

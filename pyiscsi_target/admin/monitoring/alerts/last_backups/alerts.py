@@ -19,7 +19,7 @@ class Job:
     """The job that backs up to a destination."""
 
     name: str
-    began_s: float | None  # of the run in progress
+    began_s: float | None  # when the run in progress began, if there is one
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,8 @@ def _describe_mismatch(destination: _Destination) -> str:
 
 
 def _overdue_backup(destination: _Destination, now_s: float) -> Alert | None:
-    if destination.job is not None:  # `_is_late` only guesses the schedule
+    # Skip destinations with a job: `_is_late` only guesses a schedule from the past backups.
+    if destination.job is not None:
         return None
     if not _is_late(destination.results, now_s):
         return None
@@ -159,7 +160,10 @@ def _overdue_backup(destination: _Destination, now_s: float) -> Alert | None:
 
 
 def _is_late(results: Results, now_s: float) -> bool:
-    """Return whether twice the longest recent pause, and at least a day, has passed."""
+    """Return whether the next backup is overdue, judging by the gaps between recent backups.
+
+    It is overdue after twice the longest gap, but not before a day has passed.
+    """
     pauses_s = [later - earlier for earlier, later in pairwise(results.times_s)]
     if len(pauses_s) < 2 or results.running:
         return False
@@ -172,7 +176,8 @@ def _wrong_drive(destination: _Destination) -> Alert | None:
     results, folder = destination.results, destination.folder
     if not results.is_changed:
         return None
-    # A script may move each backup away. On a wrong drive, the previous one would be there.
+    # If even the previous backup was missing, a script probably moves each backup away. On a wrong
+    # drive, the previous backup would still be there.
     if results.is_moved_away and destination.job is None:
         return None
     return Alert(

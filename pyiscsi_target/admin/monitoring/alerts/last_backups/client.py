@@ -28,12 +28,13 @@ def try_report(state_dir: Path, folder: Path, **arguments: object) -> None:
 
 
 def report(state_dir: Path, folder: Path, **arguments: object) -> None:
-    """Report to the running server, or store the report for the next one.
+    """Report to the running server, or store the report for the server's next start.
 
     `events.events_in` has the meaning of the `arguments`. Raises ControlError and StateError.
     """
     if wait_for_server(state_dir):
-        if "error" not in arguments:  # an older server would record a successful backup
+        # An older server would take any report without an "error" for a successful backup.
+        if "error" not in arguments:
             require_support(state_dir, "backup_began")
         request = "backup_began" if arguments.get("began") else "backup_ended"
         ask(state_dir, request, folder=str(folder), **arguments)

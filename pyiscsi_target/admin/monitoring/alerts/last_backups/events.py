@@ -103,7 +103,8 @@ def events_in(arguments: Json) -> list[Event]:
         events.append(DamageChecked(_shortened(arguments["damage"])))
     if "mismatch" in arguments:
         events.append(TrackingChecked(_shortened(arguments["mismatch"])))
-    if "id" in arguments:  # before `BackupWritten`, which records the ID
+    # This event must precede `BackupWritten`, which records the ID.
+    if "id" in arguments:
         events.append(DriveFound(arguments["id"], is_accepted=bool(arguments.get("accept"))))
     if "mount_point" in arguments:
         events.append(BackupWritten(_shortened(arguments["mount_point"])))

@@ -12,7 +12,7 @@ from .....config.model import Config
 from .....state.store import Document, StateError, StateReader, StateStore
 
 INTERRUPTED = "it was interrupted before it finished"
-KEPT_TIMES = 8  # in `Results.times_s`
+KEPT_TIMES = 8  # the number of times kept in `Results.times_s`
 MAX_DESTINATIONS = 32
 
 _DOCUMENT = "backups"
@@ -22,14 +22,15 @@ _DOCUMENT = "backups"
 class Results:
     """What is known about one destination."""
 
-    times_s: list[float] = field(default_factory=list)  # of the last successful backups
+    times_s: list[float] = field(default_factory=list)  # when the last successful backups ended
     error: str | None = None  # of the last backup
-    damage: str | None = None  # found since the last backup, or by it
+    damage: str | None = None  # damage that the last backup or a later verification found
     mismatch: str | None = None  # changes that the last backup found, and tracking had missed
     running: bool = False  # a backup has begun and has not reported a result
     mount_point: str | None = None  # of the last backup that was written
     id: str | None = None  # see `Manifest.destination`
-    expected_ids: list[str] = field(default_factory=list)  # the first, and those accepted since
+    # The IDs of the expected drives: the first one, and those that the user has accepted since.
+    expected_ids: list[str] = field(default_factory=list)
     is_moved_away: bool = False  # each of the last two backups found another unexpected ID
     # The end and the destination ID of the last backup that was written, even an incomplete one.
     # `id` differs from this ID once the usual drive has returned.
@@ -43,10 +44,11 @@ class Results:
 
     def expects(self, id: str) -> bool:
         """Return whether a backup to the destination with this ID is where it belongs."""
-        return self.id is None or id in (self.expected_ids or [self.id])  # older versions had none
+        # Older versions stored no `expected_ids`, so their `id` is the expected one.
+        return self.id is None or id in (self.expected_ids or [self.id])
 
     def with_id(self, id: str | None, *, accept: bool = False) -> Self:
-        """Return a copy with the ID that the destination has now. With None, any ID may follow."""
+        """Return a copy with the destination's current ID. After None, any ID is expected."""
         expected = self.expected_ids
         if self.id and not expected:  # stored by an older version
             expected = [self.id]
@@ -73,7 +75,7 @@ def load_results(state: StateReader) -> dict[str, Results]:
 
 
 def _parse_results(stored: Document) -> Results:
-    """Ignore the keys that a newer version has added."""
+    """Decode one destination's results, ignoring keys that a newer version has added."""
     names = {result_field.name for result_field in fields(Results)}
     return Results(**{key: value for key, value in stored.items() if key in names})
 
@@ -84,7 +86,8 @@ def load_job_errors(state: StateReader) -> dict[str, str]:
         document = state.load(_DOCUMENT) or {}
         if "job_errors" in document:
             return dict(document["job_errors"])
-    with suppress(StateError, KeyError):  # older versions stored them with the jobs' schedules
+    # Older versions stored these errors with the jobs' schedules.
+    with suppress(StateError, KeyError):
         schedules = state.load("backup-jobs") or {}
         jobs = schedules.get("jobs", {}).values()
         return {job["destination"]: job["error"] for job in jobs if job.get("error") is not None}
@@ -115,7 +118,10 @@ def destinations_of(config: Config, results: Mapping[str, Results]) -> dict[Path
 
 
 def absent_destinations(results: Mapping[Path, Results], backups: Sequence[Backup]) -> Absent:
-    """Return the destinations whose last backup is on a drive that has none of these `backups`."""
+    """Return the destinations whose last backup went to a drive that is not connected now.
+
+    A drive counts as connected if one of the available `backups` is on it.
+    """
     absent: Absent = {}
     for folder, known in results.items():
         was_emptied = known.id is None and bool(known.expected_ids)  # by `backups delete`
@@ -133,6 +139,7 @@ def _is_on_last_drive(backup: Backup, folder: Path, known: Results, last_s: floa
     last_id = known.written_id or known.id
     if backup.path.parent == folder:
         return last_id in (None, backup.manifest.destination)
-    # The drive may be mounted elsewhere now, but an outdated mirror has its ID too.
+    # The drive may be mounted elsewhere now. An outdated mirror has the same ID, so the backup must
+    # also be newer than the last but one.
     previous_s = max((end_s for end_s in known.times_s if end_s < last_s), default=0)
     return backup.manifest.destination == last_id and backup.manifest.time_s > previous_s

@@ -20,7 +20,8 @@ def running_lock(state_dir: Path, folder: str) -> Path:
 def watch_lock(lock: Path, is_needed: Callable[[], bool], on_end: Callable[[], None]) -> None:
     """Call `on_end` once the lock is free, or the watch is no longer needed. Blocking.
 
-    If that is so already, it is called before this returns, and otherwise in another thread.
+    If that is already the case, `on_end` is called before this returns. Otherwise, it is called
+    later in another thread.
     """
 
     def must_wait() -> bool:
