@@ -27,7 +27,7 @@ def serial_distance(later: int, earlier: int) -> int:
 
 def precedes(earlier: int, later: int) -> bool:
     """Return whether one serial number is lower than another."""
-    return 0 < serial_distance(later, earlier) < 1 << 31
+    return 0 < serial_distance(later, earlier) < (1 << 31)
 
 
 class CommandWindow:

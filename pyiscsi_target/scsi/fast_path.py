@@ -120,20 +120,36 @@ class FastPath:
             return None
         nexus = self._nexus
         lu = nexus.luns.get(lun >> 48)
+        # READ and WRITE share this decision. Each clause is a case that needs the slow path.
         if (
+            # No disk is mapped at this LUN, so the target device has to respond.
             lu is None
+            # The disk may have to delay or fail any command (see `scheduling.slow_path.Reason`).
             or lu.slow_path
+            # The lookup above is right only for a LUN with peripheral device addressing.
             or lun & _NOT_PERIPHERAL
+            # The only flag that is handled here is a write's FUA. A FUA read must flush first, and
+            # the command table decides whether other flags are valid.
             or (flags and not (data and flags == FUA))
+            # These two bytes of the CDB have reserved bits, which the command table checks.
             or group
             or control
+            # The CDB and the PDU disagree on the length, so the response needs a residual count.
             or blocks * lu.block_size != length
+            # An empty transfer must succeed without reaching the store.
             or not length
+            # A large read would stall the event loop, and any large transfer may be too long.
             or length > INLINE_READ_MAX_BYTES
+            # The command must fail with LOGICAL BLOCK ADDRESS OUT OF RANGE.
             or lba + blocks > lu.block_count
+            # The command must wait for a range lock, or is a write that must revoke an ODX token.
             or (lu.ranges.locks and lu.ranges.conflicts(lba, lba + blocks, bool(data)))
+            # The initiator may have abandoned this path, and an old write could destroy newer data.
             or nexus.in_doubt
+            # A pending unit attention must be reported instead of running the command.
             or nexus in lu.attentions.pending
+            # A reservation forbids this access, or the reservations are lost. The first two tests
+            # only save the call.
             or (
                 lu.unrestricted is not None
                 and nexus.key not in lu.unrestricted
@@ -150,9 +166,10 @@ class FastPath:
                     self._memory.take_back(length)
                     outcome = self._submit(lu, lun, cdb, lba, blocks, data)
             elif lu.read_only or lu.mode.software_write_protect:
-                return None
+                return None  # the slow path rejects the write with DATA PROTECT
             else:
                 durable, outcome = flags == FUA or not lu.mode.write_cache_enabled, b""
+                # A volatile store, such as a disk in memory, has nothing to sync.
                 must_wait = durable and not store.capabilities.volatile
                 if must_wait or not store.write_now(offset, data):
                     outcome = self._submit(lu, lun, cdb, lba, blocks, data, durable)

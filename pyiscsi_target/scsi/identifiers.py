@@ -123,7 +123,7 @@ class Identity:
         `naa`, `eui64` and `t10_id` are designators that the disk had on another target. If any is
         given, no NAA or EUI-64 is generated, because initiators might prefer the generated one.
         """
-        if not 0 <= seed < 1 << SEED_BITS:
+        if not 0 <= seed < (1 << SEED_BITS):
             raise ValueError(f"the seed may have at most {SEED_BITS} bits")
         if naa in (None, naa_from_seed(seed)) and eui64 is None and t10_id is None:
             naa, eui64 = naa_from_seed(seed), eui64_from_seed(seed)

@@ -48,7 +48,7 @@ def decode(parameters: bytes, offset: int) -> TransportId:
     if len(parameters) - offset < _HEADER.size:
         raise invalid_parameter_field(offset, 7)
     kind, length = _HEADER.unpack_from(parameters, offset)
-    if kind & 0x0F != _ISCSI:
+    if (kind & 0x0F) != _ISCSI:
         raise invalid_parameter_field(offset, 3)
     end = offset + _HEADER.size + length
     if not _ADDITIONAL_MINIMUM <= length <= _ADDITIONAL_MAXIMUM or length % 4:

@@ -102,8 +102,8 @@ class Commands:
         if command.aborted:
             return  # by a task management request in the same batch of PDUs
         transfer = command.transfer
-        if command.flags | _IGNORED_FLAGS == _SIMPLE_READ or (
-            command.flags | _IGNORED_FLAGS == _SIMPLE_WRITE
+        if (command.flags | _IGNORED_FLAGS) == _SIMPLE_READ or (
+            (command.flags | _IGNORED_FLAGS) == _SIMPLE_WRITE
             and command.data
             and (transfer is None or transfer.received == command.expected_length)
         ):

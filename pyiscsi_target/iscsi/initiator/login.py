@@ -106,13 +106,13 @@ class InitiatorLogin:
         return self._advance(response.flags, decode_pairs(whole))
 
     def _check_flags(self, flags: int) -> None:
-        if flags >> 2 & 3 != self.stage:
+        if ((flags >> 2) & 3) != self.stage:
             raise ProtocolError("CSG of the response does not match the request")
         if not flags & TRANSIT:
             return
         if flags & CONTINUE or not self._last_flags & TRANSIT:
             raise ProtocolError("the T bit is set without being requested, or with the C bit")
-        if flags & 3 != self._last_flags & 3:
+        if (flags & 3) != (self._last_flags & 3):
             raise ProtocolError("NSG of the response does not match the request")
 
     def _advance(self, flags: int, pairs: Pairs) -> tuple[int, bytes] | None:

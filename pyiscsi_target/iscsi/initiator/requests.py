@@ -159,11 +159,11 @@ class RequestWriter:
     def move_window(self, exp_cmd_sn: int, max_cmd_sn: int) -> None:
         """Update the command window, unless the values are stale."""
         # `serial_distance` is inlined, because this runs for every PDU.
-        if (max_cmd_sn + 1 - exp_cmd_sn) & SERIAL_MASK >= _HALF:
+        if ((max_cmd_sn + 1 - exp_cmd_sn) & SERIAL_MASK) >= _HALF:
             return  # MaxCmdSN is below ExpCmdSN - 1: ignore both (section 4.2.2.1)
-        if (exp_cmd_sn - self.exp_cmd_sn) & SERIAL_MASK < _HALF:
+        if ((exp_cmd_sn - self.exp_cmd_sn) & SERIAL_MASK) < _HALF:
             self.exp_cmd_sn = exp_cmd_sn
-        if (max_cmd_sn - self.max_cmd_sn) & SERIAL_MASK < _HALF:
+        if ((max_cmd_sn - self.max_cmd_sn) & SERIAL_MASK) < _HALF:
             self.max_cmd_sn = max_cmd_sn
         if self._waiting:
             self._send_waiting()

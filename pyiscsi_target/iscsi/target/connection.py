@@ -202,11 +202,11 @@ class TargetConnection:
                 and itt != RESERVED_TAG
                 and itt not in commands
                 and (
-                    flags & _DIRECTION_AND_FINAL == _WRITE_AND_FINAL
+                    (flags & _DIRECTION_AND_FINAL) == _WRITE_AND_FINAL
                     and lengths == expected <= self._immediate_length
                     and data is not BAD_DIGEST
                     if lengths
-                    else flags & _READ_OR_WRITE == _READ
+                    else (flags & _READ_OR_WRITE) == _READ
                 )
             ):
                 commands[itt] = command = Command(itt, lun, cdb, flags, expected, cmd_sn, self.cid)
@@ -511,7 +511,9 @@ class TargetConnection:
     def _read_task_management(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         request = TaskManagementRequest.unpack(self._framer.memory, position)
         queue = self.session.queue
-        if not (queue and request.opcode & IMMEDIATE and request.flags & 0x7F in ABORTS_TASK_SETS):
+        if not (
+            queue and request.opcode & IMMEDIATE and (request.flags & 0x7F) in ABORTS_TASK_SETS
+        ):
             self._enqueue(request.opcode, request.cmd_sn, Request(self.cid, request))
         elif len(queue.immediate) < 2 * IMMEDIATE_MAX:
             queue.immediate.append(Request(self.cid, request))

@@ -315,7 +315,7 @@ class TargetLogin:
     def _security(self, pairs: Pairs) -> tuple[Pairs, Pairs]:
         """Answer the authentication keys (section 12). Return the other pairs and the answers."""
         assert self._options is not None
-        rest = [pair for pair in pairs if pair[0] not in AUTHENTICATION_KEYS | {"AuthMethod"}]
+        rest = [pair for pair in pairs if pair[0] not in (AUTHENTICATION_KEYS | {"AuthMethod"})]
         chap_pairs = [pair for pair in pairs if pair[0] in AUTHENTICATION_KEYS]
         keys = dict(chap_pairs)
         if len(keys) != len(chap_pairs):

@@ -68,13 +68,13 @@ class TargetSession:
         This includes later ones that were delivered first, because the logical unit cannot tell
         them apart. They are recorded in `queue.overtaking`.
         """
-        named = request.flags & 0x7F in (TaskManagement.ABORT_TASK, TaskManagement.QUERY_TASK)
+        named = (request.flags & 0x7F) in (TaskManagement.ABORT_TASK, TaskManagement.QUERY_TASK)
         if named:
             command = self.commands.get(request.referenced_task_tag)
             return [] if command is None else [command]
         if not request.opcode & IMMEDIATE:
             return [command for command in self.commands.values() if not self.is_early(command)]
-        if self.queue is None or request.flags & 0x7F not in ABORTS_TASK_SETS:
+        if self.queue is None or (request.flags & 0x7F) not in ABORTS_TASK_SETS:
             return list(self.commands.values())
         self.queue.overtaking = later = {
             command

@@ -76,7 +76,7 @@ def extended_copy(lu: LogicalUnit, task: Task) -> Outcome:
     data = b"".join(task.data_out)[:length]
     ranges = parse_list(task.nexus, data)
     result = CopyResult(IN_PROGRESS)
-    if data[1] & _NO_IDENTIFIER != _NO_IDENTIFIER:
+    if (data[1] & _NO_IDENTIFIER) != _NO_IDENTIFIER:
         remember(task.nexus, data[:1], result)
     return _copy(lu, task, ranges, result)
 

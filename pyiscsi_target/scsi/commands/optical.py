@@ -106,7 +106,7 @@ def read_track_information(lu: LogicalUnit, task: Task) -> Result:
 def mode_sense(lu: LogicalUnit, task: Task) -> Result:
     """MODE SENSE(6) and (10). A drive has one page, and no block descriptor."""
     cdb, page_control = task.cdb, task.cdb[2] >> 6
-    if cdb[2] & ALL_PAGES not in (_CAPABILITIES_PAGE, ALL_PAGES):
+    if (cdb[2] & ALL_PAGES) not in (_CAPABILITIES_PAGE, ALL_PAGES):
         raise invalid_cdb_field(2, 5)
     if page_control == PAGE_CONTROL_SAVED:
         raise ScsiError(SenseKey.ILLEGAL_REQUEST, Asc.SAVING_PARAMETERS_NOT_SUPPORTED)

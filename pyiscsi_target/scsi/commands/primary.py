@@ -134,7 +134,7 @@ def start_stop_unit(lu: LogicalUnit, task: Task) -> Outcome:
     condition = POWER_CONDITIONS.get(power_condition)
     if condition is None:
         raise invalid_cdb_field(4, 7)
-    if task.cdb[3] & 0x0F > condition.maximum_modifier:
+    if (task.cdb[3] & 0x0F) > condition.maximum_modifier:
         raise invalid_cdb_field(3, 3)
     if condition.flushes and not options & NO_FLUSH:
         return _flush(lu)

@@ -84,14 +84,14 @@ _SPC: tuple[CommandRow, ...] = (
                mode.mode_sense_6, _READS, _MODE_SENSE_FLAGS),
     CommandRow("1B 01 00 0F F7 00",              "START STOP UNIT",
                primary.start_stop_unit, _CONTROLS, WITHOUT_MEDIUM,
-               never_conflicts=lambda cdb: cdb[4] & 0xF1 == 0x01),  # START=1, POWER CONDITION=0
+               never_conflicts=lambda cdb: (cdb[4] & 0xF1) == 0x01),  # START=1, POWER CONDITION=0
     CommandRow("1C 01 FF FFFF 00",               "RECEIVE DIAGNOSTIC RESULTS",
                diagnostics.receive_diagnostic_results, _READS, WITHOUT_MEDIUM),
     CommandRow("1D F7 00 FFFF 00",               "SEND DIAGNOSTIC",
                diagnostics.send_diagnostic, _CONTROLS, WITHOUT_MEDIUM, _length_at(3, 5)),
     CommandRow("1E 00 0000 03 00",               "PREVENT ALLOW MEDIUM REMOVAL",
                primary.prevent_allow, _CONTROLS, WITHOUT_MEDIUM,
-               never_conflicts=lambda cdb: cdb[4] & 0x03 == 0),  # PREVENT=0
+               never_conflicts=lambda cdb: (cdb[4] & 0x03) == 0),  # PREVENT=0
     CommandRow("4D 00 FF FF 00 FFFF FFFF 00",    "LOG SENSE",
                log.log_sense, _ALWAYS, WITHOUT_MEDIUM | WHILE_LOST),
     CommandRow("55 11 0000000000 FFFF 00",       "MODE SELECT(10)",
