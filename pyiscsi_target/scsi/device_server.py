@@ -104,7 +104,7 @@ def _find(lu: LogicalUnit, task: Task) -> CommandRow:
     row = commands.get((opcode, service_action))
     if row is not None:
         return row
-    report_attention(lu, task)  # comes before INVALID COMMAND OPERATION CODE
+    report_attention(lu, task)  # a unit attention precedes INVALID COMMAND OPERATION CODE
     if has_service_actions(commands, opcode):
         raise invalid_cdb_field(1, 4)
     raise ScsiError(SenseKey.ILLEGAL_REQUEST, Asc.INVALID_COMMAND_OPERATION_CODE)

@@ -56,10 +56,10 @@ class DataInMemory(Protocol):
 
 @final
 class SubmittedTask(Task):
-    """A READ or WRITE that has been submitted to the store. It is the token of the request.
+    """A READ or WRITE that has been submitted to the store. The store hands it back on completion.
 
-    To start the I/O sooner, it is created empty, and `start` fills it in afterwards. Constants
-    stand in for the attributes that only the slow path changes.
+    To start the I/O sooner, the task is created empty, and `start` fills it in afterwards.
+    Constants stand in for the attributes that only the slow path changes.
     """
 
     __slots__ = ("length", "lu", "slots")

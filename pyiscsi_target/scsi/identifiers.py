@@ -41,8 +41,9 @@ def check_ascii(name: str, text: str, maximum_length: int) -> None:
 def seed_of_new_disk(random: int) -> int:
     """Return a seed whose NAA designator and EUI-64 are the same eight bytes.
 
-    udev names a path after one of them and its multipath device after the other. The first byte is
-    32h, 36h, 3Ah or 3Eh. Disks created by older versions keep their existing seeds.
+    They should match, because udev names a path after one of them and its multipath device after
+    the other. The first byte is 32h, 36h, 3Ah or 3Eh. Disks created by older versions keep their
+    existing seeds.
     """
     return random & ~(0xF3 << 56) | _NAA_LOCALLY_ASSIGNED << 60 | _LOCALLY_ADMINISTERED
 

@@ -17,7 +17,7 @@ MAXIMUM_COMPARE_AND_WRITE_LENGTH = 255
 MAXIMUM_UNMAP_LBA_COUNT = 1 << 20
 MAXIMUM_UNMAP_BLOCK_DESCRIPTOR_COUNT = 256
 
-# The same as for WRITE, so that the command completes within an initiator's timeout.
+# WRITE SAME has the same limit as WRITE, so that it completes within an initiator's timeout.
 MAXIMUM_WRITE_SAME_LENGTH_BYTES = MAXIMUM_TRANSFER_LENGTH_BYTES
 
 # EXTENDED COPY limits, reported by RECEIVE COPY OPERATING PARAMETERS and page 8Fh. At 16 MB/s a
@@ -29,7 +29,7 @@ MAXIMUM_SEGMENT_LENGTH_BYTES = 64 << 20
 CONCURRENT_COPIES = 64
 COPY_RESULTS_PER_NEXUS = 128  # robocopy /MT runs up to 128 copies at a time
 
-# ODX. Windows sends further commands for a file that has more fragments than fit in one.
+# ODX limits. If a file has more fragments than fit in one command, Windows sends further commands.
 MAXIMUM_TOKEN_RANGE_COUNT = 16
 MAXIMUM_TOKEN_TIMEOUT_S = 600
 DEFAULT_TOKEN_TIMEOUT_S = 60

@@ -119,7 +119,8 @@ class LogicalUnit:
         if store is not self.store or settings != before:
             self.ranges.tokens.revoke_all()
         self._use_store(store, settings)
-        loads = self._ejected and not settings.removable  # no initiator could load it any more
+        # If an ejected disk stops being removable, load it now, because no initiator could.
+        loads = self._ejected and not settings.removable
         if loads:
             self.ejected = False
         if returns or (loads and store.is_ready):
@@ -143,7 +144,7 @@ class LogicalUnit:
         self.attentions.establish_for_others(asc)
 
     def revoke(self, nexus: Nexus) -> None:
-        """Revoke a nexus's access to the disk, which others may be given immediately.
+        """Revoke a nexus's access to the disk, so that another host can be given it immediately.
 
         Its queued writes fail, and its running writes become stale.
         """
@@ -170,13 +171,14 @@ class LogicalUnit:
         before, self.block_count = self.block_count, self.store.size_bytes // self.block_size
         if self.block_count != before:
             self.ranges.tokens.revoke_all()
-            if not self.settings.cdrom:  # a drive reports only that its disc has changed
+            if not self.settings.cdrom:  # a DVD drive reports only that its disc has changed
                 self.attentions.establish_for_others(Asc.CAPACITY_DATA_HAS_CHANGED)
 
     def notice_space(self, available_bytes: int | None) -> None:
         """Notify every nexus when the free space falls below the soft threshold.
 
-        This repeats only after the space has been above the threshold (SBC-4 clause 4.7.3.7.3).
+        The notification is repeated only after the space has risen above the threshold again (SBC-4
+        clause 4.7.3.7.3).
         """
         low = available_bytes is not None and available_bytes < self.settings.space_warning_bytes
         if low and not self.space_is_low:
@@ -341,8 +343,9 @@ class LogicalUnit:
     async def purge_registrations(self, initiator: str) -> State:
         """Remove the registrations of an initiator for the operator (see `reservations.purge`).
 
-        Returns the former state. Their running writes become stale but are not awaited, so that a
-        disk that hangs does not keep the others from being purged. Raises ReservationsNotSaved.
+        Returns the former state. The initiator's running writes become stale but are not awaited,
+        so that a disk that hangs does not keep other disks from being purged. Raises
+        ReservationsNotSaved.
         """
         async with self.reservations_changing:
             before = self._reservations
@@ -370,7 +373,8 @@ class LogicalUnit:
     async def restore_reservations(self, recorded: State) -> None:
         """Return to a snapshot's reservations. Raises ReservationsNotSaved.
 
-        The caller has quiesced the disk, so no write is running, and the others are checked again.
+        The caller has quiesced the disk, so no write is running, and waiting commands will be
+        checked against the restored state.
         """
         async with self.reservations_changing:
             before = self._reservations

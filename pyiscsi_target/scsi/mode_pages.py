@@ -191,7 +191,7 @@ def _nothing(settings: DiskSettings) -> Fields:
 
 
 def _space_warning(settings: DiskSettings) -> Fields:
-    """A threshold for the available space."""
+    """Return the provisioning page's fields that describe the threshold for low free space."""
     return {
         "enabled": int(settings.space_warning_bytes > 0),
         "threshold_resource": AVAILABLE_LBA_MAPPING_RESOURCE,
@@ -200,7 +200,7 @@ def _space_warning(settings: DiskSettings) -> Fields:
 
 
 def _cache_if_configured(settings: DiskSettings) -> Fields:
-    """WCE. An initiator cannot enable a write cache that the configuration disables."""
+    """Return the WCE field. An initiator cannot enable a write cache that the config disables."""
     return {"wce": int(settings.write_cache)}
 
 
@@ -334,6 +334,6 @@ class ModeState:
         self.descriptor_sense = bool(control.d_sense)
         self.software_write_protect = bool(control.swp)
         self.task_aborted_status = bool(control.tas)
-        caching = self.defaults[CACHING_KEY]  # WCE is its only bit that can be set
+        caching = self.defaults[CACHING_KEY]  # WCE is the only bit of this page that can be set
         self.current[CACHING_KEY] = bytes(len(caching)) if self.cache_off_by else caching
         self.write_cache_enabled = any(self.current[CACHING_KEY])

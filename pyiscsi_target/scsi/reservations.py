@@ -46,11 +46,11 @@ class Access(Enum):
     reservations see SPC-5 tables 71 and 72 and SBC-4 table 15; for RESERVE see SPC-2 table 10.
     """
 
-    ALWAYS = auto()  # no reservation forbids it
-    UNLESS_RESERVED = auto()  # only a RESERVE forbids it
+    ALWAYS = auto()  # no reservation forbids the command
+    UNLESS_RESERVED = auto()  # only a RESERVE forbids the command
     READS = auto()  # forbidden by RESERVE and by the exclusive access types
-    WRITES = auto()  # forbidden by RESERVE and by all types, and on a write protected medium
-    CONTROLS = auto()  # as WRITES, but it does not write blocks
+    WRITES = auto()  # forbidden by RESERVE, by all persistent types, and by write protection
+    CONTROLS = auto()  # conflicts like WRITES, but the command writes no blocks
     RESERVE = auto()  # RESERVE, forbidden by RESERVE and by any registration (SPC-2 clause 5.5.1)
     RELEASE = auto()  # RELEASE, forbidden by any registration
     PERSISTENT = auto()  # PERSISTENT RESERVE IN and OUT, forbidden by RESERVE, even by one's own
@@ -262,7 +262,7 @@ def change(
 
 
 def _register(state: State, requester: NexusKey, request: Request, ports: set[int]) -> Change:
-    """SPC-5 table 73: the key must be the registered one, or zero if there is none."""
+    """REGISTER (SPC-5 table 73). The key must be the registered one, or zero if there is none."""
     registered = state.registrations
     held = registered.get(requester)
     if request.key != (held or 0):
@@ -288,7 +288,7 @@ def _register(state: State, requester: NexusKey, request: Request, ports: set[in
 def _register_and_ignore(
     state: State, requester: NexusKey, request: Request, ports: set[int]
 ) -> Change:
-    """SPC-5 table 74: replace or remove the key, whatever it is."""
+    """REGISTER AND IGNORE EXISTING KEY (SPC-5 table 74): replace or remove any existing key."""
     own = _nexuses_of(requester[0], request, requester, ports)
     if not request.action_key:
         own = [nexus for nexus in own if nexus in state.registrations]
@@ -300,7 +300,11 @@ def _register_and_ignore(
 def _nexuses_of(
     name: str, request: Request, requester: NexusKey, ports: set[int]
 ) -> list[NexusKey]:
-    """Return an initiator port's nexus at the requester's target port, or all (ALL_TG_PT=1)."""
+    """Return the nexuses that a request registers for the initiator port `name`.
+
+    With ALL_TG_PT=1 there is one for each target port, and otherwise only that of the requester's
+    target port.
+    """
     if request.all_target_ports:
         return [(name, port) for port in sorted(ports)]
     return [(name, requester[1])]
@@ -323,7 +327,7 @@ def _with_keys(state: State, keys: Mapping[NexusKey, int]) -> State:
 
 
 def _unregister(state: State, requester: NexusKey, nexuses: list[NexusKey]) -> Change:
-    """Remove registrations, and the reservation if its holder is one (SPC-5 clause 5.14.11.3)."""
+    """Remove registrations, and the reservation if no holder remains (SPC-5 clause 5.14.11.3)."""
     remaining = {n: key for n, key in state.registrations.items() if n not in nexuses}
     reservation = state.reservation
     attentions: Mapping[NexusKey, Asc] = {}
@@ -427,7 +431,10 @@ def _preempt(state: State, requester: NexusKey, request: Request, ports: set[int
 
 
 def _takes_over(state: State, key: int) -> bool:
-    """Whether the key is the holder's; if all registrants hold the reservation, it must be zero."""
+    """Return whether a PREEMPT of this key takes over the reservation.
+
+    The key must be the holder's, or zero if all registrants hold the reservation.
+    """
     if state.reservation is None:
         return False
     if state.reservation.holder is None:
@@ -480,7 +487,7 @@ def purge(state: State, initiator: str) -> Change:
     case-insensitive (RFC 3722). To the other nexuses, this looks like a PREEMPT AND ABORT of these
     registrations and a release of their reservation.
     """
-    initiator = initiator.lower()  # as in registrations
+    initiator = initiator.lower()  # registrations store their names in lower case
     purged = frozenset(
         nexus for nexus in state.registrations if initiator in (nexus[0], device_name(nexus[0]))
     )
@@ -502,8 +509,9 @@ def clear_lost(state: State, attached: Iterable[NexusKey]) -> Change:
 def restore(state: State, recorded: State) -> Change:
     """Return to the `recorded` state of a snapshot, at the administrator's request.
 
-    The generation exceeds both, because initiators may remember either one. To them, this looks
-    like a PREEMPT of the registrations that change, and a release of a reservation that does.
+    The new generation exceeds the current and the recorded one, because initiators may remember
+    either. To initiators, this looks like a PREEMPT of the registrations that change, and like a
+    release if the reservation changes.
     """
     generation = max(state.generation, recorded.generation)
     after = _next_generation(replace(recorded, generation=generation))

@@ -181,7 +181,8 @@ class ScsiError(Exception):
     """A command ends in CHECK CONDITION with this sense data.
 
     `information` and `command_specific` are the fields of these names, None if not valid.
-    `data_out_length` is the length that the CDB specifies, if another was sent (see `Result`).
+    `data_out_length` is the length that the CDB specifies, if the initiator sent a different amount
+    (see `Result`).
     """
 
     def __init__(
@@ -222,7 +223,8 @@ def invalid_parameter_field(byte: int, bit: int | None = None) -> ScsiError:
 def wrong_data_out_length(wanted: int) -> ScsiError:
     """Return the error for data-out that does not have the `wanted` length and cannot be used.
 
-    If the CDB specifies no data, it is reported as invalid, because 256 blocks wrap to 0 in a byte.
+    If the CDB specifies no data, the error blames the CDB, because a count of 256 blocks wraps to 0
+    in a one-byte field.
     """
     asc = Asc.INVALID_FIELD_IN_COMMAND_INFORMATION_UNIT if wanted else Asc.INVALID_FIELD_IN_CDB
     return ScsiError(SenseKey.ILLEGAL_REQUEST, asc, data_out_length=wanted)
@@ -266,7 +268,7 @@ _VALID = 0x80
 
 
 def _encode_fixed(error: ScsiError) -> bytes:
-    """SPC-5 clause 4.4.3. A value that needs more than four bytes is left out."""
+    """Encode fixed format sense data (SPC-5 clause 4.4.3), omitting values above four bytes."""
     information = error.information
     valid = information is not None and information <= _FIXED_MAX
     specific = error.command_specific
@@ -286,7 +288,7 @@ def _encode_fixed(error: ScsiError) -> bytes:
 
 
 def _encode_descriptor(error: ScsiError) -> bytes:
-    """SPC-5 clause 4.4.2."""
+    """Encode descriptor format sense data (SPC-5 clause 4.4.2)."""
     descriptors = b""
     if error.information is not None:
         descriptors += struct.pack(">BBBBQ", 0x00, 0x0A, _VALID, 0, error.information)

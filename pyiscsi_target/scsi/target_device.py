@@ -129,9 +129,10 @@ class TargetDevice:
     def abort_tasks(
         self, nexus: Nexus, luns: Iterable[int] = (), chosen: Callable[[Task], bool] = _every
     ) -> None:
-        """Abort tasks of a nexus without a response, because their connection has left it.
+        """Abort tasks of a nexus without a response, because their connection left the session.
 
-        `luns` are those of the terminated commands. Each gets a unit attention (RFC 7143 11.14.5).
+        `luns` are the LUNs of the terminated commands. Each of them gets a unit attention (RFC 7143
+        11.14.5).
         """
         for lu in self._attached.get(nexus, ()):
             _abort(lu, nexus, chosen)
@@ -176,8 +177,9 @@ class TargetDevice:
     def execute(self, task: Task) -> Outcome:
         """Run a command. Return its Result, or a coroutine that must be awaited and not cancelled.
 
-        If it is a coroutine, the caller must replace `task.data_out` with a copy before reusing the
-        memory. If `task.aborted` is set when the coroutine ends, only TASK ABORTED may be sent.
+        If the outcome is a coroutine, the caller must replace `task.data_out` with a copy before
+        reusing the memory. If `task.aborted` is set when the coroutine ends, only TASK ABORTED may
+        be sent.
         """
         lu = unit_at(task.nexus, task.lun)
         if lu is not None:
@@ -267,10 +269,10 @@ def _abort(lu: LogicalUnit, nexus: Nexus, chosen: Callable[[Task], bool] = _ever
 
 
 async def leave(units: Iterable[LogicalUnit], nexus: Nexus) -> None:
-    """Wait for the commands of a nexus on logical units that it has lost, then detach it there.
+    """Detach a nexus from logical units that it has lost, once its commands on them have ended.
 
-    Their waits are interrupted, because the disk may be given to another host next. A command that
-    is still receiving its data-out is rejected by `TargetDevice.execute`.
+    The commands' waits are interrupted, because the disk may be given to another host next. A
+    command that is still receiving its data-out is rejected by `TargetDevice.execute`.
     """
     left = {lu: lu.tasks.select(lambda task: task.nexus is nexus) for lu in units}
     for lu, tasks in left.items():
@@ -281,5 +283,5 @@ async def leave(units: Iterable[LogicalUnit], nexus: Nexus) -> None:
                 stop_waiting(task)
     for lu, tasks in left.items():
         await lu.tasks.ended(tasks)
-        if lu not in nexus.luns.values():  # it may have been mapped again while the disk hung
+        if lu not in nexus.luns.values():  # the disk may have been mapped again while it hung
             lu.detach(nexus)

@@ -151,15 +151,16 @@ class Nexus:
         self.target_port_name = target_port_name
         self.relative_target_port = relative_target_port
         self.key = (initiator_port_name, relative_target_port)  # stable across restarts
-        self.luns = luns  # its logical units, which `logical_unit.MappedNexus` gives their type
+        # The logical units by LUN. `logical_unit.MappedNexus` declares their type.
+        self.luns = luns
         self.lost_luns: dict[int, str] = {}  # the disks that were unmapped during the session
-        self.limit: Throttle | None = None  # the initiator's own
+        self.limit: Throttle | None = None  # the initiator's rate limit, if it has one
         # Selects the tasks that the initiator may have abandoned (`TargetDevice.set_in_doubt`)
         self.in_doubt: Callable[[Task], bool] | None = None
-        self.waited_s = 0.0  # as in `Statistics`
+        self.waited_s = 0.0  # the total latency of its commands that had to wait
         self.copies: dict[bytes, CopyResult] = {}  # by list identifier
         self.transport: Transport | None = None
-        # The validator only borrows its name, so reports must not count it as a host.
+        # The validator borrows a host's initiator name, so reports must not count it as that host.
         self.is_validator = False
 
     @property
@@ -241,10 +242,10 @@ class Task:
         self.borrowed: memoryview | None = None
         self.state = _NEW
         self.row: CommandInfo  # set before the task is QUEUED or RUNNING
-        self.aborted = False  # it gets no response, unless `answer_aborted`
+        self.aborted = False  # an aborted task gets no response, unless `answer_aborted`
         self.answer_aborted = False  # respond with TASK ABORTED (TAS=1)
-        self.is_stale_read = False  # writes do not wait for its range lock
-        self.is_overtaken = False  # a write has not waited, so its data must be discarded
+        self.is_stale_read = False  # writes do not wait for the range lock of a stale read
+        self.is_overtaken = False  # a write has overtaken this read, whose data must be discarded
         self.on_abort: Callable[[], None] | None = None  # interrupts its current wait
 
     def borrow(self, length_bytes: int) -> memoryview:

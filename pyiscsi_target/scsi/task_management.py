@@ -76,9 +76,9 @@ class Scope(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """A function that aborts the tasks for which `picks` is true.
+    """A task management function that aborts the tasks for which `picks` is true.
 
-    `reset`: the unit attention of all nexuses, if the function resets the logical unit.
+    If the function resets the logical unit, `reset` is the unit attention that all nexuses get.
     """
 
     scope: Scope
@@ -144,7 +144,7 @@ def abort_tasks(lu: LogicalUnit, nexus: Nexus, action: Action, tag: int) -> list
 def perform(
     action: Action, units: list[LogicalUnit], nexus: Nexus, tag: int
 ) -> TaskManagementResponse:
-    """Perform a function that aborts tasks."""
+    """Perform a task management function that aborts tasks."""
     picked = [abort_tasks(lu, nexus, action, tag) for lu in units]
     if action.must_find and not any(picked):
         return TaskManagementResponse.TASK_DOES_NOT_EXIST
@@ -160,7 +160,7 @@ def perform(
 def ask(
     function: TaskManagementFunction, lu: LogicalUnit, nexus: Nexus, tag: int
 ) -> TaskManagementResponse:
-    """Perform a query function."""
+    """Perform a task management function that only queries, such as QUERY TASK."""
     if QUERIES[function](lu, nexus, tag):
         return TaskManagementResponse.FUNCTION_SUCCEEDED
     return TaskManagementResponse.FUNCTION_COMPLETE

@@ -23,7 +23,7 @@ class Token:
 
     value: bytes
     ranges: list[tuple[int, int]]  # the first block and the block after the last
-    timeout_s: float  # since its last use
+    timeout_s: float  # the token expires this long after its last use
     why_invalid: Asc | None = None
     timer: asyncio.TimerHandle | None = None
 
@@ -32,7 +32,10 @@ class Token:
 
 
 class Tokens:
-    """The tokens of one disk. Invalid ones are kept until they are evicted, to report why."""
+    """The tokens of one disk.
+
+    Invalid tokens are kept until they are evicted, so that errors can report why they are invalid.
+    """
 
     __slots__ = ("_by_value", "_changed", "_reach", "starts")
 
@@ -42,10 +45,10 @@ class Tokens:
         self._changed = changed
         # An index of the valid tokens, so that their number does not slow down writes
         self.starts: list[int] = []  # the first block of each range, in ascending order
-        self._reach: list[int] = []  # the highest end of the ranges up to each of those
+        self._reach: list[int] = []  # for each index, the highest end of the ranges up to it
 
     def create(self, header: bytes, ranges: list[tuple[int, int]], timeout_s: float) -> Token:
-        """Create a token that is random after its `header`.
+        """Create a token whose value is `header` followed by random bytes.
 
         Windows never deletes its tokens, so this may evict the least recently used one.
         """

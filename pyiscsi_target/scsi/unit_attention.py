@@ -42,7 +42,10 @@ class UnitAttentions:
         self.unseen.discard(nexus)
 
     def establish(self, nexus: Nexus, asc: Asc) -> None:
-        """Queue `asc` for one attached nexus, unless it or a reset that includes it is queued."""
+        """Queue `asc` for one attached nexus.
+
+        Does nothing if `asc` is already queued, or is a reset that a queued reset supersedes.
+        """
         if nexus not in self.nexuses:
             return
         queue = self.pending.setdefault(nexus, [])

@@ -19,9 +19,9 @@ from .row import ANY_TIME, BEFORE_ATTENTION, IN_PARTS, WHILE_LOST, WITHOUT_MEDIU
 def check_state(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
     """Raise the reason why the command may not run, in the order of SAM-6 clause 5.3.3.
 
-    An outdated write fails first, because initiators would retry it after a unit attention. A nexus
-    in doubt is told to retry before anything else, so that no unit attention is lost on a dead
-    path.
+    An outdated write (`TaskSet.outdate`) fails first, because initiators would retry it after a
+    unit attention. If the initiator may have abandoned this path, it is told to retry before
+    anything else, so that no unit attention is lost on a dead path.
     """
     if row.writes and lu.tasks.is_outdated(task):
         raise ScsiError(SenseKey.DATA_PROTECT, Asc.WRITE_PROTECTED)
@@ -104,5 +104,5 @@ async def run_in_slot(
         slots.complete(task)  # a rejected command would make the disk look fast
         return result
     finally:
-        pending.close()  # it may never have started
+        pending.close()  # the coroutine may never have started
         slots.release(task)

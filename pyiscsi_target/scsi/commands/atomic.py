@@ -20,7 +20,7 @@ from .read_write import (
 )
 from .verify import first_difference
 
-_ORWRITE_PART_BYTES = 256 * 1024  # takes about a millisecond
+_ORWRITE_PART_BYTES = 256 * 1024  # one part takes about a millisecond
 
 
 async def _write(lu: LogicalUnit, task: Task, lba: int, data: list[Buffer]) -> None:
@@ -49,7 +49,10 @@ def compare_and_write_length(lu: LogicalUnit, cdb: bytes) -> int:
 
 
 def compare_and_write(lu: LogicalUnit, task: Task) -> Outcome:
-    """COMPARE AND WRITE. The data must have the exact length: its second half is written."""
+    """COMPARE AND WRITE: if the blocks match the first half of the data, write the second half.
+
+    The data must therefore have exactly the length that the CDB specifies.
+    """
     length = compare_and_write_length(lu, task.cdb)
     if sum(map(len, task.data_out)) != length:
         raise wrong_data_out_length(length)

@@ -6,7 +6,10 @@ from .read_write import decode_extent, flush, lba_out_of_range
 
 
 def _checked_extent(lu: LogicalUnit, task: Task) -> tuple[int, int]:
-    """Return the LBA and number of blocks. Zero means up to the end (SBC-4 clauses 5.14, 5.37)."""
+    """Return the command's LBA and number of blocks, or raise ScsiError if they are out of range.
+
+    A length of zero in the CDB means up to the end of the disk (SBC-4 clauses 5.14 and 5.37).
+    """
     lba, blocks = decode_extent(task.cdb)
     if lba + blocks > lu.block_count:
         raise lba_out_of_range()

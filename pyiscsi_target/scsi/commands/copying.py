@@ -34,8 +34,9 @@ from .admission import run_later
 from .read_write import decode_extent, flush
 from .row import BEFORE_ATTENTION, CommandRow
 
-PIECE_BYTES = limits.OPTIMAL_TRANSFER_LENGTH_BYTES  # held in memory at a time
-STORE_PIECE_BYTES = 8 << 20  # copied by a store at a time; a PREEMPT has to wait for it
+PIECE_BYTES = limits.OPTIMAL_TRANSFER_LENGTH_BYTES  # how much a copy holds in memory at a time
+# How much a store copies in one call. A PREEMPT has to wait for that call.
+STORE_PIECE_BYTES = 8 << 20
 
 _encode = struct.Struct(">BxQIxx").pack  # the CDB of a READ(16) or WRITE(16)
 
@@ -146,7 +147,11 @@ async def _in_pieces(
     piece: Callable[[int], Awaitable[int]],
     deadline_s: float,
 ) -> int:
-    """Call `piece` with the number of bytes done, and return that number. The last side writes."""
+    """Call `piece` until the range is done or the deadline has passed. Return the bytes done.
+
+    `piece` takes the number of bytes done so far, and returns how many more it has done. The last
+    of `sides` is the destination.
+    """
     writer, done = sides[-1], 0
 
     def abort() -> None:
@@ -191,7 +196,8 @@ async def _copy_piece(
         nonlocal copied, data
         before_read()
         if by_store:
-            # The fallback hits the same errors, and attributes them to the right disk.
+            # If this fails, the read and write below hit the same error, and attribute it to the
+            # right disk.
             with suppress(_NotByStore, StorageError, CopyFailed, TaskAborted):
                 thin = source.thin and destination.thin
                 store = _Destination(writer)
@@ -212,7 +218,7 @@ async def _copy_piece(
 
 
 class _Side(Task):
-    """The task of a copy on one of its disks. Between pieces, it is QUEUED."""
+    """The task of a copy on its source or destination disk. Between pieces, it is QUEUED."""
 
     __slots__ = ("_work", "first_byte", "lu")
 
@@ -255,7 +261,7 @@ class _Side(Task):
             lu.tasks.is_outdated(self)
             or Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED in attentions
             or lba + blocks > lu.block_count
-            or lu not in units_of(self.nexus)  # it was unmapped before this range began
+            or lu not in units_of(self.nexus)  # the disk was unmapped before this range began
         ):
             raise copy_aborted(Asc.COPY_TARGET_DEVICE_NOT_REACHABLE)
         if self.row.writes:
@@ -268,7 +274,7 @@ class _Side(Task):
 
     @property
     def accesses_blocks(self) -> bool:
-        """Whether a rate limit applies to the initiator on this disk."""
+        """Whether a rate limit applies to this task, so that the copy must use small pieces."""
         return self.lu.rate_limits.apply_to(self)
 
     def has_to_wait(self, offset: int, length: int) -> bool:
@@ -322,10 +328,11 @@ class _Destination(FilterStore):
             raise _NotByStore
 
         async def work() -> None:
-            self.inner = self._writer.lu.store  # a backup may have wrapped it while this was queued
+            # A backup may have wrapped the store while this change was queued.
+            self.inner = self._writer.lu.store
             try:
                 await change(offset_bytes, length_bytes)
-            except StorageError as error:  # not counted yet
+            except StorageError as error:  # the fallback write will count the error
                 raise _NotByStore from error
 
         await self._writer.do(offset, length_bytes, work)

@@ -82,7 +82,7 @@ def extended_copy(lu: LogicalUnit, task: Task) -> Outcome:
 
 
 async def _copy(lu: LogicalUnit, task: Task, ranges: list[Range], result: CopyResult) -> Result:
-    lu.tasks.queue(task)  # a reload or PREEMPT waits only for the current chunk
+    lu.tasks.queue(task)  # a reload or PREEMPT waits only for the current piece
     try:
         for copy_range in ranges:
             await copy(task, copy_range, result.count)
@@ -95,7 +95,7 @@ async def _copy(lu: LogicalUnit, task: Task, ranges: list[Range], result: CopyRe
     except TaskAborted:
         if task.aborted:
             raise
-        # Only its subtask on one of the disks was aborted, for example by a reset.
+        # Only the copy's task on one of the disks was aborted, for example by a reset.
         raise copy_aborted(Asc.THIRD_PARTY_DEVICE_FAILURE, result.segments) from None
     finally:
         if result.status == IN_PROGRESS:

@@ -41,7 +41,7 @@ USED_LBA_MAPPING_RESOURCE_COUNT = 0x0002
 DEDICATED_TO_LOGICAL_UNIT = 0x01
 SHARED_WITH_OTHERS = 0x02
 
-NOT_AVAILABLE = 0xFF  # of a temperature (SPC-5, Temperature log page)
+NOT_AVAILABLE = 0xFF  # as the value of a temperature (SPC-5, Temperature log page)
 _COUNT_MAXIMUM = 0xFFFF_FFFF
 
 # The work of counting the used space is limited, because Windows resets a disk that takes too long.
@@ -118,7 +118,10 @@ def _verify_errors(lu: LogicalUnit, task: Task) -> Parameters:
 
 
 class _Gap(NamedTuple):
-    """A range that has not been searched, and the allocated share of the sample next to it."""
+    """A range of the disk whose allocation has not been queried.
+
+    `share` estimates its allocated fraction, from the sample next to it.
+    """
 
     length_bytes: int
     offset_bytes: int
@@ -126,7 +129,7 @@ class _Gap(NamedTuple):
 
 
 async def _search(lu: LogicalUnit, task: Task, start: int, end: int, limit: int) -> tuple[int, int]:
-    """Query the range once. Return the allocated bytes found, and where the search has ended."""
+    """Query up to `limit` extents. Return their allocated bytes, and the offset where they end."""
     async with lu.tasks.query(task):
         length_bytes = min(end, lu.store.size_bytes) - start  # the disk may have shrunk
         if length_bytes <= 0:
@@ -152,7 +155,8 @@ async def _mapped_bytes(lu: LogicalUnit, task: Task) -> int:
 async def _estimate_mapped_bytes(lu: LogicalUnit, task: Task, rest: _Gap) -> int:
     """Estimate the allocated bytes of a range, by sampling the middle of its largest gap.
 
-    One sample passes over a long hole, so most of them fall where the data is, even on a huge disk.
+    One sample skips a whole hole, however long, so most samples fall where the data is, even on a
+    huge disk.
     """
     gaps = [rest]
     mapped = 0

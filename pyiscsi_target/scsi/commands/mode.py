@@ -133,7 +133,7 @@ class _ListFormat:
 
     header_length: int
     medium_type: int
-    flags: int | None  # the byte of LONGLBA
+    flags: int | None  # the offset of the byte that holds LONGLBA
     descriptor_length: slice
 
     def descriptor_pointer(self) -> int:
@@ -241,8 +241,9 @@ async def _select_caching(
         log_event(_log, logging.ERROR, "write_cache_not_saved", disk=lu.name, reason=error)
         raise ScsiError(SenseKey.HARDWARE_ERROR, Asc.INTERNAL_TARGET_FAILURE) from error
     result = _commit(lu, task, length, bodies)
-    # The host will never flush again. Flush even if the cache was already off, because this may be
-    # the retry of a command that was interrupted.
+    # A host that turns the cache off sends no more flushes, so flush its earlier writes now. Do so
+    # even if the cache was already off, because this may be the retry of a command that was
+    # interrupted.
     if not wants_cache and lu.store.is_ready:
         await lu.tasks.stopped([other for other in lu.tasks.running() if other.row.writes], by=task)
         await flush(lu)
@@ -253,7 +254,7 @@ def _mode_select(lu: LogicalUnit, task: Task, length: int, form: _ListFormat) ->
     """Check the parameter list, apply it, and notify the other nexuses of a change."""
     must_save, bodies = task.cdb[1] >> SP_BIT & 1, {}
     if length:
-        if not task.cdb[1] >> PF_BIT & 1:  # the pages would be vendor specific
+        if not task.cdb[1] >> PF_BIT & 1:  # with PF=0, the pages would be vendor specific
             raise invalid_cdb_field(1, SP_BIT if must_save else PF_BIT)
         parameters = _joined(task.data_out, length)
         bodies = _check_pages(lu, parameters, _check_header(lu, parameters, form))

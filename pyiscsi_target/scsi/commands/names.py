@@ -10,7 +10,7 @@ from .table import NAMES
 
 Fields = dict[str, str | int | bool]
 
-# What initiators and their tools are known to try, by operation code and service action
+# Unsupported commands that initiators are known to try, by operation code and service action
 _UNSUPPORTED: Mapping[tuple[int, int], str] = {
     (0x04, 0): "FORMAT UNIT",
     (0x07, 0): "REASSIGN BLOCKS",
@@ -37,7 +37,7 @@ _UNSUPPORTED: Mapping[tuple[int, int], str] = {
     (0xB7, 0): "READ DEFECT DATA(12)",
 }
 _LENGTH_BY_GROUP = {0: 6, 1: 10, 2: 10, 4: 16, 5: 12}  # SPC-5 clause 4.2.5.1
-_SHOWN_LENGTH_MAX = 32  # of a CDB in another group
+_SHOWN_LENGTH_MAX = 32  # bytes to show if the CDB's group has no fixed length
 
 _INQUIRY, _PERSISTENT_RESERVE_OUT, _COMPARE_AND_WRITE, _MAINTENANCE_IN = 0x12, 0x5F, 0x89, 0xA3
 _REPORT_SUPPORTED_OPCODES = _MAINTENANCE_IN, 0x0C
@@ -79,7 +79,7 @@ def name_of(cdb: bytes) -> str:
 
 
 def without_padding(cdb: bytes) -> bytes:
-    """Return a CDB without the bytes that fill its field in a PDU."""
+    """Return a CDB without the padding that it has in a PDU."""
     return cdb[: _LENGTH_BY_GROUP.get(cdb[0] >> 5, _SHOWN_LENGTH_MAX)]
 
 
@@ -96,7 +96,10 @@ def variant_of(cdb: bytes) -> tuple[tuple[int, int], bytes]:
 
 
 def fields_of(cdb: bytes, parameters: bytes) -> Fields:
-    """Return the main fields of a 16-byte CDB. `parameters` are a PERSISTENT RESERVE OUT's."""
+    """Return the main fields of a CDB that is padded to 16 bytes.
+
+    `parameters` is the parameter list, which is used only for PERSISTENT RESERVE OUT.
+    """
     key = opcode, service_action = _key_of(cdb)
     if opcode in _WITH_EXTENT:
         return _extent_fields(cdb)
@@ -125,7 +128,7 @@ def _extent_fields(cdb: bytes) -> Fields:
 
 
 def _reservation_fields(service_action: int, cdb: bytes, parameters: bytes) -> Fields:
-    """SPC-5 clause 6.17."""
+    """Return the keys, flags and type of a PERSISTENT RESERVE OUT (SPC-5 clause 6.17)."""
     fields: Fields = {}
     if len(parameters) > _REGISTRATION_FLAGS_AT:
         key, service_action_key = _RESERVATION_KEYS.unpack_from(parameters)

@@ -22,19 +22,19 @@ _MECHANISM = 0x29  # a tray that can be ejected and locked
 _ALL_FEATURES, _CURRENT_FEATURES, _ONE_FEATURE = range(3)  # the RT field
 _ALWAYS_CURRENT = 0x03  # Persistent and Current
 
-# Capabilities and Mechanical Status (MMC-3): it reads DVD-ROMs, at up to 7,056 kB/s.
+# Capabilities and Mechanical Status (MMC-3): the drive reads DVD-ROMs, at up to 7,056 kB/s.
 _CAPABILITIES_PAGE = 0x2A
 _CAPABILITIES = struct.pack(">B3xBxH12x", 0x08, _MECHANISM, 7056)
 
 
 def _response(task: Task, body: bytes, length_bytes: int = 2) -> Result:
-    """Return `body` after its length, truncated to the allocation length of a 10-byte CDB."""
+    """Return `body` with a length prefix, truncated to the allocation length of a 10-byte CDB."""
     data = len(body).to_bytes(length_bytes, "big") + body
     return Result(data=data[: int.from_bytes(task.cdb[7:9], "big")])
 
 
 def get_configuration(lu: LogicalUnit, task: Task) -> Result:
-    """GET CONFIGURATION. If it failed without a disc, Windows would never send it again."""
+    """GET CONFIGURATION. It works without a disc, because Windows never retries it if it fails."""
     requested, first = task.cdb[1] & 0x03, int.from_bytes(task.cdb[2:4], "big")
     if requested > _ONE_FEATURE:
         raise invalid_cdb_field(1, 1)
@@ -65,7 +65,8 @@ def get_configuration(lu: LogicalUnit, task: Task) -> Result:
 def read_toc(lu: LogicalUnit, task: Task) -> Result:
     """READ TOC/PMA/ATIP in the formats 0 (the tracks) and 1 (the last session's first track)."""
     cdb = task.cdb
-    toc_format = cdb[2] & 0x0F or cdb[9] >> 6  # older initiators put it in the control byte
+    # Older initiators put the format in the control byte.
+    toc_format = cdb[2] & 0x0F or cdb[9] >> 6
     if toc_format > 1:
         raise invalid_cdb_field(2, 3)
     tracks = [(1, 0), (_LEAD_OUT, lu.block_count)]
@@ -83,7 +84,7 @@ def read_toc(lu: LogicalUnit, task: Task) -> Result:
 
 
 def _msf(lba: int) -> bytes:
-    """Return an address in minutes, seconds and frames. That of a DVD may be the maximum."""
+    """Return an LBA as minutes, seconds and frames, capped at the maximum that those can hold."""
     frames = min(lba + _PREGAP_FRAMES, 256 * 60 * _FRAMES_PER_S - 1)
     seconds, frame = divmod(frames, _FRAMES_PER_S)
     return bytes((0, *divmod(seconds, 60), frame))

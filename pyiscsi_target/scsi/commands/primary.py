@@ -78,7 +78,10 @@ async def _flush(lu: LogicalUnit) -> Result:
 
 
 async def _eject_after_flush(lu: LogicalUnit) -> Result:
-    """Eject first, so that no write comes after the flush. If that fails, load the medium again."""
+    """Eject the medium and flush it. If the flush fails, load the medium again.
+
+    Ejecting comes first, so that no write can follow the flush.
+    """
     lu.ejected = True
     try:
         await flush(lu)

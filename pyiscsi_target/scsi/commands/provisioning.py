@@ -16,7 +16,7 @@ from ..sense import invalid_parameter_field, parameter_list_length_error
 from ..task import Outcome, Result, Task
 from .read_write import flush, lba_out_of_range, parts_of
 
-ANCHOR = 0x01  # of UNMAP's byte 1
+ANCHOR = 0x01  # a bit in byte 1 of UNMAP's CDB
 _ANCHOR_PART_BYTES = 1 << 27  # the command can be aborted between two parts
 
 # SBC-4 tables 120 and 121
@@ -29,7 +29,8 @@ UNMAP_DESCRIPTOR = Struct("lba" / Int64ub, "blocks" / Int32ub, Padding(4))
 
 # SBC-4 tables 53 and 54
 LBA_STATUS_HEADER = Struct("parameter_data_length" / Int32ub, Padding(4))
-_pack_lba_status = struct.Struct(">QIB3x").pack  # LBA, blocks, provisioning status: up to 1024
+# Packs an LBA, its number of blocks and its provisioning status, up to 1024 times per response.
+_pack_lba_status = struct.Struct(">QIB3x").pack
 _LBA_STATUS_LENGTH = 16
 _BLOCKS_MAX = 0xFFFF_FFFF
 _EXTENTS_MAX = 1024  # the response may be shorter than the allocation length

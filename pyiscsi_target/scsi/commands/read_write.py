@@ -189,7 +189,7 @@ def write_length(lu: LogicalUnit, cdb: bytes) -> int:
 
 
 def transfer_length_bytes(lu: LogicalUnit, cdb: bytes, lba: int, blocks: int) -> int:
-    """Return the length of `blocks` after `check_transfer`."""
+    """Return the length of `blocks` in bytes. Raises ScsiError if `check_transfer` rejects them."""
     check_transfer(lu, cdb, lba, blocks)
     return blocks * lu.block_size
 

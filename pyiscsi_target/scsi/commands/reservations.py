@@ -20,9 +20,9 @@ from ..task import Outcome, Result, Task
 def reserve(lu: LogicalUnit, task: Task) -> Result:
     """RESERVE(6) and (10). The holder may repeat the command.
 
-    It must be retried while a PERSISTENT RESERVE OUT is being persisted, so that both kinds of
-    reservation never coexist. If any nexus is registered, this handler is reached only by nexuses
-    for which the command is a no-op (SPC-5 clause 5.14.3). Later commands wait for other
+    While a PERSISTENT RESERVE OUT is being persisted, the initiator is told to retry, so that the
+    two kinds of reservation never coexist. If any nexus is registered, this handler is reached only
+    by nexuses for which the command is a no-op (SPC-5 clause 5.14.3). Later commands wait for other
     initiators' in-flight writes.
     """
     if lu.reservations.registrations:

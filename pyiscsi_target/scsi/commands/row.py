@@ -19,16 +19,16 @@ SERVICE_ACTION_MASK = 0x1F
 OLD_LUN_BITS = 0xE0
 WITH_PROTECTION_FIELD = frozenset(bytes.fromhex("28 2A 2E 2F 41 88 89 8A 8B 8E 8F 93 A8 AA AE AF"))
 
-# Flags of a row
-BEFORE_ATTENTION = 0x01  # it runs even if a unit attention is pending
-WHILE_LOST = 0x02  # it runs even if persistent reservation information is lost
-WITHOUT_MEDIUM = 0x04  # it runs even if the medium is ejected or unavailable
+# The flags of a command's row
+BEFORE_ATTENTION = 0x01  # the command runs even if a unit attention is pending
+WHILE_LOST = 0x02  # the command runs even if persistent reservation information is lost
+WITHOUT_MEDIUM = 0x04  # the command runs even if the medium is ejected or unavailable
 ANY_TIME = BEFORE_ATTENTION | WHILE_LOST | WITHOUT_MEDIUM
-EXACT_DATA_OUT = 0x08  # it is rejected unless the initiator announces exactly the CDB's length
-IN_PARTS = 0x20  # it is a long command, which runs in parts (`TaskSet.part`)
-THIN_ONLY = 0x10  # only disks with logical block provisioning management (LBPME=1) have it
-COPY_ONLY = 0x40  # only disks with copy offload have it
-ODX_ONLY = 0x80  # only disks with ODX have it
+EXACT_DATA_OUT = 0x08  # the initiator must announce exactly the data length in the CDB
+IN_PARTS = 0x20  # a long command, which runs in parts (`TaskSet.part`)
+THIN_ONLY = 0x10  # only thin disks (LBPME=1) support the command
+COPY_ONLY = 0x40  # only disks with copy offload support the command
+ODX_ONLY = 0x80  # only disks with ODX support the command
 
 _OPERATIONS = {Access.READS: "read", Access.WRITES: "write"}
 
@@ -68,9 +68,7 @@ class CommandRow:
     service_action: int | None = field(init=False)
     writes: bool = field(init=False)
     operation: str = field(init=False)  # "read", "write" or "other", for statistics
-    accesses_blocks: bool = field(
-        init=False
-    )  # whether it accesses blocks, so that rate limits apply
+    accesses_blocks: bool = field(init=False)
     forbidden: int = field(init=False)  # the bits that must be zero, as a big-endian integer
 
     def __post_init__(self) -> None:
@@ -104,7 +102,7 @@ class CommandRow:
 
     @property
     def is_persistent_reserve(self) -> bool:
-        """Whether it reads or changes persistent reservations."""
+        """Whether the command reads or changes persistent reservations."""
         return self.access is Access.PERSISTENT
 
     @property

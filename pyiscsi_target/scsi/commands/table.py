@@ -206,7 +206,7 @@ _SBC: tuple[CommandRow, ...] = (
                provisioning.get_lba_status, _READS, IN_PARTS),
 )
 
-# DVD drives (MMC-6). They also have the commands with these operation codes.
+# The commands of DVD drives (MMC-6): the disk commands with these operation codes, and `_MMC`.
 _SHARED_WITH_DRIVES = bytes.fromhex("00 03 12 1B 1E 25 28 35 88 9E A0 A3 A8")
 _MMC: tuple[CommandRow, ...] = (
     CommandRow("1A 08 FF FF FF 00",              "MODE SENSE(6)",

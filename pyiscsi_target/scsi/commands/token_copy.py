@@ -35,7 +35,8 @@ RANGE = struct.Struct(">QI4x")  # LBA, blocks
 RTV = DEL_TKN = 0x02
 ZERO_TOKEN_TYPE = bytes.fromhex("FFFF0001")
 _CHANGE_VULNERABLE = 0x0080_0001  # a point-in-time copy that a write may revoke
-_ROD_TYPES = (0x0080_0000, _CHANGE_VULNERABLE, 0x0080_FFFF)  # also the default, and any
+# The point-in-time ROD types that are accepted: default, change vulnerable, and any.
+_ROD_TYPES = (0x0080_0000, _CHANGE_VULNERABLE, 0x0080_FFFF)
 # The start of a token: its type, its length, an identifier, the source disk, the number of bytes
 # that it represents, and their block size
 _TOKEN_HEADER = struct.Struct(">II8s32s8xQ32xI60x")
@@ -70,7 +71,11 @@ def _parse_ranges(lu: LogicalUnit, data: bytes, start: int) -> list[tuple[int, i
 
 
 def _start(task: Task) -> CopyResult:
-    """Replace the result with the command's list identifier, so that no older token is returned."""
+    """Create the result of a command, and store it under the command's list identifier.
+
+    It starts as FAILED, and replaces any earlier result with that identifier. If this command
+    fails, RECEIVE ROD TOKEN INFORMATION therefore cannot return an earlier command's token.
+    """
     result = CopyResult(FAILED, service_action=task.cdb[1] & 0x1F)
     remember(task.nexus, task.cdb[6:10], result)
     return result
@@ -100,7 +105,7 @@ async def _populate(
     token = lu.ranges.tokens.create(_TOKEN_HEADER.pack(*fields), ranges, timeout_s)
     for first, end in ranges:
         async with lu.ranges.hold(task, first, end):
-            pass  # writes that were already running have now ended, and later ones revoke it
+            pass  # writes that were running have now ended, and later ones revoke the token
     result.status, result.token, result.copied_bytes = COMPLETED, token.value, length
     return Result(data_out_length=parameter_list_length(lu, task.cdb))
 
@@ -128,7 +133,7 @@ def write_using_token(lu: LogicalUnit, task: Task) -> Outcome:
 
     use_token()
     if source is lu and any(token.overlaps(first, end) for first, end in ranges):
-        raise invalid_parameter_field(WRITE_HEADER.size, 7)  # it would revoke its own token
+        raise invalid_parameter_field(WRITE_HEADER.size, 7)  # the write would revoke its own token
     parts = [*_pair(source, token, offset * size, lu, extents)]
     if extents and not parts:
         raise invalid_parameter_field(8, 7)
@@ -153,7 +158,11 @@ def _pair(
     destination: LogicalUnit,
     extents: list[tuple[int, int]],
 ) -> Iterator[Range]:
-    """Distribute a token's data over the extents, until either ends. Raises ScsiError."""
+    """Yield the ranges that copy a token's data to the destination's `extents`.
+
+    This skips the first `skip_bytes` of the data, and stops when the data or the extents run out.
+    Raises ScsiError.
+    """
     size, remaining = source.block_size, extents[::-1]
     for first, end in token.ranges:
         from_bytes, end_bytes = first * size + skip_bytes, end * size
@@ -177,13 +186,18 @@ async def _write(
     result: CopyResult,
     on_success: Callable[[], None] = lambda: None,
 ) -> Result:
-    """Run the steps, each with its length, until the time is up. Windows then sends the rest."""
+    """Run the steps of a WRITE USING TOKEN until all are done or the time is up.
+
+    Each step comes with the number of bytes that it should write. If the time is up, the command
+    reports how much was written, and Windows sends the rest in another command.
+    """
     lu.tasks.queue(task)  # a reload or PREEMPT waits only for the current piece
     deadline_s, result.status = monotonic() + limits.TOKEN_COPY_TIME_S, IN_PROGRESS
     try:
         for step, length in steps:
             written = await step(deadline_s=deadline_s)
-            result.count(written)  # only now, because a write-through disk has been flushed
+            # Count the bytes only after the step, when a write-through disk has been flushed.
+            result.count(written)
             if written < length or monotonic() >= deadline_s:
                 break
         result.status = COMPLETED if result.copied_bytes == total_bytes else TRUNCATED
@@ -194,7 +208,8 @@ async def _write(
     except TaskAborted:
         if task.aborted:
             raise
-        raise copy_aborted(Asc.THIRD_PARTY_DEVICE_FAILURE) from None  # on the source alone
+        # Only the copy's task on one of the disks was aborted, not the command itself.
+        raise copy_aborted(Asc.THIRD_PARTY_DEVICE_FAILURE) from None
     finally:
         if result.status == IN_PROGRESS:
             result.status = FAILED

@@ -9,7 +9,7 @@ from .read_write import decode_extent, flush, lba_out_of_range, parts_of, too_ma
 
 ANCHOR = 0x10
 UNMAP = 0x08
-NDOB = 0x01  # no data-out buffer: zeroes; WRITE SAME(10) has no such bit
+NDOB = 0x01  # No Data-Out Buffer: write zeroes. WRITE SAME(10) has no such bit
 
 
 def write_same_length(lu: LogicalUnit, cdb: bytes) -> int:

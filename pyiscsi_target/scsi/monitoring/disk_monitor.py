@@ -34,16 +34,19 @@ class DiskMonitor:
         self._name = name
         self._attentions = attentions
         self._statistics = statistics
-        self.is_reserved = False  # by a reservation of either kind
+        self.is_reserved = False  # by a RESERVE or a persistent reservation
         self.last_failure: tuple[str, bool, float] | None = None  # reason, permanent, Unix time
-        self.lacked_thread = False  # whether that was the cause of `last_failure`
+        self.lacked_thread = False  # whether `last_failure` was caused by the lack of a thread
         self.last_out_of_space: tuple[str, float] | None = None  # reason, Unix time
         self.writing_hosts = WritingHosts()
         self.failover_watch = FailoverWatch(name)
 
     @property
     def is_off(self) -> bool:
-        """Whether no host is connected. The sessions of a host without power linger for a while."""
+        """Whether no live host is connected.
+
+        Sessions that do not respond are ignored, because those of a powered-off host linger.
+        """
         return not any(nexus.is_live_host for nexus in self._attentions.nexuses)
 
     @never_raises
@@ -74,7 +77,8 @@ class DiskMonitor:
     def wrote(self, nexus: Nexus, settings: DiskSettings) -> None:
         """Record a write by a different host than the previous one.
 
-        Logs a failover if this ends one, and a warning if both write without a reservation.
+        Logs a failover if this write completes one, and a warning if both hosts write without a
+        reservation.
         """
         if nexus.is_validator:
             return
@@ -109,7 +113,7 @@ class DiskMonitor:
 
     @never_raises
     def checked(self, nexus: Nexus, *, reserves: bool = False) -> None:
-        """Record a successful PERSISTENT RESERVE command, by which an owner shows that it works."""
+        """Record a successful PERSISTENT RESERVE command, which shows that an owner is alive."""
         if not nexus.is_validator:
             now_s = monotonic()
             session = _times_of(nexus, now_s)
@@ -134,7 +138,10 @@ class DiskMonitor:
         self.writing_hosts.last = None
 
     def _log_change(self, before: State, now: State, action: str, nexus: Nexus | None) -> None:
-        """Record and log a change by a nexus or else the operator, ignoring repeats."""
+        """Count and log a reservation change by `nexus`, or by the operator if that is None.
+
+        Does nothing if the registrations and the reservation are the same as before.
+        """
         if (now.registrations, now.reservation) == (before.registrations, before.reservation):
             return
         self._statistics.reservation_changes += 1

@@ -4,7 +4,8 @@ The host that uses a disk is its last writer, or else the one that has reserved 
 access when it loses its reservation or its registration. The takeover is complete in two cases:
 
 - Another host holds the reservation, and no third one may write.
-- Another host writes. If several may, as with nodes that fence each other, only that tells which.
+- Another host writes. If several hosts may write, as with nodes that fence each other, only a
+  write shows which of them has taken over.
 
 A failover lasts from when the old host stopped using the disk (`owner_activity`) to the last
 reservation change, so that idle time does not count. The time without writes is recorded too.
@@ -28,8 +29,10 @@ from ..transport_ids import device_name
 from .owner_activity import OwnerActivity, SessionTimes, Stop
 
 KEPT = 20  # the number of past failovers to keep
-STEPS_MAX = 20  # per failover; hosts may keep contending for a disk without writing to it
-RESUMES_S = 60.0  # after the takeover; a later first write shows that the disk has become idle
+# Limits the steps of one failover, because hosts may keep contending for a disk without writing.
+STEPS_MAX = 20
+# If the first write comes more than this long after the takeover, the disk has become idle.
+RESUMES_S = 60.0
 RELEASED_S = 300.0  # a disk that stays released for longer has been taken offline, not moved
 HELD_S = 30.0  # a new holder that has not written counts as using the disk after this time
 
@@ -64,17 +67,17 @@ class Failover:
     new: str | None
     """None until the takeover is complete."""
     steps: tuple[Step, ...]
-    """If the old host has not written, they include neither a last nor a first write."""
+    """What happened, in order. If the old host never wrote, no step is a last or first write."""
     began_s: float | None = None
     """The Unix time at which the old host stopped. Earlier releases did not record it."""
     is_estimate: bool = False
     """Whether `began_s` is only when the old host's sessions fell silent."""
     interrupts_writes: bool = True
-    """Whether the old host was writing continuously until then."""
+    """Whether the old host was writing continuously until it stopped."""
 
     @property
     def takeover(self) -> Step:
-        """The last step before the first write, which may be added later."""
+        """The step at which the new host took over: the last one, not counting its first write."""
         if self.steps[-1].type is StepType.FIRST_WRITE:
             return self.steps[-2]
         return self.steps[-1]
@@ -129,9 +132,9 @@ class _Phase(Enum):
     """
 
     UNUSED = auto()  # there is no user
-    NEW = auto()  # it has just obtained the disk, so losing it again is no failover
+    NEW = auto()  # the user has just obtained the disk, so losing it again is no failover
     IN_USE = auto()
-    DISCONNECTED = auto()  # it has no session, but still has its rights
+    DISCONNECTED = auto()  # the user has no session, but keeps its reservation or registration
     LOST = auto()
 
 
@@ -169,11 +172,12 @@ class FailoverWatch:
         self.user: str | None = None
         self._phase = _Phase.UNUSED
         self._since_s = 0.0  # when the user obtained the disk
-        self._pending: Failover | None = None  # while DISCONNECTED or LOST
+        # The unfinished failover, which exists in the phases DISCONNECTED and LOST.
+        self._pending: Failover | None = None
         self._activity = OwnerActivity()
         self._writer: str | None = None  # the host that wrote last, unless it has lost the disk
         self._awaits_write = False  # the newest past failover lacks only its first write
-        self._offset_s = 0.0  # from monotonic to Unix time, at that failover's takeover
+        self._offset_s = 0.0  # Unix time minus monotonic time, at the newest failover's takeover
 
     def reset(self) -> None:
         """Forget who uses the disk, so that its next user does not count as taking it over."""
@@ -183,7 +187,10 @@ class FailoverWatch:
         self._awaits_write = False
 
     def sample_writes(self) -> None:
-        """Note the most recent write. Called every second, so that writes need only store it."""
+        """Pass the time of the most recent write on to the `OwnerActivity`.
+
+        This is called every second, so that a write only has to set `last_write_s`.
+        """
         self._activity.writes.add(self.last_write_s)
 
     def wrote(self, host: str, time_s: float) -> None:
@@ -235,7 +242,7 @@ class FailoverWatch:
     def reservations_changed(
         self, before: State, after: State, by: str, time_s: float, sessions: list[SessionTimes]
     ) -> None:
-        """Record a change made by initiator `by`. The `user` has these open `sessions`."""
+        """Record a reservation change by initiator `by`. `sessions` are the `user`'s open ones."""
         self._advance(time_s)
         user, holder = self.user, _holder(after)
         is_unreserved = before.reservation is None and self._phase is not _Phase.LOST
@@ -256,8 +263,8 @@ class FailoverWatch:
     def current(self, state: State, connected: Iterable[str]) -> Failover | None:
         """Return the failover in progress, whose new host is not known yet, or None.
 
-        A failover also starts when the holder has disconnected. It needs another host that is
-        registered and `connected`, so shutting down a whole cluster is not one.
+        A disconnected holder also counts as a failover in progress. Another host must be registered
+        and `connected`, so that shutting down a whole cluster does not count.
         """
         holder = _holder(state)
         if self._pending is None or holder is None:
@@ -278,7 +285,10 @@ class FailoverWatch:
                 self.reset()
 
     def _give_to(self, host: str | None, time_s: float, *, is_proven: bool) -> None:
-        """Make a host the user. Unless `is_proven`, it may only be trying out reservations."""
+        """Make a host the disk's user, or leave the disk unused if `host` is None.
+
+        Unless `is_proven`, the host may only be trying out reservations, so its phase is NEW.
+        """
         self.reset()
         if host is None:
             return
@@ -314,7 +324,7 @@ class FailoverWatch:
         assert self._pending is not None
         steps = self._pending.steps
         if steps and (steps[-1].type, steps[-1].initiator) == (step.type, step.initiator):
-            return  # first the reservation, then the registration
+            return  # losing the reservation and then the registration counts as one step
         self._pending = replace(self._pending, steps=(*steps[:STEPS_MAX], step))
 
     def _complete(self, new: str) -> None:

@@ -2,7 +2,9 @@
 
 from ...log import never_raises
 
-LOCKING_MAX = 256  # twice the hosts that can share a VMFS volume
+# How many hosts that use COMPARE AND WRITE are remembered: twice as many as can share a VMFS
+# volume.
+LOCKING_MAX = 256
 
 
 class WritingHosts:
@@ -18,13 +20,17 @@ class WritingHosts:
     def __init__(self) -> None:
         self.last: str | None = None
         self._hosts: list[str] = []  # in the order of their last writes
-        self._pairs: dict[str, str] = {}  # each host that has alternated, and with which other
-        # It outlasts their sessions, because a host retries its writes before it locks again.
+        self._pairs: dict[str, str] = {}  # maps each host to one that it has written in turns with
+        # The hosts that use COMPARE AND WRITE. They are remembered after their sessions end,
+        # because a host that reconnects retries its writes before it sends that command again.
         self._locking: dict[str, None] = {}
 
     @property
     def together(self) -> list[str]:
-        """The hosts that have alternated and are still logged in, if that puts the disk at risk."""
+        """The logged-in hosts that have written in turns (A, B, A).
+
+        Pairs in which both hosts use COMPARE AND WRITE are left out.
+        """
         hosts: set[str] = set()
         for host, other in self._pairs.items():
             if host not in self._locking or other not in self._locking:
@@ -39,9 +45,10 @@ class WritingHosts:
             del self._locking[next(iter(self._locking))]
 
     def wrote(self, host: str, *, agreed: bool) -> list[str]:
-        """Record a write by a host other than `last`. Return the hosts that it newly pairs with.
+        """Record a write by a host other than `last`.
 
-        `agreed` means that a reservation controls writing, or that the disk is multi-writer.
+        Returns the hosts with which it is now first seen to write in turns. `agreed` means that a
+        reservation controls writing, or that the disk is multi-writer.
         """
         self.last = host
         if agreed:
@@ -82,5 +89,5 @@ class WritingHosts:
         self._pairs.clear()
 
     def dismiss(self) -> None:
-        """Report no hosts as `together` until they alternate again."""
+        """Report no hosts as `together` until they write in turns again."""
         self._pairs.clear()

@@ -19,9 +19,11 @@ from typing import NamedTuple
 
 BUSY_S = 2.0  # the longest pause between the writes of a busy disk
 CHECK_S = 5.0  # the longest pause between regular checks; Windows checks every 3 s
-IDLE_S = 60.0  # after which a busy disk whose host is still alive has probably just become idle
+# If a host stays alive for this long after its last write, its disk has probably just become idle.
+IDLE_S = 60.0
 STOPPING_S = 30.0  # the time that a service may take between its last write and a release
-SETTLED_S = 30.0  # after which a host that has logged in again is evidently not being replaced
+# A host that has logged in again and stayed for this long is evidently not being replaced.
+SETTLED_S = 30.0
 
 
 class SessionTimes(NamedTuple):
@@ -41,7 +43,7 @@ class Stop(NamedTuple):
 
 @dataclass(slots=True)
 class _Series:
-    """The most recent events that followed each other within `pause_s`."""
+    """The most recent run of events in which no pause was longer than `pause_s`."""
 
     pause_s: float
     first_s: float = -inf
@@ -57,7 +59,7 @@ class _Series:
         return self.last_s - self.first_s
 
     def is_regular(self, since_s: float) -> bool:
-        """Return whether the events were more than one burst, and lasted until `since_s`."""
+        """Return whether the run lasted at least `pause_s`, and continued until `since_s`."""
         return self.last_s >= since_s and self.length_s >= self.pause_s
 
 
@@ -68,9 +70,10 @@ class OwnerActivity:
 
     def __init__(self) -> None:
         self.writes = _Series(BUSY_S)
-        self._checks = _Series(CHECK_S)  # those that count as actions
-        self._all_checks = _Series(CHECK_S)  # including those on new sessions
-        self._closed: list[SessionTimes] = []  # at most two, which `failure` may still need
+        self._checks = _Series(CHECK_S)  # the reservation checks that show the host acting as owner
+        self._all_checks = _Series(CHECK_S)  # all checks, even on sessions that do not count yet
+        # The closed sessions that `failure` may still need, of which there are at most two.
+        self._closed: list[SessionTimes] = []
 
     @property
     def _acted_s(self) -> float:
@@ -101,12 +104,12 @@ class OwnerActivity:
         ]
 
     def release(self, time_s: float) -> Stop:
-        """Return the stop of an owner that gives up the disk at this time."""
+        """Return when and how an owner stopped using the disk, if it releases it at `time_s`."""
         interrupts_writes = self.writes.is_regular(time_s - STOPPING_S)
         return Stop(time_s, is_estimate=False, interrupts_writes=interrupts_writes)
 
     def failure(self, open_sessions: Iterable[SessionTimes]) -> Stop:
-        """Return the stop of an owner that has disconnected, or has been preempted."""
+        """Return when and how an owner stopped, after it has disconnected or been preempted."""
         acted_s = self._acted_s
         sessions = [*self._closed, *open_sessions]
         heard_s = _last_heard_s(self._established(sessions), acted_s)
@@ -121,7 +124,7 @@ class OwnerActivity:
         return Stop(estimate_s, is_estimate=True, interrupts_writes=False)
 
     def _established(self, sessions: list[SessionTimes]) -> list[SessionTimes]:
-        """Return the sessions that the host had at its last action."""
+        """Return the sessions that were opened before the host's last write or check."""
         return [session for session in sessions if session.opened_s <= self._acted_s]
 
 

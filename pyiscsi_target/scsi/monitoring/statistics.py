@@ -42,7 +42,7 @@ class Statistics:
     write_commands: int = 0
     write_bytes: int = 0
     write_errors: int = 0
-    copied_bytes: int = 0  # by EXTENDED COPY to this disk
+    copied_bytes: int = 0  # copied to this disk by EXTENDED COPY or ODX
     verify_commands: int = 0
     verify_bytes: int = 0
     verify_errors: int = 0

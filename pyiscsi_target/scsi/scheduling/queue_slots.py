@@ -22,11 +22,12 @@ from ..task import Task, TaskAborted, TaskAttribute
 
 SLOTS_MIN = THREADS_PER_STORE
 SLOTS_MAX = 128
-# Another node's write may take twice as long: it waits for a slot, and then for the drive.
+# The latency that the number of slots aims for. Another node's write may take twice as long,
+# because it waits for a slot, and then for the drive.
 TARGET_LATENCY_S = 0.4
 
 _FUA = 0x08  # in byte 1 of a CDB
-_Waiter = tuple[Task, int, asyncio.Future[bool]]  # with the length of its data
+_Waiter = tuple[Task, int, asyncio.Future[bool]]  # a task, the length of its data, and its wake-up
 
 
 class RoundRobinQueue:
@@ -46,7 +47,7 @@ class RoundRobinQueue:
         selected: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         waiter = task, length, selected
         queue = self.waiters.setdefault(key, deque())
-        if task.attribute == TaskAttribute.HEAD_OF_QUEUE:  # it blocks all other tasks of the disk
+        if task.attribute == TaskAttribute.HEAD_OF_QUEUE:  # this task blocks all others on the disk
             queue.appendleft(waiter)
         else:
             queue.append(waiter)
@@ -62,7 +63,7 @@ class RoundRobinQueue:
         queue = self.waiters.pop(key)
         task, length, selected = queue.popleft()
         if queue:
-            self.waiters[key] = queue  # behind the others
+            self.waiters[key] = queue  # reinserting moves this initiator and LUN to the back
         task.on_abort = None
         selected.set_result(True)
         return task, length
@@ -94,7 +95,7 @@ class Slots:
         self._queue = RoundRobinQueue()
 
     def has_room(self) -> bool:
-        """Return whether a slot is free. No task is waiting then."""
+        """Return whether a slot is free, which implies that no task is waiting."""
         return len(self.taken) < self.limit
 
     def try_acquire(self, task: Task) -> bool:
@@ -114,7 +115,7 @@ class Slots:
             if not await self._queue.wait(task):
                 self.taken[task] = monotonic()
         except TaskAborted:
-            self.release(task)  # it may have been given one just before the abort
+            self.release(task)  # the task may have been given a slot just before the abort
             raise
 
     def release(self, task: Task) -> None:
@@ -128,10 +129,10 @@ class QueueSlots(Slots):
     """The slots for one kind of command: as many as the disk completes in `TARGET_LATENCY_S`.
 
     If each of n commands takes t seconds, that number is n * TARGET_LATENCY_S / t. Each command
-    moves the limit by its share of the difference, and at most by one. A drive that needs 30 ms
-    for each write thus gets 13 slots. One that needs 60 ms for a sync gets all of them, because its
-    latency does not grow with the number of writes that share the sync. A fast drive that suddenly
-    becomes slow still has up to `SLOTS_MAX` commands once.
+    moves the limit by its share of the difference, and at most by one. A drive that needs 30 ms for
+    each write thus gets 13 slots. One that needs 60 ms for a sync gets all of them, because its
+    latency does not grow with the number of writes that share the sync. If a fast drive suddenly
+    becomes slow, up to `SLOTS_MAX` commands are in flight before the limit adapts.
     """
 
     __slots__ = ()

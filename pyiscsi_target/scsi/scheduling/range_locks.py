@@ -56,7 +56,7 @@ class RangeLocks:
         return False
 
     def take(self, task: Task, first: int, end: int) -> None:
-        """Add the lock of a task without waiting. It is held once no older lock conflicts."""
+        """Add the lock of a task without waiting. The task holds it once no older one conflicts."""
         writes = task.row.writes
         self.locks[task] = first, end, writes
         self._exclusive_count += writes
@@ -69,7 +69,7 @@ class RangeLocks:
 
     @asynccontextmanager
     async def hold(self, task: Task, first: int, end: int) -> AsyncIterator[None]:
-        """Hold a lock during the block. A task holds one at a time.
+        """Lock a range during the `async with` block. A task holds one lock at a time.
 
         Raises TaskAborted, or the command's error if it is a stale write or an overtaken read.
         """
@@ -86,7 +86,7 @@ class RangeLocks:
             if self.tokens.starts and task.row.writes:
                 self.tokens.revoke(first, end)
             yield
-        except ScsiError:  # such as a miscompare
+        except ScsiError:  # an overtaken read may miscompare falsely, so it is retried instead
             if not task.is_overtaken:
                 raise
         finally:
@@ -95,9 +95,10 @@ class RangeLocks:
             raise retry_command()
 
     def _blocker_of(self, task: Task) -> Task | None:
-        """Return the newest older task with a conflicting lock, and overtake stale reads.
+        """Return the task to wait for: the last one before this task whose lock conflicts.
 
-        Writes to the same block thus form a chain, in which each release wakes only the next one.
+        Stale reads are marked as overtaken instead. Writes to the same block form a chain, in which
+        each release wakes only the next write.
         """
         first, end, writes = self.locks[task]
         blocker = None

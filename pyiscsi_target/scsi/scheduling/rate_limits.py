@@ -45,7 +45,8 @@ class RateLimit:
         if (max_iops, max_throughput) == (self.max_iops, self.max_throughput):
             return
         self.max_iops, self.max_throughput = max_iops, max_throughput
-        self._commands_until_s = self._bytes_until_s = 0.0  # they were counted at the old rate
+        # Forget what was charged at the old rate.
+        self._commands_until_s = self._bytes_until_s = 0.0
         if self._timer is not None:
             self._timer.cancel()
             self._admit_waiting()
@@ -110,7 +111,7 @@ class RateLimits:
     def change(
         self, max_iops: int | None, max_throughput: int | None, *, of_initiators: bool
     ) -> None:
-        """Change the disk's limits. `of_initiators` is whether any initiator may have its own."""
+        """Change the disk's limits. `of_initiators` is whether any initiator has a limit too."""
         self.disk.change(max_iops, max_throughput)
         if of_initiators or max_iops is not None or max_throughput is not None:
             self._slow_path.require(Reason.RATE_LIMIT)

@@ -59,7 +59,7 @@ _WAITS_FOR_OLDER: dict[int, frozenset[int]] = {
     PART_OF_COPY: frozenset(),
 }
 _ORDERING = frozenset({TaskAttribute.ORDERED, TaskAttribute.HEAD_OF_QUEUE})
-# For the fast path, because looking up an enum member is slow
+# Aliases for the fast path, because looking up an enum member is slow
 _QUEUED, _RUNNING, _DONE = TaskState.QUEUED, TaskState.RUNNING, TaskState.DONE
 
 
@@ -85,21 +85,23 @@ class TaskSet:
         self.slow_path = SlowPath()
         self.slots = SlotsByKind()  # for the tasks that use the store, except long commands
         self.copied_pieces = Slots(4)  # for copies that hold data in memory for this disk
-        self._parts = Slots(1), Slots(1)  # for the parts of long commands that read, and write
+        # One slot for the parts of long commands that read, and one for those that write.
+        self._parts = Slots(1), Slots(1)
         self.lock_waiters: dict[Task, Waiters] = {}  # by the task whose range lock blocks them
         self.quiesces = 0
         self._ordering = 0  # the number of ORDERED and HEAD OF QUEUE tasks
         # Thousands of tasks can be blocked behind a write that hangs. They are therefore woken only
         # by events that may unblock them, not by every task that arrives or ends.
         self._blocked: dict[Task, Future[None]] = {}
-        self._watchers = Waiters()  # for tasks to end or to stop running
-        # The blocks that each stale write may change, and the error for the rest of a long one
+        self._watchers = Waiters()  # these wait for tasks to end or to stop running
+        # For each stale write: the first and end block that it may change, and a function that
+        # returns the error with which its remaining parts fail
         self._stale: dict[Task, tuple[int, int, Callable[[], Exception]]] = {}
 
     # The life of a task
 
     def enter(self, task: Task, *, executing: bool) -> None:
-        """Add a task. One that entered when its data transfer began keeps its position."""
+        """Add a task. If it was already added when its data transfer began, it keeps its place."""
         if task.attribute in _ORDERING and task not in self.unfinished:
             self._ordering += 1
             self.slow_path.require(Reason.ORDERING, task)
@@ -159,7 +161,7 @@ class TaskSet:
             if other is task:
                 older = False
             elif other.aborted:
-                continue  # it has left the task set, although it may be stale
+                continue  # an aborted task no longer affects ordering, although it may be stale
             elif other.attribute == TaskAttribute.HEAD_OF_QUEUE or (
                 older and other.attribute in waits_for
             ):
@@ -188,7 +190,7 @@ class TaskSet:
             await slots.acquire(task)
             if not self.is_blocked(task):
                 break
-            slots.release(task)  # others can use it meanwhile
+            slots.release(task)  # other tasks can use the slot while this one is blocked
             await self.wait_until_unblocked(task)
         task.state = TaskState.RUNNING
         return True
@@ -209,7 +211,7 @@ class TaskSet:
 
     @asynccontextmanager
     async def part(self, task: Task) -> AsyncIterator[None]:
-        """Run one part of a long command, excluding the parts of others of its direction.
+        """Run one part of a long command. Only one reading and one writing part run at a time.
 
         Raises TaskAborted, or the command's error if it has become stale.
         """
@@ -224,9 +226,9 @@ class TaskSet:
 
     @asynccontextmanager
     async def query(self, task: Task) -> AsyncIterator[None]:
-        """Like `part`, for a task that has no range lock, and so lets a quiesce go first.
+        """Like `part`, but for a task without a range lock, which lets a quiesce go first.
 
-        The disk may then have another store and size.
+        After a quiesce, the disk may have another store and size.
         """
         if self.quiesces:
             self.queue(task)
@@ -273,7 +275,9 @@ class TaskSet:
     def mark_stale(
         self, tasks: Iterable[Task], *, rest: Callable[[], Exception] = ReservationConflict
     ) -> None:
-        """Mark those of `tasks` that are running as stale. Commands that overlap a write wait.
+        """Mark those of `tasks` that are running as stale.
+
+        Commands that overlap a stale write wait for it.
 
         A long write runs no further parts, and a write that is waiting for its range lock does
         not start. Both end with the error that `rest` returns.
@@ -285,7 +289,7 @@ class TaskSet:
                 first, end = task.row.blocks(task.cdb)
                 self._stale[task] = first, end, rest
                 self.slow_path.require(Reason.STALE_WRITE, task)
-                stop_waiting(task)  # for a range lock, or the slot of its next part
+                stop_waiting(task)  # the task may be waiting for a range lock, or for its next part
             elif task.row.accesses_blocks:
                 task.is_stale_read = True
                 self.wake_lock_waiters(task)
@@ -308,7 +312,7 @@ class TaskSet:
             self.wake()
 
     def _overlaps_stale(self, task: Task) -> bool:
-        """Return whether a stale task may still change the blocks or reservations of this one."""
+        """Return whether a stale task may still change blocks or reservations that `task` uses."""
         row = task.row
         if row.is_persistent_reserve:
             return any(stale.row.is_persistent_reserve for stale in self._stale)
