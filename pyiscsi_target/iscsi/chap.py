@@ -86,7 +86,8 @@ class ChapAuthenticator:
         self._identifier = 0
         self._challenge = b""
         self.user: str | None = None  # the authenticated CHAP name
-        self.credentials: Credentials | None = None  # what the initiator has shown that it knows
+        # The credentials that the initiator has proved it knows.
+        self.credentials: Credentials | None = None
 
     @property
     def done(self) -> bool:
@@ -123,7 +124,7 @@ class ChapAuthenticator:
         response = _binary(pairs, "CHAP_R", _digest_length(self._algorithm))
         matching = []
         why_unavailable = None
-        for credentials in self._credentials:  # always check all, to avoid a timing leak
+        for credentials in self._credentials:  # check every entry, to avoid a timing leak
             expected = chap_response(
                 self._algorithm, self._identifier, credentials.secret, self._challenge
             )

@@ -38,7 +38,7 @@ class CommandWindow:
     def __init__(self, first_cmd_sn: int, depth: int) -> None:
         self.expected = first_cmd_sn  # ExpCmdSN
         self.limit = (first_cmd_sn + depth) & SERIAL_MASK  # MaxCmdSN + 1
-        self.early: dict[int, object] = {}  # by CmdSN; None if it was aborted
+        self.early: dict[int, object] = {}  # requests by CmdSN; None for an aborted one
         self._depth = depth
         self._count, self._counted_to = 0, first_cmd_sn
 
@@ -86,7 +86,8 @@ class CommandWindow:
     def receive(self, cmd_sn: int, request: object) -> Iterator[object]:
         """Add a request, unless the window does not accept it, and yield all that are now due.
 
-        ExpCmdSN advances before each one is yielded, so that its response acknowledges it.
+        ExpCmdSN advances before each request is yielded, so that the response acknowledges the
+        request.
         """
         self.add(cmd_sn, request)
         while self.expected in self.early:

@@ -10,7 +10,7 @@ SERIAL_MASK = 0xFFFFFFFF  # serial numbers are 32 bits and wrap (RFC 1982)
 
 
 class Opcode(IntEnum):
-    """Section 11.2.1.2. Initiators send those below 20h, targets the others."""
+    """The opcodes of section 11.2.1.2. Initiators send those below 20h, and targets the others."""
 
     NOP_OUT = 0x00
     SCSI_COMMAND = 0x01

@@ -32,7 +32,8 @@ BAD_DIGEST = memoryview(b"")
 _NO_MEMORY = memoryview(b"")
 _unpack_lengths = LENGTHS.unpack_from
 
-# Offset of the header in the receive buffer, data segment, additional header segments.
+# A received PDU: the offset of its header in the receive buffer, its data segment, and its
+# additional header segments.
 Frame = tuple[int, memoryview | None, bytes]
 
 
@@ -118,7 +119,8 @@ class Framer:
             if (data_start := position + BHS_LENGTH) > end:
                 break
             (lengths,) = _unpack_lengths(memory, position)
-            if has_digests or lengths > self.max_segment_length:  # which it is if there is an AHS
+            # With an AHS, `lengths` always exceeds the maximum, because its top byte is set.
+            if has_digests or lengths > self.max_segment_length:
                 if not (following := self._frame(frames, position, lengths)):
                     break
                 position = following

@@ -34,7 +34,7 @@ Value = bool | int | str
 
 
 class ValueType(Enum):
-    """Section 6.1."""
+    """The type of a key's value (section 6.1)."""
 
     BOOLEAN = auto()
     NUMBER = auto()
@@ -60,12 +60,15 @@ class Sender(Flag):
 
 LOGIN = Phase.SECURITY | Phase.OPERATIONAL
 ANY = LOGIN | Phase.FULL_FEATURE
-LONGEST = (1 << 24) - 1  # bytes; the largest length that a key can have
+LONGEST = (1 << 24) - 1  # bytes; the highest value of keys such as MaxBurstLength
 
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """One row of the table. `result` takes both offers; it is None for a declared key."""
+    """One row of the table of keys.
+
+    `result` computes the negotiated value from both sides' offers. It is None for a declared key.
+    """
 
     name: str
     type: ValueType

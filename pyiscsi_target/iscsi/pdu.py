@@ -46,7 +46,7 @@ class Pdu:
 
 
 class TargetPdu(Protocol):
-    """A header that a target sends, with its numbers (section 4.2.2)."""
+    """A header that a target sends, with its sequence numbers (section 4.2.2)."""
 
     lengths: int
     stat_sn: int

@@ -52,7 +52,8 @@ def decode_pairs(data: bytes, pairs_maximum: int = KEYS_PER_REQUEST) -> Pairs:
             continue
         name, equals, value = item.partition(b"=")
         if not equals or not _KEY_NAME.match(name):
-            shown = item[: len("CHAP_R")] if item.startswith(b"CHAP_") else item[:32]  # no values
+            # Never show the value of a CHAP key.
+            shown = item[: len("CHAP_R")] if item.startswith(b"CHAP_") else item[:32]
             raise ProtocolError(f"not a key=value pair: {shown!r}")
         try:
             pairs.append((name.decode("ascii"), value.decode("utf-8")))

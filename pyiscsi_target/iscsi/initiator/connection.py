@@ -71,7 +71,9 @@ from .login import InitiatorLogin, InitiatorSettings, LoginRefused
 from .requests import RequestWriter
 
 Header = tuple[memoryview, int]  # the receive buffer, and the offset of a header in it
-FastPath = Callable[[memoryview, int, memoryview], bool]  # takes those two and the data segment
+# Takes the receive buffer, a header's offset and the data segment. Returns whether it handled the
+# PDU.
+FastPath = Callable[[memoryview, int, memoryview], bool]
 
 CDB_IN_HEADER_LENGTH = 16
 FRAMES_PER_ROUND = 256
@@ -109,7 +111,7 @@ class InitiatorConnection:
         self.writer = RequestWriter(1, self.parameters)
         self.tsih = 0
         self.commands: dict[int, PendingCommand] = {}
-        self._forgotten: set[int] = set()  # task tags that a target may still answer
+        self._forgotten: set[int] = set()  # tags of aborted commands that may still get a response
         self.closed = False
         self._framer = Framer(BufferPool(RECEIVE_BUFFER_LENGTH, keep=1), LOGIN_SEGMENT_LENGTH)
         self._events: list[InitiatorEvent] = []

@@ -27,7 +27,8 @@ from ..text import ProtocolError
 
 NumberedRequest = ScsiCommand | TaskManagementRequest | TextRequest | LogoutRequest | NopOut
 
-_HALF = 1 << 31  # a larger distance means that a serial number is the older one (RFC 1982)
+# If serial number A is at least this far ahead of B, then A is in fact the older one (RFC 1982).
+_HALF = 1 << 31
 
 
 def _nothing() -> None:

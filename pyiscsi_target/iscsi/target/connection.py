@@ -93,8 +93,9 @@ from .task_management import TaskManager
 from .text_exchange import TextExchange
 
 CHECK_CONDITION = 0x02  # the SCSI status for transport errors
-PDUS_PER_BATCH = 32  # the most that one call of `receive` reads
-IMMEDIATE_MAX = 32  # outstanding immediate commands, which the command window does not limit
+PDUS_PER_BATCH = 32  # the most PDUs that one call of `receive` reads
+# The limit on outstanding immediate commands, which the command window does not cover.
+IMMEDIATE_MAX = 32
 
 _READ = int(CommandFlag.READ)
 _WRITE = int(CommandFlag.WRITE)
@@ -117,17 +118,17 @@ class TargetConnection:
     ) -> None:
         self._policy = policy
         self._framer = Framer(pool, LOGIN_SEGMENT_LENGTH)
-        self._writer = ResponseWriter(stat_sn=0)  # until the first Login Request
+        self._writer = ResponseWriter(stat_sn=0)  # the first Login Request sets the real StatSN
         self._login = LoginPhase(policy, random_bytes, self._writer)
         self._readers: Mapping[int, _Reader] = _LOGIN_READERS
         self._frame_limit = 1
         self._events: list[Event] = []
-        self.session = TargetSession(Parameters())  # an empty one until `accept_session`
+        self.session = TargetSession(Parameters())  # a placeholder until `accept_session`
         self._immediate_length = 0  # the most data that may come with a command
         self._transfers = TransferQueue()
         self._management: TaskManager | None = None
         self._text: TextExchange | None = None
-        self._ping_ttt = RESERVED_TAG  # of the ping that has no reply yet
+        self._ping_ttt = RESERVED_TAG  # the Target Transfer Tag of the unanswered ping, if any
         self._ping_stat_sn = 0
         self.login_result: LoginResult | None = None
         self.cid = 0
@@ -153,7 +154,8 @@ class TargetConnection:
     def update_tracing(self) -> None:
         """Follow a change of the observer's `is_tracing`.
 
-        A traced connection has its own readers, so that the others pay nothing for a request.
+        A traced connection uses a separate table of PDU readers, so that tracing costs other
+        connections nothing.
         """
         if self.login_result is None:
             return
@@ -230,14 +232,18 @@ class TargetConnection:
         return events
 
     def _inlined_opcode(self) -> int | None:
-        """Return the opcode of SCSI Command, or None if all commands need `_read_command` now."""
+        """Return the opcode that `receive` may handle inline, which is that of SCSI Command.
+
+        Returns None while every command must go through `_read_command`.
+        """
         session = self.session
         is_special = session.window.early or session.queue or self._ping_ttt != RESERVED_TAG
         return None if is_special or self._readers is not _NORMAL_READERS else _SCSI_COMMAND
 
     def _fail(self, error: ProtocolError, position: int | None) -> None:
         """Report a protocol violation to the initiator, and stop the connection."""
-        # Its frames refer to the events. That cycle would keep a write's data outside the budget.
+        # The error's traceback refers to the events, one of which will hold the error. That cycle
+        # would keep a write's data alive outside the memory budget.
         error.__traceback__ = error.__context__ = error.__cause__ = None
         if self._login.begun and self._readers is _LOGIN_READERS:
             self._events.append(self.refuse_session(error))
@@ -259,7 +265,10 @@ class TargetConnection:
         self._reject(RejectReason.COMMAND_NOT_SUPPORTED, position)
 
     def _intact(self, data: memoryview | None, position: int) -> bool:
-        """Reject a PDU with a wrong data digest. It counts as not received (section 7.8)."""
+        """Return whether a PDU's data digest is correct, and reject the PDU if it is not.
+
+        A rejected PDU counts as not received (section 7.8).
+        """
         if data is BAD_DIGEST:
             self._reject(RejectReason.DATA_DIGEST_ERROR, position)
             return False
@@ -294,7 +303,7 @@ class TargetConnection:
                 self._exchange_text(pdu, data, header)
             case Request(_, LogoutRequest() as pdu):
                 self._log_out(pdu)
-            case _:  # aborted before it was due
+            case _:  # None, for a request that was aborted before its CmdSN was due
                 self.session.window.complete(1)
 
     # Login
@@ -393,7 +402,10 @@ class TargetConnection:
             self._events.append(TransferRequested(command) if command.transfer else command)
 
     def solicit(self, command: Command, wanted: int) -> Command | None:
-        """Request the first `wanted` bytes of a command's data. Return it if they have arrived."""
+        """Request the first `wanted` bytes of a command's data.
+
+        Returns the command if those bytes have already arrived, and otherwise None.
+        """
         transfer = command.transfer
         assert transfer is not None
         transfer.wanted = min(wanted, command.expected_length)
@@ -417,7 +429,7 @@ class TargetConnection:
         if command is None or command.transfer is None or command.transfer.complete:
             return  # the command needs no more data, or has ended
         if command.cid != self.cid:
-            return  # it was aborted, and another connection has reused its tag
+            return  # the data is for an aborted command, whose tag another connection has reused
         transfer = command.transfer
         if transfer.answer is not None:
             self._discard(transfer, flags)
@@ -481,7 +493,8 @@ class TargetConnection:
     def drop(self, command: Command) -> None:
         """End an aborted command without a response. Data that still arrives is discarded.
 
-        The initiator expects a response to a command that has overtaken the abort, and retries it.
+        A command that was sent after the abort, but overtook it, does get a response: the initiator
+        expects one, and then retries the command.
         """
         if self.session.queue is not None and command in self.session.queue.overtaking:
             command.aborted = True
@@ -564,9 +577,10 @@ class TargetConnection:
         self._writer.queue(response, data[: self._writer.max_segment_length])
 
     def ping(self, *, again: bool = False) -> bool:
-        """Send a NOP-In that requires a reply. Return False if the last one has none yet.
+        """Send a NOP-In that requires a reply, and return whether it was sent.
 
-        With `again`, send another one anyway. Only the reply to that one is reported.
+        While an earlier ping is unanswered, a new one is sent only with `again`. Only the reply to
+        the newest ping is reported.
         """
         if self._ping_ttt != RESERVED_TAG and not again:
             return False
@@ -621,7 +635,7 @@ class TargetConnection:
             self._events.append(LogoutRequested(request.itt, LogoutReason(reason), cid))
 
     def accept_logout(self, event: LogoutRequested) -> None:
-        """Confirm a logout. Nothing may be sent on the connection that it closes after this."""
+        """Confirm a logout. After this, nothing may be sent on the connection that it closes."""
         self._send_logout_response(event.itt, LogoutResponseCode.CLOSED)
 
     def _send_logout_response(self, itt: int, code: LogoutResponseCode) -> None:

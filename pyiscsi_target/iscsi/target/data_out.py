@@ -35,7 +35,8 @@ from ..keys import Parameters
 from ..pdu import ReadyToTransfer
 from ..text import ProtocolError
 
-SOLICITED_LENGTH_MAX = 16 * 1024 * 1024  # bytes that have been solicited and not yet received
+# The limit on a connection's bytes that have been solicited but not yet received.
+SOLICITED_LENGTH_MAX = 16 * 1024 * 1024
 
 _request_numbers = count()
 
@@ -76,7 +77,7 @@ class Command:
         self.expected_length = expected_length  # Expected Data Transfer Length, in bytes
         self.cmd_sn = cmd_sn
         self.cid = cid  # of the connection that carries its data and status (section 4.2.5.1)
-        self.credit = 1  # what its response adds to MaxCmdSN; 0 for an immediate command
+        self.credit = 1  # what the response adds to MaxCmdSN; 0 for an immediate command
         # Without a `transfer`, these are views of the receive buffer, valid until the round ends.
         self.data: list[memoryview | bytes] = []
         self.transfer: Transfer | None = None
@@ -104,7 +105,7 @@ def extended_cdb(ahs: bytes) -> bytes:
 
 
 class DataSequence:
-    """A sequence of Data-Out PDUs that has not ended: an unsolicited burst, or that of an R2T."""
+    """An unfinished sequence of Data-Out PDUs: an unsolicited burst, or the reply to an R2T."""
 
     __slots__ = ("data_sn", "end", "number", "ttt")
 

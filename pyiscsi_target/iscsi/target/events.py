@@ -34,7 +34,7 @@ class LoginFailed:
     """A login was denied. Close the connection once the response has been sent."""
 
     initiator_name: str
-    target_name: str  # or NO_TARGET
+    target_name: str  # NO_TARGET for a discovery session
     error: ProtocolError
 
 
@@ -63,8 +63,9 @@ class TaskManagementRequested:
     function: int
     lun: int
     referenced_task_tag: int
-    credit: int  # as in `Command`
-    commands: list[Command]  # those that it covers; some may have ended since it arrived
+    credit: int  # what the response adds to MaxCmdSN; 0 for an immediate request
+    # The commands that the request covers. Some may have ended since it arrived.
+    commands: list[Command]
 
 
 @dataclass(slots=True)
@@ -78,7 +79,7 @@ class LogoutRequested:
 
 @dataclass(slots=True)
 class PingAnswered:
-    """The initiator has received the last `ping`. Later events were sent after that."""
+    """The initiator has received the last `ping`, so the PDUs that follow were sent after that."""
 
 
 @dataclass(slots=True)

@@ -45,7 +45,7 @@ TRANSITIONS: dict[Stage, frozenset[Stage]] = {
 }
 PHASE_OF = {Stage.SECURITY: Phase.SECURITY, Stage.OPERATIONAL: Phase.OPERATIONAL}
 AUTHENTICATION_KEYS = frozenset({"CHAP_A", "CHAP_I", "CHAP_C", "CHAP_N", "CHAP_R"})
-# Only the first request may have these (sections 13.4, 13.5 and 13.21).
+# Only the first request may have these keys (sections 13.4, 13.5 and 13.21).
 FIRST_KEYS = frozenset({"InitiatorName", "TargetName", "SessionType"})
 DISCOVERY = "Discovery"
 NO_TARGET = "discovery"  # logged instead of a target name
@@ -119,11 +119,11 @@ class LoginPolicy(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """What an initiator brought to a login, and will presumably bring to its next one."""
+    """The authentication and keys that an initiator offered, and will presumably offer again."""
 
     auth_methods: str = "None"
-    credentials: Credentials | None = None  # with the mutual ones only if it used them
-    keys: bytes = b""  # the negotiated ones, encoded to keep an idle session small
+    credentials: Credentials | None = None  # includes mutual CHAP only if the login used it
+    keys: bytes = b""  # the offers for negotiated keys, encoded to keep an idle session small
 
 
 @dataclass(slots=True)
@@ -176,7 +176,7 @@ class TargetLogin:
     stage: Stage = Stage.SECURITY
     login_result: LoginResult | None = None
     initiator_name: str = ""
-    target_name: str = ""  # or NO_TARGET
+    target_name: str = ""  # NO_TARGET for a discovery session
     held: Held | None = None
     _first: LoginRequest | None = None
     _text: TextAssembler = field(default_factory=TextAssembler)
@@ -351,7 +351,11 @@ class TargetLogin:
         return [("AuthMethod", wanted)]
 
     def _announce(self, answers: Pairs) -> Pairs:
-        """Add the target's declarations: its names first, its segment length in stage 1."""
+        """Add the target's own declarations to the answers.
+
+        Its alias and portal group tag go into the first response, and its MaxRecvDataSegmentLength
+        into the operational stage.
+        """
         announced = answers + self._unannounced
         self._unannounced = []
         assert self._options is not None
@@ -416,7 +420,7 @@ class TargetLogin:
                 encode_pairs(self._negotiation.offered),
             ),
         )
-        self._negotiation.offered.clear()  # the connection keeps this login
+        self._negotiation.offered.clear()  # saves memory, as the connection keeps this object
         return True
 
 

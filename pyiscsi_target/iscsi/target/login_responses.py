@@ -64,7 +64,8 @@ class LoginPhase:
             # A login must not move the window of an existing session. Initiators ignore a MaxCmdSN
             # that is below ExpCmdSN - 1 (section 4.2.2.1).
             self._writer.window = CommandWindow(request.cmd_sn, -1 if request.tsih else 1)
-            # Any first StatSN is valid (section 11.13.4), but DiscUtils accepts only this one.
+            # Any first StatSN is valid (section 11.13.4), but DiscUtils accepts only its own
+            # ExpStatSN.
             self._writer.stat_sn = request.exp_stat_sn
         self._request = request
         reply = self._login.receive(request, data)
@@ -82,7 +83,10 @@ class LoginPhase:
         return None
 
     def accept(self, tsih: int, window: CommandWindow | None = None) -> LoginResult:
-        """Send the last response. `window` is the session's, if it has other connections."""
+        """Send the final Login Response.
+
+        If the session has other connections, `window` is its command window.
+        """
         login_result = self._login.login_result
         assert self._final is not None
         assert login_result is not None

@@ -41,7 +41,7 @@ class Observer:
         """A PDU has been queued that is neither part of a SCSI command nor a Reject."""
 
     def no_targets_found(self, reason: str) -> None:
-        """The next Text Response answers SendTargets without a target. Only while tracing."""
+        """The next Text Response will list no targets for SendTargets. Only while tracing."""
 
     def pdu_rejected(self, reason: RejectReason, header: bytes, detail: str | None) -> None:
         """A Reject has been queued for the PDU with this header."""

@@ -106,13 +106,16 @@ class ResponseWriter:
         self.long_answers: list[LongAnswer] = []
         self._tail = self.outgoing  # where the next PDU goes: behind the last long response, if any
         self.header_digest = False
-        self.data_digest: Callable[..., bytes] | None = None  # computes it, if negotiated
+        self.data_digest: Callable[..., bytes] | None = None  # the digest function, if negotiated
         self.observer = Observer()
         self.is_traced = False  # whether the observer is also told of successful commands
         self.limit_lengths(8192, 262144)
 
     def corrupt_next_data(self) -> bool:
-        """Send a wrong digest with the next data (fault injection). False if digests are off."""
+        """Send a wrong digest with the next data (fault injection).
+
+        Returns False if data digests are off.
+        """
         if self.data_digest is None:
             return False
 
@@ -280,7 +283,7 @@ class ResponseWriter:
     ) -> int:
         """Add Data-In PDUs, and return how many.
 
-        With a `residual`, the last one has it, and GOOD status (section 11.7.3).
+        If `residual` is given, the last PDU carries it along with GOOD status (section 11.7.3).
         """
         taken = memoryview(data)[:expected]
         window = self.window

@@ -18,7 +18,7 @@ from ..pdu import TaskManagementRequest
 from .data_out import Command, DataSequence
 from .session_queue import ABORTS_TASK_SETS, Pingable, Request, SessionQueue
 
-Awaited = dict[DataSequence | int, int]  # see `TargetSession.awaited`
+Awaited = dict[DataSequence | int, int]  # what an initiator owes; see `TargetSession.awaited`
 
 
 class TargetSession:
@@ -38,8 +38,9 @@ class TargetSession:
     ) -> Parameters:
         """Add a connection that has logged in. Return the parameters that apply to it.
 
-        If it is the only one, numbering resumes at the CmdSN of its login. Earlier commands were
-        terminated with their connection, and error recovery level 0 cannot fill their gaps.
+        If the session has no other connection, numbering resumes at the CmdSN of its login. Earlier
+        commands were terminated with their connection, and error recovery level 0 cannot fill their
+        gaps.
         """
         if not self.connections:
             self.window, self.queue = window, None
@@ -65,8 +66,8 @@ class TargetSession:
     def covered_by(self, request: TaskManagementRequest) -> list[Command]:
         """Return the commands that precede a task management request (section 11.5.1).
 
-        This includes later ones that were delivered first, because the logical unit cannot tell
-        them apart. They are recorded in `queue.overtaking`.
+        This includes later commands that were delivered first, because the logical unit cannot tell
+        them from earlier ones. The later commands are recorded in `queue.overtaking`.
         """
         named = (request.flags & 0x7F) in (TaskManagement.ABORT_TASK, TaskManagement.QUERY_TASK)
         if named:

@@ -38,7 +38,7 @@ ABORTS_TASK_SETS = frozenset(
 class Request(NamedTuple):
     """A request other than a SCSI command, copied out of the receive buffer."""
 
-    cid: int  # of its connection
+    cid: int  # the ID of the connection that the request came on
     pdu: TaskManagementRequest | NopOut | TextRequest | LogoutRequest
     header: bytes = b""
     data: bytes = b""
@@ -60,14 +60,16 @@ class SessionQueue:
         self._connections = connections  # by CID
         self.immediate: deque[Command | Request] = deque()
         self.unconfirmed: set[int] = set()  # the CIDs whose replies the fence is waiting for
-        self._fenced: tuple[int, Callable[[], None]] | None = None  # the response and its CID
+        # The CID of the response that the fence holds back, and the function that sends it.
+        self._fenced: tuple[int, Callable[[], None]] | None = None
         # The commands that follow the current task management request, but were delivered first
         self.overtaking: set[Command] = set()
 
     def take(self, *, in_order: bool) -> Command | Request | None:
         """Remove and return the next request, if any is due.
 
-        Unless `in_order` is set, return only immediate ones, which may abort what blocks the rest.
+        Unless `in_order` is set, return only immediate requests, because they may abort the
+        commands that block the others.
         """
         if self.unconfirmed:
             return None
@@ -89,7 +91,7 @@ class SessionQueue:
         self.confirm(cid)
 
     def confirm(self, cid: int) -> None:
-        """Record that the initiator has received all that a connection sent before its ping."""
+        """Record a ping's reply: the initiator has received all earlier PDUs on this connection."""
         self.unconfirmed.discard(cid)
         if self._fenced is not None and not self.unconfirmed:
             (cid, respond), self._fenced = self._fenced, None

@@ -15,7 +15,8 @@ from .responses import ResponseWriter
 from .session import TargetSession
 from .session_queue import ABORTS_TASK_SETS
 
-_FENCED = ABORTS_TASK_SETS - {TaskManagement.TARGET_COLD_RESET}  # which closes the connections
+# The functions whose response needs a fence. A cold reset closes the connections instead.
+_FENCED = ABORTS_TASK_SETS - {TaskManagement.TARGET_COLD_RESET}
 
 
 class TaskManager:
@@ -27,7 +28,7 @@ class TaskManager:
         self._session = session
         self._cid = cid
         self._writer = writer
-        self._unanswered: set[int] = set()  # task tags
+        self._unanswered: set[int] = set()  # the task tags of requests without a response yet
 
     def receive(
         self, request: TaskManagementRequest, count_as_received: Callable[[int], None]

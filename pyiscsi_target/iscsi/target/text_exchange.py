@@ -17,7 +17,7 @@ from ..text import Pairs, ProtocolError, TextAssembler, decode_pairs, encode_pai
 from .login import LoginPolicy, LoginResult
 from .responses import ResponseWriter
 
-_TTT = 1  # one is enough for one exchange
+_TTT = 1  # one Target Transfer Tag suffices, because there is one exchange at a time
 
 
 class TextExchange:
