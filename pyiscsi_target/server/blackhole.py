@@ -10,7 +10,8 @@ from collections import deque
 from .close_reason import CloseReason
 from .connection import Connection
 
-LOGINS_MAX = 16  # sockets of login attempts to keep open; the initiator has abandoned older ones
+# How many sockets of login attempts stay open. The initiator has abandoned any older ones.
+LOGINS_MAX = 16
 
 
 class CutCable:

@@ -28,7 +28,8 @@ from .limits.connection_memory import ConnectionMemory
 _IGNORED_FLAGS = FINAL | 1
 _SIMPLE_READ = _IGNORED_FLAGS | int(CommandFlag.READ)
 _SIMPLE_WRITE = _IGNORED_FLAGS | int(CommandFlag.WRITE)
-# Any host can set TAS for all of them, and VirtualBox takes a status without sense data for GOOD.
+# TASK ABORTED is sent with sense data, because VirtualBox takes a status without any for GOOD, and
+# any host can enable that status (TAS) for all hosts.
 _ABORTED_SENSE = encode_sense(
     ScsiError(SenseKey.ABORTED_COMMAND, Asc.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR), descriptor=False
 )
@@ -46,7 +47,7 @@ class CommandOwner(Protocol):
     closing: bool
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine. The connection does not end before it does."""
+        """Run a coroutine in the background. The connection does not end until it has finished."""
         ...
 
     def resume(self) -> None:
@@ -100,7 +101,7 @@ class Commands:
     def execute(self, command: Command) -> None:
         """Execute a command that has all its data, and respond now or later."""
         if command.aborted:
-            return  # by a task management request in the same batch of PDUs
+            return  # a task management request in the same batch of PDUs has aborted it
         transfer = command.transfer
         if (command.flags | _IGNORED_FLAGS) == _SIMPLE_READ or (
             (command.flags | _IGNORED_FLAGS) == _SIMPLE_WRITE
@@ -139,7 +140,7 @@ class Commands:
             memory.pending_length -= task.length
             command = commands.get(task.tag)
             if command is None or command.task is not task:
-                continue  # it was aborted, and its tag may be in use again
+                continue  # the command was aborted, and its tag may be in use again
             command.task = None
             if not is_open:
                 continue
@@ -160,7 +161,7 @@ class Commands:
         if is_open:
             owner.resume()
             self._reactor.record_response()
-        for task, _ in completions:  # this can wait until the responses are on their way
+        for task, _ in completions:  # finish tasks last, so that responses go out sooner
             assert type(task) is SubmittedTask
             task.finish()
         self.submitted -= len(completions)
@@ -229,7 +230,8 @@ class Commands:
             if result.data is not None:
                 self._memory.hold_until_sent(len(result.data), task.borrowed)
             self._respond(command, result)
-        if self._reactor.has_ready_callbacks():  # Ceph completes many commands together
+        # If more completions are ready, as is common with Ceph, send all responses together.
+        if self._reactor.has_ready_callbacks():
             self._owner.schedule_slice()
         else:
             self._owner.resume()
@@ -250,7 +252,7 @@ class Commands:
     def request_data(self, command: Command) -> None:
         """Solicit as much data as the device server needs for a command."""
         if not self._engine.session.is_outstanding(command):
-            return  # it ended while it was in the backlog
+            return  # the command ended while it was in the backlog
         task = self._new_task(command)
         wanted = self.device.data_out_length(task, command.expected_length)
         if isinstance(wanted, Result):

@@ -49,7 +49,7 @@ from .transport.sendmsg import bytes_moved, send_all_now, send_nothing, send_pie
 from .transport.tcp_info import TcpState, tcp_state
 
 BACKLOG_MAX = 1024  # events in the backlog above which the connection stops reading
-IDLE_S = 1.0  # after which a connection returns its memory to the budget
+IDLE_S = 1.0  # a connection that is silent for this long returns its memory to the budget
 
 _log = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ class Connection:
         arenas: BufferPool,
         budget: MemoryBudget,
     ) -> None:
-        # Keep this below 30 attributes, above which CPython looks them up more slowly.
+        # Keep this class below 30 attributes, above which CPython looks them up more slowly.
         self._loop = asyncio.get_running_loop()
         self._socket = accepted
         self.peer = peer
@@ -80,7 +80,7 @@ class Connection:
         self._memory = ConnectionMemory(arenas, budget, self.schedule_slice, self._disk_in_use)
         self._send = sender_of(accepted)
         self._session: OpenSession | None = None
-        self._group: ConnectionGroup | None = None  # once its session has had several connections
+        self._group: ConnectionGroup | None = None  # set once the session has several connections
         self._nexus: Nexus | None = None
         self._commands: Commands | None = None  # only in a normal session
         self._execute: Callable[[Command], None] = _refuse  # `Commands.execute` in a normal session
@@ -297,7 +297,7 @@ class Connection:
     def _flush(self, before_close: bool = False) -> None:
         """Send the queued responses. Their memory is freed once all of them have been sent.
 
-        While large reads take turns, this sends one piece per round, except `before_close`.
+        While large reads take turns, this sends one piece per round, unless `before_close` is set.
         """
         engine, time_slice = self._engine, self._slice
         is_large = self._memory.unsent_length > LARGE_LENGTH
@@ -383,7 +383,7 @@ class Connection:
         self._commands.drop_task(event.command)
 
     def _on_task_management(self, event: events.TaskManagementRequested) -> None:
-        """Handle a request ahead of the backlog, because it may abort what blocks the backlog."""
+        """Handle task management ahead of the backlog, because it may abort what blocks that."""
         commands = self._commands
         assert commands is not None
         try:
@@ -400,7 +400,8 @@ class Connection:
             sibling.schedule_slice()
         self._engine.task_management_response(event, ResponseCode(response.value))
         if function is Function.TARGET_COLD_RESET and response is Response.FUNCTION_COMPLETE:
-            self._flush(before_close=True)  # now, so that no buffered command of any session runs
+            # Close the sessions now, so that none of their buffered commands runs.
+            self._flush(before_close=True)
             self._owner.close_sessions(commands.device, CloseReason.TARGET_COLD_RESET)
 
     # The session
@@ -444,7 +445,7 @@ class Connection:
                 member._group = group
                 group.add(cid, member, member._commands, member._memory.share)
         if self._commands is not None:
-            self._commands.set_in_doubt(False)  # the doubt about a replaced connection
+            self._commands.set_in_doubt(False)  # clear any doubt about a replaced connection
         parameters = login_result.parameters
         self._log(
             logging.INFO,
@@ -516,7 +517,7 @@ class Connection:
         now_s = self._loop.time()
         if now_s - self._liveness.checked_at_s > DOUBT_S:  # the server was paused
             self._check_liveness(now_s)
-        self._slice.begin_if_stale(now_s)  # it runs in another connection's time slice
+        self._slice.begin_if_stale(now_s)  # this runs in another connection's time slice
         if not self.closed:
             self._handle(self._engine.deliver(request))
 
@@ -605,7 +606,7 @@ class Connection:
         """Return what the initiator has stalled on for longer than `timeout_s`, if anything."""
         owed = self._engine.session.awaited(self._engine.cid) if self._reading else {}
         if not all(sibling._reading for sibling in self._siblings()):
-            owed.pop(RESERVED_TAG, None)  # the missing command may be in its socket
+            owed.pop(RESERVED_TAG, None)  # the missing command may be in a sibling's unread socket
         return self._stalls.overdue(now_s, timeout_s, unread=self._writing, owed=owed)
 
     def probe(self, *, is_poll: bool = False) -> None:

@@ -21,16 +21,16 @@ class Member(Protocol):
 
     @property
     def can_start(self) -> bool:
-        """Whether it can start a command now, so that no later one overtakes it."""
+        """Whether the connection can start a command now, so that no later command overtakes it."""
         ...
 
     @property
     def has_responses(self) -> bool:
-        """Whether it has responses that it has not tried to send."""
+        """Whether the connection has responses that it has not tried to send."""
         ...
 
     def start(self, request: Command | Request) -> None:
-        """Handle one of its requests that has become due."""
+        """Handle a request of this connection that has become due."""
         ...
 
     def resume(self) -> None: ...
@@ -39,7 +39,7 @@ class Member(Protocol):
 
 
 class ConnectionGroup:
-    """Starts the requests of a session's connections in order. The tables are by CID."""
+    """Starts the requests of a session's connections in order. Its dicts are keyed by CID."""
 
     __slots__ = ("_is_advancing", "_members", "_queue", "commands", "shares")
 

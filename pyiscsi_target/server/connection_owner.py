@@ -12,7 +12,7 @@ from .limits.time_slices import TimeSlices
 from .portal import Peer
 from .tracing.monitor import Monitor
 
-_C = TypeVar("_C", contravariant=True)  # the connection, which this module must not import
+_C = TypeVar("_C", contravariant=True)  # stands for `Connection`, which cannot be imported here
 
 
 class OpenSession(Protocol):
@@ -53,11 +53,11 @@ class ConnectionOwner(Protocol[_C]):
         ...
 
     def connection_closed(self, connection: _C) -> None:
-        """Called when its socket has been closed."""
+        """Called when a connection's socket has been closed."""
         ...
 
     def connection_ended(self, connection: _C) -> None:
-        """Called when its last command has ended."""
+        """Called when the last command of a closed connection has ended."""
         ...
 
     def close_sessions(self, device: TargetDevice, reason: CloseReason) -> None:

@@ -1,9 +1,9 @@
 """All connections of the server: their limits, shared resources and periodic checks.
 
-When there are too many connections, a new one replaces the oldest one without a normal session, at
-the address that has the most of those. No client can therefore lock initiators out by holding
-connections open. What the old connection has sent is irrelevant, because a single byte could pass
-for the start of a login.
+When there are too many connections, a new one replaces a connection that has no normal session: the
+oldest one at the address that has the most such connections. No client can therefore lock
+initiators out by holding connections open. What the old connection has sent is irrelevant, because
+a single byte could pass for the start of a login.
 """
 
 import asyncio
@@ -47,11 +47,11 @@ from .tracing.monitor import Monitor
 from .transport.liveness import NO_RESPONSE_S
 
 CHECK_INTERVAL_S = 1.0
-FEW_CONNECTIONS = 256  # the server warns if it can have fewer
+FEW_CONNECTIONS = 256  # the server warns if its limit on connections is lower than this
 # An initiator that stalls in a transfer is disconnected after this time, which is the disk timeout
 # of Windows. While other connections are waiting for memory, ping_timeout_s applies instead.
 STALL_TIMEOUT_S = 60.0
-LOGOUT_TIMEOUT_S = 3.0  # for initiators that are no longer allowed after a reload
+LOGOUT_TIMEOUT_S = 3.0  # how long initiators have to log out after a reload denies them
 
 _log = logging.getLogger(__name__)
 
@@ -129,7 +129,8 @@ class Connections:
         self._update_limits()
         self.time_slices = TimeSlices()
         self.monitor = Monitor()
-        if available_processors() >= 2:  # otherwise polling delays what it is waiting for
+        # On a single processor, polling would delay the very work that it is waiting for.
+        if available_processors() >= 2:
             running_reactor().set_polling(running.config.server.poll_us / 1e6)
         self.memory = MemoryBudget(
             running.config.server.memory_limit or default_limit_bytes(available_bytes())
@@ -172,7 +173,8 @@ class Connections:
         host_bytes = available_bytes()
         needed_bytes = needed_host_bytes(self._running.config.server.memory_limit)
         if host_bytes < needed_bytes:
-            # The kernel keeps some RAM, so the total could be what the machine already has.
+            # Report the shortfall rather than the total. The kernel reserves some RAM, so the total
+            # could equal what the machine already has installed.
             missing_mib = div_round_up(needed_bytes - host_bytes, MIB)
             log_event(
                 _log,
@@ -376,9 +378,9 @@ class Connections:
         self._update_limits()
 
     def _probe_other_sessions(self) -> None:
-        """Ping the quiet sessions that have the host or the target of one that is not responding.
+        """Ping the quiet sessions that share a host or a target with an unresponsive session.
 
-        That shows within seconds whether a path, a host or the whole cluster has gone.
+        That shows within seconds whether a path, a host or the whole cluster has failed.
         """
         sessions = [
             open_session

@@ -104,7 +104,7 @@ def enabled_portals(server: ServerConfig, portals: Sequence[Endpoint]) -> Sequen
 
 
 def _interfaces() -> Iterator[IPv4Interface | IPv6Interface]:
-    import ifaddr  # every command imports this module, and few need this
+    import ifaddr  # imported late, because every command imports this module and few need it
 
     for adapter in ifaddr.get_adapters():
         for found in adapter.ips:
@@ -125,7 +125,7 @@ def on_container_network() -> bool:
     """
     if not in_container():
         return False
-    if socket.gethostname() == "docker-desktop":  # its host is a virtual machine behind NAT
+    if socket.gethostname() == "docker-desktop":  # Docker Desktop runs in a VM behind NAT
         return True
     has_card = any(NETWORK_INTERFACES.glob("*/device"))
     has_bridge = any(NETWORK_INTERFACES.glob("*/bridge"))

@@ -23,7 +23,9 @@ from .portal import Peer, Portal
 from .running_config import RunningConfig
 
 DISCOVERY_LIMITS = Limits()
-REPLACED = "iqn.2026-11.org.pyiscsi-target:replaced"  # no target: see `pair.takeover_notice`
+# A name that no target has. A gateway logs in to it to announce a takeover
+# (`pair.takeover_notice`).
+REPLACED = "iqn.2026-11.org.pyiscsi-target:replaced"
 
 _NOT_ALLOWED = "the initiator is not allowed on any target"
 _ADVERTISE_HINT = (
@@ -142,7 +144,10 @@ class PeerPolicy:
             self._running.denied_logins.add(initiator_name, self._peer.address, NO_TARGET, reason)
 
     def _report_found(self, initiator_name: str, targets: int, addresses: Sequence[str]) -> None:
-        """Log a discovery. If no login follows, these addresses may be unreachable for it."""
+        """Log a discovery and the addresses that it returned.
+
+        If no login follows, the initiator may be unable to reach those addresses.
+        """
         is_hidden = on_container_network() and not (
             self._running.config.server.advertise or self._local_address().is_loopback
         )
@@ -169,7 +174,8 @@ class PeerPolicy:
                 yield endpoint, portal.group_tag
                 if twin is not None:
                     yield twin, portal.group_tag
-        for tag, twin in twins.items():  # whose own portal has no address now
+        # These are the other gateway's portals whose counterpart here has no address now.
+        for tag, twin in twins.items():
             yield twin, tag
 
     def _is_advertised_to(self) -> bool:
@@ -185,8 +191,8 @@ class PeerPolicy:
     def _advertised(self) -> Iterator[tuple[Endpoint, int]]:
         """Yield the advertised addresses, of the peer's own IP version if there are any.
 
-        An address that is itself a portal is listed only while that portal is listening. For the
-        others, the server cannot know which portal a NAT forwards them to. It assumes the portal
+        An address that is itself a portal is listed only while that portal is listening. For other
+        addresses, the server cannot know which portal a NAT forwards them to. It assumes the portal
         with the same port, or else the one that this peer has connected to.
         """
         server, reached = self._running.config.server, self._peer.portal
@@ -233,7 +239,7 @@ class PeerPolicy:
 
 
 def _truncated(alias: str) -> str:
-    """Fit an alias into a login key, whose limit is in bytes, unlike the config's."""
+    """Truncate an alias to the bytes that fit in a login key. The config counts characters."""
     return alias.encode()[:TEXT_VALUE_LENGTH].decode(errors="ignore")
 
 

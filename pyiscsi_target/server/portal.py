@@ -19,7 +19,7 @@ from .access.acl import parse_address
 from .identity.port_numbers import distinct_keys, renumber
 
 BACKLOG = 1024  # the kernel drops new connections when the backlog is full
-ACCEPTS_PER_WAKE_UP = 4  # each takes 0.5 ms, during which sessions wait
+ACCEPTS_PER_WAKE_UP = 4  # each accept takes 0.5 ms, during which sessions wait
 ACCEPT_RETRY_S = 1.0
 REFRESH_S = 2.0  # between checks of the local addresses
 TENTATIVE_POLLS, TENTATIVE_POLL_S = 50, 0.1
@@ -30,7 +30,8 @@ _BIND_OPTION: int = getattr(socket, "SO_EXCLUSIVEADDRUSE", socket.SO_REUSEADDR)
 # Linux's IP_FREEBIND and IPV6_FREEBIND, which the `socket` module lacks
 _FREEBIND = {socket.AF_INET: (socket.IPPROTO_IP, 15), socket.AF_INET6: (socket.IPPROTO_IPV6, 78)}
 
-# A server whose state directory was deleted cannot be reached, so its port is the only sign of it.
+# If a running server's state directory was deleted, commands cannot reach that server, so a port in
+# use is the only sign of it.
 ONLY_COPY_WARNING = (
     "If this lab's files were deleted, the program on that port may have the only copy of its"
     ' disks, so first read "The state directory was lost" under Emergencies in the manual'
@@ -127,10 +128,11 @@ def bind(
     may_be_missing: bool = False,
     listens: bool = True,
 ) -> socket.socket:
-    """Open a listening socket, which may overlap the `leaving` ones. Raises OSError.
+    """Open a listening socket. Raises OSError.
 
-    With `may_be_missing`, on Linux, the address need not exist yet. Without `listens`, the socket
-    is only bound.
+    The socket may overlap the `leaving` sockets, which are about to be closed. With
+    `may_be_missing`, on Linux, the address need not exist yet. Without `listens`, the socket is
+    only bound.
     """
     family, address = resolve(endpoint.host, endpoint.port)
     listening = socket.socket(family, socket.SOCK_STREAM)
@@ -153,7 +155,7 @@ def bind(
 
 def is_port_conflict(error: OSError) -> bool:
     """Return whether `bind` has failed because another program has the port."""
-    if sys.platform == "win32" and error.errno == errno.EACCES:  # it has exclusive use
+    if sys.platform == "win32" and error.errno == errno.EACCES:  # the port is in exclusive use
         return True
     return error.errno == errno.EADDRINUSE
 
@@ -169,7 +171,7 @@ def _sharing_port(sockets: Sequence[socket.socket]) -> Iterator[None]:
         for sock in sockets:
             sock.setsockopt(socket.SOL_SOCKET, option, 1)
         yield
-    finally:  # otherwise other processes could share the port
+    finally:  # clear the option, or other processes could share the port
         for sock in sockets:
             sock.setsockopt(socket.SOL_SOCKET, option, 0)
 
@@ -181,8 +183,8 @@ class Portals:
     """
 
     def __init__(self) -> None:
-        self.open: list[Portal] = []  # the reachable ones in config order, updated in place
-        self.missing: dict[Endpoint, str] = {}  # the others, with the reason
+        self.open: list[Portal] = []  # the reachable portals in config order, updated in place
+        self.missing: dict[Endpoint, str] = {}  # the unreachable portals, with the reason
         self._wanted: dict[str, Portal] = {}  # by endpoint, see `distinct_keys`
         self.listeners: dict[str, PortalListener] = {}
         self._prepared: dict[str, socket.socket] = {}
@@ -192,8 +194,8 @@ class Portals:
     def prepare(self, endpoints: Sequence[Endpoint]) -> dict[Endpoint, str]:
         """Bind the endpoints that are not bound yet.
 
-        Returns the new ones whose address is not local, with the reasons. Raises PortalError, and
-        binds nothing, if another program uses a port or if no portal would be reachable.
+        Returns the new endpoints whose address is not local, with the reasons. Raises PortalError,
+        and binds nothing, if another program uses a port or if no portal would be reachable.
         """
         self._require_open()
         wanted = dict(zip(distinct_keys(endpoints), endpoints, strict=True))
@@ -212,7 +214,7 @@ class Portals:
                     missing[endpoint] = _reason(endpoint, error)
         if not refused:
             for key, bound in self._prepared.items():
-                try:  # last, so that no initiator reaches a server that is about to exit
+                try:  # listen last, so that no initiator reaches a server that is about to exit
                     bound.listen(BACKLOG)
                 except OSError as error:
                     refused[wanted[key]] = _reason(wanted[key], error)
@@ -325,7 +327,7 @@ class Portals:
 
 
 def _describe_refusals(reasons: Mapping[Endpoint, str]) -> str:
-    """State each reason once, because the IPv4 and IPv6 portals usually fail together."""
+    """Return a message that states each reason once, since IPv4 and IPv6 usually fail together."""
     portals: dict[str, list[str]] = {}
     for endpoint, why in reasons.items():
         portals.setdefault(why, []).append(f"portal {endpoint}")

@@ -33,9 +33,10 @@ def _lun_maps(target: TargetConfig) -> set[frozenset[tuple[int, str]]]:
 
 
 class RunningConfig:
-    """`units` maps names to disks, and `devices` maps names to targets.
+    """The config that is being served, with its disks, targets and portals.
 
-    `ports` maps a target name and portal group tag to a relative target port ID.
+    `units` maps names to disks, and `devices` maps names to targets. `ports` maps a target name and
+    portal group tag to a relative target port ID.
     """
 
     def __init__(self, config: Config, units: Mapping[str, LogicalUnit]) -> None:
@@ -53,7 +54,7 @@ class RunningConfig:
         self.on_takeover_notice: Callable[[], None] = lambda: None  # see `pair.takeover_notice`
         self.twins: Mapping[int, Endpoint] = {}  # the other gateway's portals, by group tag
         self.ports: Mapping[tuple[str, int], int] = {}
-        # By target and initiator. The nexuses hold the strong references.
+        # The rate limits by target and initiator. The nexuses hold the strong references.
         self._rate_limits: WeakValueDictionary[tuple[str, str], RateLimit] = WeakValueDictionary()
 
     def change(
@@ -88,7 +89,7 @@ class RunningConfig:
         self._limit_disks()
 
     def set_validator_access(self, access: ValidatorAccess | None) -> None:
-        """Serve the rules of the config, preceded by those of `access`."""
+        """Apply the config's access rules, with the validator's temporary rules ahead of them."""
         self.validator_access = access
         targets = dict(self.config.targets)
         if access is not None:
@@ -98,7 +99,10 @@ class RunningConfig:
         self.targets = ConfiguredTargets(self.config.model_copy(update={"targets": targets}))
 
     def validator_access_under(self, config: Config) -> ValidatorAccess | None:
-        """Return the validator's access, if a config keeps its target's state and LUN maps."""
+        """Return the validator's current access if it can continue under `config`, or None.
+
+        It can if its target is still enabled and has the same LUN maps.
+        """
         access = self.validator_access
         if access is None or access.target not in config.targets:
             return None

@@ -19,7 +19,7 @@ from .connection import Connection
 from .running_config import RunningConfig
 
 TSIH_MAX = 0xFFFF
-OWN_SESSIONS = 8  # that each initiator may always have on a target, for multipath
+OWN_SESSIONS = 8  # sessions that each initiator may always have on a target, for multipath
 
 # SCSI initiator port name, target name and portal group tag. Each key has at most one session.
 SessionKey = tuple[str, str | None, int]
@@ -37,8 +37,9 @@ class Session:
     device: TargetDevice | None = None
     nexus: MappedNexus | None = None
     started_s: float = field(default_factory=time.time)
-    has_hung_up: bool = False  # the initiator has closed or reset it, which is a sign of life
-    _former_bytes: Counter[str] = field(default_factory=Counter)  # of connections that have left
+    has_hung_up: bool = False  # the initiator closed or reset the connection, a sign of life
+    # The bytes moved by connections that have left the session.
+    _former_bytes: Counter[str] = field(default_factory=Counter)
 
     @property
     def connection(self) -> Connection:
@@ -67,7 +68,7 @@ class Session:
 
     @property
     def appears_alive(self) -> bool:
-        """Like `is_responding`, but also false if a poll has had no reply."""
+        """Like `is_responding`, but also false if a ping for the status display is overdue."""
         return any(connection.appears_alive for connection in self.connections.values())
 
     def probe(self, *, is_poll: bool = False) -> None:
@@ -105,12 +106,13 @@ def session_key(login_result: LoginResult) -> SessionKey:
 
 
 def why_full(config: TargetConfig | None, total: int, own: int) -> str | None:
-    """Return why a host with `own` of a target's `total` sessions gets no further one, or None.
+    """Return why a host cannot open another session on a target, or None if it can.
 
-    A host with many sessions gets another one only if more are free than it has, so that the last
-    ones are left for others. An explicit limit has no such reserve.
+    The host has `own` of the target's `total` sessions. A host with many sessions gets another one
+    only if more are free than it has, so that the last ones are left for others. An explicit limit
+    has no such reserve.
     """
-    limit = config.limits.max_sessions if config else TSIH_MAX  # for discovery
+    limit = config.limits.max_sessions if config else TSIH_MAX  # discovery has no config
     is_set = config is not None and "max_sessions" in config.limits.model_fields_set
     free = limit - total
     if free > (own if own >= OWN_SESSIONS and not is_set else 0):
@@ -168,7 +170,7 @@ class SessionRegistry:
         return session
 
     def _join(self, session: Session, login: LoginResult, new: Connection, address: str) -> None:
-        """Add a connection to a session, in place of the one with the same CID if there is one."""
+        """Add a connection to a session, replacing any connection that has the same CID."""
         limit = session.protocol.parameters.max_connections
         old = session.connections.get(login.cid)
         if session.nexus is None or (old is None and len(session.connections) >= limit):
@@ -210,7 +212,7 @@ class SessionRegistry:
         return why_full(self.running.targets.get(target or ""), len(sessions), own)
 
     def _attach(self, session: Session, kept: Session | None, address: str) -> None:
-        """Create the I_T nexus (section 4.4.3), or keep that of the replaced connection."""
+        """Create a session's I_T nexus (section 4.4.3), or reuse that of the `kept` session."""
         login_result = session.login_result
         name = login_result.options.name
         if name is None:
@@ -219,7 +221,7 @@ class SessionRegistry:
             raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, "its disks are not available yet")
         luns = self.running.luns_for(name, login_result.initiator_name, address)
         if kept is not None and kept.device is not None and kept.nexus is not None:
-            if luns != kept.nexus.luns:  # a reload has just changed them
+            if luns != kept.nexus.luns:  # a reload has just changed the LUNs
                 kept.device.detach(kept.nexus, lost=True)
                 raise LoginError(LoginStatus.SESSION_DOES_NOT_EXIST, "its LUNs have changed")
             session.device, session.nexus = kept.device, kept.nexus
@@ -227,7 +229,7 @@ class SessionRegistry:
             return
         tag = login_result.options.portal_group_tag
         port = self.running.ports.get((name, tag))
-        if luns is None or port is None:  # or a reload has just removed the portal
+        if luns is None or port is None:  # `port` is None if a reload just removed the portal
             raise LoginError(
                 LoginStatus.AUTHORIZATION_FAILURE, "the initiator is not allowed on this target"
             )

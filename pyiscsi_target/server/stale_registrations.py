@@ -20,7 +20,11 @@ _log = logging.getLogger(__name__)
 
 
 def left_registrations(unit: LogicalUnit, validations: Validations) -> list[str]:
-    """Return the registered ports whose initiator is connected on others and cannot write."""
+    """Return the initiator ports that have a stale registration on this disk.
+
+    A registration is stale if its nexus is not connected, while its initiator is connected through
+    other nexuses and cannot write.
+    """
     if unit.unrestricted is None:
         return []
     connected = {nexus.key for nexus in unit.attentions.nexuses}
@@ -54,7 +58,7 @@ def warn_of_stale_registrations(nexus: MappedNexus, running: RunningConfig) -> N
         return
     unfenced = unfenced_by_purge(running.units.values())
     for unit, port in stale:
-        advice = (  # a fenced host may reconnect before this is read
+        advice = (  # a fenced host may reconnect before the operator reads this advice
             "If it does not recover, and no fenced host is running, run:"
             f" pyiscsi-target reservations CONFIG --purge {shell.quote(port)}"
         )

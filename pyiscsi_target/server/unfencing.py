@@ -1,7 +1,8 @@
-"""Predicts which hosts a purge would let write. Whatever offers a purge must name them.
+"""Predicts which blocked hosts could write again after `reservations --purge`.
 
-A purge releases the reservations of the registrations that it removes. The server cannot tell a
-fenced host from one that has never registered, so every connected host that cannot write counts.
+Any message that suggests a purge must name those hosts. A purge releases the reservations of the
+registrations that it removes. The server cannot tell a fenced host from one that has never
+registered, so every connected host that cannot write counts.
 """
 
 from collections import defaultdict
@@ -28,9 +29,10 @@ def purge_releases(state: State, initiator: str) -> bool:
 
 
 def unfenced_by_purge(units: Iterable[LogicalUnit]) -> defaultdict[str, set[str]]:
-    """Return, by initiator and by initiator port, the blocked hosts that its purge would let write.
+    """Map each initiator and initiator port to the blocked hosts that its purge would let write.
 
-    A purge covers all disks. One pass judges all purges, because each disk can have an alert.
+    A purge covers all disks. All possible purges are evaluated in one pass, because every disk may
+    have an alert that needs the result.
     """
     unfenced: defaultdict[str, set[str]] = defaultdict(set)
     for unit in units:
@@ -38,7 +40,7 @@ def unfenced_by_purge(units: Iterable[LogicalUnit]) -> defaultdict[str, set[str]
         holder = next(filter(state.is_holder, state.registrations), None)
         if holder is None:
             continue
-        port, _ = holder  # any one will do, because a release removes every holder
+        port, _ = holder  # any holder will do, because a release removes every holder
         for name in (port, device_name(port)):
             if purge_releases(state, name):
                 unfenced[name] |= blocked_hosts(unit, state)

@@ -15,10 +15,12 @@ if TYPE_CHECKING:  # the `list` commands import this module, and must start quic
     from ..scsi.task import Nexus
     from .portal import Peer
 
-ANNOUNCED_S = 60.0  # for an announced connection to log in
+ANNOUNCED_S = 60.0  # how long an announced connection has to log in
 PAUSE_S = 10.0  # a validator that has had no session for this long has been killed
-LOCK_FILE = "validate.lock"  # in the state directory; a run with temporary rules holds it
-VALIDATOR = "a `bench` or `validate` session"  # in place of the name that it borrows
+# A file in the state directory, which a validation locks while it has temporary access rules.
+LOCK_FILE = "validate.lock"
+# Shown in messages instead of the initiator name that the validator borrows.
+VALIDATOR = "a `bench` or `validate` session"
 
 
 def reported_name(nexus: Nexus) -> str:
@@ -27,14 +29,14 @@ def reported_name(nexus: Nexus) -> str:
 
 
 class Validations:
-    """The announced connections, and the sessions and initiator ports that they have become."""
+    """Tracks the connections that the validator has announced, and their sessions and ports."""
 
     def __init__(self) -> None:
         self._announced: dict[str, float] = {}  # when each address and port expires
         self._nexuses: set[Nexus] = set()
         self._active_at_s = float("-inf")
         self.ports: set[str] = set()
-        """The initiator ports that the validator has used last."""
+        """The initiator ports whose most recent session was the validator's."""
 
     def announce(self, peer: str) -> None:
         """Expect the validator to log in from an address and port."""
@@ -45,7 +47,7 @@ class Validations:
         self._announced[peer] = now_s + ANNOUNCED_S
 
     def mark(self, peer: Peer) -> None:
-        """Mark a connection that is logging in, if it has been announced."""
+        """Mark a connection that is logging in as the validator's, if it has been announced."""
         if self._announced.pop(str(peer), 0.0) > time.monotonic():
             peer.is_validator = True
 

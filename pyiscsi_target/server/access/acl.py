@@ -83,7 +83,10 @@ class ConfiguredTargets:
     def authentication(
         self, target_name: str, initiator_name: str, address: str
     ) -> Authentication | None:
-        """Return the initiator's own CHAP settings or the target's, or None if it is unknown."""
+        """Return the CHAP settings of the initiator's rule, or else those of the target.
+
+        Returns None if the target is unknown.
+        """
         rule = self.rule_for(target_name, initiator_name, address)
         return rule if rule is not None and rule.chap else self.get(target_name)
 
@@ -151,7 +154,7 @@ def engine_limits(target: TargetConfig) -> EngineLimits:
         immediate_data=limits.immediate_data,
         max_recv_data_segment_length=limits.max_recv_data_segment_length,
         max_burst_length=limits.max_burst_length,
-        # The default may exceed a configured maximum, which would deny most logins.
+        # The default first burst may exceed a configured maximum, which would deny most logins.
         first_burst_length=min(limits.first_burst_length, limits.max_burst_length),
         max_outstanding_r2t=limits.max_outstanding_r2t,
         max_connections=target.connections_per_session,

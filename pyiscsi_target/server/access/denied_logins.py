@@ -17,10 +17,11 @@ from ...log import iso_time, never_raises
 from ...util.printable import one_line
 
 DENIED_LOGINS_MAX = 64
-DISMISSED_S = 24 * 3600.0  # initiators retry every few seconds, which would undo a dismissal
+# How long a dismissal lasts. Initiators retry every few seconds, which would otherwise undo it.
+DISMISSED_S = 24 * 3600.0
 ALLOW_HINT = "to allow it, run: pyiscsi-target allow CONFIG --last"
-# For these statuses, the config shows whether a login would still be denied. An entry with another
-# one is removed when the config changes, and returns with the initiator's next attempt.
+# For these statuses, the config shows whether a login would still be denied. An entry with any
+# other status is removed when the config changes, and returns with the initiator's next attempt.
 _CHECKED = frozenset(
     status.name.lower()
     for status in (
@@ -39,9 +40,9 @@ _Key = tuple[str, str, str]  # initiator, address, target
 class DeniedLogin:
     """A denied login, or a discovery that returned no targets."""
 
-    initiator: str  # empty if it was denied before it had named itself
+    initiator: str  # empty if the initiator was denied before it had sent its name
     address: str
-    target: str  # or NO_TARGET
+    target: str  # NO_TARGET for a discovery session
     reason: str
     time: str  # ISO 8601
     status: str  # the name of the login status: authorization_failure, ...
@@ -110,7 +111,7 @@ class DeniedLogins:
     def dismiss(self, initiator: str, *, dry_run: bool = False) -> int:
         """Remove an initiator's entries and ignore identical retries. Returns their number.
 
-        An address stands for its unnamed entries.
+        `initiator` may also be an address, which selects that address's entries without a name.
         """
         keys = [key for key in self._logins if normalise(key[0] or key[1]) == normalise(initiator)]
         if not dry_run:
@@ -136,7 +137,10 @@ class DeniedLogins:
 
     @never_raises
     def config_changed(self, before: Config, after: Config) -> None:
-        """Remove the entries that the change may have resolved, if nothing else would tell."""
+        """Remove the entries that a config change may have resolved.
+
+        Entries that can be checked against the config (`_CHECKED`) are kept.
+        """
         for key, login in list(self._logins.items()):
             target = normalise(login.target)
             is_same_target = before.targets.get(target) == after.targets.get(target)

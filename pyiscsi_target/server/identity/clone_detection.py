@@ -6,8 +6,8 @@ therefore records where it runs. If the path has changed and the old directory s
 identities, this one is a copy. If the machine has changed, the old directory cannot be checked, so
 the operator is warned once.
 
-With `moves`, the directory fails over between two machines, each with its own path. Only a third
-machine or another path then indicates a copy.
+With the `moves` setting, the state directory fails over between two machines, each with its own
+path. Only a third machine or another path then indicates a copy.
 """
 
 import hashlib
@@ -83,7 +83,7 @@ def why_copied(
     """
     now: Document = {"state_dir": os.path.realpath(store.directory), "machine": list(machine)}
     before = store.load(DOCUMENT) or now
-    other = before.get("other") if moves else None  # its location on the other machine
+    other = before.get("other") if moves else None  # the record from the other machine
     if _is_other_machine(before["machine"], now["machine"]):
         expected = other or {**before, "machine": []}
         last = {key: before[key] for key in now}
@@ -112,13 +112,13 @@ def why_copied(
 
 
 def has_moved(state: StateReader) -> bool:
-    """Return whether the directory was last served under another path. Raises StateError."""
+    """Return whether the state directory was last used at another path. Raises StateError."""
     place = state.load(DOCUMENT)
     return place is not None and place["state_dir"] != os.path.realpath(state.directory)
 
 
 def has_original(config: Config) -> bool:
-    """Return whether the directory is a copy of one that this machine still has. Blocking."""
+    """Return whether the state directory is a copy of another one on this machine. Blocking."""
     try:
         return why_copied(DryRunStore(config.server.state_dir), config.disks, ()) is not None
     except StateError:
@@ -126,7 +126,10 @@ def has_original(config: Config) -> bool:
 
 
 async def warn_of_copy(store: StateStore, config: Config) -> None:
-    """Log a warning if the state directory appears to be a copy. The old directory may hang."""
+    """Log a warning if the state directory appears to be a copy.
+
+    The check runs in a thread, because reading the original directory may hang.
+    """
 
     def check() -> str | None:
         return why_copied(store, config.disks, this_machine(), moves=config.server.moves)
@@ -141,7 +144,7 @@ async def warn_of_copy(store: StateStore, config: Config) -> None:
 
 
 def _is_other_machine(before: list[str], now: list[str]) -> bool:
-    """Return whether the machine ID differs, or the two have no MAC address in common."""
+    """Return whether two results of `this_machine` differ in their ID, or share no MAC address."""
     if not before or not now:
         return False
     cards, same = set(before[1:]), set(before[1:]) & set(now[1:])

@@ -23,13 +23,13 @@ class TargetPort(NamedTuple):
     """A target at one portal."""
 
     target: str
-    endpoint: Endpoint | None  # gateways do not store it
+    endpoint: Endpoint | None  # None on a gateway, which does not store its portals' tags
 
 
 def target_ports(
     ports: Mapping[tuple[str, int], int], endpoints: Mapping[int, Endpoint]
 ) -> dict[int, TargetPort]:
-    """Return the target ports by relative ID. `endpoints` are those of the portal group tags."""
+    """Return the target ports by relative ID. `endpoints` maps portal group tags to endpoints."""
     return {port: TargetPort(target, endpoints.get(tag)) for (target, tag), port in ports.items()}
 
 
@@ -76,7 +76,7 @@ def number_ports(
 def plan_ports(
     targets: Sequence[str], portals: Sequence[int], current: Mapping[tuple[str, int], int]
 ) -> Mapping[tuple[str, int], int]:
-    """Return what `number_ports` would return after the `current` numbers, and store nothing."""
+    """Return the numbers that `number_ports` would assign, given `current`, but store nothing."""
     return renumber([(target, portal) for target in targets for portal in portals], current)
 
 
@@ -95,10 +95,11 @@ def renumber(keys: Sequence[K], current: Mapping[K, int]) -> dict[K, int]:
 
 
 def _number(keys: Sequence[str], document: str, store: StateStore) -> dict[str, int]:
-    """Number the keys after the stored ones, and store the result."""
+    """Number the keys, keeping the numbers that are already stored, and store the result."""
     stored = _stored(document, store)
     numbers = renumber(keys, stored)
-    # An empty server keeps them for the reservations, in case only the config was lost.
+    # If there are no keys, keep the stored numbers. Perhaps only the config was lost, and the
+    # reservations still refer to them.
     if numbers and numbers != stored:
         store.save(document, {"numbers": numbers})
     return numbers

@@ -14,7 +14,7 @@ from ...scsi.task import Nexus
 def can_wait(event: Event) -> bool:
     """Return whether the event may be put into the backlog.
 
-    Task management and the final data of a write may not, because both free memory.
+    Task management and the final data of a write must not wait, because both free memory.
     """
     if isinstance(event, Command):
         return event.transfer is None

@@ -14,7 +14,7 @@ from .memory_budget import OWN_LENGTH, MemoryBudget, Share
 
 ARENA_LENGTH = 2 * 1024 * 1024  # bytes for the data-in of one wake-up
 UNSENT_LENGTH_MAX = 8 * 1024 * 1024  # unsent bytes above which no more commands start
-ARENAS_KEPT = 8  # free ones that the server keeps for reuse
+ARENAS_KEPT = 8  # how many free arenas the server keeps for reuse
 
 
 def _no_disk() -> None:
@@ -117,7 +117,7 @@ class ConnectionMemory:
         """Return whether there is memory for a command on `disk` with `length` bytes of data."""
         held = self.unsent_length + self.pending_length
         if held and self.share in self.budget.exceeding:
-            return False  # others are waiting, so it must first finish what it has started
+            return False  # a connection that exceeds the budget must finish its commands first
         return self.unsent_length <= UNSENT_LENGTH_MAX and self.share.ask(
             held + length, stuck=not held, disk=disk
         )
@@ -135,7 +135,7 @@ class ConnectionMemory:
         )
 
     def release_unused(self, waiting_length: int) -> None:
-        """Return memory that is not in use to the budget."""
+        """Give the memory that is not in use back to the budget."""
         if self.share.room > OWN_LENGTH or self.share in self.budget.exceeding:
             held = self.unsent_length + self.pending_length + self.received_length
             self.share.release_unused(held + waiting_length)
@@ -149,5 +149,5 @@ class ConnectionMemory:
         self.share.keep(self.pending_length)
 
     def end(self) -> None:
-        """Return the whole share, because the last command has ended."""
+        """Give the whole share back to the budget, because the last command has ended."""
         self.share.close()

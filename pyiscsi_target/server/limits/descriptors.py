@@ -9,11 +9,12 @@ try:
 except ImportError:  # Windows
     resource = None  # type: ignore[assignment]
 
-# For state files, reopened disks, snapshots, the control socket and metrics.
+# Descriptors that are kept free for state files, reopened disks, snapshots, the control socket and
+# metrics.
 RESERVED = 128
-_FOR_SERVER = 32  # the server itself, with a few initiators
-_FOR_SERVER_MIN = 18  # with one initiator, and nothing to spare
-_PER_IMAGE = 2  # at most
+_FOR_SERVER = 32  # descriptors for the server itself and a few initiators
+_FOR_SERVER_MIN = 18  # descriptors for the server and one initiator, with none to spare
+_PER_IMAGE = 2  # the most descriptors that one image needs
 CONNECTIONS_MAX = 4096
 SELECT_MAX = 512  # sockets that an event loop can watch on Windows
 _OPEN = "/dev/fd"

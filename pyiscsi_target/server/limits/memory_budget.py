@@ -2,8 +2,8 @@
 
 Each connection has a `Share` of the budget. 128 KiB are reserved for it, so small commands never
 wait. More is granted in pieces of 1 MiB, which a connection keeps while it is busy, and a
-connection gets no more than it leaves for others. A write reserves memory for all its data before
-its first R2T, so it can always finish.
+connection gets no more than it leaves free for others. A write reserves memory for all its data
+before its first R2T, so it can always finish.
 
 When the budget is exhausted, connections wait in a queue. Two at a time may exceed the budget, each
 for a different disk. Without that, connections that each have half of what they need would
@@ -23,14 +23,16 @@ MIB = 1 << 20
 OWN_LENGTH = 128 * 1024  # bytes that every connection always has
 PIECE_LENGTH = MIB
 EXCEEDING_MAX = 2  # connections that may exceed the budget at the same time
-RESERVE_LENGTH = EXCEEDING_MAX * 20 * MIB  # for those: the longest command, and the data behind it
+# Set aside for the connections that exceed the budget: each may need the longest command and the
+# data that follows it.
+RESERVE_LENGTH = EXCEEDING_MAX * 20 * MIB
 _LARGEST_DEFAULT_BYTES = 1024 * MIB
 _MUCH_LENGTH = 16 * MIB
 _PROCESSES_BYTES = 256 * MIB  # the server, the web UI and a backup, without the budget
 
 
 def default_limit_bytes(host_bytes: int) -> int:
-    """Return half of the memory that the process may use, but no more than transfers need."""
+    """Return the default budget: half of the memory that the process may use, within bounds."""
     return max(MIN_MEMORY_LIMIT_BYTES, min(host_bytes // 2, _LARGEST_DEFAULT_BYTES))
 
 
@@ -64,8 +66,8 @@ class MemoryBudget:
         self.length = limit_bytes - RESERVE_LENGTH
         self.free_length = self._least_free_length = self.length
         self._length_for_one = self.length // 2
-        self.taken: Counter[object] = Counter()  # by disk; without OWN_LENGTH
-        # Each share with the disk of its data. `waiting` is in the order of arrival.
+        self.taken: Counter[object] = Counter()  # bytes by disk, not counting any OWN_LENGTH
+        # Both map a share to the disk that its data is for. `waiting` is in the order of arrival.
         self.waiting: dict[Share, object] = {}
         self.exceeding: dict[Share, object] = {}
         self._excess_has_ended = False
@@ -94,12 +96,16 @@ class MemoryBudget:
         return len(self.exceeding) < EXCEEDING_MAX and disk not in self.exceeding.values()
 
     def end_excess(self, share: "Share") -> None:
-        """Record that a share has freed its memory beyond the budget, which `free_length` omits."""
+        """Record that a share has freed its excess memory, which `free_length` does not track."""
         del self.exceeding[share]
         self._excess_has_ended = True
 
     def is_next(self, share: "Share", disk: object) -> bool:
-        """Return whether no share is queued ahead, for this disk or for one that may exceed."""
+        """Return whether it is this share's turn.
+
+        That is so unless an earlier share waits for the same disk, or is allowed to exceed the
+        budget.
+        """
         for first, wanted in self.waiting.items():
             if first is share:
                 break
@@ -130,7 +136,7 @@ class Share:
         self._disk: object = None  # the disk that memory beyond OWN_LENGTH is charged to
         self.retry = retry
         self.room = OWN_LENGTH
-        self.siblings: Collection[Share] = ()  # of all connections of its session, if several
+        self.siblings: Collection[Share] = ()  # the session's shares, if it has several connections
         budget.free_length -= OWN_LENGTH
 
     def ask(self, length: int, *, stuck: bool, disk: object = None) -> bool:
@@ -150,7 +156,7 @@ class Share:
         more = -(-(length - self.room) // PIECE_LENGTH) * PIECE_LENGTH
         left = budget.left_for(disk)
         if not stuck:
-            # Leave as much as it takes, so that others can still get some.
+            # Leave at least as much free for other connections as this share would then have.
             taken = self.room - OWN_LENGTH
             if budget.short or taken + more > left - more:
                 return False
@@ -199,7 +205,7 @@ class Share:
         return False
 
     def release_unused(self, held: int) -> None:
-        """Return what is not needed to hold `held` bytes."""
+        """Give the memory that is not needed for `held` bytes back to the budget."""
         budget = self._budget
         spare = (self.room - max(held, OWN_LENGTH)) // PIECE_LENGTH * PIECE_LENGTH
         ended = self in budget.exceeding and held <= self.room
@@ -211,13 +217,13 @@ class Share:
             budget.changed()
 
     def stop_waiting(self) -> None:
-        """Leave the queue."""
+        """Leave the queue of shares that are waiting for memory."""
         if self in self._budget.waiting:
             del self._budget.waiting[self]
             self._budget.changed()
 
     def close(self) -> None:
-        """Return everything. Idempotent."""
+        """Give the whole share back to the budget. Idempotent."""
         if self.room:
             self._take(OWN_LENGTH - self.room, None)
             self._budget.free_length += OWN_LENGTH

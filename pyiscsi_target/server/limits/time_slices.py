@@ -4,10 +4,10 @@ A connection runs for 3 ms, and continues in the next round of the event loop. O
 have used 20 ms in one round, the remaining ones get only 0.4 ms each. Eight connections without a
 session are served per round.
 
-A commit needs several rounds, and in each it would wait for a whole batch of another host's large
-reads. Large reads therefore *take turns* while another host sends small commands: in each round,
-their connection sends one piece of its responses, and stops at the next read that the cache serves.
-Cache misses are still submitted, so that the drive stays busy.
+A database commit needs several rounds, and in each it would wait for a whole batch of another
+host's large reads. Large reads therefore *take turns* while another host sends small commands: in
+each round, their connection sends one piece of its responses, and stops at the next read that the
+cache serves. Cache misses are still submitted, so that the drive stays busy.
 
 Turns cost throughput, so they are not taken where no host would gain: between the connections of
 one host, which is an initiator name, or between hosts that all read large amounts.
@@ -24,14 +24,19 @@ from ...util.event_loop import running_reactor
 from .connection_memory import ConnectionMemory
 
 TIME_SLICE_S = 0.003
-ROUND_S = 0.02  # after which time slices are short
+ROUND_S = 0.02  # once a round has taken this long, its remaining time slices are short
 SHORT_SLICE_S = 0.0004
-LOGINS_PER_ROUND = 8  # each takes 0.3 to 0.5 ms
+LOGINS_PER_ROUND = 8  # serving one takes 0.3 to 0.5 ms
 FLUSH_LENGTH = 1024 * 1024  # bytes of data-in above which responses are sent mid-batch
-LARGE_LENGTH = 255 * 1024  # the same while taking turns; a send above this counts as large
-PIECE_LENGTH = 516 * 1024  # a typical read of a scan and its headers; smaller pieces slow it down
-RECENT_S = 0.1  # for how long a small command or a large send counts
-REVIEW_S = 0.001  # between decisions about turns, which would slow down a low queue depth
+# Replaces `FLUSH_LENGTH` while large reads take turns. A send above this length counts as large.
+LARGE_LENGTH = 255 * 1024
+# How much is sent in one turn: a typical read of a sequential scan, with its headers. Smaller
+# pieces slow the scan down.
+PIECE_LENGTH = 516 * 1024
+RECENT_S = 0.1  # how long a small command or a large send counts as recent
+# How often a connection decides whether to take turns. Deciding for each command would slow down
+# I/O at a low queue depth.
+REVIEW_S = 0.001
 
 
 class TimeSlices:
@@ -40,7 +45,8 @@ class TimeSlices:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._round_began_s: float | None = None
-        # The two hosts that last sent small commands, and until when those count
+        # The host that last sent small commands. The two times are until when its commands, and
+        # those of the host before it, count as recent.
         self._last_host: str | None = None
         self._last_until_s = self._previous_until_s = -inf
         self._waiting: deque[tuple[socket.socket, Callable[[], object]]] = deque()
@@ -108,7 +114,7 @@ class TimeSlice:
         self._loop = asyncio.get_running_loop()
         self._takes_turns = False
         self._large_until_s = self._review_at_s = -inf
-        self.host: str | None = None  # only in a normal session
+        self.host: str | None = None  # the initiator name; set only in a normal session
         self.began_s = self._loop.time()
         self.flush_length = FLUSH_LENGTH
         self.is_next_scheduled = False
@@ -141,12 +147,15 @@ class TimeSlice:
         run()
 
     def record_large_send(self) -> bool:
-        """Record that more than `LARGE_LENGTH` is unsent. Return whether it goes out in pieces."""
+        """Record that more than `LARGE_LENGTH` is unsent. Return whether to send it in pieces."""
         self._large_until_s = self._loop.time() + RECENT_S
         return self._takes_turns
 
     def has_had_turn(self) -> bool:
-        """Return whether this round's piece has been sent, and data from the cache is waiting."""
+        """Return whether the connection's turn is over for this round.
+
+        That is so once it has sent its piece, if data read from the cache is still unsent.
+        """
         return self.has_sent_piece and self._memory.has_arena_data
 
     def is_over(self) -> bool:

@@ -17,7 +17,7 @@ from .records import CommandRecord, PduRecord
 
 COMMAND_ROWS_MAX = 256
 REJECT_ROWS_MAX = 64
-_DESCRIPTOR_FORMAT = 0x72  # of sense data
+_DESCRIPTOR_FORMAT = 0x72  # the response code of sense data in descriptor format
 
 R = TypeVar("R", CommandRecord, PduRecord)
 
@@ -32,11 +32,12 @@ class Row(Generic[R]):
 
 
 class FailureTable(Generic[R]):
-    """At most `rows_max` rows, in groups."""
+    """A table of at most `rows_max` failures. When it is full, its largest group loses a row."""
 
     def __init__(self, rows_max: int) -> None:
         self._free_rows = rows_max
-        self._groups: dict[Hashable, dict[Hashable, Row[R]]] = {}  # both least recent first
+        # The rows of each group, by key. Groups and rows are both ordered least recent first.
+        self._groups: dict[Hashable, dict[Hashable, Row[R]]] = {}
 
     def add(self, record: R, group: Hashable, key: Hashable) -> None:
         """Count a failure. Its repeats have the same `group` and `key`."""
@@ -66,7 +67,7 @@ class FailureTable(Generic[R]):
 
 
 class Failures:
-    """Both tables."""
+    """The server's tables of failed commands and of Reject PDUs."""
 
     def __init__(self) -> None:
         self.commands = FailureTable[CommandRecord](COMMAND_ROWS_MAX)
@@ -88,7 +89,7 @@ class Failures:
 
 
 def _cause_in(sense: bytes) -> tuple[bytes, bytes]:
-    """Return the sense key and the additional sense code, with the field pointer if it is fixed."""
+    """Return the sense key and the additional sense code, plus any fixed-format field pointer."""
     if sense and sense[0] == _DESCRIPTOR_FORMAT:
         return sense[1:2], sense[2:4]
     return sense[2:3], sense[12:]

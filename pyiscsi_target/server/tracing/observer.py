@@ -51,7 +51,8 @@ from .records import (
     is_routine,
 )
 
-REQUESTS_MAX = 4096  # remembered; those that get no response would otherwise accumulate
+# Limits the remembered requests, because those that get no response would otherwise accumulate.
+REQUESTS_MAX = 4096
 _PERSISTENT_RESERVE_OUT = 0x5F
 _RESERVATION_PARAMETERS_LENGTH = 24  # the keys and the flags
 _CDB_OFFSET = 32  # in the header of a SCSI Command
@@ -69,8 +70,8 @@ _WITH_REFERENCED_TAG = {TaskManagement.ABORT_TASK, TaskManagement.QUERY_TASK}
 class Trace(Protocol):
     """A client's trace, as a connection sees it."""
 
-    shows_routine: bool  # successful reads and writes
-    disks: frozenset[str]  # empty for all
+    shows_routine: bool  # whether the trace includes successful reads and writes
+    disks: frozenset[str]  # the disks to trace; empty for all
 
     def selects(self, source: Source) -> bool:
         """Return whether the trace covers this connection."""
@@ -112,7 +113,8 @@ class ConnectionObserver(Observer):
         self._source = Source(str(peer))
         self._requests: dict[int, _Request] = {}  # by task tag, oldest first
         self._violation: str | None = None
-        self._why_no_targets: str | None = None  # until the response has been recorded
+        # Why a discovery found no targets. This is kept until the response has been recorded.
+        self._why_no_targets: str | None = None
         self.nexus: MappedNexus | None = None  # only in a normal session
         self.select_traces()
 
@@ -133,7 +135,7 @@ class ConnectionObserver(Observer):
                 trace.add(record)
 
     def _disks_of(self, record: Record) -> list[str | None]:
-        """Return the disks that a record concerns: the one at its LUN, or all of the session."""
+        """Return the disks that a record concerns: the disk at its LUN, or all of the session's."""
         if record.lun is not None or self.nexus is None:
             return [record.disk]
         return [unit.name for unit in self.nexus.luns.values()]
@@ -179,7 +181,7 @@ class ConnectionObserver(Observer):
         self._publish(record)
 
     def _identify(self, initiator_name: str, target_name: str) -> None:
-        """Use the names from a login that has not succeeded."""
+        """Label this connection's records with the names from a login that has not succeeded."""
         target = None if target_name in ("", NO_TARGET) else target_name
         self._source = Source(
             self._source.address,
@@ -265,7 +267,7 @@ class ConnectionObserver(Observer):
             self._publish(self._new_record(Kind.ASYNC_MESSAGE, "ASYNC MESSAGE", event))
         elif isinstance(pdu, TaskManagementResult | LogoutResponse | TextResponse):
             request = self._requests.pop(pdu.itt, None)
-            if request is None:  # it arrived before the trace began
+            if request is None:  # the request arrived before the trace began
                 return
             record = self._describe_exchange(request.header, pdu, data)
             record.tag = pdu.itt
@@ -310,6 +312,6 @@ def _reservation_parameters(command: Command, request: _Request | None) -> bytes
     """Return the keys and flags of a PERSISTENT RESERVE OUT, or nothing if they are not known."""
     if command.cdb[0] != _PERSISTENT_RESERVE_OUT:
         return b""
-    if command.transfer is None:  # they came with the command, in a buffer that has been reused
+    if command.transfer is None:  # the data came with the command, in a buffer since reused
         return b"" if request is None else request.parameters
     return b"".join(command.data)[:_RESERVATION_PARAMETERS_LENGTH]

@@ -32,7 +32,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A connection, as far as it is known. A discovery session has no `target`."""
+    """What is known about a record's connection. A discovery session has no `target`."""
 
     address: str
     initiator: str | None = None
@@ -47,7 +47,7 @@ class CommandRecord:
 
     source: Source
     time_s: float
-    latency_s: float | None  # None unless its arrival was traced
+    latency_s: float | None  # None unless the command's arrival was traced
     tag: int
     lun: int  # as in the PDU
     disk: str | None  # None if no disk is mapped there
@@ -61,7 +61,7 @@ class CommandRecord:
 
 @dataclass(slots=True)
 class PduRecord:
-    """Anything else that happens on a connection, in words."""
+    """An event on a connection other than a SCSI command, such as a login, described in words."""
 
     source: Source
     time_s: float

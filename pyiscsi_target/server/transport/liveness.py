@@ -27,12 +27,16 @@ from contextlib import suppress
 
 from .tcp_info import tcp_state
 
-PING_S = 1.0  # of uncertainty, after which the server pings
+PING_S = 1.0  # the server pings after it has been unsure of a path for this long
 PATH_TIMEOUT_S = 5.0  # the shortest path timeout of a multipath initiator
-DOUBT_S = PATH_TIMEOUT_S - 1.0  # because the server checks each connection once a second
-NO_RESPONSE_S = 3.0  # after a ping; the initiator is then reported as not responding
-LINGER_MS = 15_000  # without an acknowledgement, after a close; the default of ping_timeout_s
-READING_BYTES = 4096  # far more than the pings that the kernel of a hung initiator acknowledges
+# A path is in doubt after this long. The margin is needed because checks run once a second.
+DOUBT_S = PATH_TIMEOUT_S - 1.0
+NO_RESPONSE_S = 3.0  # an initiator is reported as not responding this long after a ping
+# How long a closed socket may wait for an acknowledgement. This is the default of ping_timeout_s.
+LINGER_MS = 15_000
+# An initiator counts as reading its responses once TCP has acknowledged this many more bytes. That
+# is far more than the pings that the kernel of a hung initiator acknowledges.
+READING_BYTES = 4096
 
 
 class PathLiveness:
@@ -56,11 +60,14 @@ class PathLiveness:
     def __init__(self, now_s: float) -> None:
         self.checked_at_s = now_s
         self._pinged_at_s = self._stopped_at_s = float("-inf")
-        self._asked_at_s = float("-inf")  # the first ping during the last silence, except polls
-        self._polled_at_s = float("-inf")  # the first poll that has had no reply
+        # When the first ping of the latest silence was sent, not counting polls.
+        self._asked_at_s = float("-inf")
+        self._polled_at_s = float("-inf")  # when the oldest unanswered poll was sent
         self.timeout_began_s: float | None = None  # None unless the ping timeout is running
-        self._acknowledged_bytes: int | None = None  # by TCP; None unless a reply is owed
-        # The data that is read next may be this old. None means that it is fresh.
+        # The bytes that TCP had acknowledged at the last sign of reading. None unless a reply is
+        # owed.
+        self._acknowledged_bytes: int | None = None
+        # The data that is read next may have been waiting since this time. None if it is fresh.
         self._unread_since_s: float | None = None
 
     def left_unread(self, now_s: float) -> None:
@@ -86,11 +93,11 @@ class PathLiveness:
             self._unread_since_s = now_s
 
     def pinged(self, now_s: float) -> None:
-        """Record a ping. Only the reply to the last one counts."""
+        """Record that a ping was sent. Only the reply to the newest ping counts."""
         self._pinged_at_s = now_s
 
     def answered(self) -> None:
-        """Record the reply to the last ping. Everything that follows was sent after it."""
+        """Record the reply to the last ping. All data after the reply is newer than that ping."""
         self.timeout_began_s = None
         if self._stopped_at_s <= self._pinged_at_s:
             self._unread_since_s = None
@@ -103,7 +110,7 @@ class PathLiveness:
             self._asked_at_s = now_s
 
     def polled(self, now_s: float, received_at_s: float) -> None:
-        """Record a poll, which affects only `appears_alive`."""
+        """Record a poll: a ping for the status display, which affects only `appears_alive`."""
         if self._polled_at_s <= received_at_s:
             self._polled_at_s = now_s
 
@@ -143,7 +150,7 @@ class PathLiveness:
         return not _is_overdue(self._asked_at_s, now_s, received_at_s)
 
     def appears_alive(self, now_s: float, received_at_s: float) -> bool:
-        """Return `is_responding`, but count polls too."""
+        """Like `is_responding`, but also return False if a status poll is overdue."""
         is_overdue = _is_overdue(self._polled_at_s, now_s, received_at_s)
         return self.is_responding(now_s, received_at_s) and not is_overdue
 
@@ -152,7 +159,10 @@ class PathLiveness:
         return self._uncertain_s(now_s, received_at_s, waits) > DOUBT_S
 
     def needs_ping(self, now_s: float, received_at_s: float, *, waits: bool) -> bool:
-        """Return whether a new ping is needed. A slow initiator gets time to reply to the last."""
+        """Return whether a new ping is needed.
+
+        A slow initiator is first given time to reply to the previous ping.
+        """
         uncertain_s = self._uncertain_s(now_s, received_at_s, waits)
         pinged_s = now_s - self._pinged_at_s
         is_too_old = pinged_s > DOUBT_S and self._stopped_at_s > self._pinged_at_s

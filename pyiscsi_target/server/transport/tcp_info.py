@@ -8,8 +8,8 @@ from typing import NamedTuple
 HEADERS_LENGTH = {socket.AF_INET: 40, socket.AF_INET6: 60}  # of IP and TCP, without options
 _TIMESTAMPS, _TIMESTAMPS_LENGTH = 1, 12  # the option that nearly all connections have
 
-# backoff, options, snd_mss, unacked, sacked, total_retrans, bytes_acked, bytes_received,
-# notsent_bytes and data_segs_out
+# The fields that are unpacked: backoff, options, snd_mss, unacked, sacked, total_retrans,
+# bytes_acked, bytes_received, notsent_bytes and data_segs_out
 _INFO = struct.Struct("=4xBB10xI4xII68xI16xQQ8xI8xI")  # Linux' tcp_info
 
 
@@ -18,12 +18,12 @@ class TcpState(NamedTuple):
 
     timeouts: int  # consecutive retransmission timeouts
     packet_length: int  # of a full packet, including its IP header
-    unacknowledged: int  # packets
+    unacknowledged: int  # a number of packets
     overtaken: int  # unacknowledged packets that arrived ahead of earlier ones (SACK)
     acknowledged_bytes: int
     received_bytes: int
     unsent_bytes: int = 0
-    acknowledged_packets: int = 0  # that had data
+    acknowledged_packets: int = 0  # counts only packets that carried data
 
 
 def tcp_state(connection: socket.socket) -> TcpState | None:
