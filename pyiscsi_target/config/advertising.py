@@ -24,7 +24,7 @@ def _is_loopback(endpoint: Endpoint) -> bool:
 
 
 def unused_advertised_addresses(server: ServerConfig) -> Iterator[Message]:
-    """Warn about addresses that only forwarded initiators can use, but that they never receive."""
+    """Warn about `advertise` entries that are meant for forwarded initiators but never sent."""
     if all_on_loopback(server.portals):
         return
     for index, address in enumerate(server.advertise):

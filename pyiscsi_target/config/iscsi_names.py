@@ -4,7 +4,7 @@ import re
 import stringprep
 import unicodedata
 
-MAX_NAME_BYTES = 223  # RFC 7143 section 4.2.7.2, in UTF-8
+MAX_NAME_BYTES = 223  # in UTF-8 (RFC 7143 section 4.2.7.2)
 
 EXAMPLE_IQN = "iqn.2026-11.lab.example:host"
 # The initiators that `init` writes for the user to replace.
@@ -61,7 +61,7 @@ def copied_names(text: str) -> list[str]:
     Names never contain spaces, quotes, commas or invisible characters, so these are dropped.
     """
     text = _KEY.sub("", "".join(c for c in text if unicodedata.category(c) != "Cf"))
-    is_set = "[" in text  # in a pattern, a comma may be in brackets
+    is_set = "[" in text  # in a pattern, a comma may be inside brackets, as in [1,2]
     words = text.split() if is_set else _BETWEEN.split(text)
     return [name for word in words if (name := word.strip(_AROUND))]
 

@@ -35,7 +35,9 @@ from .values import SecretFileError, format_size, read_secret
 
 MAX_CONFIG_BYTES = MAX_TEXT_BYTES
 MAX_MESSAGE_LENGTH = 1000  # a message may list the names of many disks
-_RESOLVING_THREADS, _RESOLVING_S = 10, 0.3  # the next thread starts when one takes this long
+# Paths are resolved in threads. If the work is unfinished after this many seconds, a path may hang,
+# so another thread starts.
+_RESOLVING_THREADS, _RESOLVING_S = 10, 0.3
 
 # The keys that must be unique among disks: their name in messages, and their canonical form.
 _IDENTIFIERS: Mapping[str, tuple[str, Callable[[str], str]]] = {
@@ -48,7 +50,7 @@ _IDENTIFIERS: Mapping[str, tuple[str, Callable[[str], str]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A config error or warning. `line` starts at 1, or is None for the whole file."""
+    """A config error or warning. `line` counts from 1, or is None for the whole file."""
 
     line: int | None
     key: str
@@ -92,10 +94,10 @@ def load_config(
 ) -> Config:
     """Load a config file, or `text` in its place. Raises ConfigError with all of its errors.
 
-    A secret whose file cannot be used is unavailable, which is an error only with
-    `requires_secrets`. A reload passes the `running` config, whose secret for the same user and
-    file is kept instead. It also rejects a new file that exists but cannot be used. Either
-    argument implies `require_distinct_files`.
+    If a secret's file cannot be used, the secret is unavailable, which is an error only with
+    `requires_secrets`. A reload passes the `running` config, so that such a secret keeps its
+    running value if the user and file are the same. A reload also rejects a newly configured secret
+    file that exists but cannot be used. Either argument implies `require_distinct_files`.
     """
     text = text or read_text(path)
     context = LoadContext(base_dir_of(path), requires_secrets=requires_secrets)
@@ -114,9 +116,10 @@ def load_config(
 
 
 def require_distinct_files(config: Config, path: Path, before: Config | None = None) -> None:
-    """Raise ConfigError if links lead two disks to one file, unless no path is new since `before`.
+    """Raise ConfigError if the paths of two disks resolve to the same file.
 
-    Paths that do not respond are skipped. Their locks still keep two disks from sharing an image.
+    Nothing is checked if no path is new since `before`. Paths that do not respond are skipped, but
+    the image locks still keep two disks from sharing a file.
     """
     files = _exclusive_files(config)
     if before is not None and files.items() <= _exclusive_files(before).items():
@@ -143,7 +146,7 @@ def real_paths(files: Mapping[str, str]) -> dict[str, str]:
         Thread(target=resolve, daemon=True).start()
         if finished.wait(_RESOLVING_S):
             break
-    return resolved.copy()  # a late thread may still add to it
+    return resolved.copy()  # a thread that was stuck may still add to the dict
 
 
 def _exclusive_files(config: Config) -> dict[str, str]:
@@ -241,7 +244,8 @@ def _as_written(path: KeyPath, written: Mapping[str, str]) -> KeyPath:
 
 def _locate(text: str, messages: list[Message]) -> list[Problem]:
     if not messages:
-        return []  # finding the lines takes much longer than reading the config
+        # Skip `KeyLines`, which takes much longer than reading the config.
+        return []
     lines = KeyLines(text)
     problems = [
         Problem(lines.line_of(path), spell(path), shorten(why, MAX_MESSAGE_LENGTH))
@@ -312,7 +316,8 @@ def _check_duplicates(data: dict[str, Any], base_dir: Path) -> Iterator[Message]
     files = [
         (name, _file_of(disk.get("path"), base_dir))
         for name, disk in disks
-        if True not in (disk.get("discard_on_exit"), disk.get("cdrom"))  # those may share a file
+        # Disks that never write to their file may share it.
+        if True not in (disk.get("discard_on_exit"), disk.get("cdrom"))
     ]
     yield from _check_shared_files(files)
     for key, (noun, parse) in _IDENTIFIERS.items():

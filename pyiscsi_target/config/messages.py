@@ -24,11 +24,11 @@ from .model import Config
 from .tables.authentication import CHAP_KEYS
 
 KeyPath = tuple[str | int, ...]  # such as ("targets", "iqn...", "initiators", 0)
-Message = tuple[KeyPath, str]  # about one key
+Message = tuple[KeyPath, str]  # a key, and a message about that key
 
 
 class Unfinished(str):
-    """A warning about a normal step in setting up a server, which a change need not report."""
+    """A warning that setup is incomplete, which is normal, so a command need not report it."""
 
     __slots__ = ()
 
@@ -54,7 +54,8 @@ _WORDS: Mapping[str, str] = {
     "string_pattern_mismatch": "is not a valid name; use up to 64 letters, digits, '.', '_', '-'",
 }
 
-# By message: the values that it asks for, which need no quotes.
+# For each type error, the valid values of that type. If the user has put such a value in quotes,
+# the message suggests it without them.
 _UNQUOTED = {
     _WORDS["bool_type"]: re.compile("true|false"),
     _WORDS["int_type"]: re.compile("[+-]?[0-9]+"),
@@ -116,7 +117,10 @@ def toml_hint(line: str) -> str:
 
 
 def _as_in_file(path: KeyPath, data: Any) -> KeyPath:
-    """Drop the index 0 from the path where a single table is shorthand for a list."""
+    """Return the key path as the file has it, without the index of a single-table list.
+
+    A single table is shorthand for a list of one, for which pydantic reports the index 0.
+    """
     written: KeyPath = ()
     for part in path:
         if isinstance(part, int) and not isinstance(data, list):
@@ -135,7 +139,10 @@ def _as_key(path: KeyPath) -> KeyPath:
 
 
 def _existing(path: KeyPath, data: Any) -> KeyPath:
-    """Return the part of `path` that is in the file, where a string may replace a table."""
+    """Shorten `path` to the part that the file has, ending at the first missing key, if any.
+
+    The path also ends at a plain value, such as a string that is shorthand for a table.
+    """
     for depth, part in enumerate(path):
         if isinstance(data, dict | list):
             try:
@@ -192,7 +199,8 @@ def _model_at(path: KeyPath) -> type[BaseModel] | None:
         model = _model_in(annotation)
         if model is not None and str(part) in _fields(model):
             annotation = _fields(model)[str(part)].annotation
-        # Otherwise `part` is the name or index of an entry, whose model is in the same annotation.
+        # If `part` is no field, it is the name or index of an entry in a dict or list. The
+        # annotation then stays, because it contains the entry's model.
     return _model_in(annotation)
 
 
@@ -207,7 +215,7 @@ def _fields(model: type[BaseModel]) -> dict[str, Any]:
     return {field.alias or name: field for name, field in model.model_fields.items()}
 
 
-# Spelling
+# Formatting keys and values
 
 
 def spell(path: KeyPath) -> str:
@@ -243,9 +251,11 @@ def shorten(text: str, length: int) -> str:
     return text if len(text) <= length else text[: length - 3] + "..."
 
 
-# Lines
+# Finding line numbers
 
-_Mark = tuple[KeyPath, int]  # the marked key, and the number of newlines that the mark replaces
+# A mark is a placeholder that replaces a value in the document. This records its key path, and the
+# number of newlines in the value that it replaces.
+_Mark = tuple[KeyPath, int]
 _Marker = Callable[[Any, KeyPath, list[_Mark]], None]
 
 _DELIMITER = "\N{OBJECT REPLACEMENT CHARACTER}"
@@ -277,7 +287,8 @@ class KeyLines:
         for found in _MARK.finditer(rendered):
             line += rendered.count("\n", end, found.start())
             path, hidden_lines = marks[int(found[1])]
-            while path and path not in self._lines:  # a table without a header: its first key
+            # A table without a header gets the line of its first key.
+            while path and path not in self._lines:
                 self._lines[path] = line
                 path = path[:-1]
             line += hidden_lines
@@ -302,7 +313,10 @@ def _mark(path: KeyPath, marks: list[_Mark], replaced: object = None) -> str:
 
 
 def _mark_block(container: Any, path: KeyPath, marks: list[_Mark]) -> None:
-    """Mark table headers and their keys, treating each value as a unit."""
+    """Put a mark in each table header and in place of each value, to find their lines.
+
+    An array or an inline table counts as one value.
+    """
     for key, item in _children(container):
         here = (*path, key)
         if not isinstance(item, _BLOCKS):
@@ -314,7 +328,7 @@ def _mark_block(container: Any, path: KeyPath, marks: list[_Mark]) -> None:
 
 
 def _mark_inside(container: Any, path: KeyPath, marks: list[_Mark]) -> None:
-    """Mark the items inside arrays and inline tables."""
+    """Put a mark in place of each item of an array or inline table, to find its line."""
     for key, item in _children(container):
         if isinstance(item, Mapping | list) and item:
             _mark_inside(item, (*path, key), marks)

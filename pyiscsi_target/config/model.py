@@ -49,11 +49,11 @@ class GatewayConfig(Section):
 
 @dataclass
 class Source:
-    """The text that a config was loaded from. It is ignored when configs are compared."""
+    """The text that a config was loaded from, which is ignored when configs are compared."""
 
     text: str = field(default="", compare=False, repr=False)
     deferred: dict[str, object] = field(default_factory=dict, compare=False, repr=False)
-    """The values in its [server] table that await a restart. The config has the running ones."""
+    """The file's [server] values that await a restart. The config itself has the running values."""
 
 
 DEFAULT_PORTALS = tuple(map(str, ServerConfig.model_fields["portals"].default))
@@ -66,7 +66,8 @@ class Config(Section):
     disks: Restored[dict[SectionName, DiskConfig]] = Field(default={})
     targets: Restored[dict[TargetName, TargetConfig]] = Field(default={})
     gateways: Local[dict[SectionName, GatewayConfig]] = Field(default={})
-    # In a backup's config, the jobs would prune the old server's backups and snapshots.
+    # Backups store the jobs outside their config. In a restored config, the jobs would prune the
+    # old server's backups and snapshots.
     backup_jobs: Rebuilt[dict[SectionName, BackupJobConfig]] = Field(default={})
     notifications: Annotated[Saved[dict[SectionName, NotificationConfig]], Trait.UNIQUE] = Field(
         default={}
@@ -93,7 +94,10 @@ class Config(Section):
 
     @property
     def offline_disks(self) -> set[str]:
-        """The disks to keep closed: those of disabled targets, and some unmapped ones."""
+        """The disks to keep closed, because no enabled target uses them.
+
+        These are the disks of disabled targets, and unmapped disks with `close_when_unmapped`.
+        """
         targets = self.targets.values()
         closed = {disk for target in targets if not target.enabled for disk in target.disks}
         closed.update(name for name, disk in self.disks.items() if disk.close_when_unmapped)

@@ -1,7 +1,7 @@
 """Lists the secrets of a config, and describes those whose files cannot be used.
 
 An unusable secret file does not make a config invalid, because that would stop every disk. Only the
-part that needs the secret is off. See `values.Secret`.
+logins or notifications that need the secret fail. See `values.Secret`.
 """
 
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ class SecretUse:
 
     @property
     def subject(self) -> str:
-        """What the secret is, for a message."""
+        """A description of the secret and its owner, for messages."""
         if self.notification is not None:
             return f'the URL of notification "{self.notification}"'
         kind = "mutual CHAP secret" if self.is_mutual else "CHAP secret"
@@ -38,7 +38,7 @@ class SecretUse:
 
     @property
     def consequence(self) -> str:
-        """What it means that its file cannot be used."""
+        """A clause that describes the effect of the secret's file being unusable."""
         if self.secret.is_available:
             return "the server has read it before, so it remains valid until the server restarts"
         if self.notification is not None:
@@ -48,7 +48,7 @@ class SecretUse:
         return "logins that need it are denied"
 
     def describe_problem(self) -> str:
-        """Return a clause that reports why its file cannot be used, and the consequence."""
+        """Return a clause that reports why the secret's file is unusable, and the effect."""
         return f"{self.subject} cannot be read ({self.secret.problem}); {self.consequence}"
 
 
@@ -65,15 +65,16 @@ def secret_uses(config: Config) -> Iterator[SecretUse]:
 
 
 def unusable_secrets(config: Config) -> list[SecretUse]:
-    """Return the uses whose files could not be read when the config was loaded."""
+    """Return the secrets whose files could not be read when the config was loaded."""
     return [use for use in secret_uses(config) if use.secret.problem is not None]
 
 
 def reload_findings(before: Config, after: Config) -> tuple[list[str], list[str]]:
     """Return the warnings and the errors that a reload reports about unusable secret files.
 
-    It is an error if the reload turns a part off, or ignores a file that was just given a wrong
-    content. A problem that existed before, or a file that has merely vanished, is a warning.
+    It is an error if a secret becomes unavailable with this reload, or if its file has just been
+    given invalid content. A problem that existed before is a warning, and so is a missing file
+    whose secret the server still has.
     """
     earlier = {(use.subject, use.secret.problem) for use in unusable_secrets(before)}
     was_off = {use.subject for use in secret_uses(before) if not use.secret.is_available}

@@ -126,7 +126,8 @@ def _has_unit(value: object) -> bool:
     return isinstance(value, str) and not value.strip().isdecimal()
 
 
-_IN_BITS = ("Mb/s", "Gb/s")  # case-sensitive, as in networking
+# These units mean bits per second. As in networking, they are case-sensitive.
+_IN_BITS = ("Mb/s", "Gb/s")
 _PER_SECOND = re.compile(r"\s*(?:/\s*s(?:ec(?:ond)?)?|p/?s)")
 _BITS = re.compile(r"([0-9]+(?:[.,][0-9]+)?)\s*([kKMGT])(?:b|bits?)")
 
@@ -303,7 +304,7 @@ class SecretFileError(ValueError):
     def __init__(self, problem: str, hint: str | None = None, *, is_missing: bool = False) -> None:
         super().__init__(problem if hint is None else f"{problem}; {hint}")
         self.problem = problem
-        self.is_missing = is_missing  # or empty
+        self.is_missing = is_missing  # also true if the file is empty
 
 
 def read_secret(path: Path, min_bytes: int = MIN_SECRET_BYTES) -> bytes:
@@ -337,7 +338,7 @@ def read_secret(path: Path, min_bytes: int = MIN_SECRET_BYTES) -> bytes:
 
 
 def why_unreadable(path: Path) -> str | None:
-    """Return why a file does not hold one line with a secret, or None. Blocking."""
+    """Return why a secret file is unreadable or malformed, or None if it is usable. Blocking."""
     try:
         read_secret(path, 0)
     except SecretFileError as error:
@@ -386,7 +387,7 @@ class Secret:
 
     @property
     def problem(self) -> str | None:
-        """Why its file could not be used, if so."""
+        """Why the secret's file could not be used, or None."""
         return None if self.error is None else self.error.problem
 
     @property
@@ -394,11 +395,11 @@ class Secret:
         return None if self.is_available else self.problem
 
     def with_error(self, error: SecretFileError) -> "Secret":
-        """Return the same value, for a file that can no longer be used."""
+        """Return a copy of the secret that records why its file can no longer be used."""
         return Secret(self._value, self.path, error)
 
     def reveal(self) -> bytes:
-        """Return the value. That of an unavailable secret is random, so that nothing matches it."""
+        """Return the secret's value, or if it is unavailable, random bytes that match nothing."""
         return self._stand_in if self._value is None else self._value
 
     def likely_typo(self) -> str | None:

@@ -16,7 +16,8 @@ from .acl_index import RuleIndex
 from .acl_order import hidden_settings, own_settings, why_hidden
 from .name_patterns import can_match
 
-# `.*` after the date or a partial domain is a normal glob. Further right, it looks like a regex.
+# `.*` after an IQN's date or partial domain is a normal glob. After a full domain or a colon, it
+# was probably meant as a regular expression.
 _LIKE_REGEX = re.compile(r"(iqn\.[0-9-]+(\.[^.:]+){2,}|.*:.*)\.\*")
 _LOOPBACK = {ipaddress.ip_network("127.0.0.0/8"), ipaddress.ip_network("::1/128")}
 _SUBNET_BITS = {4: 8, 6: 64}  # the low bits that are zero in most network addresses
@@ -31,7 +32,8 @@ def advise_acl(
     rules = RuleIndex(target.initiators)
     hidden = dict(hidden_settings(rules))
     # By default, `serve IMAGE` allows the private networks of both IP versions, so that the list
-    # still works after a change of --portal. Such a list has both loopback networks.
+    # still works after a change of --portal. Recognize such a list by its two loopback networks, to
+    # avoid warning about its unused IP version.
     is_dual_stack = _LOOPBACK.issubset(rule.address for rule in target.initiators)
     for index, rule in enumerate(target.initiators):
         where = (*path, "initiators", index)

@@ -17,7 +17,8 @@ from ..model import InitiatorRule, is_pattern
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
-_Prefix = tuple[int, int, int]  # IP version, length in bits, and these bits
+# A network as (IP version, prefix length in bits, the prefix as an integer).
+_Prefix = tuple[int, int, int]
 _WILDCARDS = re.compile(r"[*?\[\]]")
 
 
@@ -46,7 +47,7 @@ class RuleIndex:
             chain(*self._names.values(), *self._beginnings.values(), *self._ends.values())
         )
         self._addressed = sorted(chain(*self._networks.values()))
-        # Lookups try only these lengths, of which there are few.
+        # A lookup tries only the prefix and suffix lengths that occur in the rules, which are few.
         self._beginning_lengths = frozenset(map(len, self._beginnings))
         self._end_lengths = frozenset(map(len, self._ends))
         self._prefix_lengths = frozenset((version, length) for version, length, _ in self._networks)
@@ -65,7 +66,7 @@ class RuleIndex:
                 yield rule
 
     def covering(self, initiators: InitiatorRule) -> InitiatorRule | None:
-        """Return the first rule that matches all of these initiators."""
+        """Return the first rule that matches every initiator that the rule `initiators` matches."""
         address = None if initiators.address is None else initiators.address.network_address
         numbers = sorted(chain(*self._by_name(initiators.name or "*"), *self._by_address(address)))
         rules = (self.rules[number] for number in numbers)
@@ -74,7 +75,7 @@ class RuleIndex:
     def overlapping(
         self, initiators: InitiatorRule
     ) -> Iterator[tuple[InitiatorRule, InitiatorRule]]:
-        """Yield each rule that may match some of these initiators, and those that it matches."""
+        """Yield each rule that may match some of `initiators`, with the subset it matches."""
         named: Iterable[Sequence[int]] = [self._named]
         if initiators.name and initiators.has_exact_name:
             named = self._by_name(initiators.name)
@@ -87,7 +88,7 @@ class RuleIndex:
                 yield rule, common
 
     def deciding(self, initiators: InitiatorRule) -> Iterator[tuple[InitiatorRule, InitiatorRule]]:
-        """Like `overlapping`, but without the rules that cannot be the first match."""
+        """Like `overlapping`, but omit each rule whose subset an earlier rule already covers."""
         for rule, common in self.overlapping(initiators):
             if self.covering(common) is rule:
                 yield rule, common
@@ -122,7 +123,7 @@ def _name_matches(wanted: str, name: str) -> bool:
 
 
 def covers(wide: InitiatorRule, rule: InitiatorRule) -> bool:
-    """Return True if `wide` evidently matches every initiator that `rule` matches."""
+    """Return True if `wide` is known to match every initiator that `rule` matches."""
     return _covers_address(wide, rule) and _covers_name(wide.name or "*", rule.name or "*")
 
 
@@ -141,7 +142,10 @@ def _covers_name(wide: str, name: str) -> bool:
 
 
 def _intersection(rule: InitiatorRule, other: InitiatorRule) -> InitiatorRule | None:
-    """Return the initiators that match both. If no pattern describes them, `rule`'s stands in."""
+    """Return a rule for the initiators that both rules match, or None if there are none.
+
+    If no single pattern describes the common names, the result has the pattern of `rule`.
+    """
     if _covers_address(rule, other):
         address = other.address
     elif _covers_address(other, rule):
@@ -157,7 +161,7 @@ def _intersection(rule: InitiatorRule, other: InitiatorRule) -> InitiatorRule | 
 
 
 def _patterns_may_overlap(pattern: str, other: str) -> bool:
-    """Return whether both are patterns, and their literal prefixes and suffixes agree."""
+    """Return whether both arguments are patterns whose literal prefixes and suffixes agree."""
     if not (is_pattern(pattern) and is_pattern(other)):
         return False
     beginning, *_, end = _WILDCARDS.split(pattern)

@@ -29,11 +29,11 @@ SETTINGS = {
     "max_iops": "IOPS limit",
     "max_throughput": "throughput limit",
 }
-"""The keys of an entry that do not select initiators, and their names in messages."""
+"""The keys of an `initiators` entry other than name and address, with their names in messages."""
 
 
 def own_settings(rule: InitiatorRule) -> dict[str, object]:
-    """Return the settings that an entry has. Secrets are told apart by their users and files."""
+    """Return the settings of an `initiators` entry. A secret appears as its user and file."""
     settings = {key: getattr(rule, key) for key in SETTINGS}
     settings["chap"] = [*map(str, rule.chap)] or None
     settings["mutual_chap"] = rule.mutual_chap and str(rule.mutual_chap)
@@ -52,8 +52,12 @@ def is_exception(rule: InitiatorRule, general: InitiatorRule) -> bool:
 
 
 def hidden_settings(all_rules: RuleIndex) -> Iterator[tuple[int, InitiatorRule]]:
-    """Yield the position of each entry whose settings can be hidden, and what first hides them."""
-    without_names = None  # so that a network is not compared with thousands of names
+    """Yield (position, earlier entry) for each entry whose settings an earlier one can hide.
+
+    Only the first entry that hides them is reported.
+    """
+    # An index without the exact names, so that a network is not compared with thousands of them.
+    without_names = None
     for number, rule in enumerate(all_rules.rules):
         if not own_settings(rule):
             continue
@@ -71,7 +75,7 @@ def hidden_settings(all_rules: RuleIndex) -> Iterator[tuple[int, InitiatorRule]]
 
 
 def why_hidden(rule: InitiatorRule, earlier: InitiatorRule) -> str:
-    """Return the warning about a hidden entry, which starts with the entry itself."""
+    """Return the warning that `earlier` hides `rule`. The text starts by quoting `rule`."""
     logins = "" if covers(earlier, rule) else f" on logins that match '{earlier}'"
     cause = "that entry" if logins else f"'{earlier}'"
     text = f"'{rule}' has no effect{logins}, because {cause} comes before it"
@@ -88,7 +92,7 @@ def entry_to_pass(
 ) -> InitiatorRule | None:
     """Return the entry that `rule` must move ahead of, now that a command has set its `keys`.
 
-    Returns None if nothing hides it, or if the move would do more than apply those keys.
+    Returns None if no entry hides `rule`, or if the move would do more than apply those keys.
     """
     if not rule.has_exact_name or own_settings(rule).keys() - keys:
         return None
@@ -106,16 +110,20 @@ def entry_to_pass(
 
 
 def changes_precedence(before: Sequence[InitiatorRule], after: Sequence[InitiatorRule]) -> bool:
-    """Return whether an entry has come ahead of one that gave its initiators other settings."""
+    """Return whether an entry has moved or been inserted ahead of one with different settings.
+
+    Only an entry that used to be the first match for some of the same initiators counts.
+    """
     if not any(map(own_settings, after)):
         return False
     positions = _positions(after)
     old_positions = _positions(before)
     index = RuleIndex(before)
-    lowest_below = len(before)  # of the old positions of the entries that now follow
+    # The lowest old position among the entries that now come after `rule`.
+    lowest_below = len(before)
     for number, rule in reversed([*enumerate(after)]):
         old_position = old_positions.get(str(rule), len(before))
-        if old_position <= lowest_below:  # it has passed no entry
+        if old_position <= lowest_below:  # `rule` has not moved ahead of any entry
             lowest_below = old_position
             continue
         for former, _ in index.deciding(rule):
@@ -126,5 +134,5 @@ def changes_precedence(before: Sequence[InitiatorRule], after: Sequence[Initiato
 
 
 def _positions(rules: Sequence[InitiatorRule]) -> dict[str, int]:
-    """Return where each entry first appears."""
+    """Return the index at which each rule first appears, keyed by the rule's `str`."""
     return {str(rule): number for number, rule in reversed([*enumerate(rules)])}

@@ -15,7 +15,8 @@ _DIGITS, _HEX = "0123456789", "0123456789abcdef"
 _IN_LABEL = "abcdefghijklmnopqrstuvwxyz0123456789-_"  # `_` is prohibited, but some hosts use it
 _IN_DOMAIN, _IN_REST = _IN_LABEL + ".", _IN_LABEL + ".:"
 
-# A string matches one of its characters. A string in a list matches any number of them.
+# A name format is a sequence of character sets. A string matches one of its characters, and a
+# string inside a list matches any number of them.
 _Form = Sequence[str | list[str]]
 _DATES: tuple[_Form, ...] = tuple(
     (*"iqn.", *[_DIGITS] * 4, "-", *month) for month in (("0", "123456789"), ("1", "012"))
@@ -42,7 +43,10 @@ def can_match(pattern: str) -> bool:
 
 
 def _matches_form(pattern: Sequence[str], form: _Form) -> bool:
-    """Return whether a name of this format matches, tracking all possible positions in it."""
+    """Return whether the pattern can match a name of this format.
+
+    All positions in the format that the pattern may have reached are tracked together.
+    """
     positions = _reach(form, [0])
     for part in pattern:
         if not positions:
@@ -60,7 +64,7 @@ def _matches_form(pattern: Sequence[str], form: _Form) -> bool:
 
 
 def _reach(form: _Form, positions: Iterable[int]) -> set[int]:
-    """Return these positions, plus those reached by skipping repeats, which may be empty."""
+    """Return `positions`, plus those reached by skipping repeated sets, which may match nothing."""
     reached = set()
     for position in positions:
         reached.add(position)
@@ -71,7 +75,8 @@ def _reach(form: _Form, positions: Iterable[int]) -> set[int]:
 
 
 def _fits(part: str, characters: str) -> bool:
-    if not part.isascii():  # letters of other scripts
+    # A non-ASCII letter fits only the free-text parts of a name.
+    if not part.isascii():
         return characters in (_IN_LABEL, _IN_DOMAIN, _IN_REST)
     if len(part) == 1:
         return part == "?" or part in characters

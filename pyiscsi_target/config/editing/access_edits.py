@@ -25,19 +25,19 @@ _Table = dict[str, Any]
 class AccessKey(NamedTuple):
     """A part of a config that decides logins.
 
-    The key `initiators` stands for which entries a target has, but not for their settings.
+    The key `initiators` covers which entries a target has, but not the entries' settings.
     """
 
     target: str | None
-    """None for discovery."""
+    """The target's name, or None for the discovery settings."""
     entry: str | None = None
-    """An entry of the target's `initiators`, as `str` spells it."""
+    """An entry of the target's `initiators`, as the `str` of its rule."""
     key: str | None = None
-    """None for the presence of the entry."""
+    """The key that changed, or None if the entry itself was added or removed."""
 
 
 class DependsOnPendingEdit(Exception):
-    """The named keys cannot be applied alone. The message says why."""
+    """An access change cannot be applied without a pending edit. The message says why."""
 
 
 class _Entry(NamedTuple):
@@ -46,7 +46,7 @@ class _Entry(NamedTuple):
 
 
 def entries_of(target: TargetConfig) -> dict[str, InitiatorRule]:
-    """Return a target's entries by their spelling. Of duplicates, only the first has an effect."""
+    """Return a target's `initiators` by their `str`. Of duplicates, only the first is kept."""
     entries: dict[str, InitiatorRule] = {}
     for rule in target.initiators:
         entries.setdefault(str(rule), rule)
@@ -54,7 +54,7 @@ def entries_of(target: TargetConfig) -> dict[str, InitiatorRule]:
 
 
 def changed_access(before: Config, after: Config) -> Iterator[AccessKey]:
-    """Yield the keys that differ in discovery, and in the targets that both configs have."""
+    """Yield the access keys that differ, for discovery and for the targets in both configs."""
     for key in _differing(before.server.discovery, after.server.discovery, CHAP_KEYS):
         yield AccessKey(None, key=key)
     for name, old in before.targets.items():
@@ -95,7 +95,7 @@ def _without_access(config: Config) -> _Table:
 
 
 def with_access_of(running: Config, edited: Config, keys: Sequence[AccessKey]) -> str:
-    """Return the text of the `running` config with these keys of its `edited` version.
+    """Return the text of the `running` config, with `keys` copied from the `edited` config.
 
     The result has no comments. Raises DependsOnPendingEdit.
     """
@@ -125,14 +125,17 @@ def with_access_of(running: Config, edited: Config, keys: Sequence[AccessKey]) -
 
 
 def _require_old_secrets(running: Authentication, edited: Authentication) -> None:
-    """A command names only the newest secret, so any others must be the running ones."""
+    """Raise DependsOnPendingEdit if the file's older CHAP users differ from the running ones.
+
+    A command adds only the newest user, so any other difference is a pending edit.
+    """
     kept = [*map(str, edited.chap[:-1])]
     if kept and kept != [*map(str, running.chap)]:
         raise DependsOnPendingEdit("the running server has other CHAP users than the file")
 
 
 def _entries(target: TargetConfig, table: _Table) -> list[_Entry]:
-    """Pair the rules of a target with how they are written, turning strings into tables."""
+    """Pair each rule of a target with its TOML table. A rule written as a string gets a table."""
     tables = []
     for written in table.get("initiators", ()):
         if not isinstance(written, str):
@@ -146,7 +149,10 @@ def _entries(target: TargetConfig, table: _Table) -> list[_Entry]:
 def _with_named_entries(
     running: list[_Entry], edited: list[_Entry], keys: Sequence[AccessKey]
 ) -> list[_Entry]:
-    """Remove the named entries that the file lacks, and append those that only the file has."""
+    """Return the `running` entries with the additions and removals that `keys` specify.
+
+    A specified entry is removed if the edited file lacks it, and appended if only the file has it.
+    """
     in_running = {str(entry.rule) for entry in running}
     in_file = {str(entry.rule) for entry in edited}
     named = {key.entry for key in keys if key.key is None}
@@ -171,7 +177,8 @@ def _require_nobody_cut_off(
     served = RuleIndex([entry.rule for entry in remaining])
     pending = RuleIndex([entry.rule for entry in edited if not served.covering(entry.rule)])
     for rule in removed:
-        if rule.has_exact_name:  # the command is meant to cut off this node
+        # Removing an exact name is meant to cut off that node.
+        if rule.has_exact_name:
             continue
         for successor, initiators in pending.overlapping(rule):
             if served.covering(initiators) is None:
@@ -181,7 +188,10 @@ def _require_nobody_cut_off(
 
 
 def _copy_settings(running: list[_Entry], edited: list[_Entry], keys: Sequence[AccessKey]) -> None:
-    """Copy the named settings of entries, and move those entries as the command would."""
+    """Copy the entry settings that `keys` specify from `edited` to `running`.
+
+    If an earlier entry would hide the new settings, the entry moves up, as it did in the file.
+    """
     for name in dict.fromkeys(key.entry for key in keys if key.entry and key.key):
         settings = {key.key for key in keys if key.entry == name and key.key}
         entry = _find(running, name)

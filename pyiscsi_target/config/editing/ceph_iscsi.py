@@ -26,7 +26,7 @@ MAX_BYTES = 16 << 20  # a few thousand clients take 2 MB
 # The only backstore in upstream ceph-iscsi. SUSE also shipped a kernel backstore.
 TCMU_RUNNER = "user:rbd"
 
-# ceph-iscsi accepts secrets of 12 to 16 characters. Encrypted ones have 172 or more.
+# Distinguishes plain secrets (12 to 16 characters) from encrypted ones (172 or more).
 _PASSWORD_MAX = 64
 
 Key = tuple[str, ...]
@@ -222,7 +222,7 @@ def _targets(document: _Table) -> Iterator[tuple[str, _Table]]:
         yield from document.table("targets").tables()
         return
     gateways = document.table("gateways")
-    if "iqn" in gateways:  # up to version 3
+    if "iqn" in gateways:  # up to version 3, the name of the only target is in `gateways`
         parts = {key: document.content.get(key, {}) for key in ("clients", "controls")}
         ip_list = gateways.get("ip_list", list, [])
         target = _Table({**parts, "ip_list": ip_list}, (), document.source)
@@ -246,7 +246,10 @@ def _target(name: str, target: _Table, images: Mapping[str, Image]) -> Target:
 
 
 def _own_luns(target: _Table, images: Mapping[str, Image]) -> Mapping[int, Image]:
-    """Return the LUNs of a target without an ACL. Before version 11, they were alphabetical."""
+    """Return the LUNs of a target without an ACL.
+
+    Before format version 11, no LUNs were stored: the disks were numbered in alphabetical order.
+    """
     disks = target.content.get("disks", {})
     if not isinstance(disks, list):
         return _luns(target.table("disks"), images)
@@ -276,7 +279,7 @@ def _logins(auth: _Table) -> Logins:
 def _login(auth: _Table, prefix: str, old_key: str) -> Login | None:
     if f"{prefix}username" in auth:
         user, password = auth.get(f"{prefix}username", str), auth.get(f"{prefix}password", str, "")
-    else:  # up to version 7
+    else:  # up to version 7, one string holds "user/secret"
         user, _, password = auth.get(old_key, str, "").partition("/")
     if not user or not password:
         return None

@@ -37,7 +37,8 @@ class ImportResult:
     """The result of an import. The config is not valid until all `missing` files exist."""
 
     notes: list[str] = field(default_factory=list)
-    missing: dict[Path, str] = field(default_factory=dict)  # secret files, with their user names
+    # The secret files that the user must still write, with their CHAP user names.
+    missing: dict[Path, str] = field(default_factory=dict)
 
 
 def take_over(gateways: Gateways, path: Path, portals: Iterable[str] = ()) -> ImportResult:
@@ -202,7 +203,10 @@ def _luns(luns: Mapping[int, Image], names: Mapping[Image, str]) -> str:
 
 
 class _SecretFiles:
-    """Assigns a file to each secret. `content` is None for those that the user must write."""
+    """Assigns a file to each CHAP secret.
+
+    `content` maps each file to its secret, or to None if the user must write the file.
+    """
 
     def __init__(self, config: Path) -> None:
         self._config = config

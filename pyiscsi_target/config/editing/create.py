@@ -128,7 +128,7 @@ def create_appliance_config(
 
 
 def appliance_config_text(path: Path, *, portals: Sequence[str], web: str | None) -> str:
-    """Return what `create_appliance_config` would write."""
+    """Return the text of an empty config whose web UI listens on the network, with HTTPS."""
     document = _server_table(path, portals, web or f"0.0.0.0:{WEB_PORT}", moves=False)
     document["server"].update(web_https=True, backup_folder=_BACKUP_FOLDER)
     return tomlkit.dumps(document)
@@ -152,7 +152,7 @@ def write_config(path: Path, text: str, secrets: Mapping[Path, str | None]) -> N
     """
     with ExitStack() as undo:
         for file, secret in secrets.items():
-            # Validating the config requires a secret in every file.
+            # Validation needs a secret in every file, so a missing one is random for now.
             with _new_secret(path, file, secret if secret is not None else random_secret()):
                 pass
             undo.callback(_remove_secret, path, file)
@@ -170,7 +170,8 @@ def write_config(path: Path, text: str, secrets: Mapping[Path, str | None]) -> N
 
 def state_dir_for(path: Path) -> Path:
     """Return the `state_dir` for a new config at `path`. An earlier config may have created it."""
-    name = path.stem if path.suffix.lower() == ".toml" else path.name  # lab.conf is not lab.toml
+    # Only `.toml` is dropped, so that lab.conf and lab.toml get different directories.
+    name = path.stem if path.suffix.lower() == ".toml" else path.name
     return path.with_name(f"{name}.state")
 
 
@@ -206,9 +207,9 @@ def secret_file(config: Path, name: str) -> Path:
 
 @contextmanager
 def _new_secret(config: Path, file: Path, secret: str | bytes) -> Iterator[Path]:
-    """Like `_new_text`, but first create the secret's private directory if it needs one."""
+    """Write a secret file like `_new_text`, first creating its private directory if it has one."""
     if file.parent != config.parent:
-        with suppress(OSError):  # it exists, or writing the file will fail too
+        with suppress(OSError):  # the directory exists, or writing the file will fail too
             make_private_directory(file.parent)
     with _new_text(file, secret) as temporary:
         yield temporary
@@ -228,8 +229,8 @@ def name_in(config: Path, file: Path) -> str:
 def unused_secret_file(config: Path, use: str = "chap", reserved: Collection[Path] = ()) -> Path:
     """Return a path for a new secret of this config, other than the `reserved` ones.
 
-    The name of a missing file that the config refers to is not reused, because the new secret
-    would then be valid there too.
+    A file name that the config refers to is not reused even if the file is missing, because the new
+    secret would then also apply to that other use.
     """
     names = {file.name for file in reserved}
     names.update(secret_use.secret.path.name for secret_use in secret_uses(load_config(config)))
@@ -249,7 +250,8 @@ def new_secret_file(
     """Create a secret file for this config. Delete it if the block fails, or after a dry run."""
     file = unused_secret_file(config, use, reserved)
     with _new_secret(config, file, secret) as temporary:
-        if sys.platform != "win32":  # Windows must not copy the config's entries to a secret
+        # On Windows, this would copy the config's ACL entries to the secret.
+        if sys.platform != "win32":
             give_to_owner(temporary, config)
     try:
         yield file

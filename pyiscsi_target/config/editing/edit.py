@@ -72,7 +72,7 @@ class ConfigEdit:
     def write(self) -> Config:
         """Save the edit. If the rest of the `edit_config` block fails, the file is reverted."""
         new, config = self.draft()
-        # The backup is written first, so that a full disk cannot prevent the revert.
+        # Write the copy of the old content first, so that a full disk cannot prevent the revert.
         old = self._files.enter_context(_sibling(self.path, ".old", self._before))
         self._files.enter_context(_replaced(self.path.resolve(), old, new))
         return config
@@ -108,7 +108,8 @@ def _sibling(path: Path, suffix: str, content: bytes) -> Iterator[Path]:
     """Create a temporary file next to `path`, so that relative paths in it stay valid."""
     temporary = path.with_name(f".{path.name}{suffix}")
     try:
-        remove(temporary, missing_ok=True)  # it may be a link, or open in another user's process
+        # A leftover file is not reused: it may be a link, or open in another user's process.
+        remove(temporary, missing_ok=True)
         with synced_file(temporary, "xb", open_private) as file:
             copy_permissions(path, temporary)
             file.write(content)
@@ -151,7 +152,7 @@ def _load_draft(new: Path, path: Path, before: Config) -> Config:
 
 @contextmanager
 def _replaced(target: Path, old: Path, new: Path) -> Iterator[None]:
-    """Replace `target` with `new`, and with `old` if the block fails."""
+    """Replace `target` with `new`. If the block fails, put `old` in its place."""
     _replace(target, new)
     try:
         yield
@@ -186,7 +187,7 @@ def new_content(path: Path, content: bytes, *, dry_run: bool = False) -> Iterato
 
 
 class EnteredSize(int):
-    """A disk size in bytes that remembers how it was typed, so that the config can match."""
+    """A disk size in bytes that remembers its typed text, which is then written to the config."""
 
     text: str
 
@@ -301,7 +302,8 @@ def _luns_of(
             for lun in [lun for lun, name in luns.items() if name == disk]:
                 yield luns, lun
                 if not luns and not isinstance(luns, InlineTable):
-                    # Dotted keys would vanish, and an initiator would get the target's LUNs.
+                    # Write `luns = {}`. An empty map of dotted keys would vanish from the file, and
+                    # an initiator without a map gets the target's LUNs.
                     del table["luns"]
                     table["luns"] = tomlkit.inline_table()
                 _tidy_luns(table)
@@ -325,7 +327,7 @@ def set_enabled(document: TOMLDocument, target: str, enabled: bool) -> None:
 
 
 def set_target_key(document: TOMLDocument, target: str, key: str, value: object) -> None:
-    """Set a key of a target, as `set_nested_key` does."""
+    """Set a key in a target's table, or remove the key if `value` is None."""
     set_nested_key(target_table(document, target), (key,), value)
 
 
@@ -338,7 +340,8 @@ def set_nested_key(table: Any, path: Sequence[str], value: object) -> None:
     if rest and key in table and not isinstance(table[key], InlineTable):
         set_nested_key(table[key], rest, value)
         return
-    if rest:  # it is written anew, because tomlkit leaves the spacing of an inline table uneven
+    # Rebuild the whole inline table, because editing one in tomlkit leaves its spacing uneven.
+    if rest:
         inner = table[key].unwrap() if key in table else {}
         set_nested_key(inner, rest, value)
         value = inner or None

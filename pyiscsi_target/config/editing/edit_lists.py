@@ -1,7 +1,8 @@
 """Edits the `initiators` and the CHAP credentials of a target. See `edit`.
 
-These lists are edited in place, so that they keep their comments. In some layouts, tomlkit then
-writes other elements than it reports, so each edit is read back with another parser.
+These lists are edited in place, so that they keep their comments. In some layouts, the text that
+tomlkit then writes differs from its own view of the list, so each edit is verified with another
+parser.
 """
 
 import tomllib
@@ -24,9 +25,10 @@ from .toml_layout import dump_toml, move_up, repair_separators
 def _editing_list(
     document: TOMLDocument, target: str, key: str, by_hand: str
 ) -> Iterator[tuple[Any, list[Any]]]:
-    """Yield a list of a target and a plain copy of it. The block must change both alike.
+    """Yield the list at a target's `key`, and a plain copy. The block must edit both alike.
 
-    Raises LayoutError, with the advice `by_hand`, if the document's text differs from the copy.
+    Raises LayoutError, with the advice `by_hand`, if the list as it would be written then differs
+    from the copy.
     """
 
     def read() -> list[Any]:
@@ -64,7 +66,10 @@ def add_initiators(document: TOMLDocument, target: str, entries: Sequence[str]) 
 def replace_initiators(
     document: TOMLDocument, target: str, kept: Collection[str], added: Sequence[str]
 ) -> None:
-    """Remove all `initiators` except the `kept` ones, and append others. See `written_entries`."""
+    """Remove a target's `initiators` except the `kept` ones, and append the `added` ones.
+
+    Entries are given as the `str` of their rules, as in `written_entries`.
+    """
     target_table(document, target).setdefault("initiators", tomlkit.array())
     by_hand = f"make its entries [{_quoted([*kept, *added])}]"
     with _editing_list(document, target, "initiators", by_hand) as (rules, intended):
@@ -112,7 +117,7 @@ def remove_initiator(document: TOMLDocument, target: str, initiator: str) -> boo
 
 
 def move_initiator(document: TOMLDocument, target: str, entry: str, ahead_of: str) -> None:
-    """Move an entry of `initiators` up. Both entries are the `str` of their rules."""
+    """Move `entry` above `ahead_of` in `initiators`. Both are given as the `str` of a rule."""
     by_hand = f"move '{entry}' above '{ahead_of}', give it its settings"
     with _editing_list(document, target, "initiators", by_hand) as (_, intended):
         index = _index_of(entry, intended)
@@ -122,7 +127,7 @@ def move_initiator(document: TOMLDocument, target: str, entry: str, ahead_of: st
 
 
 def rule_table(document: TOMLDocument, target: str, entry: str) -> Any:
-    """Return the table of an entry. If the entry is written as a string, it becomes one."""
+    """Return the TOML table of an `initiators` entry, converting a string entry to a table."""
     table = _as_table(entry)
     by_hand = f"write '{entry}' as {inline_text(table)}, give it its settings"
     with _editing_list(document, target, "initiators", by_hand) as (rules, intended):
@@ -141,7 +146,10 @@ def rule_table(document: TOMLDocument, target: str, entry: str) -> Any:
 
 
 def written_entries(document: Mapping[str, Any], target: str) -> dict[str, Mapping[str, Any]]:
-    """Return the keys that each entry of `initiators` is written with, by the `str` of its rule."""
+    """Return the TOML table of each `initiators` entry, keyed by the `str` of its rule.
+
+    An entry that is written as a string has an empty table.
+    """
     tables: dict[str, Mapping[str, Any]] = {}
     for rule in target_table(document, target).get("initiators", ()):
         for entry in _entries(rule):
@@ -164,7 +172,7 @@ def _index_of(entry: str, rules: Any) -> int:
 
 
 def _entries(rule: Any) -> list[str]:
-    """Return the `str` of the rules in an element of `initiators`."""
+    """Return the `str` of each rule that one element of `initiators` defines."""
     if isinstance(rule, str):
         return _canonical(rule)  # a string can have several patterns
     keys = {key: str(rule[key]) for key in ("name", "address") if key in rule}

@@ -23,11 +23,12 @@ from ..tables.notifications import (
 )
 
 Settings = Mapping[str, Any]
-"""Values by the names in `FIELDS`."""
+"""The values of a notification's form, keyed by the field names in `FIELDS`."""
 
 SECRETS = ("url", "password")
+# The form fields of each service, and whether each field is required.
 # fmt: off
-FIELDS: Mapping[str, Mapping[str, bool]] = {  # by service, and whether each is required
+FIELDS: Mapping[str, Mapping[str, bool]] = {
     "email": {
         "server": True, "port": False, "security": False, "verify": False,
         "user": False, "password": False, "sender": True, "recipient": True,
@@ -41,7 +42,8 @@ FIELDS: Mapping[str, Mapping[str, bool]] = {  # by service, and whether each is 
     "webhook":  {"url": True},
 }
 # fmt: on
-_ENDPOINT = ("url", "server", "port", "security", "verify", "user")  # who is given the password
+# These fields decide who receives the password. If one changes, the stored password is not reused.
+_ENDPOINT = ("url", "server", "port", "security", "verify", "user")
 _MODES = {"starttls": "starttls", "tls": "ssl", "none": "insecure"}  # Apprise's names
 # The first two letters of the words that Apprise takes for false
 _FALSE = ("no", "fa", "of", "0", "ne", "di", "de", "f", "n")
@@ -50,7 +52,7 @@ _CHAT = re.compile(r"(-?\d+|@?[a-z_][\w-]+)(:\d+)?", re.ASCII | re.IGNORECASE)
 
 
 class SettingError(ValueError):
-    """A field is missing or invalid. The message continues a sentence that begins with its name."""
+    """A form field is missing or invalid. The message is worded to follow the field's name."""
 
     def __init__(self, name: str, message: str) -> None:
         super().__init__(message)
@@ -84,7 +86,7 @@ class _Url:
         return cls(scheme.lower(), user, password, host, port, path, values)
 
     def with_query(self, values: Mapping[str, str | None]) -> Self:
-        """Return a copy with these parameters, or without those that are None."""
+        """Return a copy with these query parameters set. A value of None removes the parameter."""
         query = {key: value for key, value in {**self.query, **values}.items() if value is not None}
         return replace(self, query=query)
 
@@ -113,12 +115,13 @@ def password_of(url: str) -> str:
 
 
 def stored_settings(notification: NotificationConfig) -> dict[str, Any]:
-    """Like `settings_of`, but empty if the notification's URL is unavailable."""
+    """Return a notification's service and non-secret fields, or {} if its URL is unavailable."""
     return settings_of(notification.url) if notification.secret.is_available else {}
 
 
 def _read(service: str, url: str) -> dict[str, Any]:
-    if why_ambiguous(url):  # a part of the password could appear in another field
+    # In an ambiguous URL, part of the password could be parsed into a field that is displayed.
+    if why_ambiguous(url):
         return {}
     parts = _Url.parse(url)
     query = parts.query
@@ -156,7 +159,7 @@ def _read(service: str, url: str) -> dict[str, Any]:
 
 
 def url_of(service: str | None, given: Settings, stored: str | None = None) -> str:
-    """Return the URL for the `given` fields, and those of the `stored` URL. Raises SettingError.
+    """Build a URL from the `given` fields, taking the rest from `stored`. Raises SettingError.
 
     Without a `service`, only the field `url` applies, and it may be for any service.
     """
@@ -214,7 +217,11 @@ def _verifying(url: _Url, settings: Settings) -> _Url:
 
 
 def _email(url: _Url, settings: Settings, changed: Settings) -> _Url:
-    """Keep what has not changed, because Apprise derives some providers' servers from the host."""
+    """Return `url` updated with the email settings. Raises SettingError.
+
+    The host and scheme are rewritten only if their settings changed, because Apprise derives some
+    providers' mail servers from the host.
+    """
     user, password = settings.get("user", ""), settings.get("password", "")
     if bool(user) != bool(password):
         raise SettingError("password" if user else "user", "is required for a login")
@@ -239,7 +246,7 @@ def _email(url: _Url, settings: Settings, changed: Settings) -> _Url:
 
 
 def _is_host(text: str) -> bool:
-    """Check a host as strictly as Apprise does, whose error would not identify the field."""
+    """Return whether Apprise would accept the host. Its own error would not identify the field."""
     if re.fullmatch(r"\[.*\]|[0-9]+(\.[0-9]+){3}", text):
         try:
             ip_address(text.strip("[]"))

@@ -87,7 +87,10 @@ _BOOLEANS = {"true": True, "on": True, "yes": True, "false": False, "off": False
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """A key that can be changed. `path` is its location in the table, such as `limits`, KEY."""
+    """A config key that a command can change.
+
+    `path` is its location in the table, such as `("limits", "queue_depth")`.
+    """
 
     path: tuple[str, ...]
     field: FieldInfo
@@ -104,7 +107,7 @@ class Setting:
 
     @property
     def types(self) -> list[Any]:
-        """The classes of its value or of its list's entries, or else the values it can have."""
+        """The types of the setting's value or list entries. A `Literal` contributes its values."""
         return [*_leaves(self.field.annotation)]
 
     @property
@@ -117,12 +120,12 @@ class Setting:
 
     @property
     def choices(self) -> list[str]:
-        """The values that it can have, if they are few."""
+        """The allowed values as text, if the setting is a boolean or a `Literal`."""
         values = (True, False) if bool in self.types else self.types
         return [as_text(value) for value in values if isinstance(value, str | int)]
 
     def value_in(self, table: object) -> Any:
-        """Return its value in a validated table."""
+        """Return this setting's value in a validated config table."""
         for name in self.path:
             table = getattr(table, name)
         return table
@@ -130,7 +133,9 @@ class Setting:
     def parse(self, texts: Sequence[str]) -> object:
         """Return the TOML value for what a user typed. Loading the config then validates it."""
         if self.is_list:
-            if _list_entries(texts[0]) is not None:  # otherwise brackets may be in an argument
+            # Expand TOML lists only if the first text is one. Otherwise, brackets in a later text
+            # may be part of a program's argument.
+            if _list_entries(texts[0]) is not None:
                 texts = [entry for text in texts for entry in entries_of(text)]
             if Endpoint in self.types:  # unlike a path, an address cannot contain a separator
                 texts = re.split(r"[\s,;]+", " ".join(texts))
@@ -167,7 +172,7 @@ def _list_entries(text: str) -> list[str] | None:
         return None
     with suppress(ValueError):
         IPv6Address(text[1:].partition("]")[0])
-        return None  # an address in brackets
+        return None  # the brackets enclose an IPv6 address, not a list
     with suppress(ValueError, RecursionError):
         entries = tomllib.loads(f"entries = {text}")["entries"]
         if all(isinstance(entry, str) for entry in entries):

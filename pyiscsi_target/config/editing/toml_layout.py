@@ -15,14 +15,17 @@ import tomlkit
 from tomlkit import TOMLDocument
 from tomlkit.items import AoT, Array, Null, SingleKey, Table, Whitespace
 
-_ABOVE = f"above-{secrets.token_hex(8)}-"  # random, so that no value in the file can imitate it
+# Marks an encoded comment in a table's header. It is random, so that no value can imitate it.
+_ABOVE = f"above-{secrets.token_hex(8)}-"
 _REMOVED = "\N{OBJECT REPLACEMENT CHARACTER}"
 
 _HEADER_LINE = re.compile(r"""[ \t]*\[\[?(?:[\w. \t-]|"[^"]*"|'[^']*')+\]\]?[ \t]*(?:#.*)?""")
 _ENCODED = re.compile(rf"^(.*)#{_ABOVE}([0-9a-f]+);", re.MULTILINE)
 _HEADER = re.compile(r"^(?=[ \t]*\[)", re.MULTILINE)
-_COMMENT_ABOVE = re.compile(r"(?<=\n\n)(?:[ \t]*#.*\n)+\Z")  # except at the top of the file
-_END = re.compile(r"(?:^[ \t]*(?:#.*)?\n)*\Z", re.MULTILINE)  # comments and empty lines
+# The comment above a table. A comment at the top of the file does not match.
+_COMMENT_ABOVE = re.compile(r"(?<=\n\n)(?:[ \t]*#.*\n)+\Z")
+# The comments and empty lines that end a table.
+_END = re.compile(r"(?:^[ \t]*(?:#.*)?\n)*\Z", re.MULTILINE)
 # A line that starts with a string or an inline table, and the comments above it
 _ELEMENT_LINES = re.compile(r"""^(?:[ \t]*(?:#.*)?\n)*[ \t]*["'{].*\n""", re.MULTILINE)
 _EMPTY_LINE = re.compile(r"^[ \t]*\n", re.MULTILINE)
@@ -66,9 +69,9 @@ def repair_separators(array: object) -> None:
     """Add the line breaks and commas that tomlkit omits when it edits an array with comments."""
     if not isinstance(array, Array):
         return
-    groups = array._value  # each has an indent, a value, a comma and a comment
+    groups = array._value  # each group has an indent, a value, a comma and a comment
     if groups and groups[-1].comment is not None:
-        array.add_line(indent="")  # for the closing bracket
+        array.add_line(indent="")  # put the closing bracket on a new line, after the comment
     for previous, group in pairwise(groups):
         if previous.comment is not None and (group.indent is None or "\n" not in group.indent.s):
             group.indent = Whitespace("\n    ")
@@ -108,7 +111,7 @@ def remove_table(tables: Any, name: str) -> None:
     """Remove a table, its subtables and their comments when the document is serialized."""
     if isinstance(tables[name], Table) and tables[name].display_name:
         _mark_removed(tables[name])
-    else:  # an inline or dotted table
+    else:  # an inline or dotted table has no header to mark
         del tables[name]
 
 

@@ -76,7 +76,7 @@ class Authentication(Section):
 
 
 def _refuse_shared_secret(chap: ChapConfig, others: set[bytes], other_use: str) -> None:
-    """RFC 7143 section 9.2.1: one secret must not authenticate both sides."""
+    """Raise ValueError if a secret also authenticates the other side (RFC 7143 section 9.2.1)."""
     if chap.secret.reveal() in others:
         raise ValueError(
             f"has the same secret as a {other_use}; use different secrets for the two directions"

@@ -12,7 +12,8 @@ from .fields import Destination, TargetName
 from .section import Section
 
 DEFAULT_TIME = "03:00"
-DEFAULT_SNAPSHOTS, MAX_SNAPSHOTS = 7, 48  # that a job keeps; a chain has at most 64 files
+# The number of snapshots that a job keeps of each disk. An image chain has at most 64 files.
+DEFAULT_SNAPSHOTS, MAX_SNAPSHOTS = 7, 48
 
 Weekday = Literal["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"]
 VerifyInterval = Literal["always", "weekly", "monthly", "never"]
@@ -21,7 +22,7 @@ WEEKDAYS: tuple[Weekday, ...] = get_args(Weekday)
 
 def parse_time_of_day(value: object) -> str:
     """Return a time of day, such as `22:30` or `2am`, as HH:MM. Raises ValueError."""
-    if isinstance(value, datetime.time):  # TOML's unquoted 03:00:00
+    if isinstance(value, datetime.time):  # TOML parses an unquoted 03:00:00 as a time
         value = value.isoformat()
     text = value.lower() if isinstance(value, str) else ""
     if found := re.fullmatch(r"([01]?[0-9]|2[0-3]):([0-5][0-9])(:00)?", text):
@@ -88,7 +89,7 @@ class BackupJobConfig(Section):
 
 
 def parse_interval(value: object) -> int:
-    """Return a number of hours that gives the same times every day. Raises ValueError."""
+    """Parse the hours between a job's runs, which must divide a day evenly. Raises ValueError."""
     if not (str(value).isdecimal() and int(str(value)) in (1, 2, 3, 4, 6, 8, 12, 24)):
         raise ValueError("must be 1, 2, 3, 4, 6, 8, 12 or 24 hours")
     return int(str(value))
@@ -138,7 +139,7 @@ JobConfig = BackupJobConfig | SnapshotJobConfig
 
 
 def job_kind(job: JobConfig | None) -> str:
-    """Return what messages call the job."""
+    """Return the job's kind, as messages name it."""
     return "snapshot job" if isinstance(job, SnapshotJobConfig) else "backup job"
 
 

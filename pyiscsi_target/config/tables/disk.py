@@ -47,7 +47,7 @@ from .section import Section
 
 _Identifier = Annotated[Restored[Reopens[T]], Trait.UNIQUE, Trait.REATTACHED]
 
-# The values that `cdrom` implies
+# The disk settings that `cdrom = true` implies
 FIXED_FOR_DRIVES = {
     "format": "raw",
     "block_size": 2048,
@@ -312,7 +312,7 @@ class DiskConfig(Section):
     )
 
     def parent_folders(self, allowed: Iterable[Path]) -> tuple[Path, ...]:
-        """Return the directories to search for parents: `allowed`, and its parent's."""
+        """Return where to search for parent images: `allowed`, and next to `differencing_of`."""
         named = () if self.differencing_of is None else folders_of(self.differencing_of)
         return (*allowed, *named)
 
@@ -322,12 +322,12 @@ class DiskConfig(Section):
 
     @property
     def is_in_target_snapshots(self) -> bool:
-        """Whether snapshots of a whole target cover it, because hosts store lasting data on it."""
+        """Whether snapshots of a whole target include this disk: it is writable and keeps data."""
         return not (self.read_only or self.is_volatile)
 
     @property
     def is_backed_up(self) -> bool:
-        """Whether a backup has its content, as opposed to only its settings."""
+        """Whether backups include this disk's content, as opposed to only its settings."""
         return not (self.cdrom or schemes.is_volatile(self.path))
 
     @property
@@ -355,7 +355,7 @@ class DiskConfig(Section):
     @model_validator(mode="after")
     def _with_implied_values(self) -> Self:
         if self.cdrom:
-            self.__dict__.update(FIXED_FOR_DRIVES)  # the model is frozen
+            self.__dict__.update(FIXED_FOR_DRIVES)  # bypass the frozen model's check on assignment
         return self
 
     @field_validator("format")

@@ -47,7 +47,7 @@ class Display:
     help: str
     unit: Unit | None = None
     unset: str = "None"
-    """What applies if the setting has no value."""
+    """The text to show if the setting has no value, such as "Unlimited"."""
 
     def text(self, value: object) -> str:
         """Return a validated value as a person reads it."""
@@ -67,5 +67,5 @@ class Display:
 
 
 def display_of(field: FieldInfo) -> Display | None:
-    """Return the `Display` of a field, which only settings have."""
+    """Return a config field's `Display`, or None if the field is not a changeable setting."""
     return next((mark for mark in field.metadata if isinstance(mark, Display)), None)

@@ -48,7 +48,8 @@ from ..values import (
 from .display import Display, Group, Unit
 from .foreign_paths import reject_foreign_path
 
-MAX_SPACE_WARNING_BYTES = 1 << 50  # the mode page's count has 32 bits
+# The mode page stores the low-space threshold as a 32-bit count.
+MAX_SPACE_WARNING_BYTES = 1 << 50
 BACKSLASH_HINT = "write paths with backslashes in single quotes"  # "C:\new" contains a newline
 MAX_NAME_BYTES = 255  # for a file name, on all common file systems
 WEB_PORT = 9860
@@ -61,8 +62,8 @@ class LoadContext:
 
     base_dir: Path
     disk_names: frozenset[str] = frozenset()
-    reads_secrets: bool = True  # otherwise, each secret is a placeholder
-    requires_secrets: bool = False  # a secret file that cannot be used is an error
+    reads_secrets: bool = True  # if False, each secret is a placeholder
+    requires_secrets: bool = False  # if True, a secret file that cannot be used is an error
     running_secrets: Mapping[tuple[str | None, Path], Secret] | None = None
     """In a reload, the secrets that the server has, by CHAP user name and file."""
     one_way_secrets: set[bytes] = field(default_factory=set)
@@ -91,7 +92,10 @@ def _read_path(value: object, info: ValidationInfo) -> Path:
 
 
 def _reject_invalid_name(text: str, path: Path) -> None:
-    """Accept any path that exists, but access only a suspicious one, because its share may hang."""
+    """Raise ValueError if a path looks mistaken, unless it exists.
+
+    Only a suspicious path is looked up, because its network share may hang.
+    """
     try:
         reject_foreign_path(text)
     except ValueError:
@@ -106,9 +110,9 @@ def _reject_invalid_name(text: str, path: Path) -> None:
 
 
 def _read_destination(value: object, info: ValidationInfo) -> Path:
-    """Parse a path without accessing it, because a hung backup share must not block the server.
+    """Parse a backup destination without accessing it, so that a hung share cannot block.
 
-    The result has no `..`, as in the `backup` command, because results are stored by path.
+    As in the `backup` command, any `..` is resolved, because backup results are stored by path.
     """
     text, base_dir = _as_path(value), context_of(info).base_dir
     reject_foreign_path(text)
@@ -122,11 +126,14 @@ def _resolve_program(words: tuple[str, ...], info: ValidationInfo) -> tuple[str,
     """Resolve the program's path like other paths. A bare name is left to the PATH search."""
     if not words or not re.match(r"[^\s/\\]*[/\\]", words[0]):
         return words
-    # The real path, so that the server and `notify` agree however the config was specified.
+    # Resolve links, so that the server and `notify` find the same program, whichever path to the
+    # config they were given.
     base_dir = Path(os.path.realpath(context_of(info).base_dir))
     program = base_dir / os.path.expanduser(words[0])
     if os.path.isabs(words[0]) or (os.path.exists(words[0]) and not os.path.exists(program)):
-        return words  # older versions started at the working directory
+        # A relative path that exists only in the working directory is kept, because older versions
+        # resolved it there.
+        return words
     return str(program), *words[1:]
 
 
@@ -179,13 +186,15 @@ def load_secret(
     except SecretFileError as error:
         if context.requires_secrets:
             raise
-        error.__traceback__ = error.__context__ = None  # their frames hold the file's content
+        # Drop the tracebacks, because their frames hold the secret file's content.
+        error.__traceback__ = error.__context__ = None
         if context.running_secrets is None:
             return Secret(None, path, error)
         running = context.running_secrets.get((info.data.get("user"), path))
         if running is not None:
             return running.with_error(error)
-        if not error.is_missing:  # the change that is being applied has introduced this error
+        # The file exists and is new to the config, so reject the reload that introduces it.
+        if not error.is_missing:
             raise
         return Secret(None, path, error)
 
@@ -266,7 +275,7 @@ class Effect(Enum):
 
 
 class Reach(IntEnum):
-    """How far a key travels with the data. Every key has exactly one.
+    """Which backups, restores and copies carry a key along. Every key has exactly one level.
 
     From `SAVED` on, each level includes the ones before it. Anyone who can write to the backup
     drive can edit a backup, so a key that runs a program or selects a path, a device or a cluster
@@ -274,32 +283,32 @@ class Reach(IntEnum):
     """
 
     REBUILT = auto()
-    """A backup records it in another form, such as the size of an image."""
+    """A backup records the key's value in another form, such as the size of an image."""
     LOCAL = auto()
-    """It applies only to this machine or file, so every restore reports it as left out."""
+    """The key applies only to this machine or file, so every restore reports it as left out."""
     SAVED = auto()
-    """The config in a backup has it, but only `restore` trusts that. A recovery reports it."""
+    """Backups store the key, but only `restore` applies it. A recovery reports it as left out."""
     RESTORED = auto()
-    """A recovery takes it from a backup."""
+    """A recovery also applies the key from a backup."""
     COPIED = auto()
-    """A disk that is restored as a copy gets it too."""
+    """A disk that is restored as a copy also gets the key."""
     INHERITED = auto()
-    """A clone gets it too, and a detached disk gets it back."""
+    """A clone also gets the key, and a detached disk gets it back when it is attached again."""
 
 
 class Trait(Enum):
     """The other properties that a key can have."""
 
     ANNOUNCED = auto()
-    """`hello` lists it, because a server that has run since before an upgrade may not know it."""
+    """The server's `hello` lists the key, because a server from before an upgrade may lack it."""
     KEEPS_CONTENT = auto()
-    """It reopens the disk, but initiators see the same disk afterwards."""
+    """Changing the key reopens the disk, but initiators see the same disk afterwards."""
     NOT_FOR_RAW = auto()
-    """Raw images reject it, so a backup has it outside its config."""
+    """Raw images reject the key, so a backup stores it outside the backup's config."""
     REATTACHED = auto()
-    """Initiators recognize or read the disk by it, so `disk attach` brings it back."""
+    """The key affects how initiators recognize or read the disk, so `disk attach` restores it."""
     UNIQUE = auto()
-    """Others would mistake a copy that has it for the original."""
+    """A copy of the disk or server that kept this key would be mistaken for the original."""
 
 
 T = TypeVar("T")
@@ -320,7 +329,7 @@ def keys_with(mark: Effect | Reach | Trait, model: type[BaseModel]) -> list[str]
 
 
 def keys_reaching(least: Reach, model: type[BaseModel]) -> list[str]:
-    """Return the keys of a table that travel at least this far."""
+    """Return the keys of a config table whose `Reach` is at least `least`."""
     return [key for reach in Reach if reach >= least for key in keys_with(reach, model)]
 
 
@@ -343,7 +352,8 @@ SecretFile = Annotated[InstanceOf[Secret], BeforeValidator(_read_secret_file)]
 Portal = Annotated[
     InstanceOf[Endpoint], BeforeValidator(lambda v: parse_endpoint(_as_text(v), ISCSI_PORT))
 ]
-SpecificPortal = Annotated[  # initiators are sent to it, so its errors must not suggest a wildcard
+# An address that initiators are told to connect to, so its errors must not suggest a wildcard.
+SpecificPortal = Annotated[
     InstanceOf[Endpoint],
     BeforeValidator(lambda v: parse_endpoint(_as_text(v), ISCSI_PORT, "192.0.2.1:3260")),
 ]

@@ -19,25 +19,31 @@ from .section import Section
 
 MAX_URL = 2000
 FORMAT_MARK = "#format="
-"""Followed by a service's key, at the end of a webhook's URL. It is not sent."""
+"""A webhook's URL may end with this mark and a service's key, to choose the payload format.
+
+The mark is not sent.
+"""
 HOST = re.compile(r"(?!.*(?:^[-_.]|[-_]\.|\.[-_.]|[-_]$))[\w.-]+|\[[0-9a-fA-F:.]+\]", re.ASCII)
 
 
 class Service(NamedTuple):
-    """A kind of recipient."""
+    """A kind of notification recipient, such as email or Slack."""
 
     key: str
     name: str
     schemes: tuple[str, ...]
     parameters: tuple[str, ...]
-    """The allowed query parameters, besides `verify`. One punctuation character is a prefix."""
+    """The allowed query parameters, besides `verify`.
+
+    An entry that is one punctuation character allows every parameter that begins with it.
+    """
     hosts: str = ""
     """A pattern for the hosts of the https:// URLs that the service itself gives to its users."""
 
 
-_JSON = ("+", "-", ":")  # header, query, payload
+_JSON = ("+", "-", ":")  # Apprise's prefixes for a header, a query parameter and a payload field
 WEBHOOK = Service("webhook", "Webhook", ("json", "jsons"), _JSON)
-# Webhooks that need another payload, by the key in `FORMAT_MARK`
+# The webhook payload formats other than plain JSON, by the key that follows `FORMAT_MARK`.
 _FORMATS = {
     "slack": Service("slack", "Slack-compatible", (), _JSON),
     "discord": Service("discord", "Discord", (), _JSON, r"(\w+\.)?discord(app)?\.com"),
@@ -80,7 +86,7 @@ class Recipient(NamedTuple):
     service: Service
     url: str
     path: str | None = None
-    """The path and query of an http:// or https:// webhook, which Apprise would alter."""
+    """For an http(s) webhook, the original path and query, because Apprise would alter them."""
 
 
 def parse_url(url: str) -> Recipient:
@@ -99,7 +105,9 @@ def parse_url(url: str) -> Recipient:
     if service.parameters is _JSON and scheme.startswith("http"):
         service, parts = chosen or service, urlsplit(url)
         path = f"{parts.path}{'?' if parts.query else ''}{parts.query}"
-        pairs = parse_qsl(query, keep_blank_values=True)  # the query is meant for the recipient
+        # The query is meant for the recipient, so pass each parameter through with Apprise's `-`
+        # prefix.
+        pairs = parse_qsl(query, keep_blank_values=True)
         query = "&".join(f"-{quote(key, '')}={quote(value, '')}" for key, value in pairs)
         scheme = scheme.replace("http", "json")
     for pair in filter(None, re.split("[&;]", query)):  # as Apprise splits it
@@ -114,7 +122,7 @@ def parse_url(url: str) -> Recipient:
 
 
 def split_format(url: str) -> tuple[str, Service | None]:
-    """Return a URL without its `FORMAT_MARK`, and the service that this specifies."""
+    """Split off a URL's `FORMAT_MARK`. Return the rest, and the service that the mark selects."""
     rest, _, key = url.rpartition(FORMAT_MARK)
     return (rest, _FORMATS[key]) if rest and key in _FORMATS else (url, None)
 
@@ -122,7 +130,7 @@ def split_format(url: str) -> tuple[str, Service | None]:
 def _service_at(url: str) -> Service:
     try:
         host = urlsplit(url).hostname or ""
-    except ValueError:  # its message may quote the URL
+    except ValueError:  # the original error message may quote the secret URL
         raise ValueError("has an invalid host") from None
     return next(
         (service for service in SERVICES if service.hosts and re.fullmatch(service.hosts, host)),
@@ -134,7 +142,7 @@ def why_ambiguous(url: str) -> str | None:
     """Return why Apprise may not read a valid URL as its author meant it, or None."""
     scheme, _, rest = split_format(url)[0].partition("://")
     scheme, (address, _, query) = scheme.lower(), rest.partition("?")
-    if scheme in ("slack", "tgram"):  # these have neither a login nor a host
+    if scheme in ("slack", "tgram"):  # these URLs have neither a login nor a host
         return None
     authority, _, path = address.partition("/")
     login, _, endpoint = authority.rpartition("@")
@@ -186,7 +194,7 @@ class NotificationConfig(Section):
 
     @property
     def url(self) -> str:
-        """The stored URL, which is a secret. It must be available."""
+        """The stored URL, which is a secret. The caller must check `secret.is_available`."""
         assert self.secret.is_available
         return self.secret.reveal().decode()
 
@@ -200,7 +208,7 @@ class NotificationConfig(Section):
 
     @property
     def warning(self) -> str | None:
-        """Why the URL may not do what was meant, if it is unavailable or ambiguous."""
+        """A warning if the notification's URL is unavailable or ambiguous, or else None."""
         if not self.secret.is_available:
             return f"its URL cannot be read ({self.secret.problem})"
         why = why_ambiguous(self.url)

@@ -313,7 +313,8 @@ class ServerConfig(Section):
     @field_validator("web_private_key")
     @classmethod
     def _needs_certificate(cls, file: Path | None, info: ValidationInfo) -> Path | None:
-        if info.data.get("web_certificate", True) is None:  # absent if it is invalid
+        # An invalid `web_certificate` is absent from `info.data`, and has its own error.
+        if info.data.get("web_certificate", True) is None:
             raise ValueError("has no effect without a certificate; set `web_certificate`")
         return file
 

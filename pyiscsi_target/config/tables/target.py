@@ -154,7 +154,8 @@ def _check_pattern(pattern: str) -> str:
             "matches no iSCSI name, because they all begin with iqn., eui. or naa.; "
             "use a pattern like 'iqn.1991-05.com.microsoft:*'"
         )
-    # No name has a dot right after the colon, so this is the `.*` of a regular expression.
+    # No iSCSI name has a dot right after the colon, so a final `:.*` was meant as a regular
+    # expression. Convert it to a glob.
     return re.sub(r":\.\*$", ":*", pattern)
 
 
@@ -203,7 +204,7 @@ class TargetConfig(Authentication):
     ] = Field(
         default=1,
         ge=1,
-        le=4,  # each may exceed the memory budget by one command
+        le=4,  # each connection may exceed the memory budget by one command
         description="Maximum number of TCP connections in a session (MC/S). More connections add"
         " bandwidth, but no redundancy, because the session ends if one is lost.",
     )
@@ -232,7 +233,7 @@ class TargetConfig(Authentication):
         return alias
 
     def luns_of(self, rule: InitiatorRule) -> Mapping[int, str]:
-        """Return the LUN map (LUN to disk name) that one of its rules grants."""
+        """Return the LUN map (LUN to disk name) that a rule of this target grants."""
         return self.luns if rule.luns is None else rule.luns
 
     @property
@@ -243,5 +244,5 @@ class TargetConfig(Authentication):
 
     @property
     def disks(self) -> frozenset[str]:
-        """The names of all its disks."""
+        """The names of all disks that the target maps, including in per-initiator maps."""
         return frozenset(disk for _, disk in self.all_luns)
