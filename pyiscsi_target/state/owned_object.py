@@ -45,7 +45,7 @@ class Owner:
 
     @property
     def is_successor(self) -> bool:
-        """Whether the last owner has designated this server, which has not taken over yet."""
+        """Whether the last owner only designated this server, which has not taken over yet."""
         return not self.address
 
     def encode(self) -> bytes:
@@ -75,7 +75,7 @@ class OwnedByOther(StateError):
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """The server on whose behalf an object is owned.
+    """This server's name, portals and callbacks, as the owner of a state object.
 
     `on_lost` is called when the server has been replaced and must stop responding to initiators.
     It may run on any thread, before `save` raises its error. `answer` returns the response to a
@@ -89,7 +89,7 @@ class Server:
 
 
 class ObjectReader:
-    """Reads the documents in an object without owning it."""
+    """Reads the state documents in a Ceph object without owning the object."""
 
     def __init__(self, shared: SharedObject, where: str) -> None:
         """`where` describes the object in messages."""
@@ -135,17 +135,20 @@ class ObjectReader:
 
 
 class DryRunObject(ObjectReader):
-    """An object that a dry run treats as its own, while a server may own it. See `DryRunStore`."""
+    """A state object for dry runs, which discards saves and never takes ownership.
+
+    A running server may own the object meanwhile. See `DryRunStore`.
+    """
 
     def save(self, name: str, document: Document) -> None:
         """Discard the document."""
 
 
 class OwnedObject(ObjectReader):
-    """An object that this server owns from `take` to `release`. Thread-safe."""
+    """A Ceph state object that this server owns from `take` to `release`. Thread-safe."""
 
     def __init__(self, shared: SharedObject, where: str, server: Server, address: str) -> None:
-        """`address` is that of the Ceph client, which must also open the images."""
+        """`address` identifies this server's Ceph client, which must also open the images."""
         super().__init__(shared, where)
         self._server = server
         self._address = address
@@ -161,7 +164,9 @@ class OwnedObject(ObjectReader):
         `silent` is the address of an owner that has already been polled without a response.
         """
         with _state_errors():
-            self._watch_object()  # first, so that the new owner responds immediately
+            # Watch before taking over, so that this server responds to polls as soon as it is the
+            # owner.
+            self._watch_object()
             while True:
                 value = self._object.read(_OWNER).get(_OWNER, b"")
                 if value:
@@ -171,7 +176,9 @@ class OwnedObject(ObjectReader):
                     return
 
     def _replace(self, owner: Owner, silent: str | None) -> None:
-        if owner.is_successor or owner.address in fenced:  # fenced for another of its objects
+        # No fencing is needed if the owner never took over, or if this server has already fenced it
+        # while taking another pool's object.
+        if owner.is_successor or owner.address in fenced:
             return
         if owner.address != silent and self._answers(owner):
             raise OwnedByOther(self.where, owner)
@@ -209,7 +216,8 @@ class OwnedObject(ObjectReader):
         self._is_released.set()
         if self._is_owned:
             self._is_owned = False
-            with suppress(StorageError):  # the next server then polls and fences this one
+            # If the release fails, the next server polls this one and then fences it.
+            with suppress(StorageError):
                 value = Owner(successor, "").encode() if successor else b""
                 self._object.change({_OWNER: value}, only_if={_OWNER: self._value})
         with self._watching:
@@ -249,7 +257,7 @@ class OwnedObject(ObjectReader):
         Thread(target=self._watch_again, daemon=True).start()
 
     def _watch_again(self) -> None:
-        """Renew the watch after a long disconnection, or find that this server was replaced."""
+        """Keep trying to renew the watch, or find that another server now owns the object."""
         logged = None
         while not self._is_released.is_set():
             try:

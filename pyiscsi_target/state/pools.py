@@ -100,7 +100,10 @@ class _Objects(ABC, Generic[_Object]):
         del self._asked[name]
 
     def _ask(self, name: PoolName, answered: "Future[None]") -> None:
-        """Read the objects that the server needs. They may be on different OSDs."""
+        """Probe a pool by reading each object that the server needs, and complete `answered`.
+
+        The objects may be on different OSDs, any of which may hang.
+        """
         try:
             with (
                 closing(SharedCluster.open(self._cluster.conf, self._cluster.user)) as client,
@@ -138,7 +141,7 @@ class _Objects(ABC, Generic[_Object]):
 
     @property
     def client(self) -> SharedCluster:
-        """The Ceph client. The disks use the same one, so that both are fenced together."""
+        """The Ceph client, which the disks share, so that fencing stops both state and disk I/O."""
         if self._client is None:
             try:
                 self._client = SharedCluster.open(self._cluster.conf, self._cluster.user)
@@ -147,7 +150,7 @@ class _Objects(ABC, Generic[_Object]):
         return self._client
 
     def check(self) -> None:
-        """Do nothing, because a reader has no ownership to verify."""
+        """Do nothing. Only `OwnedObjects` has an ownership to verify."""
 
     def leave(self, successor: str | None = None) -> None:
         """Close the objects, releasing them to `successor` or else to any server. Idempotent."""
@@ -159,7 +162,7 @@ class _Objects(ABC, Generic[_Object]):
 
 
 def _claim_matches(name: ImageName, login: Login, claim: Claim) -> bool:
-    """Return whether the claim is for this image, not for a deleted one of the same name."""
+    """Return whether the claim is for this image, not for a deleted image of the same name."""
     try:
         with closing(Image(name, login, read_only=True)) as image:
             return image.id == claim.image_id
@@ -168,14 +171,14 @@ def _claim_matches(name: ImageName, login: Login, claim: Claim) -> bool:
 
 
 class PoolObjects(_Objects[ObjectReader]):
-    """Opens objects that can only be read."""
+    """Opens state objects for reading only."""
 
     def _make(self, shared: SharedObject, where: str) -> ObjectReader:
         return ObjectReader(shared, where)
 
 
 class DryRunObjects(_Objects[DryRunObject]):
-    """Opens objects that discard whatever is saved."""
+    """Opens state objects for a dry run, which discard whatever is saved."""
 
     def _make(self, shared: SharedObject, where: str) -> DryRunObject:
         return DryRunObject(shared, where)
@@ -185,7 +188,7 @@ class OwnedObjects(_Objects[OwnedObject]):
     """Takes ownership of the objects that it opens."""
 
     def __init__(self, cluster: Cluster, server: Server, silent: str | None = None) -> None:
-        """For `silent`, see `OwnedObject.take`."""
+        """`silent` is the address of an owner that has already been polled without a response."""
         super().__init__(cluster)
         self._server = server
         self._silent = silent
@@ -203,12 +206,14 @@ class OwnedObjects(_Objects[OwnedObject]):
         return owned
 
     def check(self) -> None:
-        """See `OwnedObject.check`."""
+        """Verify that polls reach this server for each owned object. See `OwnedObject.check`."""
         for owned in list(self._owned):
             owned.check()
 
     def leave(self, successor: str | None = None) -> None:
         """Release the objects. Call this only after the last write to an image has completed."""
-        while self._owned:  # in reverse, so that whoever takes the first finds the others free
+        # Release in reverse order, so that a server that takes the first object finds the rest
+        # free.
+        while self._owned:
             self._owned.pop().release(successor)
         super().leave()

@@ -24,7 +24,7 @@ from ..util.permissions import open_for_owner
 Document = dict[str, Any]
 
 FORMAT = 2  # increment if older versions would misread a document
-OLD_FORMAT = 1  # one file per document, and a copy of its previous version
+OLD_FORMAT = 1  # the former layout: one file per document, plus a copy of its previous version
 SPACE_BYTES = 32 << 10  # minimum size of a file: about 170 registrations
 
 _MEDIUM_ERRORS = {errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)}
@@ -40,7 +40,10 @@ class DamagedState(StateError):
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """The content of a file. Each save increases `sequence`. It is 0 in files of the old format."""
+    """The content of one of a document's two state files.
+
+    Each save increases `sequence`, which is 0 in files of the old format.
+    """
 
     sequence: int
     document: Document
