@@ -71,7 +71,8 @@ class FailoverController:
         """Stand by until this gateway must take over, then serve the disks."""
         try:
             await self._run()
-        except Exception as error:  # restart, or this gateway would neither take over nor respond
+        except Exception as error:
+            # Restart, because otherwise this gateway would neither take over nor respond.
             log_event(_log, logging.ERROR, "internal_error", exc=error)
             self._server.restart()
 
@@ -135,8 +136,9 @@ class FailoverController:
     def move(self, *, force: bool = False) -> dict[str, Any]:
         """Move the disks to the standby, and return its name. Either gateway may be asked.
 
-        With `force`, they move even if a LUN could map to a different disk there, and such a
-        standby also takes over from a gateway that is not responding. Raises CannotMove.
+        With `force`, the disks move even if the standby's config could map a LUN to a different
+        disk. A standby with such a config then also takes over from a gateway that is not
+        responding. Raises CannotMove.
         """
         gateway, state = self.gateway, self.gateway.state()
         harm = state.differs if state.differs is not None and state.differs.is_harmful else None

@@ -27,11 +27,12 @@ from ..config.model import Config
 from ..config.values import Endpoint, Secret
 
 _DIGITS = 16
-_PASSWORD_DIGITS = 4  # one change in 65,536 goes undetected
+_PASSWORD_DIGITS = 4  # hex digits of a secret's digest, so one change in 65,536 goes undetected
 _KEY_BYTES = 32
 _IDENTITY = {"vendor", "product", "serial", "naa", "eui64", "t10_id"}
 _OF_DISKS = {"path", "block_size", "luns", "portals", *_IDENTITY}
-_LEFT_OUT = {"size_bytes", "kind", "data_pool"}  # `disk resize` edits only one gateway's config
+# These keys are not compared, because `disk resize` edits only one gateway's config.
+_LEFT_OUT = {"size_bytes", "kind", "data_pool"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +59,8 @@ class Digests:
             for dotted, value, is_of_disks in _values(name, getattr(config, name), False):
                 if not isinstance(value, Secret):
                     digests[not is_of_disks][dotted] = _digest(value)
-        for name in config.backup_jobs:  # a job's only key may be a path
+        # Paths have no digest, so a job that sets only its destination needs a digest of its name.
+        for name in config.backup_jobs:
             digests[1][f"backup_jobs.{name}"] = _digest(name)
         return cls(*digests, None if key is None else _of_passwords(config, key))
 
@@ -72,7 +74,7 @@ class Digests:
         return _digest(self.passwords)
 
     def difference(self, other: Self) -> Difference | None:
-        """Return the first key that differs, preferring a harmful one."""
+        """Return the first key in which two configs differ, preferring one that affects a LUN."""
         found = [
             Difference(key, self._is_harmful(key, other))
             for key in sorted({*self.disks, *other.disks})
@@ -90,7 +92,11 @@ class Digests:
         return min(found, key=lambda difference: not difference.is_harmful, default=None)
 
     def _is_harmful(self, key: str, other: Self) -> bool:
-        """Return whether both configs define the key or its disk. A missing disk is harmless."""
+        """Return whether a difference in `key` could map a LUN to a different disk.
+
+        That is so if both configs define the key, or its disk. A disk that one config lacks is
+        harmless.
+        """
         disk = f"{key.rpartition('.')[0]}.path"
         return any(name in self.disks and name in other.disks for name in (key, disk))
 
@@ -105,7 +111,9 @@ def _of_passwords(config: Config, key: str) -> dict[str, str]:
     digests = {}
     tables = ("targets", config.targets), ("server.discovery", config.server.discovery)
     for dotted, value, _ in chain(*(_values(name, table, False) for name, table in tables)):
-        if isinstance(value, Secret):  # not salted by config key: each use would leak more bits
+        # The digest is not salted with the config key, because each use of the same secret would
+        # then leak more bits of it.
+        if isinstance(value, Secret):
             digest = hmac.digest(bytes.fromhex(key), value.reveal(), "sha256")
             digests[f"{dotted}_file"] = digest.hex()[:_PASSWORD_DIGITS]
     return digests

@@ -31,8 +31,10 @@ from .rules import POLL_INTERVAL_S, RETURN_S, PollResult, Standby
 
 CLUSTER_RETRY_S = 1.0
 STANDBY_TIMEOUT_S = 3.0  # the standby counts as present for this long after a poll
-CUT_OFF_S = 2.0  # without a response from the cluster
-STUCK_S = 10.0  # without the event loop running
+# After this long without a response from the cluster, the gateway counts as cut off.
+CUT_OFF_S = 2.0
+# If the event loop has not run for this long, the gateway stops responding to polls.
+STUCK_S = 10.0
 ALWAYS, IF_IDLE = "always", "if idle"  # conditions for a requested handover
 
 _REFUSES = "; until then, this gateway takes over only with `move --force`"
@@ -47,7 +49,7 @@ class PairState:
     states: dict[str, str]  # by gateway name: "active", "standby" or "silent"
     portals: dict[str, tuple[Endpoint, ...]]  # by gateway name
     cut_off: tuple[str, ...] = ()  # initiators that cannot reach the active gateway
-    differs: Difference | None = None  # between the two configs
+    differs: Difference | None = None  # how the two gateways' configs differ, if they do
 
 
 class Gateway:
@@ -71,18 +73,22 @@ class Gateway:
         self._pool_names = sorted(filter(None, pools))
         self._pools = PoolObjects(cluster)
         self._standby = Standby(name)
-        self._updated = asyncio.Event()  # set after each poll, then replaced
+        # Held logins wait on this event, which is set and then replaced after each poll.
+        self._updated = asyncio.Event()
         self._poll_requested = asyncio.Event()  # set when a login is waiting for a poll
-        self._wants_disks: str | None = None  # ALWAYS or IF_IDLE
-        self._polled: Owner | None = None  # the active gateway whose `_last_served` is known
+        # The handover to request in the next poll: ALWAYS or IF_IDLE.
+        self._wants_disks: str | None = None
+        # The owner of the disks at the time when `_last_served` was last loaded.
+        self._polled: Owner | None = None
         self._last_served: LastServed | None = None
         self.use(config)
-        # Used while active, including by librados threads.
+        # The following are used while this gateway is active, including by librados threads.
         self._asked_s: float | None = None  # time of the standby's last poll
         self._seen: dict[str, float] = {}  # when each initiator last responded
         self._answer = Answer(0, {})
         self._differs: Difference | None = None
-        self._remembered: frozenset[OwnedObject] = frozenset()  # objects that have `_last_served`
+        # The state objects in which `_last_served` has been saved.
+        self._remembered: frozenset[OwnedObject] = frozenset()
         self._answered_s = 0.0  # when the cluster last responded
         self._ticked_s = 0.0  # when the event loop last ran
 
@@ -100,7 +106,7 @@ class Gateway:
 
     async def wait_for_disks(self) -> Owner | None:
         """Wait until this gateway must take over. Return the unresponsive owner, if any."""
-        is_standby = False  # and has logged it
+        is_standby = False  # whether the "standby" event has been logged
         while True:
             asked_s = monotonic()
             try:
@@ -140,7 +146,8 @@ class Gateway:
         asked = question(self.name, self._digests, in_full=known is not None, hand_over=hand_over)
         began_s = monotonic()
         message = shared.ask(owner, asked)
-        # Any excess was the cluster's delay.
+        # A wait beyond the timeout is the cluster's delay, and does not count as the owner's
+        # silence.
         waited_s = min(RESPONSE_TIMEOUT_S, monotonic() - began_s)
         if message is None:
             return PollResult(
@@ -150,7 +157,10 @@ class Gateway:
         return PollResult(asked_s, owner, answer, waited_s, answer.differs)
 
     def _find_owner(self) -> tuple[ObjectReader, Owner | None]:
-        """Return the first pool's object that has an owner, skipping pools that do not exist."""
+        """Return the first pool's state object that has an owner, and that owner.
+
+        Pools that do not exist are skipped. If no object has an owner, return the first and None.
+        """
         first, missing = None, None
         for name in self._pool_names:
             try:
@@ -180,7 +190,8 @@ class Gateway:
         """
         self._compare_with(last := LastServed.load(shared))
         known, is_own = self._standby.differs, owner is not None and owner.name == self.name
-        if last is None or last.gateway != self.other or is_own:  # an older version stores nothing
+        # Only a record of the other gateway can be compared, and an older version stores none.
+        if last is None or last.gateway != self.other or is_own:
             return None if owner is None else known
         harmless = None if known is None or known.is_harmful else known
         return self._digests.difference(Digests(last.disks, self._digests.others)) or harmless
@@ -240,7 +251,7 @@ class Gateway:
         self._wants_disks = ALWAYS
         self._poll_requested.set()
 
-    # While it is active
+    # As the active gateway
 
     def answer(self, asked: Mapping[str, Any]) -> dict[str, Any] | None:
         """Respond to the standby's poll. Called on a librados thread.
@@ -260,7 +271,10 @@ class Gateway:
         return answer.encode()
 
     async def watch(self, hosts: Callable[[], Mapping[str, bool]]) -> None:
-        """Keep the poll response up to date. `hosts` is `ServerOfDisks.responding_initiators`."""
+        """Keep the response to the standby's polls up to date, until this task is cancelled.
+
+        `hosts` returns, for each initiator with a session, whether it is responding.
+        """
         await periodically(lambda: self._update_answer(hosts()), POLL_INTERVAL_S, immediately=True)
 
     def _update_answer(self, reached: Mapping[str, bool]) -> None:
@@ -280,7 +294,7 @@ class Gateway:
     def remember(self, objects: Iterable[OwnedObject]) -> None:
         """Record in every pool what this gateway serves. Blocking. Raises StateError."""
         before, found = self._last_served, frozenset(objects)
-        if not found:  # the other gateway won the race
+        if not found:  # this gateway owns no pool, because the other one won the race
             return
         key = random_key() if before is None else before.key
         served = LastServed(self.name, self._digests.disks, key)
@@ -304,7 +318,7 @@ class Gateway:
     def standby_is_polling(self) -> bool:
         return self._asked_s is not None and monotonic() - self._asked_s < STANDBY_TIMEOUT_S
 
-    # Both
+    # In either role
 
     def state(self) -> PairState:
         if self.is_active:

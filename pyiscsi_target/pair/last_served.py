@@ -9,7 +9,7 @@ from typing import Self
 from ..state.owned_object import ObjectReader, OwnedObject
 from ..state.store import DamagedState, StateError
 
-_DOCUMENT = "gateway"  # older versions ignore it
+_DOCUMENT = "gateway"  # the record's name in the state object; older versions ignore it
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,7 +17,7 @@ class LastServed:
     """The record left by the last active gateway."""
 
     gateway: str  # its name
-    disks: dict[str, str]  # see `Digests.disks`
+    disks: dict[str, str]  # digests of the config keys that determine the disk behind a LUN
     key: str  # the HMAC key for the digests of CHAP secrets
 
     @classmethod
@@ -25,7 +25,7 @@ class LastServed:
         """Return the record, or None if no gateway has stored one. Raises StateError."""
         try:
             stored = shared.load(_DOCUMENT)
-        except DamagedState:  # the next active gateway rewrites it
+        except DamagedState:  # the next active gateway rewrites a damaged record
             return None
         if stored is None:
             return None

@@ -14,7 +14,8 @@ VERSION = 2  # version 1 had no version field and did not compare CHAP secrets
 
 Message = dict[str, Any]
 
-UNKNOWN = Difference("", is_harmful=False)  # asks the standby to send all of its digests
+# The configs differ in an unknown key. This asks the standby to send all of its digests.
+UNKNOWN = Difference("", is_harmful=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,9 +23,11 @@ class Answer:
     """The active gateway's response to a poll."""
 
     sessions: int  # the number of logged-in initiators that are responding
-    reached: Mapping[str, float]  # recently responsive initiators, and how many seconds ago
-    differs: Difference | None = None  # between the two configs
-    is_leaving: bool = False  # it no longer accepts initiators, but is still closing disks
+    # For each initiator that has responded recently, the seconds since its last response.
+    reached: Mapping[str, float]
+    differs: Difference | None = None  # how the two gateways' configs differ, if they do
+    # The gateway no longer accepts initiators, but is still closing its disks.
+    is_leaving: bool = False
     silent: frozenset[str] = frozenset()  # logged-in initiators that are not responding
 
     def encode(self) -> Message:
@@ -40,7 +43,7 @@ class Answer:
 
     @classmethod
     def decode(cls, message: Message) -> Self:
-        if "sessions" not in message:  # a server without [gateways] in its config
+        if "sessions" not in message:  # the owner is a server without [gateways] in its config
             return cls(0, {}, Difference("gateways", is_harmful=True))
         differs, reached = message["differs"], message["reached"]
         return cls(

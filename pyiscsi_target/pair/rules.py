@@ -26,8 +26,10 @@ from .messages import Answer
 POLL_INTERVAL_S = 0.5  # between polls
 MAX_MISSED_POLLS, SILENCE_S = 2, 2.0  # missed polls and seconds of silence before a takeover
 HAND_OVER_S = 10.0  # how long to wait for a designated successor
-RETURN_S = 60.0  # an initiator that returns within this time may not have reached the active server
-LOGIN_S = 2.0  # for a redirected login to appear in the active server's response
+# If a redirected initiator returns within this time, it may not have reached the active server.
+RETURN_S = 60.0
+# A redirected login should show up in the active server's poll response within this time.
+LOGIN_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,14 +40,17 @@ class PollResult:
     owner: Owner | None
     answer: Answer | None = None  # None if the owner did not respond within `waited_s`
     waited_s: float = 1.0
-    differs: Difference | None = None  # from the config of the active or last active server
+    # How this gateway's config differs from that of the active or last active server.
+    differs: Difference | None = None
 
 
 @dataclass(slots=True)
 class _Redirects:
-    """The last two bursts of redirects of one initiator, which may log in on several paths.
+    """The times at which one initiator was redirected, grouped into bursts of logins.
 
-    `first_s` is the start of the previous burst: it should have reached the active server since.
+    A burst is the logins on all of its paths. `since_s` is the start of the latest burst, and
+    `last_s` its latest redirect. `first_s` is the start of the previous burst, after which the
+    initiator should have reached the active server.
     """
 
     first_s: float
@@ -64,7 +69,7 @@ class Standby:
 
     name: str
     last: PollResult | None = None  # None while the cluster is not responding
-    differs: Difference | None = None  # see `PollResult`
+    differs: Difference | None = None  # the config difference that the last poll found
     is_forced: bool = False  # take over even if the configs differ
     _missed: int = 0
     _silence_s: float = 0.0
@@ -95,7 +100,7 @@ class Standby:
         return self.is_forced or self.differs is None or not self.differs.is_harmful
 
     def active(self, since_s: float) -> Owner | None:
-        """Return where to redirect an initiator that arrived at `since_s`, or None to wait."""
+        """Return the owner to which a login from `since_s` is redirected, or None to wait."""
         last = self.last
         if last is None or last.answer is None or last.asked_s < since_s:
             return None

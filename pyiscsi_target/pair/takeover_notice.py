@@ -19,7 +19,7 @@ _PAUSE_S, _PAUSE_MAX_S = 1.0, 60.0
 
 
 class Listener(Protocol):
-    """The new active gateway, which hears from the old one once that is a standby."""
+    """The new active gateway, which knows whether the old one has returned as a standby."""
 
     @property
     def standby_is_polling(self) -> bool: ...
