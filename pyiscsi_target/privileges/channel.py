@@ -27,17 +27,17 @@ _parent: socket.socket | None = None
 
 
 class Declined(Exception):
-    """Root does not do this, because the command line does not call for it."""
+    """The root parent refuses a request, because the command's arguments do not call for it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Descriptor:
-    """The result of an operation that opens a file. The child receives it as a number."""
+    """An operation's result that is an open file, whose descriptor is passed to the child."""
 
     number: int
 
 
-# The child
+# In the unprivileged child
 
 
 def connect(parent: socket.socket) -> None:
@@ -52,7 +52,10 @@ def has_root_parent() -> bool:
 
 
 def ask_root(operation: str, *arguments: object) -> Any:
-    """Return the result of the parent's function. Raises Declined, OSError and ExpectedError."""
+    """Call an operation in the root parent, and return its result.
+
+    Raises Declined, OSError and ExpectedError.
+    """
     assert sys.platform == "linux"  # for mypy
     assert _parent is not None
     own_end, other_end = socket.socketpair()
@@ -77,7 +80,7 @@ def ask_root(operation: str, *arguments: object) -> Any:
     raise Declined(operation)
 
 
-# The parent
+# In the root parent
 
 
 @contextmanager
@@ -95,7 +98,8 @@ def accepted(child: socket.socket) -> Iterator[socket.socket | None]:
 def respond(request: socket.socket, operations: Operations) -> None:
     """Read a request, perform it and send the response."""
     assert sys.platform == "linux"  # for mypy
-    with ExitStack() as stack, suppress(OSError):  # the child no longer waits for it
+    # Socket errors are ignored, because the child may have stopped waiting for the response.
+    with ExitStack() as stack, suppress(OSError):
         result: object = None
         response: dict[str, object] = {}
         try:

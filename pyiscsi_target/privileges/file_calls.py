@@ -21,26 +21,29 @@ from .channel import Declined, ask_root
 
 _Call = Callable[..., Any]
 
-_NOT_FOR_ROOT = (errno.EACCES, errno.EPERM, errno.EMLINK)  # NFS with root_squash, or a hard link
+# Errors with which root can fail where the service may succeed: on NFS with root_squash, or for a
+# hard-linked file. The process then makes the call itself.
+_NOT_FOR_ROOT = (errno.EACCES, errno.EPERM, errno.EMLINK)
 
 _native_access, _native_scandir, _native_open = os.access, os.scandir, io.open
 _native_listdir, _native_readlink = os.listdir, os.readlink
 
 
 def forward_denied_calls(directory: str, *, asks_first: bool) -> None:
-    """Replace the file functions of this process. Relative paths start from `directory`.
+    """Make this process's file functions fall back to root. Relative paths start at `directory`.
 
-    `asks_first` is for a path that the service could use, but root should: a new file in /tmp would
-    otherwise be the service's.
+    With `asks_first`, root is tried first. That is for a path that the service could use, but root
+    should: a new file in /tmp would otherwise belong to the service.
     """
     os.getcwd = lambda: directory
     for name, by_root in _CALLS.items():
-        if hasattr(os, name):  # Python on musl may lack those for extended attributes
+        if hasattr(os, name):  # Python on musl may lack the extended attribute functions
             setattr(os, name, partial(_call, getattr(os, name), by_root, asks_first))
     replacements: dict[str, _Call] = {"access": _access, "scandir": _scandir}
     vars(os).update(replacements)
     vars(builtins)["open"] = vars(io)["open"] = _open_stream
-    # Python 3.13's `Path.glob` keeps its own references.
+    # Python 3.13's `Path.glob` keeps its own references to `scandir` and `lstat`, so replace those
+    # too.
     globber = getattr(glob, "_StringGlobber", None)
     if globber is not None and getattr(globber, "scandir", None) is _native_scandir:
         globber.scandir = staticmethod(os.scandir)
@@ -68,7 +71,11 @@ def _call(native: _Call, by_root: _Call, asks_first: bool, *arguments: Any, **op
 
 
 def _is_in_private_working_directory(path: Any) -> bool:
-    """Commands test whether a word is a file, and the answer is no unless it is a named one."""
+    """Return whether `path` is directly in a working directory that this user cannot search.
+
+    Commands test whether an argument is a file. In such a directory, a path that root declines to
+    inspect is reported as missing.
+    """
     return os.path.dirname(os.path.abspath(path)) == os.getcwd() and not _native_access(
         ".", os.X_OK
     )
@@ -126,7 +133,7 @@ def _truncate(path: Any, size_bytes: int) -> None:
 
 
 def _utime(path: Any, times: object = None, *, ns: object = None, **_: Any) -> None:
-    if times is not None:  # in seconds, which nothing here uses
+    if times is not None:  # `times` is in seconds, but this program only uses `ns`
         raise Declined
     _on_path("utime", path, ns)
 
@@ -177,7 +184,7 @@ def _open_stream(file: Any, *arguments: Any, **options: Any) -> Any:
 
 
 def _scandir(path: Any = ".") -> Any:
-    """List a directory. Python's own entries work only if this process may search it."""
+    """Replace `os.scandir`, whose entries work only if this process may search the directory."""
     if isinstance(path, int):
         if _native_access(".", os.X_OK, dir_fd=path):
             return _native_scandir(path)
@@ -188,7 +195,7 @@ def _scandir(path: Any = ".") -> Any:
 
 
 class _Entry:
-    """Like `os.DirEntry`."""
+    """A replacement for `os.DirEntry` whose `stat` can fall back to root."""
 
     def __init__(self, directory: str, name: str) -> None:
         self.name = name
@@ -222,7 +229,7 @@ class _Entry:
 
 
 class _Entries(Iterator[_Entry]):
-    """Like the result of `os.scandir`."""
+    """A replacement for the iterator that `os.scandir` returns."""
 
     def __init__(self, directory: str, names: list[str]) -> None:
         self._entries = (_Entry(directory, name) for name in names)

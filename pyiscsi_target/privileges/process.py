@@ -20,8 +20,9 @@ from .channel import Operations, accepted, connect, respond
 from .terminal import Relay
 
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 1, 4, 38  # prctl(2)
-_SIGNAL_EXIT_BASE = 128  # as in a shell
-_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"  # as in a systemd service
+_SIGNAL_EXIT_BASE = 128  # as in a shell, signal N gives exit status 128 + N
+# The default PATH of a systemd service.
+_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _KEPT_VARIABLES = re.compile(
     r"LANG(UAGE)?|LC_\w+|TZ(DIR)?|TERM|COLORTERM|(NO|FORCE)_COLOR|COLUMNS|LINES"  # for the output
     r"|HOME|(SUDO_)?USER"  # for "~" in arguments, and for the log
@@ -30,9 +31,10 @@ _KEPT_VARIABLES = re.compile(
 
 
 def continue_as(account: Account, operations: Operations) -> None:
-    """Return in a child process that runs as the account. Raises ExpectedError.
+    """Fork, and return only in the child, which runs as `account`. Raises ExpectedError.
 
-    This process performs the `operations` that the child asks for, and then exits with its status.
+    The root parent performs the `operations` that the child asks for, and then exits with the
+    child's status.
     """
     assert sys.platform == "linux"  # for mypy
     for stream in filter(None, (sys.stdout, sys.stderr)):
@@ -58,16 +60,17 @@ def continue_as(account: Account, operations: Operations) -> None:
     except OSError as error:
         message = f'cannot run this command as user "{account.name}": {error.strerror}'
         raise ExpectedError(message) from error
-    if os.getppid() != parent:  # it was killed before that would have killed this process
+    # The parent died before PR_SET_PDEATHSIG was set, so no signal will kill this process.
+    if os.getppid() != parent:
         os._exit(ExpectedError.exit_status)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-# The child
+# In the unprivileged child
 
 
 def _leave_behind(*, keep: int) -> None:
-    """Close root's descriptors, and remove its environment."""
+    """Close the descriptors inherited from root, except `keep`, and clean the environment."""
     assert sys.platform == "linux"  # for mypy
     os.closerange(3, keep)
     os.closerange(keep + 1, os.sysconf("SC_OPEN_MAX"))
@@ -80,8 +83,10 @@ def _leave_behind(*, keep: int) -> None:
 def _drop_privileges(account: Account, parents_descriptors: str) -> None:
     assert sys.platform == "linux"  # for mypy
     directory = working_directory()
-    # The service must not get past a private directory through the working directory. If it cannot
-    # return there, this one makes the calls with a relative path fail, so that root repeats them.
+    # An inherited working directory could let the service past a private parent directory, so leave
+    # it, and re-enter it after dropping privileges. If that fails, the process stays in the
+    # parent's /proc directory, where calls with a relative path are denied, so that root repeats
+    # them.
     with suppress(FileNotFoundError):  # a chroot without /proc
         os.chdir(parents_descriptors)
     _prctl(_PR_SET_NO_NEW_PRIVS, 1)
@@ -89,7 +94,8 @@ def _drop_privileges(account: Account, parents_descriptors: str) -> None:
     os.setresgid(account.group, account.group, account.group)
     os.setresuid(account.user, account.user, account.user)
     _prctl(_PR_SET_DUMPABLE, 0)
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # changing the user would have cleared it
+    # Set this after changing the user, which would clear it.
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     with suppress(OSError):
         os.chdir(directory)
 
@@ -108,7 +114,7 @@ def _prctl(option: int, value: int) -> None:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
-# The parent
+# In the root parent
 
 
 def _forwarded_signals() -> tuple[signal.Signals, ...]:
@@ -121,15 +127,18 @@ def _forward_signals(child: int) -> None:
 
     def forward(number: int, _: object) -> None:
         with suppress(ProcessLookupError):
-            if number == signal.SIGTSTP:  # which Linux ignores in a session without a terminal
+            # Linux ignores SIGTSTP in the child's session, which has no terminal, so use SIGSTOP.
+            if number == signal.SIGTSTP:
                 os.kill(child, signal.SIGSTOP)
                 os.kill(os.getpid(), signal.SIGSTOP)
             else:
                 os.kill(child, number)
-            os.kill(child, signal.SIGCONT)  # the service can stop it too
+            # Resume the child, which the service may also have stopped.
+            os.kill(child, signal.SIGCONT)
 
     for number in _forwarded_signals():
-        signal.signal(number, forward)  # under nohup, it is the child that ignores it
+        # Forward even signals that are ignored, as under nohup: the child ignores them.
+        signal.signal(number, forward)
 
 
 def _serve(child: int, requests: socket.socket, relay: Relay, operations: Operations) -> NoReturn:
@@ -139,7 +148,8 @@ def _serve(child: int, requests: socket.socket, relay: Relay, operations: Operat
     signal.signal(signal.SIGCHLD, lambda number, frame: None)
     events = {exits: select.POLLIN, requests.fileno(): select.POLLIN}
     with relay.relaying():
-        # The child stays a zombie, so that no signal can reach another process with its number.
+        # WNOWAIT leaves the child a zombie, so that a forwarded signal cannot reach another process
+        # that has reused its PID.
         while not (end := os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT)):
             if exits in relay.wait(events):
                 os.read(exits, select.PIPE_BUF)
@@ -159,5 +169,7 @@ def _serve(child: int, requests: socket.socket, relay: Relay, operations: Operat
     if end.si_code == os.CLD_EXITED:
         os._exit(end.si_status)
     if end.si_status in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.raise_signal(end.si_status)  # a shell stops its script only for the real thing
+        # Die from the same signal, because a calling shell script stops only if the signal really
+        # killed its command.
+        signal.raise_signal(end.si_status)
     os._exit(_SIGNAL_EXIT_BASE + end.si_status)

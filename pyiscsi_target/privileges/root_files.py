@@ -24,12 +24,13 @@ _Permits = Callable[[Scope, Path], bool]
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    """A name in an open directory. It may not exist."""
+    """A name in an open directory. No file with that name needs to exist."""
 
     directory: int
     path: Path
     scope: Scope
-    is_replaceable: bool  # whether the account can have moved the directory there
+    # Whether the service's account could have swapped this directory or an ancestor.
+    is_replaceable: bool
 
     @property
     def name(self) -> str:
@@ -37,10 +38,11 @@ class _Entry:
 
 
 class RootFiles:
-    """Each public method does what the function in `os` does, for an absolute path.
+    """The file operations that root performs for the child, each like its function in `os`.
 
-    `temporary_prefix` starts the names of the files that are written before they get their real
-    name, or that probe a file system. `pipes` has the descriptors of arguments like /dev/fd/63.
+    All paths are absolute. `temporary_prefix` starts the names of the files that are written before
+    they get their real name, or that probe a file system. `pipes` has the descriptors of arguments
+    like /dev/fd/63.
     """
 
     def __init__(
@@ -54,7 +56,9 @@ class RootFiles:
         self._scopes = scopes
         self._temporary_prefix = temporary_prefix
         self._pipes = pipes
-        self._linked: list[int] = []  # the files to which this command has added a name
+        # Descriptors of the files that this command has hard-linked, whose extra link is therefore
+        # trusted.
+        self._linked: list[int] = []
 
     def operations(self) -> Operations:
         return {
@@ -105,7 +109,10 @@ class RootFiles:
 
     @contextmanager
     def _entry(self, text: str, permits: _Permits, *, follows: bool = False) -> Iterator[_Entry]:
-        """Open the directory of a path. `follows` resolves a link in the last component too."""
+        """Open a path's directory and yield its entry. Raises Declined unless a scope `permits` it.
+
+        With `follows`, a link in the last component is resolved too.
+        """
         path = Path(text)
         if path.is_relative_to("/proc"):  # the child's descriptors are not those of this process
             raise Declined
@@ -126,7 +133,11 @@ class RootFiles:
 
     @contextmanager
     def _existing(self, entry: _Entry) -> Iterator[str]:
-        """Yield a name for the entry that cannot be redirected, unless the entry is suspect."""
+        """Open an existing entry, and yield a /proc path to it, which cannot be redirected.
+
+        Raises Declined for a special file, except a block device that an argument names. If the
+        service could have planted the entry, devices and hard-linked files are rejected too.
+        """
         assert sys.platform == "linux"  # for mypy
         with ExitStack() as stack:
             file = os.open(entry.name, os.O_PATH | os.O_NOFOLLOW, dir_fd=entry.directory)
@@ -148,7 +159,7 @@ class RootFiles:
             yield file
 
     def _give_away(self, descriptor: int, entry: _Entry) -> None:
-        """Set the owner of what was just created."""
+        """Give a new entry to the service if its scope says so, or else to its parent's owner."""
         is_directory_of_scope = entry.scope.leads_through(entry.path)
         gift = Use.GIVE_DIRECTORY if is_directory_of_scope else Use.GIVE_FILES
         directory = os.fstat(entry.directory)
@@ -193,7 +204,8 @@ class RootFiles:
         if path in self._pipes:
             return Descriptor(os.dup(self._pipes[path]))
         flags &= ~(os.O_PATH | os.O_NOFOLLOW)
-        if flags & os.O_TMPFILE == os.O_TMPFILE:  # with O_EXCL, it can never get a name
+        # Add O_EXCL, so that the unnamed file can never be linked into a directory.
+        if flags & os.O_TMPFILE == os.O_TMPFILE:
             with self._file(path, self._may_probe) as directory:
                 return Descriptor(os.open(directory, flags | os.O_EXCL, mode & _PERMISSION_BITS))
         writes = flags & (os.O_ACCMODE | os.O_CREAT | os.O_TRUNC) != os.O_RDONLY
@@ -241,7 +253,8 @@ class RootFiles:
             flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
             directory = os.open(entry.name, flags, dir_fd=entry.directory)
             try:
-                if not os.listdir(directory):  # otherwise another one was renamed to it
+                # A directory that is not empty is not the new one: it was swapped in by a rename.
+                if not os.listdir(directory):
                     self._give_away(directory, entry)
             finally:
                 os.close(directory)
@@ -272,7 +285,10 @@ class RootFiles:
             self._linked.append(os.open(file, os.O_PATH))
 
     def symlink(self, path: str, content: str) -> None:
-        """Create a link to a neighbor. It is root's, so later commands will follow it."""
+        """Create a symbolic link to another entry of the scope in the same directory.
+
+        Other targets are declined, because the link belongs to root, so later commands follow it.
+        """
         with self._entry(path, self._may_write) as entry:
             if "/" in content or not entry.scope.includes(entry.path.with_name(content)):
                 raise Declined
@@ -280,7 +296,10 @@ class RootFiles:
 
 
 def _user_attribute(name: str) -> str:
-    """Return a name unless it is that of an ACL, a capability or a security label."""
+    """Return an extended attribute's name, or raise Declined unless it starts with `user.`.
+
+    This excludes ACLs, capabilities and security labels.
+    """
     if not name.startswith("user."):
         raise Declined
     return name

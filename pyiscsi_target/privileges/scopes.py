@@ -17,24 +17,24 @@ class Use(Flag):
     READ = 0
     WRITE = auto()
     GRANT = auto()
-    """The server will use it, so the service may be granted access."""
+    """The server will use the path, so the service may be granted access to it."""
     GIVE_DIRECTORY = auto()
-    """If the directory is new, it becomes the service's."""
+    """If the command creates the directory, the service becomes its owner."""
     GIVE_FILES = auto()
-    """New entries become the service's. Otherwise they get the owner of their directory."""
+    """The service becomes the owner of new entries, which otherwise get their directory's owner."""
     GIVE_BACKUPS = auto()
-    """The backups that root has made in the directory become the service's."""
+    """The service becomes the owner of the backups that root has made in the directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """A directory, and those of its entries that an argument stands for."""
+    """The paths that root may use because of one argument: a directory and some of its entries."""
 
     path: Path
-    """The argument without links: `directory`, or a file in it."""
+    """The argument with its links resolved. It is `directory`, or a file in it."""
     directory: Path
     entries: re.Pattern[str]
-    """Matches the paths relative to `directory`."""
+    """Matches the paths in the scope, relative to `directory`."""
     use: Use
     trail: frozenset[Path]
     """The directories and links that lead to `path`, whether they exist or not."""
@@ -44,7 +44,7 @@ class Scope:
     """Whether every user can create files in `base`, as in /tmp."""
 
     def includes(self, path: Path) -> bool:
-        """Return whether a path without links is one of the entries."""
+        """Return whether a resolved path matches the scope's `entries`."""
         if path == self.directory or not path.is_relative_to(self.directory):
             return False
         return self.entries.fullmatch(str(path.relative_to(self.directory))) is not None
@@ -55,13 +55,13 @@ class Scope:
 
 
 def resolve(path: Path, account: Account) -> Path:
-    """Return a path without its links. Raises UntrustedLink, or another OSError."""
+    """Return a path with its links resolved. Raises UntrustedLink, or another OSError."""
     with walk(path, account) as reached:
         return reached.path.joinpath(*reached.missing)
 
 
 def scope_of(given: Path, account: Account, entries: str, use: Use, *, is_file: bool) -> Scope:
-    """Return the scope of a directory, or that of a file in its directory. Raises OSError."""
+    """Return the scope of a path argument: the directory itself, or a file's. Raises OSError."""
     with walk(given, account) as reached:
         path = reached.path.joinpath(*reached.missing)
         trail = reached.trail | {path, *path.parents}

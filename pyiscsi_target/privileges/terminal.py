@@ -27,8 +27,8 @@ _CHUNK_BYTES = 1 << 16
 _MAX_PIPE_BYTES = 1 << 20  # the default of fs.pipe-max-size
 _LOCAL_FLAGS = 3  # an index in the result of `tcgetattr`
 
-# Colors, cursor movements and erasing, as in a progress bar. Other sequences can make a terminal
-# type an answer, or set its clipboard.
+# The escape sequences that pass: colors, cursor movements and erasing, as in a progress bar. Others
+# can make a terminal type an answer, or set its clipboard.
 _HARMLESS = r"\x1b\[[0-9;]{0,64}[mABHJK]|\x1b\[\?25[hl]"
 _CONTROL = re.compile(rf"({_HARMLESS})|[\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 _UNFINISHED = re.compile(r"\x1b(\[\??[0-9;]{0,64})?\Z")
@@ -51,15 +51,16 @@ class OutputFilter:
 
 
 class Relay:
-    """The standard streams of the child. Create it before the fork."""
+    """Relays the child's standard streams through the parent. Create it before the fork."""
 
     def __init__(self) -> None:
         assert sys.platform == "linux"  # for mypy
-        for number in (_STDIN, _STDOUT, _STDERR):  # or a pipe would get the number of a closed one
+        # Open /dev/null for each closed standard stream, so that no pipe gets its number.
+        for number in (_STDIN, _STDOUT, _STDERR):
             if not os.path.exists(number):
                 os.open(os.devnull, os.O_RDWR)
         self.error: OSError | None = None
-        """Why output was lost, unless its reader has merely stopped."""
+        """The error that caused output to be lost, other than a reader closing its pipe."""
         self._encoding = sys.stdout.encoding if sys.stdout else "utf-8"
         self._targets: dict[int, tuple[int, OutputFilter]] = {}
         self._writing_ends = {_STDOUT: self._pipe_to(_STDOUT)}
@@ -72,14 +73,15 @@ class Relay:
     def _pipe_to(self, target: int) -> int:
         reading_end, writing_end = os.pipe()
         os.set_blocking(reading_end, False)
-        os.fchmod(writing_end, 0o622)  # for an argument such as /dev/stdout
+        # Let the service's user reopen the pipe, for an argument such as /dev/stdout.
+        os.fchmod(writing_end, 0o622)
         self._targets[reading_end] = (target, OutputFilter(self._encoding))
         return writing_end
 
-    # The child
+    # In the unprivileged child
 
     def attach_child(self) -> None:
-        """Replace the standard streams, which still report whether root's are a terminal."""
+        """Connect the child's standard streams to the relay. Their `isatty` reports on root's."""
         is_terminal = [os.isatty(number) for number in (_STDIN, _STDOUT, _STDERR)]
         os.dup2(os.open(os.devnull, os.O_RDONLY), _STDIN)
         for number, writing_end in self._writing_ends.items():
@@ -96,22 +98,26 @@ class Relay:
         output = io.BufferedWriter(_Output(number, is_terminal))
         return io.TextIOWrapper(output, self._encoding, errors, line_buffering=True)
 
-    # The parent
+    # In the root parent
 
     @contextmanager
     def relaying(self) -> Iterator[None]:
-        """Copy the rest of the output when the block ends, and restore the terminal."""
+        """Relay during the block, and then copy the remaining output and restore the terminal."""
         for writing_end in set(self._writing_ends.values()):
             os.close(writing_end)
         try:
             yield
         finally:
-            for pipe in [*self._targets]:  # not until it is closed, because a program may linger
+            # Copy only what each pipe holds now: a program that the child started may keep it open.
+            for pipe in [*self._targets]:
                 self._copy(pipe, _MAX_PIPE_BYTES)
             self.set_echo(True)
 
     def wait(self, events: dict[int, int]) -> set[int]:
-        """Copy output until one of the descriptors has its `poll` event, and return those."""
+        """Copy the child's output until any of `events` occurs, and return the ready descriptors.
+
+        `events` maps descriptors to `poll` event masks.
+        """
         assert sys.platform == "linux"  # for mypy
         while True:
             poll = select.poll()
@@ -135,12 +141,14 @@ class Relay:
             if error.errno != errno.EPIPE:
                 self.error = error
             data = b""
-        if not data:  # closing the pipe passes an error on to the child
+        # The output has ended or cannot be written. Closing the pipe makes the child's further
+        # writes fail.
+        if not data:
             del self._targets[pipe]
             os.close(pipe)
 
     def operations(self, request: int) -> Operations:
-        """Return what the child can ask for over the socket `request`."""
+        """Return the terminal operations that the child can request over the socket `request`."""
         return {
             "read": lambda limit_bytes: self._read(limit_bytes, request),
             "set_echo": self.set_echo,
@@ -210,7 +218,7 @@ class _Output(io.FileIO):
 
 
 def _read_secret(prompt: str = "", stream: TextIO | None = None) -> str:
-    """Replaces `getpass`, which would open the terminal."""
+    """Read a secret through the parent. This replaces `getpass`, which would open the terminal."""
     stream = stream or sys.stderr
     ask_root("set_echo", False)
     try:
