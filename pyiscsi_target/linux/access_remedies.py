@@ -37,7 +37,8 @@ from .debian_service import (
 from .mount_table import MountEntry, fstab, mount_at, why_unmounted
 
 _SSHFS = "fuse.sshfs"
-# fuseblk is exFAT or NTFS with a FUSE driver.
+# File systems on which the mount options set the owner of all files. fuseblk is exFAT or NTFS with
+# a FUSE driver.
 _WITHOUT_OWNERS = ("cifs", "exfat", "fuseblk", "msdos", "ntfs", "smb3", "vboxsf", "vfat", _SSHFS)
 _NFS = ("nfs", "nfs4")
 _ONLY_READ = (".crt", ".iso", ".key", ".pem")
@@ -48,7 +49,7 @@ _EXFAT_NAME_OFFSET = 3
 
 
 def has_owners(path: Path) -> bool:
-    """Return False if the mount options decide the owner and the mode of all files there."""
+    """Return False if the path's file system takes all owners and modes from mount options."""
     mount = mount_at(path)
     return mount is None or mount.fs_type not in _WITHOUT_OWNERS
 
@@ -87,7 +88,8 @@ def to_allow(path: Path, rights: str) -> str:
         return remedy
     status = path.stat()
     owner = user_name(status.st_uid)
-    if owner == NAME:  # no ACL entry applies to the owner
+    # No ACL entry applies to a file's owner, so the mode must change.
+    if owner == NAME:
         chmod = ["chmod", f"u+{rights}", str(path)]
         return _remedy([chmod], effects=[])
     if owner is None and "w" in rights:
@@ -146,7 +148,9 @@ def to_move(images: Sequence[Path]) -> str:
 
     directory = _COPIES
     has_namesake = any(os.path.lexists(directory / file.name) for file in files)
-    if has_namesake:  # an image finds its snapshots by name, so it cannot be renamed
+    # An image finds its snapshots by name, so a name conflict is solved with a subdirectory instead
+    # of by renaming.
+    if has_namesake:
         directory /= images[0].stem
         while os.path.lexists(directory):
             directory = directory.with_name(f"{directory.name}-moved")
@@ -162,8 +166,9 @@ def to_move(images: Sequence[Path]) -> str:
 def to_take_over(denied: Sequence[Path], directories: Collection[Path], user: str) -> str:
     """Return one remedy that gives `user` all of the `denied` files and directories.
 
-    It includes everything else of their owners in `directories`, except for the files of root.
-    Only a process of `user` may pass `directories` of root, which get its group.
+    The remedy also covers the other files in `directories` that have the same owners, except
+    root's. A root-owned directory there may be given this process's group, so only a process of
+    `user` may pass one.
     """
     for path in denied:
         if remedy := _special_case(path):
@@ -197,14 +202,15 @@ def to_take_over(denied: Sequence[Path], directories: Collection[Path], user: st
 
 
 def _chown(paths: list[Path], directories: Collection[Path], owner: int, user: str) -> list[str]:
-    """Return the command that gives `user` the `paths` of `owner`, and its other files."""
+    """Return a `chown` that gives `user` the `paths`, and `owner`'s files in `directories`."""
     trees = []
     if owner != 0:
         trees = [directory for directory in directories if _has_files_of(owner, directory)]
     if not trees:
         return ["chown", "-h", user, *map(str, paths)]
     outside = [path for path in paths if not _is_in_any(path, trees)]
-    # Unlike a list of names, --from cannot be turned against root's files with links.
+    # With --from, chown checks each file's owner, so a planted link cannot make it change root's
+    # files, as it could with a list of names.
     return ["chown", "-R", f"--from={owner}", user, *map(str, trees + outside)]
 
 
@@ -225,7 +231,7 @@ def _special_case(path: Path) -> str | None:
 
 
 def _was_granted_to(groups: Collection[int], directory: Path) -> bool:
-    """Return whether a directory of root has the group and the sticky bit of a former service."""
+    """Return whether a directory is root's, is sticky, and has one of a former service's groups."""
     try:
         status = directory.stat()
     except OSError:
@@ -262,7 +268,7 @@ def _joined(commands: Iterable[Sequence[str]]) -> str:
 
 
 def why_mount_is_private(path: Path, user: int) -> str | None:
-    """Describe a FUSE mount that denies a user all access, whatever the permissions of a file."""
+    """Return why a FUSE mount denies `user` all access to the path, or None if it does not."""
     mount = mount_at(path)
     if mount is None or not mount.fs_type.startswith("fuse"):
         return None
@@ -295,7 +301,10 @@ def _of_file_system(path: Path) -> str | None:
 
 
 def _to_remount(mount: MountEntry, options: str) -> str:
-    """These file systems ignore the options of `mount -o remount`, so they must be unmounted."""
+    """Return the remedy that unmounts a file system and mounts it again with `options`.
+
+    File systems without owners ignore the options of `mount -o remount`.
+    """
     text = f"all files in {mount.point} have the owner that its mount options specify"
     is_in_fstab = any(entry.point == Path(mount.point) for entry in fstab())
     if is_in_fstab:
@@ -304,7 +313,8 @@ def _to_remount(mount: MountEntry, options: str) -> str:
     elif mount.source.startswith("/dev/"):
         text += f", so always mount it with {options}"
         source = [*_driver_options(mount), mount.source]
-    else:  # a share, whose credentials are unknown
+    else:
+        # A network share has unknown credentials, so no command can be given.
         return f"{text}, so mount it again with {options}"
 
     commands = [
@@ -319,7 +329,10 @@ def _to_remount(mount: MountEntry, options: str) -> str:
 
 
 def _driver_options(mount: MountEntry) -> list[str]:
-    """Select the driver that is in use. `mount` finds that of NTFS, but not exFAT's FUSE driver."""
+    """Return the `mount` options that select the driver that this mount uses now.
+
+    For FUSE, `mount` finds the NTFS driver by itself, but not the exFAT driver.
+    """
     if mount.fs_type != "fuseblk":
         return ["-t", mount.fs_type]
     with suppress(OSError), open(mount.source, "rb") as device:
@@ -329,7 +342,7 @@ def _driver_options(mount: MountEntry) -> list[str]:
     return []
 
 
-# The service's own errors
+# Advice for errors that the running service gets
 
 
 def advice(file: Path, number: int) -> str:
@@ -344,7 +357,7 @@ def advice(file: Path, number: int) -> str:
 
 
 def _own_link_in(file: Path) -> Path | None:
-    """Return a link on the way to a file that belongs to this process's user."""
+    """Return a symbolic link in the file's path that this process's user owns, or None."""
     for path in (file, *file.absolute().parents):
         if os.path.islink(path) and path.lstat().st_uid == os.geteuid():
             return path
@@ -352,11 +365,13 @@ def _own_link_in(file: Path) -> Path | None:
 
 
 def _for_denied(file: Path, number: int) -> str | None:
-    """Return the remedy for a path without links."""
+    """Return the remedy for the error `number` on a resolved path, or None if there is none."""
     nearest = _nearest_visible(file)
     if nearest != file and (why := why_unmounted(file)):
         return why
-    if nearest.is_block_device():  # without a persistent name, to which a udev rule could refer
+    # A device without a persistent name cannot have a udev rule, so this access lasts only until a
+    # reboot.
+    if nearest.is_block_device():
         setfacl = ["setfacl", "-m", f"u:{NAME}:rw", str(nearest)]
         return f"{_GRANT} until the next boot, run: {_joined([setfacl])}"
 
@@ -385,11 +400,11 @@ def _for_denied(file: Path, number: int) -> str | None:
         return to_own(nearest)
     if not is_readable:
         return to_allow(nearest, "r")
-    return None  # it may be deliberately read-only
+    return None  # the file may be read-only on purpose
 
 
 def _nearest_visible(file: Path) -> Path:
-    """Return a file, or if this user cannot find it, the last directory on the way that it can."""
+    """Return `file` if this user can see it, or else its nearest ancestor that is visible."""
     path = file
     while path != path.parent and not has_own_access(path, os.F_OK):
         path = path.parent
@@ -397,7 +412,10 @@ def _nearest_visible(file: Path) -> Path:
 
 
 def _to_unprotect(path: Path) -> str | None:
-    """A generated unit may have replaced the package's, and lists the writable directories."""
+    """Return the remedy if the unit's ProtectSystem=strict makes `path` read-only, or None.
+
+    A generated unit may have replaced the package's, and lists the writable directories.
+    """
     settings = unit_files.settings_of(UNIT.name)
     if unit_files.last(settings, "ProtectSystem") != "strict":
         return None

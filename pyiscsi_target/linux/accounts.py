@@ -13,11 +13,11 @@ _ACL_ENTRY = struct.Struct("<HHI")
 _ACL_USER, _ACL_GROUP = 0x02, 0x08
 _ACL_WRITE = 0x02
 
-_native_access = os.access  # `privileges.file_calls` replaces it later
+_native_access = os.access  # saved here, because `privileges.file_calls` replaces `os.access`
 
 
 def has_own_access(path: os.PathLike[str], mode: int) -> bool:
-    """Like `os.access`, but without root's help, so the result also applies to the server."""
+    """Like `os.access`, but never ask the root parent, so the result also holds for the server."""
     return _native_access(path, mode)
 
 
@@ -41,18 +41,22 @@ class Account:
         return cls(entry.pw_name, entry.pw_uid, entry.pw_gid, groups)
 
     def may_write(self, descriptor: int) -> bool:
-        """Return whether the user can change a file or a directory's entries, or allow itself to.
+        """Return whether the user can write to an open file or directory, or can grant itself that.
 
         The result errs towards True, because it ignores ACL entries that deny access.
         """
         return bool(os.fstat(descriptor).st_mode & stat.S_IWOTH) or self.was_given(descriptor)
 
     def was_given(self, descriptor: int) -> bool:
-        """Like `may_write`, but without the access that every user has."""
+        """Return whether the user has write access as the owner, through a group, or by an ACL.
+
+        Unlike in `may_write`, the access that every user has does not count.
+        """
         status = os.fstat(descriptor)
         if status.st_uid == self.user:
             return True
-        if not status.st_mode & stat.S_IWGRP:  # with an ACL, this bit limits all of its entries
+        # With an ACL, the group bits are its mask, which limits all named entries.
+        if not status.st_mode & stat.S_IWGRP:
             return False
         return status.st_gid in self.groups or self._is_writer_in_acl(descriptor)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from . import unit_files
 
-NAME = "pyiscsi-target"  # of the unit, the user and the group
+NAME = "pyiscsi-target"  # the name of the unit, the user and the group
 CONFIG = Path("/var/lib", NAME, "config.toml")
 STATE_DIR = CONFIG.with_suffix(".state")
 PROGRAM = Path("/usr/lib", NAME, "bin", NAME)
@@ -21,8 +21,9 @@ UNIT = Path(f"/usr/lib/systemd/system/{NAME}.service")
 START = f"sudo systemctl start {NAME}"
 
 _SYSTEM = "bin boot dev efi etc lib lib32 lib64 libx32 opt proc run sbin snap sys usr var"
-_HOMES = (Path("/home"), Path("/root"))  # read-only because of ProtectHome
-_COMMON = (Path("/media"), Path("/mnt"), Path("/srv"))  # for the drives and data of all programs
+_HOMES = (Path("/home"), Path("/root"))  # read-only for the service, because of ProtectHome=
+# These directories hold the drives and data of all programs.
+_COMMON = (Path("/media"), Path("/mnt"), Path("/srv"))
 DEDICATED = "keep disks and backups in a dedicated directory, such as /srv/iscsi"
 _MAX_LINKS = 40  # as in Linux
 _EXECUTABLE_PREFIXES = "@-:"  # see "Command lines" in systemd.service(5)
@@ -38,10 +39,10 @@ class Service:
     uid: int
     gid: int
     groups: tuple[int, ...]
-    """All of its groups, including those that the unit adds."""
+    """The IDs of all groups of the service, including those that the unit adds."""
     home: Path
     is_packaged: bool
-    """Whether it has the user, the program and the config of the package, even if it is in /etc."""
+    """Whether the unit uses the package's user, program and config, even if its file is in /etc."""
 
 
 def services() -> list[Service]:
@@ -50,7 +51,7 @@ def services() -> list[Service]:
         return []
     units = [UNIT.name, *unit_files.local_services()]
     found = []
-    for unit in dict.fromkeys(units):  # the package's may have a copy in /etc
+    for unit in dict.fromkeys(units):  # the package's unit may also have a copy in /etc
         service = _read_service(unit)
         if service is not None:
             found.append(service)
@@ -58,10 +59,11 @@ def services() -> list[Service]:
 
 
 def service_of(config: Path) -> Service | None:
-    """Return the service that serves a config, unless root or no unit does. Blocking."""
+    """Return the service that serves this config as a user other than root, or None. Blocking."""
     names = _names_of(config, follows_any_link=True)
     for service in services():
-        # With a planted link, a service could claim another server's config.
+        # Follow only root's links from the service's config. With a planted link, a service could
+        # otherwise claim another server's config.
         served_names = _names_of(service.config, follows_any_link=False)
         if names & served_names:
             return service
@@ -74,7 +76,7 @@ def _names_of(file: Path, *, follows_any_link: bool) -> set[Path]:
     Without `follows_any_link`, only root's links are followed.
     """
     names = {Path(os.path.abspath(file))}
-    with suppress(OSError):  # it is missing, or not a link
+    with suppress(OSError):  # the file is missing, or is not a link
         for _ in range(_MAX_LINKS):
             directory = Path(os.path.realpath(file.parent))
             file = directory / file.name
@@ -89,7 +91,7 @@ def _names_of(file: Path, *, follows_any_link: bool) -> set[Path]:
 
 
 def _read_service(unit: str) -> Service | None:
-    """Return None unless the unit runs this server as an existing user other than root."""
+    """Return a unit's service, or None unless it runs this server as an existing non-root user."""
     assert sys.platform != "win32"  # for mypy
     import pwd
 
@@ -103,7 +105,8 @@ def _read_service(unit: str) -> Service | None:
         group = unit_files.last(settings, "Group") or str(entry.pw_gid)
         gid = _group_id(group)
         added_groups = [_group_id(name) for name in settings.get("SupplementaryGroups", ())]
-    except KeyError:  # systemd cannot start it either
+    except KeyError:
+        # The user or group does not exist, so systemd cannot start the unit either.
         return None
     if entry.pw_uid == 0:
         return None
@@ -151,7 +154,7 @@ def _serve_command(settings: unit_files.Settings) -> tuple[Path, Path] | None:
         return None
     config = _config_argument(words[position + 1 :])
     directory = unit_files.last(settings, "WorkingDirectory") or "/"
-    directory = directory.removeprefix("-")  # which permits it to be missing
+    directory = directory.removeprefix("-")  # a leading "-" allows a missing directory
     return program, Path(directory, config)
 
 
@@ -222,11 +225,15 @@ def is_current_user() -> bool:
     return user == os.geteuid()
 
 
-# Where it may be given access
+# Paths to which the service may be given access
 
 
 def why_unfit(path: Path, *, writes: bool) -> str | None:
-    """Describe a resolved path if the service may be given at most a file to read there."""
+    """Return why the service must not get access to a resolved path, or None if it may.
+
+    The reason is a phrase such as "a system directory". Even there, the service may still be given
+    a single file to read.
+    """
     if path.is_relative_to(CONFIG.parent):
         return None
     if _is_system(path):

@@ -19,12 +19,13 @@ class MountEntry(NamedTuple):
 
     mount_id: int
     device_number: str  # "major:minor"
-    root: str  # the directory of the file system that is mounted, which is "/" unless it is bound
+    # The directory of the file system that is mounted. It is "/", except for a bind mount.
+    root: str
     point: str
     options: str
     fs_type: str
     source: str
-    fs_options: str = ""  # those of the file system, which all of its mounts share
+    fs_options: str = ""  # the file system's options, which all of its mounts share
 
 
 def mount_table(root: Path = Path("/")) -> list[MountEntry]:
@@ -43,7 +44,7 @@ def mount_table(root: Path = Path("/")) -> list[MountEntry]:
 
 
 def mount_at(path: Path) -> MountEntry | None:
-    """Return the mount that has, or would have, a path. Blocking."""
+    """Return the mount that contains a path, which need not exist. Blocking."""
     real = Path(os.path.realpath(path))
     around = [entry for entry in reversed(mount_table()) if real.is_relative_to(entry.point)]
     return max(around, key=lambda entry: len(entry.point), default=None)
@@ -67,7 +68,7 @@ def fstab() -> Iterator[FstabEntry]:
 
 
 def missing_mount(path: Path) -> str | None:
-    """Return the mount point above a path that /etc/fstab lists, if nothing is mounted there.
+    """Return a mount point that /etc/fstab lists above `path`, if nothing is mounted there.
 
     A file that is created there lands on the wrong drive, and the next mount hides it. Blocking.
     """
@@ -82,7 +83,7 @@ def missing_mount(path: Path) -> str | None:
 
 
 def why_unmounted(path: Path) -> str | None:
-    """Describe the `missing_mount` of a path, with the command that mounts it. Blocking."""
+    """Return advice if a path is below an unmounted /etc/fstab entry, or else None. Blocking."""
     if (point := missing_mount(path)) is None:
         return None
     command = shlex.join(["sudo", "mount", point])

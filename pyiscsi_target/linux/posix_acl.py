@@ -32,17 +32,17 @@ def read(path: Path | str) -> bytes | None:
     assert sys.platform == "linux"  # for mypy
     try:
         return os.getxattr(path, _ATTRIBUTE)
-    except (OSError, AttributeError):  # see `is_supported`
+    except (OSError, AttributeError):  # there is no ACL, or Python on musl lacks `getxattr`
         return None
 
 
 def named_ids(path: Path | str) -> set[int]:
-    """Return the users and groups that have a named entry."""
+    """Return the IDs of the users and groups that have their own entry in the file's ACL."""
     return {number for tag, number in _entries(path) if tag in (_USER, _GROUP)}
 
 
 def restore(path: Path | str, acl: bytes | None) -> None:
-    """Go back to a result of `read`. Restore the mode afterwards. Raises OSError."""
+    """Restore an ACL that `read` returned. The caller then restores the mode. Raises OSError."""
     assert sys.platform == "linux"  # for mypy
     if acl is not None:
         os.setxattr(path, _ATTRIBUTE, acl)
@@ -56,7 +56,8 @@ def allow(path: Path | str, user: int, permissions: int) -> None:
     entries = _entries(path)
     mask = entries.get((_MASK, _NO_ID), entries[_OWNING_GROUP, _NO_ID])
     for tag, number in entries:
-        if tag in (_USER, _OWNING_GROUP, _GROUP):  # these must not profit from the wider mask
+        # Limit the other entries to the old mask, so that the wider mask gives them no new access.
+        if tag in (_USER, _OWNING_GROUP, _GROUP):
             entries[tag, number] &= mask
     entries[_USER, user] = entries.get((_USER, user), 0) | permissions
     entries[_MASK, _NO_ID] = mask | permissions
@@ -65,7 +66,7 @@ def allow(path: Path | str, user: int, permissions: int) -> None:
 
 
 def _entries(path: Path | str) -> dict[tuple[int, int], int]:
-    """Return the permissions by tag and ID."""
+    """Return the file's ACL entries as {(tag, ID): permissions}, from its mode if it has no ACL."""
     acl = read(path)
     if acl is not None:
         unpacked = _ENTRY.iter_unpack(acl[len(_HEADER) :])

@@ -20,10 +20,10 @@ _SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 
 
 def shorten_time_slice() -> None:
-    """Apply a service's time slice to this thread and those that it starts, if that is permitted.
+    """Request a shorter time slice for this thread and those that it starts, if permitted.
 
-    The environment must ask for it, because an administrator's unit may kill the process for this
-    system call.
+    This is done only if `PRIORITY_VARIABLE` asks for it, because an administrator's unit may kill
+    the process for this system call.
     """
     if sys.platform != "linux" or os.environ.get(PRIORITY_VARIABLE, "").lower() != RAISED:
         return

@@ -16,9 +16,10 @@ DIRECTORIES = tuple(
 )
 
 Settings = dict[str, list[str]]
-"""The words of all assignments to each key, since the last empty one."""
+"""A unit's settings: for each key, the words of all assignments since its last empty one."""
 
-_DEPENDENCIES = ("After", "Before", "RequiresMountsFor")  # an empty assignment does not reset them
+# Unlike other keys, these are not reset by an empty assignment.
+_DEPENDENCIES = ("After", "Before", "RequiresMountsFor")
 
 
 def local_services() -> list[str]:
@@ -27,7 +28,10 @@ def local_services() -> list[str]:
 
 
 def settings_of(unit: str) -> Settings:
-    """Return the settings of a unit with its drop-ins. A masked unit keeps those that it hides."""
+    """Return the settings of a unit with its drop-ins.
+
+    For a masked unit, these are the settings of the unit file that the mask hides.
+    """
     files = [directory / unit for directory in DIRECTORIES]
     files = [file for file in files if os.path.isfile(file) and os.path.getsize(file)][:1]
     drop_ins: dict[str, Path] = {}
@@ -64,7 +68,7 @@ def _assignments(file: Path) -> Iterator[tuple[str, list[str]]]:
 
 
 def _words(key: str, value: str) -> list[str]:
-    if key in ("After", "Before"):  # a backslash is part of a unit's name
+    if key in ("After", "Before"):  # in a unit's name, a backslash is not a shell escape
         return value.split()
     try:
         return shlex.split(value)

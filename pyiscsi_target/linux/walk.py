@@ -24,18 +24,18 @@ class UntrustedLink(OSError):
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    """The last existing component of a path."""
+    """The result of `walk`: the last component of a path that exists."""
 
     descriptor: int
-    """Opened with O_PATH."""
+    """The component, opened with O_PATH."""
     path: Path
-    """Absolute, and without links."""
+    """The component's absolute path, with all links resolved."""
     missing: tuple[str, ...]
-    """The components after it, which do not exist."""
+    """The remaining components of the path, which do not exist."""
     is_replaceable: bool
-    """Whether the account could have put it, or a directory above it, in its place."""
+    """Whether the account could have swapped this component, or a directory above it."""
     trail: frozenset[Path]
-    """The directories and links on the way to it, and itself."""
+    """Every directory and link that the walk has passed, including this component."""
 
 
 def descriptor_path(descriptor: int) -> str:
@@ -94,7 +94,7 @@ def _components(path: Path) -> list[str]:
 
 
 def may_replace(account: Account, directory: int, entry: int) -> bool:
-    """Return whether the account could have put an entry into a directory."""
+    """Return whether the account could have planted `entry` in `directory` (both descriptors)."""
     if not account.may_write(directory):
         return False
     outer, inner = os.fstat(directory), os.fstat(entry)
@@ -104,9 +104,10 @@ def may_replace(account: Account, directory: int, entry: int) -> bool:
 
 
 def belongs_to(path: Path, account: Account, *, with_neighbors: bool = False) -> bool:
-    """Return whether the account, unlike every other user, can change what a path refers to.
+    """Return whether the account can change the file at `path`, or swap it for another.
 
-    `with_neighbors` includes a path next to which, or in which, the account can only add files.
+    Access that every user has, as in /tmp, does not count. With `with_neighbors`, it is enough that
+    the account can add files next to the path, or inside it.
     """
     is_controlled = False
     is_shared = False
@@ -133,8 +134,8 @@ def opened(
 ) -> Iterator[int]:
     """Yield a descriptor with O_PATH for a path that `account` cannot have redirected.
 
-    With `on_create`, missing directories are created, the last component included. It is called
-    with the descriptor and the path of each.
+    With `on_create`, missing directories are created, the last component included. `on_create` is
+    called with the descriptor and the path of each.
     """
     assert sys.platform == "linux"  # for mypy
     with walk(path, account) as reached, ExitStack() as stack:
@@ -157,7 +158,8 @@ def _is_hard_linked(descriptor: int) -> bool:
     status = os.fstat(descriptor)
     if stat.S_ISDIR(status.st_mode):
         return False
-    # Removing the planted name after it was opened would also leave a count of one.
+    # If a planted hard link is removed after it was opened, the link count is 1 again, but the open
+    # name then shows as deleted.
     return status.st_nlink != 1 or _name_of(descriptor).endswith(" (deleted)")
 
 
@@ -169,7 +171,7 @@ def _name_of(descriptor: int) -> str:
 
 
 def require_one_name(descriptor: int) -> None:
-    """Raise UntrustedLink if an open file may also be somewhere else under another name."""
+    """Raise UntrustedLink if an open file may have other hard links."""
     if _is_hard_linked(descriptor):
         raise UntrustedLink(errno.EMLINK, "the file has other hard links", _name_of(descriptor))
 
@@ -187,4 +189,5 @@ def hand_over(descriptor: int, user: int, group: int) -> None:
     except OSError as error:
         if error.errno != errno.EBADF:
             raise
-        os.chown(descriptor_path(descriptor), user, group)  # it was opened with O_PATH
+        # `fchown` rejects a descriptor that was opened with O_PATH.
+        os.chown(descriptor_path(descriptor), user, group)
