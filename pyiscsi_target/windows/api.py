@@ -37,7 +37,7 @@ def closing(handle: int, close: Callable[[int], object]) -> Iterator[int]:
 
 @contextmanager
 def allocated() -> Iterator[c_void_p]:
-    """Yield a pointer that a call sets to memory from LocalAlloc, and free that afterwards."""
+    """Yield a pointer for a call to set to LocalAlloc memory, which is freed after the block."""
     pointer = c_void_p()
     try:
         yield pointer

@@ -12,7 +12,8 @@ assert sys.platform == "win32"  # for mypy
 
 SHADOW_COPY_SERVICE = "VSS"
 _ERROR_SERVICE_DOES_NOT_EXIST = 1060
-_SHARED_QUERY_S = 0.05  # all files share one query of the service for this long
+# A query of the shadow copy service is reused for all files for this long.
+_SHARED_QUERY_S = 0.05
 _SLOW_FILES = {
     stat.FILE_ATTRIBUTE_COMPRESSED: "compressed",
     stat.FILE_ATTRIBUTE_ENCRYPTED: "encrypted",
@@ -41,7 +42,10 @@ def why_file_blocks(fd: int) -> str | None:
 
 @lru_cache(maxsize=1)
 def _why_volumes_may_freeze(_period: float) -> str | None:
-    """Check the shadow copy service, which starts on demand and stops when it is idle."""
+    """Return why the shadow copy service may freeze volumes now, or None if it is not running.
+
+    The service starts on demand and stops when it is idle. `_period` is only the cache key.
+    """
     try:
         state = services.service_state(SHADOW_COPY_SERVICE)
     except OSError as error:

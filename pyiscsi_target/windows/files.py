@@ -37,7 +37,7 @@ _INVALID_HANDLE_VALUE = HANDLE(-1).value
 _MAX_TRANSFER_BYTES = 1 << 30
 _MAX_PATH_LENGTH = 32768
 _RANGES_PER_CALL = 64
-_SECTOR_BYTES = 4096  # the largest; unbuffered reads must be aligned to sectors
+_SECTOR_BYTES = 4096  # the largest sector size; unbuffered reads must be aligned to sectors
 
 STORED_ELSEWHERE = (
     stat.FILE_ATTRIBUTE_REPARSE_POINT
@@ -188,10 +188,12 @@ def flush_directory(path: Path) -> None:
 
 
 def lock_byte(fd: int, shared: bool, offset: int = _LOCKED_BYTE) -> bool:
-    """Replace the open file's lock. Returns False if the file system does not support locks.
+    """Lock one byte of an open file, replacing its previous lock on that byte.
 
-    `msvcrt` has only exclusive locks. By default, this locks the same byte, far beyond the data, so
-    that older versions of the server are excluded too. Raises PermissionError on a conflict.
+    Returns False if the file system does not support locks, and raises PermissionError on a
+    conflict. `msvcrt` is not used, because it has only exclusive locks. The default byte is far
+    beyond the data, and older versions of the server lock it too, so that they are excluded as
+    well.
     """
     handle, region = msvcrt.get_osfhandle(fd), (0, 1, 0, _at(offset))
     _unlock(handle, *region)  # fails if there is no lock
@@ -302,7 +304,7 @@ def has_acls(fd: int) -> bool:
 
 
 def set_end_of_file(fd: int, size_bytes: int) -> None:
-    """Set the file's length without writing the zeroes, as `os.ftruncate` does. Raises OSError."""
+    """Set the file's length. Unlike `os.ftruncate`, this writes no zeroes. Raises OSError."""
     if size_bytes >= 1 << 63:
         raise OverflowError(size_bytes)
     size = ctypes.c_int64(size_bytes)

@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 Rule = Mapping[str, Sequence[str]]
 _PORTS = ("lport", "lport2_10", "lport2_20")
-_FOR_APPS = {"apppkgid", "pfn", "luown", "ttk", "ttk2_22", "ttk2_27", "ttk2_28"}  # never a service
+# Keys that limit a rule to Store apps and similar programs, so that it never applies to a service.
+_FOR_APPS = {"apppkgid", "pfn", "luown", "ttk", "ttk2_22", "ttk2_27", "ttk2_28"}
 
 
 class Network(NamedTuple):
@@ -21,7 +22,7 @@ class Network(NamedTuple):
 
 
 class Cause(Enum):
-    """Why a port is closed. Another allow rule helps only with the first."""
+    """Why the firewall closes a port. Adding an allow rule helps only with `NO_ALLOW_RULE`."""
 
     NO_ALLOW_RULE = auto()
     BLOCK_RULE = auto()
@@ -31,7 +32,7 @@ class Cause(Enum):
 
 
 class Block(NamedTuple):
-    """What closes a port."""
+    """The reason why the firewall blocks a port."""
 
     cause: Cause
     rule: str = ""  # the name of the block rule, in lower case
@@ -48,7 +49,7 @@ def parse_rule(text: str) -> Rule:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """The firewall's settings. Without any, it blocks nothing."""
+    """The firewall's settings and rules. A policy without settings blocks nothing."""
 
     settings: Mapping[str, Mapping[str, object]]
     """The registry values of each profile, including those of Group Policy."""
@@ -67,7 +68,8 @@ class Policy:
     ) -> Block | None:
         """Return why no peer on a network can connect to a TCP port, or None if some can.
 
-        `owner` has the values of "app" and "svc" that mean the server, in lower case.
+        `owner` maps the rule keys "app" and "svc" to the lower-case values that identify the
+        server.
         """
         settings = self.settings.get(network.profile, {})
         if not settings.get("EnableFirewall"):

@@ -10,7 +10,8 @@ assert sys.platform == "win32"  # for mypy
 
 def physical_bytes() -> int:
     """Return the size of the physical memory. Raises OSError."""
-    status = (ctypes.c_uint64 * 8)()  # MEMORYSTATUSEX: its size, the load, then this total
+    # MEMORYSTATUSEX. Its size and the memory load fill the first word, and the total is the second.
+    status = (ctypes.c_uint64 * 8)()
     status[0] = ctypes.sizeof(status)
     if not kernel32.GlobalMemoryStatusEx(status):
         raise ctypes.WinError(ctypes.get_last_error())

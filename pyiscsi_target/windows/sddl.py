@@ -26,7 +26,7 @@ class Access(IntFlag):
     ALL = 0x1F01FF
 
 
-# With one of these on a directory, an account can replace whatever is below it.
+# With any of these rights on a directory, an account can replace whatever is below it.
 REPLACE = Access.DELETE_CHILD | Access.DELETE | Access.WRITE_DAC | Access.WRITE_OWNER
 WRITE = REPLACE | Access.WRITE_DATA | Access.APPEND_DATA
 
@@ -41,7 +41,8 @@ _RIGHTS = {
 }
 # fmt: on
 _SERVICE = re.compile(r"S-1-5-80(-\d+){5}")
-# A local, domain or Entra ID account. Guest and groups such as Domain Users have lower numbers.
+# Matches the SID of a local, domain or Entra ID user. Guest and groups such as Domain Users have
+# relative IDs below 1000, and do not match.
 _ACCOUNT = re.compile(r"LA|S-1-5-21(-\d+){3}-(500|\d{4,})|S-1-12-1(-\d+){4}")
 _NAMES = {"AU": "Authenticated Users", "BU": "Users", "IU": "INTERACTIVE", "WD": "Everyone"}
 GROUPS_OF_A_SERVICE = ("AU", "BU", "SU", "WD")
@@ -67,15 +68,16 @@ class Descriptor:
     owner: str
     rights: dict[str, int]  # by SID, or by its two-letter SDDL alias
     inheritable: dict[str, int]  # the rights that new subdirectories get
-    is_protected: bool  # it inherits nothing
-    has_own_entries: bool  # not everything is inherited
+    is_protected: bool  # the DACL inherits nothing from the parent
+    has_own_entries: bool  # the DACL has entries that are not inherited
 
     @classmethod
     def parse(cls, sddl: str) -> Self:
         owner = re.match(r"O:(S-[\d-]+|\w\w)", sddl)
         rights: dict[str, int] = {}
         inheritable: dict[str, int] = {}
-        if "D:" not in sddl or "NO_ACCESS_CONTROL" in sddl:  # such as on FAT
+        # Without a DACL, as on FAT, everyone has full access.
+        if "D:" not in sddl or "NO_ACCESS_CONTROL" in sddl:
             rights["WD"] = Access.ALL
         for flags, mask, sid in re.findall(r"\(X?A;(\w*);(\w*);[^;]*;[^;]*;([\w-]+)", sddl):
             if "IO" not in _pairs(flags):  # inherit-only entries apply to children
@@ -95,11 +97,14 @@ class Descriptor:
 
     @property
     def is_private(self) -> bool:
-        """Whether the DACL comes from `private_sddl`, or from Python's `mkdir(0o700)`."""
+        """Whether the DACL was made by `private_sddl`, or by Python's `mkdir(0o700)`."""
         return self.is_protected and self.inheritable.get("OW") == Access.ALL
 
     def writers(self, access: Access, trusted: Collection[str]) -> list[str]:
-        """Return the unprivileged accounts that have any of `access`. An owner always has it."""
+        """Return the accounts with any of `access`, except privileged and `trusted` ones.
+
+        The file's owner always counts as having the access.
+        """
         sids = {self.owner, *(sid for sid, mask in self.rights.items() if mask & access)}
         return sorted(_NAMES.get(sid, sid) for sid in sids - _PRIVILEGED - {*trusted})
 

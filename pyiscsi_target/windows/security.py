@@ -94,7 +94,7 @@ def sddl_of(path: Path) -> str:
 
 
 def _set_sddl(path: Path, sddl: str) -> None:
-    """Replace the DACL, and the owner if `sddl` has one. Windows updates what inherits from it.
+    """Replace the DACL, and the owner if `sddl` has one. Windows updates inherited entries.
 
     In the root of a drive, only the DACL of the directory itself is replaced.
     """
@@ -111,7 +111,7 @@ def _set_sddl(path: Path, sddl: str) -> None:
 
 
 def _dacl_part(sddl: str) -> int:
-    """Return the flags that set a DACL which is protected from inheritance if `sddl` is."""
+    """Return the flags for setting a DACL, which block inheritance if `sddl` is protected."""
     is_protected = Descriptor.parse(sddl).is_protected
     return _DACL_INFORMATION | (_PROTECTED_DACL if is_protected else _UNPROTECTED_DACL)
 
@@ -134,7 +134,7 @@ def create_directory(path: Path, sddl: str) -> None:
 def restrict(directory: Path, service_sid: str) -> None:
     """Give a directory to the administrators, and allow only them, SYSTEM and one service.
 
-    Its content keeps its owners and the entries that it does not inherit.
+    The files in it keep their owners, and the ACL entries that they do not inherit.
     """
     _set_sddl(directory, "O:BA" + protected_sddl({service_sid: Access.MODIFY}))
 

@@ -11,7 +11,7 @@ _COMMAND = re.compile(rf'"([^"]+)" {_ARGUMENTS} \S+ "?([^"]+)"?')
 
 
 class State(IntEnum):
-    """The states of a service that this one uses."""
+    """The Windows service states that this program's service uses."""
 
     STOPPED = 1
     START_PENDING = 2

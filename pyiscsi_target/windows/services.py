@@ -34,7 +34,8 @@ _FAILURE_COUNT_RESET_S = 3600
 _EVENTLOG_ERROR, _EVENT_ID, _EVENT_LENGTH_MAX = 1, 1, 30_000
 _SERVICES = r"SYSTEM\CurrentControlSet\Services"
 _EVENT_SOURCES = rf"{_SERVICES}\EventLog\Application"
-_MESSAGE_FILE = r"%SystemRoot%\System32\EventCreate.exe"  # its messages are just the event's text
+# This program's message table shows an event's text unchanged.
+_MESSAGE_FILE = r"%SystemRoot%\System32\EventCreate.exe"
 
 
 class _Setting(IntEnum):
@@ -68,7 +69,8 @@ class _FailureActions(ctypes.Structure):
 
 
 _P, _S = c_void_p, LPCWSTR
-_CONFIG = (DWORD, DWORD, DWORD, _S, _S, _P, _S, _S, _S)  # from the service type to the password
+# The arguments that CreateService and ChangeServiceConfig share, from service type to password.
+_CONFIG = (DWORD, DWORD, DWORD, _S, _S, _P, _S, _S, _S)
 _open_manager = bind("OpenSCManagerW", HANDLE, _S, _S, DWORD)
 _create_service = bind("CreateServiceW", HANDLE, HANDLE, _S, _S, DWORD, *_CONFIG)
 _open_service = bind("OpenServiceW", HANDLE, HANDLE, _S, DWORD)
@@ -117,7 +119,8 @@ def _setting(name: str, value: str) -> object:
 def service_command(name: str) -> str | None:
     """Return the command line of any service, or None if there is no such service."""
     command = _setting(name, "ImagePath")
-    is_deleted = _setting(name, "DeleteFlag")  # the key remains while a program has it open
+    # A deleted service's registry key remains while a program has the service open.
+    is_deleted = _setting(name, "DeleteFlag")
     return None if command is None or is_deleted else str(command)
 
 
@@ -138,7 +141,7 @@ def is_disabled(name: str) -> bool:
 
 
 def starts_at_boot(name: str) -> bool:
-    """Return False if there is no such service, or its settings cannot be read."""
+    """Return whether a service starts at boot. False if it is missing or cannot be read."""
     with suppress(OSError):
         return _setting(name, "Start") == _AUTO_START and service_command(name) is not None
     return False
@@ -193,7 +196,8 @@ def configure_service(
             try:
                 _change_setting(service, setting, byref(value))
             except OSError as error:
-                if error.winerror != _ERROR_INVALID_LEVEL:  # Wine lacks some levels; Windows none
+                # Wine lacks some information levels, whereas Windows has all of them.
+                if error.winerror != _ERROR_INVALID_LEVEL:
                     raise
 
 
@@ -259,7 +263,7 @@ class StatusHandle:
                 return _ERROR_CALL_NOT_IMPLEMENTED
             return 0
 
-        self._handler = _Handler(handle)  # must outlive the registration
+        self._handler = _Handler(handle)  # keep a reference, because Windows calls it later
         self._handle = _register_handler(name, self._handler, None)
 
     def report(self, state: State, checkpoint: int, wait_hint_s: float, exit_status: int) -> None:

@@ -28,13 +28,16 @@ _move_file.restype, _move_file.argtypes = BOOL, (LPCWSTR, LPCWSTR, DWORD)
 
 @contextmanager
 def machine_lock(name: str) -> Iterator[bool]:
-    """Yield whether no other process is in this block. The lock ends with its process."""
+    """Take a machine-wide lock for the block, without waiting, and yield whether that succeeded.
+
+    The lock is released if its process ends.
+    """
     handle = _create_mutex(None, False, rf"Global\{name}")
     error = ctypes.get_last_error()
     if handle:
         with closing(handle, kernel32.CloseHandle):
             yield error != _ERROR_ALREADY_EXISTS
-    elif error == _ERROR_ACCESS_DENIED:  # another account has created it
+    elif error == _ERROR_ACCESS_DENIED:  # another account has created the mutex
         yield False
     else:
         raise ctypes.WinError(error)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import PurePath, PureWindowsPath
 from typing import Self
 
-# By environment variable, the paths below it
+# Directories from which code is run, as {environment variable: path below its value}.
 _CODE = {
     "SYSTEMROOT": "",
     "PROGRAMFILES": "",
@@ -33,11 +33,11 @@ class SystemDirectories:
     code: frozenset[PurePath]
     """Whoever can write anywhere inside these can run code as another user."""
     shared: frozenset[PurePath]
-    """These may contain a dedicated directory."""
+    """Directories that the service must not get whole, but may get a subdirectory of."""
     profiles: PurePath | None
-    r"""Usually `C:\Users`."""
+    r"""The directory of the user profiles, usually `C:\Users`."""
     windows: PurePath | None
-    r"""Usually `C:\Windows`."""
+    r"""The Windows directory, usually `C:\Windows`."""
 
     @classmethod
     def find(
@@ -48,7 +48,10 @@ class SystemDirectories:
         libraries: Iterable[str] = (),
         programs: Iterable[str] = (),
     ) -> Self:
-        """Add more `libraries`, and more directories of `programs`, to those of the system."""
+        """Find the system directories that `environment` names.
+
+        `libraries` are added to `code`, and the directories in `programs` to `shared`.
+        """
         code = [f"{environment[key]}/{below}" for key, below in _CODE.items() if key in environment]
         shared = [environment[key] for key in _SHARED if key in environment]
         code += _search_path(environment, "PSMODULEPATH")
@@ -67,7 +70,8 @@ class SystemDirectories:
             if ancestor.parent == self.profiles:
                 code.update(ancestor / below for below in _CODE_IN_A_PROFILE)
                 shared.update(ancestor / below for below in _SHARED_IN_A_PROFILE)
-                if path.name.lower() == "documents":  # also in OneDrive
+                # The Documents folder can be anywhere in a profile, such as in OneDrive.
+                if path.name.lower() == "documents":
                     return True
         return (
             path == path.parent
@@ -77,7 +81,7 @@ class SystemDirectories:
         )
 
     def is_unfit_root(self, root: PurePath, names: Collection[str]) -> bool:
-        r"""Return whether a new file in a drive's root, which has these entries, could be run.
+        r"""Return whether a new file in a drive's root, which lists `names`, could be run.
 
         For the unquoted command `E:\Program Files\a.exe`, Windows first tries `E:\Program.exe`.
         """
