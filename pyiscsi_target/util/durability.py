@@ -43,7 +43,8 @@ def replacing(
     Without `syncs_directory`, a power failure may bring the old file back. Raises OSError.
     """
     try:
-        remove(temporary, missing_ok=True)  # a leftover may be a link, or have other permissions
+        # A leftover file is not reused: it may be a link, or have other permissions.
+        remove(temporary, missing_ok=True)
         with synced_file(temporary, "xb", opener) as file:
             yield file
         replace(temporary, path)
@@ -93,18 +94,22 @@ def sync_directory(directory: Path) -> None:
         return
     _sync_entries(directory)
     for branch in _mergerfs_branches(directory):
-        with suppress(FileNotFoundError, NotADirectoryError, PermissionError):  # as in a container
+        # A mergerfs branch may be inaccessible, as from inside a container.
+        with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
             _sync_entries(branch)
 
 
 def sync_new_directory(directory: Path) -> None:
     """Make the name of a new directory durable, if its parent can be opened. Raises OSError."""
-    with suppress(PermissionError):  # creating it needed no permission to read the parent
+    with suppress(PermissionError):  # creating the directory needed no read access to its parent
         sync_directory(directory.parent)
 
 
 def _mergerfs_branches(directory: Path) -> list[bytes]:
-    """Return the directories behind one on mergerfs, which ignores the sync of a directory."""
+    """Return the branch directories behind a mergerfs directory, or [] on other file systems.
+
+    They must be synced directly, because mergerfs ignores the sync of a directory.
+    """
     if sys.platform == "linux":
         with suppress(OSError, AttributeError):
             return os.getxattr(directory, "user.mergerfs.allpaths").split(b"\0")

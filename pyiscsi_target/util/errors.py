@@ -36,7 +36,7 @@ class ExpectedError(Exception):
         return self
 
     def with_remedy(self, remedy: Remedy) -> Self:
-        """Offer an action, and return the error. Its message should end in f"run: {remedy}"."""
+        """Add a remedy to the error and return it. Its message should end in f"run: {remedy}"."""
         self.remedies = (*self.remedies, remedy)
         return self
 
@@ -65,14 +65,14 @@ class RequiresShell(ExpectedError):
 
 
 def remedies_of(error: BaseException | None) -> Sequence[Remedy]:
-    """Return an error's remedies, or else those of the cause that it rewords."""
+    """Return an error's remedies, or if it has none, those of the error that caused it."""
     if not isinstance(error, ExpectedError):
         return ()
     return error.remedies or remedies_of(error.__cause__)
 
 
 def kind_of(error: BaseException | None) -> ErrorKind:
-    """Return the kind of an error. One that only rewords its cause has the kind of that cause."""
+    """Return an error's kind. If that is only FAILED or INVALID, prefer the kind of its cause."""
     if isinstance(error, PermissionError):
         return ErrorKind.PERMISSION_DENIED
     if not isinstance(error, ExpectedError):

@@ -26,7 +26,7 @@ else:
 T = TypeVar("T")
 
 REPLACES_OPEN_FILES = sys.platform != "win32"
-RETRY_S = 3.0  # initiators may be waiting
+RETRY_S = 3.0  # short, because initiators may be waiting
 LONG_RETRY_S = 30.0  # for the last step of a long job, such as a backup
 
 _OPEN_RETRY_S = 1.0
@@ -53,7 +53,7 @@ class FileInUse(OSError):
 
 
 class OpenedExclusively(FileInUse):
-    """The other program does not even allow the file to be opened."""
+    """Another Windows program has opened the file in a mode that keeps this one from opening it."""
 
 
 def retry(call: Callable[[], T], timeout_s: float = RETRY_S, denied_s: float = inf) -> T:
@@ -98,7 +98,7 @@ def _is_on_event_loop() -> bool:
 def open_file(path: str | Path, flags: int, mode: int = 0o666) -> int:
     """Like `os.open`, in binary mode. It also serves as the `opener` argument of `open`.
 
-    On Windows too, the file can be renamed or deleted while it is open. It cannot be replaced.
+    Even on Windows, the file can be renamed or deleted while it is open, though not replaced.
     """
     if sys.platform == "win32":
         try:
@@ -153,7 +153,10 @@ def kept_writable(path: Path) -> Iterator[None]:
 
 
 def set_mode(path: Path, mode: int) -> None:
-    """Change a file's mode. A denial is ignored if we already have the access of its owner bits."""
+    """Change a file's mode, ignoring a denial if this process has the access that it needs.
+
+    It needs read access, and also write access if `mode` lets the owner write.
+    """
     try:
         path.chmod(mode)
     except PermissionError:
@@ -186,7 +189,8 @@ def replace(source: Path, target: Path, timeout_s: float = RETRY_S) -> None:
     except (PermissionError, FileNotFoundError):
         if _link_count(target) >= links or not os.path.lexists(source):
             raise
-        # Linux's SMB client has deleted the target, whose name is blocked until a reader closes it.
+        # Linux's SMB client has deleted the target without renaming the source. The target's name
+        # is blocked until a reader closes it, so keep retrying.
         retry(partial(_rename_or_in_use, source, target), LONG_RETRY_S)
 
 
@@ -245,7 +249,7 @@ def entries_below(directory: Path) -> Iterator[Path]:
     if is_link(directory):
         return
     names = []
-    with suppress(OSError):  # also if it is a file
+    with suppress(OSError):  # an unreadable directory, or a file, has no entries
         names = os.listdir(directory)
     for name in names:
         yield directory / name
@@ -286,7 +290,7 @@ def _despite_read_only(delete: Callable[[], object], paths: Iterable[Path]) -> N
 
 
 def _restore_mode(path: Path, mode: int) -> None:
-    with suppress(OSError):  # it may have been deleted
+    with suppress(OSError):  # the file may have been deleted
         path.chmod(mode)
 
 
@@ -295,7 +299,7 @@ def _restore_mode(path: Path, mode: int) -> None:
 
 @contextmanager
 def locked_directory(directory: Path) -> Iterator[None]:
-    """Wait until no other thread or process is in such a block for the directory.
+    """Lock a directory during the block, waiting for any other thread or process that holds it.
 
     Windows cannot lock a directory, so the lock is a file in it that disappears with its handle.
     The block runs without a lock if the file system has none, or if that file cannot be created.
@@ -306,7 +310,8 @@ def locked_directory(directory: Path) -> Iterator[None]:
             try:
                 stack.callback(os.close, retry(create, inf, RETRY_S))
             except OSError as error:
-                if _code(error) in _IN_USE:  # on an event loop
+                # `retry` gives up on a held lock only on an event loop, where it must not wait.
+                if _code(error) in _IN_USE:
                     raise FileInUse(directory / _LOCK_FILE) from error
         else:
             descriptor = os.open(directory, os.O_RDONLY)

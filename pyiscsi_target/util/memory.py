@@ -27,7 +27,7 @@ def keep_heap() -> None:
     By default, glibc unmaps large blocks immediately, and each page of the next one costs a page
     fault. Copying the data of a 1 MiB write then takes 190 us instead of 35.
     """
-    with contextlib.suppress(AttributeError, OSError, TypeError):  # other C libraries
+    with contextlib.suppress(AttributeError, OSError, TypeError):  # not glibc
         library = ctypes.CDLL(None)
         library.mallopt(_MMAP_THRESHOLD, 1024 * 1024)
         library.mallopt(_TRIM_THRESHOLD, 32 * 1024 * 1024)
@@ -35,5 +35,5 @@ def keep_heap() -> None:
 
 def trim_heap() -> None:
     """Return freed memory to the system. After a load peak, glibc would keep much of it."""
-    with contextlib.suppress(AttributeError, OSError, TypeError):  # other C libraries
+    with contextlib.suppress(AttributeError, OSError, TypeError):  # not glibc
         ctypes.CDLL(None).malloc_trim(0)

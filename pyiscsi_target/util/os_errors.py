@@ -20,7 +20,10 @@ _preferred_advice: Callable[[Path], str | None] | None = None
 
 
 def prefer_advice(advise: Callable[[Path], str | None]) -> None:
-    """Let a function say what to append when this process is denied a file, unless it says None."""
+    """Register a function that returns the advice to append to this process's EACCES errors.
+
+    If it returns None for a file, the default advice applies.
+    """
     global _preferred_advice
     _preferred_advice = advise
 
@@ -65,7 +68,11 @@ def _mount_point(path: Path) -> Path:
 
 
 def _device_remedy(device: os.stat_result) -> str:
-    """Docker gives a container a copy of a device node, and udev resets the original's owner."""
+    """Return how to give a container access to a block device, through the device's group.
+
+    Changing the owner does not help: Docker gives a container a copy of the device node, and udev
+    resets the original's owner.
+    """
     group = device.st_gid
     remedy = f'use `docker run --group-add {group}` (in Compose, `group_add: ["{group}"]`)'
     if device.st_mode & stat.S_IWGRP:
@@ -92,7 +99,9 @@ def _other_owner(filename: str | bytes) -> str:
         return f"{text} it is part of the container image, so use a path on a volume"
     chown = f"sudo chown {own}:{os.getgid()} {quote(str('DIRECTORY' / nearest.relative_to(mount)))}"
     remedy = f"on the Docker host, run `{chown}`, where DIRECTORY is what you mounted at {mount}"
-    if owner == 0:  # as when Docker has created the directory; the server must not run as root
+    # Root owns the directory, as when Docker has created it. The server must not run as root, so do
+    # not suggest `--user`.
+    if owner == 0:
         return f"{text} {remedy}"
     user = f"{owner}:{nearest.stat().st_gid}"
     return f'{text} use `docker run --user {user}` (in Compose, `user: "{user}"`), or {remedy}'

@@ -4,9 +4,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 Progress = Callable[[int, int], None]
-"""Receives the bytes that are done, and the total. It may raise an error to cancel the work."""
+"""A callback that receives the bytes done and the total. It may raise to cancel the work."""
 
-_POSITION_PERCENT = 5  # this much follows the position, in case the estimate is too low
+# This percentage of the progress follows the position on the disk instead of the data, in case the
+# estimate of the data is too low.
+_POSITION_PERCENT = 5
 
 
 class DiskProgress:

@@ -57,10 +57,13 @@ class Remedy:
     """An action with its arguments. `str` returns its command."""
 
     label: str
-    """An imperative, for the button."""
+    """The button's text, in the imperative."""
     action: str
     arguments: Mapping[str, Any] = field(default_factory=dict)
-    """As in an API request. The user chooses those that are None, and a setting without a value."""
+    """The action's arguments, as in an API request.
+
+    The user must supply the arguments that are None, and the value of a setting that has none.
+    """
     config: str = "CONFIG"
 
     def __str__(self) -> str:
@@ -84,7 +87,7 @@ class Remedy:
         return join(words)
 
     def report(self) -> dict[str, Any]:
-        """Return it as JSON."""
+        """Return the remedy as a JSON object."""
         known = {name: value for name, value in self.arguments.items() if value is not None}
         return {
             "label": self.label,

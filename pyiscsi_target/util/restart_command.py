@@ -35,7 +35,10 @@ def this_container() -> Container | None:
 
 @cache
 def restart_command(config_file: str) -> str | None:
-    """Return the command, or None in Kubernetes, where it depends on the kind of workload."""
+    """Return the shell command that restarts this server.
+
+    Returns None in Kubernetes, where the command depends on the kind of workload.
+    """
     if service := os.environ.get(WINDOWS_SERVICE):
         return join(("Restart-Service", service))
     if "KUBERNETES_SERVICE_HOST" in os.environ:
@@ -44,7 +47,8 @@ def restart_command(config_file: str) -> str | None:
 
 
 def _with_systemd() -> str | None:
-    # A shell can also belong to a service, such as ssh.service, and inherit its environment.
+    # Check that systemd started this very process. A shell can also belong to a service, such as
+    # ssh.service, and inherit its environment.
     if os.environ.get("SYSTEMD_EXEC_PID") != str(os.getpid()):
         return None
     groups = _read("cgroup")
@@ -58,7 +62,8 @@ def _with_systemd() -> str | None:
 
 def _with_container_engine() -> str | None:
     is_official_image = "PYISCSI_TARGET_VOLUME" in os.environ
-    if not is_official_image and os.getpid() != 1:  # a restart may not start the server again
+    # If the server is not the container's main program, a restart may not start it again.
+    if not is_official_image and os.getpid() != 1:
         return None
     if container := this_container():
         return f"{container.engine} restart {container.id}"

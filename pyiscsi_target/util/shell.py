@@ -6,11 +6,12 @@ import shlex
 import sys
 from collections.abc import Iterable
 
-# PowerShell splits a word such as -a.b in two.
+# The words that need no quotes. PowerShell splits an unquoted word such as -a.b in two.
 _BARE_ON_WINDOWS = re.compile(r"--?[a-z][a-z-]*|[\w\\/.][\w\\/.:=+-]*", re.ASCII)
 _BARE_FOR_CMDLET = re.compile(r"[A-Za-z][A-Za-z0-9._:-]*")
-_ESCAPED_IN_POWERSHELL = "`$\u201c\u201d\u201e"  # it treats curly quotes as quotes
-_ACTIVE_IN_CMD = '"%'  # even between quotes
+# PowerShell treats curly quotes as quotes.
+_ESCAPED_IN_POWERSHELL = "`$\u201c\u201d\u201e"
+_ACTIVE_IN_CMD = '"%'  # cmd.exe interprets these even between quotes
 
 
 def join(words: Iterable[str]) -> str:
@@ -31,7 +32,8 @@ def advice(*, posix: str, windows: str) -> str:
 def quote_for_windows(word: str) -> str:
     """Quote a program's argument for PowerShell.
 
-    Double quotes also work in cmd.exe. A word that needs escapes is wrong there, but harmless.
+    Double quotes also work in cmd.exe. A word that needs escapes comes out wrong in cmd.exe, but
+    does no harm.
     """
     if _BARE_ON_WINDOWS.fullmatch(word):
         return word
@@ -39,7 +41,7 @@ def quote_for_windows(word: str) -> str:
 
 
 def quote_for_cmdlet(word: str) -> str:
-    """Quote a string for a PowerShell cmdlet, which takes 1kb for a number and -x for a name."""
+    """Quote a string for a PowerShell cmdlet, which reads 1kb as a number and -x as a parameter."""
     if _BARE_FOR_CMDLET.fullmatch(word):
         return word
     return "'" + re.sub("(['\u2018\u2019\u201a\u201b])", r"\1\1", word) + "'"

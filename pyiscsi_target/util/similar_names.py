@@ -20,7 +20,8 @@ class SimilarNames:
 
     def of(self, path: Path) -> Iterator[Path]:
         """Yield the existing paths whose names resemble the missing `path`. Blocking."""
-        if os.path.lexists(path) or path == path.parent:  # an unavailable drive or share
+        # A root can be missing too, if its drive or share is unavailable.
+        if os.path.lexists(path) or path == path.parent:
             return
         folders = [path.parent] if path.parent.is_dir() else self.of(path.parent)
         for folder in folders:

@@ -11,7 +11,8 @@ from . import shell
 # SO_LINGER with a time of 0 (socket(7)). The fields of Windows' struct linger are shorts.
 _NO_LINGER = struct.pack("hh" if os.name == "nt" else "ii", 1, 0)
 _PING_HEADERS_IPV4, _PING_HEADERS_IPV6 = 28, 48  # bytes of IP and ICMP
-_PING_OPTIONS = {  # by system and whether it is IPv6, if they differ from those of Linux
+# The ping commands that differ from Linux's, by (platform, whether the address is IPv6).
+_PING_OPTIONS = {
     ("win32", False): "ping -f -l",
     ("win32", True): "ping -l",
     ("darwin", False): "ping -D -s",

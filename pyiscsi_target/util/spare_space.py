@@ -22,12 +22,12 @@ SPARE_FILE = "spare-space"
 
 
 def has_plenty_of_space(directory: Path, size_bytes: int = 0) -> bool:
-    """Return whether a file that is not essential may take `size_bytes`. Raises OSError."""
+    """Return whether `directory` has room for a nonessential `size_bytes`. Raises OSError."""
     return shutil.disk_usage(directory).free >= _PLENTY_BYTES + size_bytes
 
 
 def keep_spare_space(state_dir: Path) -> None:
-    """Set the space aside, unless the disks may need it soon."""
+    """Create or refill the spare file, unless free space is so low that disks may need it."""
     with suppress(OSError):
         if has_plenty_of_space(state_dir):
             _resize(state_dir, SPARE_BYTES)
@@ -35,7 +35,7 @@ def keep_spare_space(state_dir: Path) -> None:
 
 @contextmanager
 def using_spare_space(state_dir: Path, directory: Path) -> Iterator[None]:
-    """Free some space during the block if `directory` is on its file system, and that is full."""
+    """Shrink the spare file during the block, if it shares a full file system with `directory`."""
     size_bytes, is_borrowed = SPARE_BYTES, False
     with suppress(OSError):
         status = (state_dir / SPARE_FILE).stat()

@@ -58,7 +58,7 @@ def run_inline(work: Awaitable[T]) -> T:
 
 
 async def uninterrupted(work: Awaitable[T]) -> T:
-    """Wait for the work to end, and only then raise a cancellation of this task."""
+    """Await `work` to its end, and defer any cancellation of this task until then."""
     task = asyncio.ensure_future(work)
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
@@ -67,7 +67,8 @@ async def uninterrupted(work: Awaitable[T]) -> T:
         except asyncio.CancelledError as error:
             cancelled = error
     if cancelled is not None:
-        task.exception()  # retrieved, so that asyncio does not log it
+        # Retrieve the exception, so that asyncio does not log it.
+        task.exception()
         raise cancelled
     return task.result()
 
@@ -119,5 +120,5 @@ async def _pause(duration_s: float | None, wake: asyncio.Event | None) -> None:
 
 
 def _log_failure(task: str, error: BaseException) -> None:
-    # The record format of `log.log_event`, which is in a higher layer.
+    # This imitates `log.log_event`, which cannot be imported because it is in a higher layer.
     _log.error("internal_error", exc_info=error, extra={"event_fields": {"task": task}})

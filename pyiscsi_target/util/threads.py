@@ -49,7 +49,7 @@ async def run_in_thread(call: Callable[[], R], discard: Callable[[R], object] = 
             return
         try:
             outcome.set_result(result)
-        except InvalidStateError:  # cancelled
+        except InvalidStateError:  # the caller was cancelled
             discard(result)
 
     thread = Thread(target=copy_context().run, args=(run,), daemon=True)
@@ -57,10 +57,11 @@ async def run_in_thread(call: Callable[[], R], discard: Callable[[R], object] = 
     try:
         result = await asyncio.wrap_future(outcome)
     except asyncio.CancelledError:
-        if not outcome.cancel() and outcome.exception() is None:  # it ended at the same time
+        # The call finished just as the caller was cancelled, so nobody will use its result.
+        if not outcome.cancel() and outcome.exception() is None:
             discard(outcome.result())
         raise
     finally:
         if not outcome.cancelled():
-            thread.join()  # it has nothing left to do
+            thread.join()  # the thread is about to exit, so this does not block
     return result

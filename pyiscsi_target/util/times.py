@@ -10,10 +10,12 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-# What `datetime` can represent in every time zone, and what every C library knows the zone of.
+# The range that `datetime` can represent in every time zone, and the range in which every C library
+# can look up the local zone.
 _REPRESENTABLE = datetime(1, 1, 3, tzinfo=UTC), datetime(9999, 12, 29, tzinfo=UTC)
 _WITH_ZONE = datetime(1970, 1, 3, tzinfo=UTC), datetime(3000, 1, 1, tzinfo=UTC)
-_NEEDS_NO_FILE = re.compile(r"(UTC|GMT)?$|([A-Za-z]{3,}|<[^>]+>)[+-]?\d")  # or a POSIX rule
+# The values of TZ that need no zone file: empty, UTC, GMT, or a POSIX rule such as CET-1.
+_NEEDS_NO_FILE = re.compile(r"(UTC|GMT)?$|([A-Za-z]{3,}|<[^>]+>)[+-]?\d")
 
 
 def utc_datetime(time_s: float) -> datetime:

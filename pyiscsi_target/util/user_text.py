@@ -20,7 +20,7 @@ _MARKS = {
 
 
 class TextFileError(ValueError):
-    """A file is too large or is not text. The message continues a sentence after the file name."""
+    """A file is too large or is not text. The message is worded to follow the file's name."""
 
 
 def decode_text(content: bytes, *, errors: str = "strict") -> str:
