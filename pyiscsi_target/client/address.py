@@ -40,7 +40,7 @@ class Portal:
             raise ValueError(f"the port in {text!r} must be between 1 and {_PORT_MAXIMUM}")
         host = match["v6"] or match["host"]
         try:
-            host.encode("idna")  # as the resolver does
+            host.encode("idna")  # the resolver encodes host names this way
         except UnicodeError:
             raise ValueError(f"{host!r} is not a valid host name or address") from None
         return cls(host, port)

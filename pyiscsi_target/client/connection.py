@@ -53,7 +53,7 @@ _ANNOUNCED = {
 on_connected: ContextVar[Callable[[str, int], None] | None] = ContextVar(
     "on_connected", default=None
 )
-"""Receives the local address and port of each new connection, before it logs in."""
+"""A callback that gets the local address and port of each new connection, before its login."""
 
 
 class Connection(asyncio.BufferedProtocol):
@@ -151,7 +151,7 @@ class Connection(asyncio.BufferedProtocol):
             self._transport.abort()
 
     def _loss(self) -> ConnectionLost:
-        """Return a new copy of the error for each future, because each adds its own traceback."""
+        """Return a copy of the connection's error, so that each future has its own traceback."""
         assert self._error is not None
         return type(self._error)(self.portal, self._error.reason)
 
@@ -180,7 +180,7 @@ class Connection(asyncio.BufferedProtocol):
         self.gone.set()
 
     def pause_writing(self) -> None:
-        """Keep requests in the engine, without copying their data, until the target reads."""
+        """Stop sending until the target reads. Requests wait in the engine, which avoids copies."""
         self._may_write = False
 
     def resume_writing(self) -> None:

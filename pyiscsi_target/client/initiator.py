@@ -10,7 +10,7 @@ from ..scsi import transport_ids
 
 DEFAULT_NAME = "iqn.2026-11.org.pyiscsi-target:client"
 ISID_LENGTH = 6  # bytes (RFC 7143 section 11.12.5)
-VALIDATOR_ISID = b"\x80VAL"  # how the ISIDs of the cluster validator begin
+VALIDATOR_ISID = b"\x80VAL"  # the prefix of the cluster validator's ISIDs
 _RANDOM_ISID = 0x80  # T=10b: the rest is random
 
 

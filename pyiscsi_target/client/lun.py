@@ -8,7 +8,7 @@ _PERIPHERAL, _FLAT = 0b00, 0b01
 
 
 def encode_lun(lun: int) -> int:
-    """Return the eight bytes as an integer. Accepts every result of `decode_lun`.
+    """Return the 8-byte LUN field as an integer. Accepts every result of `decode_lun`.
 
     Raises ValueError.
     """
@@ -20,7 +20,7 @@ def encode_lun(lun: int) -> int:
 
 
 def decode_lun(raw: int) -> int:
-    """Return the number of a single level LUN, or any other LUN unchanged."""
+    """Return the number in a single level LUN field. Any other field is returned unchanged."""
     method, value = raw >> 62, raw >> 48 & FLAT_MAXIMUM
     if raw & _OTHER_LEVELS:
         return raw

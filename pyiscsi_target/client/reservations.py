@@ -148,7 +148,7 @@ class Reservations:
         return generation, _registrations(body)
 
     async def _read(self, action: int, name: str) -> tuple[int, bytes]:
-        """Return PRGENERATION and the data after the header."""
+        """Send PERSISTENT RESERVE IN, and return PRGENERATION and the data after the header."""
         data = await self.session.good_whole(
             f"PERSISTENT RESERVE IN, {name}",
             self.lun,

@@ -28,7 +28,7 @@ class Result:
 
     @classmethod
     def of(cls, event: CommandFinished) -> Self:
-        """Convert the engine's event."""
+        """Build a result from the initiator engine's `CommandFinished` event."""
         return cls(
             event.status,
             bytes(event.data),

@@ -32,7 +32,7 @@ CLOSE_TIMEOUT_S = 5.0
 MESSAGES_KEPT = 64
 ATTENTIONS_MAXIMUM = 64  # a unit that reports more in a row will never become ready
 _ALLOCATION_LENGTH = 4096  # bytes, enough for most responses
-_ALLOCATION_LENGTH_MAXIMUM = 0xFFFF  # of INQUIRY
+_ALLOCATION_LENGTH_MAXIMUM = 0xFFFF  # the largest allocation length of INQUIRY
 _INQUIRY_LENGTH = 255  # bytes, the maximum that old targets accept
 
 # Responses that mean that the task no longer exists (RFC 7143 section 11.6.1)
@@ -181,7 +181,7 @@ class Session:
         if self.on_message is not None:
             self.on_message(message)
 
-    # Any command
+    # Sending any command
 
     def submit(
         self,
