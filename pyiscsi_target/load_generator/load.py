@@ -35,7 +35,8 @@ from .stream import CommandStream
 from .workloads import DiskInfo, Load, Measured
 
 _MIB = 1 << 20
-_FLUSH_BYTES = 32 * _MIB  # little enough that a slow drive flushes it before the timeout
+# `fill` flushes after this much, which even a slow drive can do before the timeout.
+_FLUSH_BYTES = 32 * _MIB
 
 _Event = TypeVar("_Event")
 
@@ -67,7 +68,7 @@ def fill(disk: DiskInfo, timeout_s: float, on_progress: Callable[[int], None]) -
 
 
 def _use_kernel_timeout(connection: socket.socket, timeout_s: float) -> None:
-    """Replace Python's timeout if possible, which costs a `poll` before each send and receive."""
+    """Use the kernel's socket timeout if possible, because Python's costs a `poll` per call."""
     if sys.platform == "linux":
         timeval = struct.pack("ll", *divmod(round(timeout_s * 1e6), 1_000_000))
         with suppress(OSError):  # some 32-bit systems have a larger `timeval`
@@ -140,7 +141,8 @@ class _Connection:
                 stream.submit(now_ns)
             elif not stream.sent_ns:
                 break
-            # Nothing is in flight while the command window is closed.
+            # Time out from the oldest command in flight. While the command window is closed there
+            # may be none, so the earlier start time is kept.
             waiting_since_ns = next(iter(stream.sent_ns.values()), waiting_since_ns)
             length = self._exchange(now_ns - waiting_since_ns)
             stream.received_ns = clock()
@@ -188,7 +190,7 @@ class _Connection:
     def _events(
         self, length: int, fast_path: FastPath | None = None
     ) -> list[events.InitiatorEvent]:
-        """Return the events of the received bytes, and raise those that are errors."""
+        """Parse `length` received bytes into events. Raises ClientError for a failure event."""
         received = self._engine.receive(length, fast_path)
         for event in received:
             if isinstance(event, events.TargetFailed):

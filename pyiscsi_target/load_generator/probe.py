@@ -20,7 +20,7 @@ _SAMPLES = 64  # blocks sampled across the disk
 _SERIAL_PAGE = 0x80
 _DISK_TYPE = 0x00  # peripheral qualifier 0, device type 0 (SPC-5)
 _DISKS_MAXIMUM = 32
-_WRITE_PROTECT = 0x80  # in the same byte as DPOFUA
+_WRITE_PROTECT = 0x80  # the WP bit of the mode parameter header
 
 _RESERVED = "the disk is reserved by another host; release it there, or use a scratch disk"
 _READ_ONLY = "the disk is read-only; omit --allow-writes, or use a writable disk"
@@ -36,7 +36,8 @@ class ProbeResult:
     """A disk that can be benchmarked."""
 
     info: DiskInfo
-    is_mostly_empty: bool  # whether most samples are zeroes, which a target need not store
+    # Whether most sampled blocks are zeroes, which a target need not store.
+    is_mostly_empty: bool
     supports_fua: bool
     uses_digests: bool
 
@@ -153,7 +154,8 @@ async def _require_unused(
     try:
         if (await reservations.read_keys())[1]:
             reasons.append("has registered hosts")
-            if await reservations.read_reservation():  # no type lets an unregistered host write
+            # No reservation type lets an unregistered host, such as this one, write.
+            if await reservations.read_reservation():
                 raise NotMeasured(f"{url}: {_RESERVED}")
     except CommandFailed as error:
         if not is_illegal_request(error.result):  # persistent reservations are optional
@@ -179,5 +181,5 @@ async def _serial(session: Session, lun: int) -> str:
 
 
 def serial_in(page: bytes) -> str:
-    """Return the serial number in VPD page 80h. The Linux target (LIO) appends a NUL byte."""
+    """Return the serial number in VPD page 80h, without the NUL byte that Linux's LIO appends."""
     return one_line(page[4 : 4 + page[3]].decode("ascii", "replace").strip("\0 "))

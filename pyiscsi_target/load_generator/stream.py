@@ -27,7 +27,7 @@ _COMMAND = Struct(">16sIIII2sQ6s")
 _COMMAND_START = Struct(">BB2xIQ")  # opcode, flags, length of the immediate data, LUN
 # The fields that SCSI Response and Data-In share (sections 11.4 and 11.7), and the Buffer Offset.
 _RESPONSE = Struct(">BBBB12xI4xIII4xI")
-_TAG_MASK = (1 << 30) - 1  # which excludes the reserved tag
+_TAG_MASK = (1 << 30) - 1  # task tags wrap around before they reach the reserved tag
 _DATA_IN = int(Opcode.DATA_IN)
 _SCSI_RESPONSE = int(Opcode.SCSI_RESPONSE)
 _HAS_STATUS = int(DataInFlag.STATUS)
@@ -48,9 +48,11 @@ class CommandStream:
         on_failure: Callable[[str, Result], None],
     ) -> None:
         self.latencies = Latencies()
-        self.sent_ns: dict[int, int] = {}  # of the commands in flight by task tag, oldest first
-        self.received_ns = 0  # when the latest bytes arrived, which the owner sets
-        self._partly_read: dict[int, int] = {}  # the bytes so far, by task tag
+        # When each command in flight was sent, by task tag, oldest first.
+        self.sent_ns: dict[int, int] = {}
+        self.received_ns = 0  # when the latest bytes arrived; set by the caller
+        # The bytes received so far for each unfinished READ, by task tag.
+        self._partly_read: dict[int, int] = {}
         self._sent_count = 0
         self._writer = engine.writer
         self._load = load
@@ -105,7 +107,10 @@ class CommandStream:
                 writer.send_data(itt, self._data, self._inline, self._unsolicited_end)
 
     def take(self, memory: memoryview, position: int, data: memoryview) -> bool:
-        """Handle a PDU if it is about one of these commands. Raises BadAnswer, ProtocolError."""
+        """Handle a PDU if it belongs to one of this stream's commands, and return whether it did.
+
+        Raises BadAnswer and ProtocolError.
+        """
         header = _RESPONSE.unpack_from(memory, position)
         opcode, flags, response, status, itt, stat_sn, exp_cmd_sn, max_cmd_sn, offset = header
         if itt not in self.sent_ns:

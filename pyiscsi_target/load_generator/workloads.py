@@ -5,11 +5,11 @@ from dataclasses import dataclass, field
 
 from ..client import Initiator, Portal
 
-# The share of the time for which a client computes if it is the bottleneck. At queue depth 1, it
-# also waits for each response, however fast the target is.
+# The client counts as the bottleneck if it uses the CPU for this share of the time. The share is
+# lower at queue depth 1, where it also waits for each response, however fast the target is.
 _CPU_BOUND = 0.8
 _CPU_BOUND_AT_DEPTH_1 = 0.6
-_BUCKETS_PER_FACTOR = 70  # per factor of 2, which makes a bucket 1% wide
+_BUCKETS_PER_FACTOR = 70  # histogram buckets per doubling, which makes a bucket 1% wide
 _BUCKETS = 64 * _BUCKETS_PER_FACTOR  # for any 64-bit number of nanoseconds
 
 
@@ -22,7 +22,7 @@ class Load:
     writes: bool = False
     fua: bool = False
     sequential: bool = False
-    label: str = ""  # replaces the pattern in the title
+    label: str = ""  # if set, the title shows this instead of the access pattern
 
     @property
     def title(self) -> str:
@@ -102,7 +102,7 @@ class Measured:
     """The results of a workload, accumulated over one or more runs."""
 
     elapsed_s: float = 0.0
-    cpu_s: float = 0.0  # of the client
+    cpu_s: float = 0.0  # the client's CPU time
     latencies: Latencies = field(default_factory=Latencies)
 
     @property
