@@ -70,12 +70,12 @@ class Cluster:
         # Reasons why the remaining checks cannot run; empty if they can
         self.login_error = ""
         self.read_error = ""
-        self.refused = ""  # every login was denied; includes advice
-        self.in_use = ""  # the disk must not be reserved
+        self.refused = ""  # the reason and advice if every login was denied
+        self.in_use = ""  # why the validator must not reserve the disk
 
     @property
     def disk(self) -> Disk:
-        """The disk under test, once the gate `disk` has found it."""
+        """The disk under test. It is available once `gates.disk` has run."""
         assert self.found_disk is not None
         return self.found_disk
 
@@ -104,7 +104,10 @@ class Cluster:
         return self._make_nexus(node, portal, _PROBE_PATH, f"{node} at {portal}")
 
     async def connected_probe(self, portal: Portal) -> Nexus:
-        """Log in a `probe` of node 1. Raises Skipped, because `second-session` judges the login."""
+        """Log in a temporary nexus of node 1 at `portal`, and return it.
+
+        A failed login raises Skipped, because the check `second-session` reports that failure.
+        """
         probe = self.probe(self.nodes[0], portal)
         try:
             await probe.connect()

@@ -165,13 +165,16 @@ async def unprotected(cluster: Cluster) -> None:
     try:
         protected = await is_write_protected(cluster.first)
     except Failed:
-        return  # reported by the mode page checks
+        return  # the mode page checks report this failure
     if protected:
         raise Skipped("the disk is write-protected (WP=1)", prevented=True)
 
 
 async def writes(cluster: Cluster) -> None:
-    """Skip unless the user allows writes. Must follow `free_disk`, which saves the blocks."""
+    """Skip the check unless the user allows writes and the disk is writable.
+
+    This gate must follow `free_disk`, which saves the scratch blocks.
+    """
     await unprotected(cluster)
     if not cluster.options.allow_writes:
         raise Skipped("this check writes to the disk; run again with --allow-writes")

@@ -14,7 +14,7 @@ ALLOW_NODES = (
 _SEE_LOG = "check the target's log and try again"
 _CHECK_MUTUAL = "check the target's log, and its name and secret for mutual CHAP"
 _RAISE_LIMIT = "raise the session limit of the target, or close unused sessions"
-# By status (RFC 7143 section 11.13.5)
+# The advice for each login status (RFC 7143 section 11.13.5)
 _ADVICE: dict[int, str] = {
     LoginStatus.INITIATOR_ERROR: "check the initiator name, and see the target's log for the cause",
     LoginStatus.TARGET_REMOVED: "the target was removed; check its name",
@@ -28,7 +28,7 @@ _ADVICE: dict[int, str] = {
 
 
 def login_advice(error: ClientError, credentials: Credentials | None) -> str:
-    """Return what to do about a failed login that has offered these CHAP credentials."""
+    """Return advice for a failed login. `credentials` are the CHAP credentials that it used."""
     if isinstance(error, ProtocolViolated):
         is_mutual = credentials is not None and credentials.mutual_secret is not None
         return _CHECK_MUTUAL if is_mutual else _SEE_LOG

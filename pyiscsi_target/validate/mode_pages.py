@@ -32,15 +32,15 @@ async def read_mode_page(nexus: Nexus, page: int) -> bytes:
 
 
 async def is_write_protected(nexus: Nexus) -> bool:
-    """Read WP. Raises Failed."""
+    """Return whether the disk is write-protected (the WP bit). Raises Failed."""
     return bool((await read_mode_data(nexus, CACHING))[2] & _WRITE_PROTECT)
 
 
 async def supports_fua(nexus: Nexus) -> bool:
-    """Read DPOFUA. Raises Failed."""
+    """Return whether the disk supports FUA (the DPOFUA bit). Raises Failed."""
     return bool((await read_mode_data(nexus, CACHING))[2] & DPOFUA)
 
 
 async def has_write_cache(nexus: Nexus) -> bool:
-    """Read WCE. Raises Failed."""
+    """Return whether the disk's write cache is enabled (the WCE bit). Raises Failed."""
     return bool((await read_mode_page(nexus, CACHING))[2] & _WCE)

@@ -37,7 +37,7 @@ class LargePacketsLost(ClientError):
 
 
 def large_read(block_size: int, block_count: int) -> Request:
-    """Return a read of the start of a disk whose response needs several full-size packets."""
+    """Return a READ from LBA 0 that is large enough to need several full-size packets."""
     return requests.read(0, min(_LARGE_READ_BYTES // block_size, block_count), block_size)
 
 
@@ -47,7 +47,8 @@ async def try_large_read(session: Session, lun: int, block_size: int, block_coun
     Raises LargePacketsLost, and the errors of `Session.execute`.
     """
     connection = session._connected
-    ping = _full_size_ping(connection)  # the target may close the connection later
+    # Build the ping command now, because the target may close the connection later.
+    ping = _full_size_ping(connection)
     request = large_read(block_size, block_count)
     try:
         return await session.execute(lun, request.cdb, read_length=request.read_length)
@@ -80,7 +81,7 @@ async def _small_read_works(session: Session, lun: int, block_size: int) -> bool
 
 
 def _full_size_ping(connection: Connection) -> str:
-    """Return the command that sends the target a packet as large as those of this connection."""
+    """Return the ping command that tests the path with this connection's full packet size."""
     tcp_socket = connection.tcp_socket
     address = connection.portal.host
     packet_length = _JUMBO_LENGTH
@@ -89,5 +90,5 @@ def _full_size_ping(connection: Connection) -> str:
         segment_length = tcp_socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
         packet_length = segment_length + HEADERS_LENGTH[tcp_socket.family]
     if (state := tcp_state(tcp_socket)) is not None:
-        packet_length = state.packet_length  # which also counts TCP's options
+        packet_length = state.packet_length  # unlike the estimate above, this includes TCP options
     return ping_command(address, packet_length)

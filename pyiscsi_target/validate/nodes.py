@@ -80,7 +80,7 @@ class Nexus:
         self.timeout_s = timeout_s
         self.lun = 0
         self.has_logged_in = False
-        self.login_failure: ClientError | None = None  # the most recent one
+        self.login_failure: ClientError | None = None  # the error of the most recent failed login
         self._received: list[Attention] = []
         self._session: RetryingSession | None = None
 
@@ -176,7 +176,7 @@ class Nexus:
 
 @dataclass(slots=True)
 class Node:
-    """A simulated node. It uses its first nexus, unless a check needs a second path."""
+    """A simulated cluster node. It uses its first nexus, unless a check needs a second path."""
 
     number: int
     initiator_name: str
@@ -185,7 +185,7 @@ class Node:
 
     @property
     def nexus(self) -> Nexus:
-        """The first nexus."""
+        """The node's first nexus."""
         return self.nexuses[0]
 
     def __str__(self) -> str:

@@ -29,7 +29,7 @@ class Conclusion(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """A check and its outcome. For `prevented`, see `Skipped`."""
+    """A check and its outcome. `prevented` means that a skipped check should have run."""
 
     check: Check
     verdict: Verdict
@@ -101,9 +101,9 @@ class Report:
     interrupted: bool = False
     refused: str = ""
     caveats: tuple[str, ...] = ()
-    """What the server's config shows, and the simulated nodes could not test."""
+    """Warnings from the server's config about things that the simulated nodes could not test."""
     config_changed: bool = False
-    """Whether the nodes lost their temporary access, so that failed checks prove nothing."""
+    """Whether a config change ended the nodes' temporary access, so that failures prove nothing."""
 
     @property
     def counts(self) -> Mapping[Verdict, int]:
@@ -146,7 +146,10 @@ class Report:
         return f"{self._summary()}; {scope}, but writes were not"
 
     def _has_tested_writes(self) -> bool:
-        """Even if writes are allowed, their checks skip a disk that is in use or read-only."""
+        """Return whether any check that writes has run.
+
+        Even if writes are allowed, those checks skip a disk that is in use or read-only.
+        """
         ran = (result.check for result in self.results if result.verdict is not Verdict.SKIP)
         return self.writes_allowed and any(writes in check.gates for check in ran)
 

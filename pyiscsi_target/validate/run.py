@@ -29,7 +29,7 @@ from .vpd import SERIAL_NUMBER, read_page
 from .wording import describe_keys, field_text, printable
 
 _SEEN_MAXIMUM = 2000  # characters
-# For an error before a check has begun, to which the check's own advice does not apply
+# The advice for an error in a gate, to which the check's own advice does not apply.
 _GATE_FIX = "check the target's log, its disk and the network"
 
 _log = logging.getLogger(__name__)
@@ -151,13 +151,16 @@ async def _result_of(check: Check, cluster: Cluster) -> CheckResult:
     except Skipped as skipped:
         return CheckResult(check, Verdict.SKIP, skipped.reason, prevented=skipped.prevented)
     except Failed as failure:
-        if check is not clean_up:  # the cleanup has already tried, and has a timeout
+        # The clean-up check has already tried to restore the scratch blocks, and has its own
+        # timeout.
+        if check is not clean_up:
             await _try_to_restore_scratch(cluster)
         return _failed(check, failure, fix)
     except (ClientError, TimeoutError) as error:
         cluster.drop_all()
         for nexus in cluster.nexuses():
-            if nexus.login_failure is error:  # the check's own advice is about something else
+            # A login has failed, so give login advice instead of the check's own.
+            if nexus.login_failure is error:
                 fix = cluster.login_advice(nexus.login_failure)
         seen = str(error) or f"timed out after {format_number(cluster.options.check_timeout_s)} s"
         return _failed(check, Failed(seen, "a response to every command"), fix)
@@ -185,7 +188,8 @@ def _failed(check: Check, failure: Failed, default_fix: str) -> CheckResult:
 async def _restore_scratch(cluster: Cluster) -> None:
     """Restore the scratch blocks after each check that changed them, not only at the end."""
     if cluster.scratch_changed:
-        await free_disk(cluster)  # a reservation may block writes even from node 1
+        # Remove any reservation first, because it may block writes even from node 1.
+        await free_disk(cluster)
         await cluster.restore_scratch()
 
 

@@ -27,7 +27,8 @@ WORLD_WIDE: Mapping[int, tuple[str, int]] = {
     DESIGNATOR_NAA: ("NAA", CODE_SET_BINARY),
     DESIGNATOR_SCSI_NAME_STRING: ("SCSI name", CODE_SET_UTF8),
 }
-_NAA_LENGTHS = {0x2: 8, 0x3: 8, 0x5: 8, 0x6: 16}  # by the first four bits (SPC-5 clause 7.7.6.6)
+# An NAA designator's length in bytes, by its first four bits (SPC-5 clause 7.7.6.6).
+_NAA_LENGTHS = {0x2: 8, 0x3: 8, 0x5: 8, 0x6: 16}
 _EUI64_LENGTHS = (8, 12, 16)  # SPC-5 clause 7.7.6.5
 
 
@@ -78,7 +79,7 @@ async def read_page(nexus: Nexus, page: int, *, lun: int | None = None) -> bytes
 
 
 async def page_if_listed(nexus: Nexus, page: int) -> bytes | None:
-    """Read a page if page 00h lists it. Raises Failed."""
+    """Read a VPD page, or return None if page 00h does not list it. Raises Failed."""
     listed = await read_page(nexus, SUPPORTED_PAGES)
     return await read_page(nexus, page) if page in listed else None
 

@@ -56,7 +56,10 @@ async def discovery(cluster: Cluster) -> str:
 
 
 async def _discover(cluster: Cluster, node: Node) -> list[DiscoveredTarget]:
-    """Run discovery with its own credentials, or else without CHAP and then with the node's."""
+    """Run discovery as `node`, using the discovery credentials if the user has given any.
+
+    Otherwise, try without CHAP first, and then with the node's credentials.
+    """
     portal, initiator = cluster.options.url.portal, node.nexus.initiator
     timeout_s = cluster.options.timeout_s
     if cluster.options.discovery_credentials is not None:
@@ -70,7 +73,7 @@ async def _discover(cluster: Cluster, node: Node) -> list[DiscoveredTarget]:
 
 
 def _discovery_failure(cluster: Cluster, error: ClientError) -> Failed:
-    """Return the outcome of a failed discovery. It only warns if the user had no way to pass."""
+    """Return the outcome of a failed discovery. An unknown CHAP secret is only a warning."""
     credentials = cluster.options.discovery_credentials
     if credentials is None and _has_status(error, LoginStatus.AUTHENTICATION_FAILURE):
         seen = f"not tested, because the CHAP secret for discovery is unknown ({error})"
@@ -175,7 +178,8 @@ async def portals(cluster: Cluster) -> str:
             fix = fix or _portal_advice(cluster, portal, error)
         await probe.log_out()
     working = [portal for portal in cluster.portals if portal not in dead]
-    # A limit on sessions denies every probe, even at the portal that node 1 is using.
+    # If no probe could log in, keep node 1's portal: a session limit denies every probe, even at
+    # the portal that node 1 is using.
     cluster.usable_portals = working or [cluster.first.portal]
     if dead:
         raise Failed("; ".join(dead.values()), "a login at every advertised portal", fix=fix)

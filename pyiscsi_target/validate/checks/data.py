@@ -252,7 +252,8 @@ async def abort_amid_reads(cluster: Cluster) -> str:
     """
     nexus, victim = cluster.members[:2]
     rounds = cluster.options.rounds
-    depth = cluster.read_depth  # the response to PREEMPT AND ABORT waits behind their data
+    # Limit the queued reads, because the response to PREEMPT AND ABORT waits behind their data.
+    depth = cluster.read_depth
     request = large_read(cluster.disk.block_size, cluster.disk.block_count)
     await pr.register(nexus)
     for _ in range(rounds):

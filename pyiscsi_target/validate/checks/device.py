@@ -40,10 +40,11 @@ _CHARACTERISTICS_LENGTH = 0x3C
 _SQL_SERVER_SECTOR_BYTES_MAX = 4096
 _BLOCK_SIZES = (512, 4096)
 _RATE_MINIMUM_MBIT_S = 50
-_RATE_ROUNDS = 3  # the first also measures TCP's slow start and the round trip
+# Measure several times, because the first round includes TCP's slow start and the round trip.
+_RATE_ROUNDS = 3
 _READING_S = 1.0  # how long a queue of large reads should take at most
 _READ_DEPTH_MINIMUM = 2
-# With these codes, NOT READY describes the path. The disk may be ready on another one.
+# With these codes, NOT READY describes the path. The disk may be ready on another path.
 _PORT_STATES = (
     Asc.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION.value,
     Asc.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE.value,
@@ -162,7 +163,7 @@ async def _readiness_problem(nexus: Nexus, lun: int) -> Result | None:
     except Failed:
         if not nexus.connected:
             raise
-        return None  # every retry has met another unit attention
+        return None  # the LUN reported a unit attention on every retry
     if result.good or result.status == Status.RESERVATION_CONFLICT:
         return None
     if result.sense is not None and result.sense.code in _PORT_STATES:

@@ -55,7 +55,7 @@ def print_report(report: Report, console: Console, *, verbose: bool = False) -> 
 
 
 def _print_summary(report: Report, console: Console) -> None:
-    """Print a line for each area and for each reason to skip, and then the problems in full."""
+    """Print a line per area and per reason for skipped checks, and then the problems in full."""
     heading = [f"target: {printable(report.target.name)} at {printable(report.target.portal)}"]
     if report.conclusion is not Conclusion.READY:
         heading = list(describe_target(report))
@@ -69,7 +69,8 @@ def _print_summary(report: Report, console: Console) -> None:
     reasons = Counter(result.seen for result in report.results if result.verdict is Verdict.SKIP)
     for reason, count in reasons.items():
         console.print(Text(f"{count} skipped: {printable(reason)}", _STYLES[Verdict.SKIP]))
-    for verdict in (Verdict.WARN, Verdict.FAIL):  # the end of the output stays on the screen
+    # Print failures last, because the end of the output stays on the screen.
+    for verdict in (Verdict.WARN, Verdict.FAIL):
         for result in report.results:
             if result.verdict is verdict:
                 _print_row(console, verdict, *_result_lines(result))
