@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Load the server when it is used, because `import pyiscsi_target` must be quick."""
+        """Import the server only on first use, because `import pyiscsi_target` must be quick."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         if name == "__version__":

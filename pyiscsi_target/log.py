@@ -29,8 +29,8 @@ T = TypeVar("T")
 
 # Rate limits, so that one peer or one full disk cannot flood the log and hide other events.
 WINDOW_S = 10.0
-LINES_MAX = 100  # per event and peer or disk, within `WINDOW_S`
-LINES_MAX_IN_ALL = 1000  # per event, across all sources
+LINES_MAX = 100  # lines per event and per peer or disk, within `WINDOW_S`
+LINES_MAX_IN_ALL = 1000  # lines per event from all sources, within `WINDOW_S`
 _EVENTS_MAX = 1000
 WAITING_MAX = 10_000  # queued records; if the log is not being read, later ones are dropped
 
@@ -42,7 +42,8 @@ FORMER_NAMES = {
 }
 
 _log = logging.getLogger(__name__)
-_logged_bugs: set[tuple[str, int]] = set()  # the file and the line that raised each
+# The file and line that raised each internal error that has been logged.
+_logged_bugs: set[tuple[str, int]] = set()
 
 _BARE = re.compile(r"[^\s\"=\\]+")
 
@@ -52,13 +53,14 @@ _attribution: ContextVar[dict[str, Field] | None] = ContextVar("attribution", de
 
 @contextmanager
 def attributed(**fields: Field) -> Iterator[None]:
-    """Add fields to the events that the block causes, except those about a peer."""
+    """Add `fields` to the log events that the block causes, except events about a peer."""
     token = _attribution.set(fields)
     try:
         yield
     finally:
         _attribution.reset(token)
-        fields.clear()  # tasks and callbacks that outlive the block have inherited them
+        # Tasks and callbacks that outlive the block share this dict, so empty it for them too.
+        fields.clear()
 
 
 def log_event(
@@ -89,7 +91,7 @@ def log_bug_once(error: Exception) -> None:
 
 
 def never_raises(observe: Callable[P, T]) -> Callable[P, T | None]:
-    """Make a function that only monitors return None if it fails, so that its caller continues."""
+    """Decorate a monitoring function so that it logs an exception and returns None instead."""
 
     @wraps(observe)
     def guarded(*args: P.args, **kwargs: P.kwargs) -> T | None:
@@ -203,7 +205,7 @@ class _Window:
     def __init__(self, since_s: float) -> None:
         self.since_s = since_s
         self.by_source: Counter[str] = Counter()  # lines by peer or disk
-        self.messages: set[str] = set()  # each is logged once
+        self.messages: set[str] = set()  # the messages already logged, which are not repeated
         self.logged = 0
         self.left_out = 0
 
@@ -244,7 +246,7 @@ class RateLimitFilter(logging.Filter):
 
 
 def _repeatable(record: logging.LogRecord) -> str | None:
-    """Return the text by which to deduplicate errors and library messages, which tend to repeat."""
+    """Return the text by which to deduplicate an error or a library's message, or else None."""
     fields = getattr(record, "event_fields", None)
     if fields is None:
         return record.getMessage()

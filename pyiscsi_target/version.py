@@ -9,7 +9,8 @@ import re
 import subprocess
 from pathlib import Path
 
-NEXT = "0.2.0"  # for a checkout without tags; same as `fallback-version` in pyproject.toml
+# The next release, used in a checkout without tags. It equals `fallback-version` in pyproject.toml.
+NEXT = "0.2.0"
 GIT_TIMEOUT_S = 5
 
 _DESCRIBED = re.compile(r"v?(\d+)\.(\d+)\.(\d+)-(\d+)-(g\w+)")
