@@ -41,57 +41,58 @@ class Kind:
     """
 
 
+# fmt: off
 # Alerts of the same level are shown in this order. The comments name the log events that `begins`
 # and `ends` refer to, unless those have the kind's name.
 KINDS: dict[str, Kind] = {
     # This alert ends with the event disk_back.
-    "disk_not_ready": Kind(CRITICAL, begins=True, ends=True, spreads=True),
+    "disk_not_ready":    Kind(CRITICAL, begins=True, ends=True, spreads=True),
     # This alert ends with the event lost_reservations_cleared.
     "reservations_lost": Kind(CRITICAL, begins=True, ends=True),
-    "identity_lost": Kind(CRITICAL, spreads=True),
+    "identity_lost":     Kind(CRITICAL, spreads=True),
     # This alert ends with the event disk_answers.
-    "disk_hangs": Kind(CRITICAL, begins=True, ends=True, spreads=True),
-    "disk_errors": Kind(CRITICAL, begins=True, spreads=True),  # event: disk_error
-    "disk_file_lost": Kind(CRITICAL, begins=True),
-    "image_harmed": Kind(CRITICAL, begins=True),
-    "local_writer": Kind(CRITICAL, former_names=("used_here",)),
-    "two_writers": Kind(CRITICAL, begins=True),
+    "disk_hangs":        Kind(CRITICAL, begins=True, ends=True, spreads=True),
+    "disk_errors":       Kind(CRITICAL, begins=True, spreads=True),  # event: disk_error
+    "disk_file_lost":    Kind(CRITICAL, begins=True),
+    "image_harmed":      Kind(CRITICAL, begins=True),
+    "local_writer":      Kind(CRITICAL, former_names=("used_here",)),
+    "two_writers":       Kind(CRITICAL, begins=True),
     "identities_copied": Kind(CRITICAL, begins=True),
-    "writes_lost": Kind(CRITICAL),
+    "writes_lost":       Kind(CRITICAL),
     # This alert begins with the event waiting_for_ceph, and ends with ceph_answers.
-    "ceph_silent": Kind(CRITICAL, begins=True, ends=True),
+    "ceph_silent":       Kind(CRITICAL, begins=True, ends=True),
     "secret_unavailable": Kind(CRITICAL),
-    "portal_missing": Kind(WARNING, begins=True, ends=True),  # ends with the event listening
-    "port_contested": Kind(WARNING),
-    "gateways_differ": Kind(WARNING, begins=True),  # event: config_differs
-    "gateway_silent": Kind(WARNING, settles_s=TRANSIENT_S),
-    "gateway_cut_off": Kind(CRITICAL),
-    "disk_full": Kind(CRITICAL, spreads=True),
-    "disk_nearly_full": Kind(WARNING, settles_s=TRANSIENT_S, spreads=True, worsens_to="disk_full"),
-    "state_not_saved": Kind(CRITICAL, begins=True),  # its events are listed in `logged`
+    "portal_missing":    Kind(WARNING, begins=True, ends=True),  # ends with the event listening
+    "port_contested":    Kind(WARNING),
+    "gateways_differ":   Kind(WARNING, begins=True),  # event: config_differs
+    "gateway_silent":    Kind(WARNING, settles_s=TRANSIENT_S),
+    "gateway_cut_off":   Kind(CRITICAL),
+    "disk_full":         Kind(CRITICAL, spreads=True),
+    "disk_nearly_full":  Kind(WARNING, settles_s=TRANSIENT_S, spreads=True, worsens_to="disk_full"),
+    "state_not_saved":   Kind(CRITICAL, begins=True),  # its events are listed in `logged`
     "control_unavailable": Kind(WARNING, begins=True),  # event: no_control_socket
-    "no_volume": Kind(WARNING, is_advisory=True),
-    "disk_recreated": Kind(WARNING, is_advisory=True),
-    "redundancy_lost": Kind(WARNING, is_advisory=True),
+    "no_volume":         Kind(WARNING, is_advisory=True),
+    "disk_recreated":    Kind(WARNING, is_advisory=True),
+    "redundancy_lost":   Kind(WARNING, is_advisory=True),
     # Dismissing this alert logs the event request_done.
-    "unclean_stop": Kind(WARNING, begins=True, ends=True, is_advisory=True),
-    "backup_failed": Kind(WARNING),
+    "unclean_stop":      Kind(WARNING, begins=True, ends=True, is_advisory=True),
+    "backup_failed":     Kind(WARNING),
     "backup_destination_changed": Kind(WARNING),
-    "backup_denied": Kind(WARNING),
-    "backup_late": Kind(WARNING),
+    "backup_denied":     Kind(WARNING),
+    "backup_late":       Kind(WARNING),
     "snapshot_job_failed": Kind(WARNING),
     "time_zone_unknown": Kind(WARNING),
-    "restart_required": Kind(WARNING),
+    "restart_required":  Kind(WARNING),
     "notification_failed": Kind(WARNING, begins=True),  # event: not_told
-    "web_unavailable": Kind(WARNING, begins=True),  # events: no_web, web_ended, sign_in_error
+    "web_unavailable":   Kind(WARNING, begins=True),  # events: no_web, web_ended, sign_in_error
     "certificate_invalid": Kind(WARNING),
     "certificate_expiring": Kind(WARNING),
-    "name_shared": Kind(CRITICAL),
-    "host_unsteady": Kind(WARNING),
+    "name_shared":       Kind(CRITICAL),
+    "host_unsteady":     Kind(WARNING),
     "registration_left": Kind(CRITICAL, begins=True, spreads=True),
     # The holder may only be rebooting, so this alert is logged after a delay.
-    "holder_gone": Kind(CRITICAL, settles_s=TRANSIENT_S, spreads=True),
-    "holder_removed": Kind(CRITICAL, spreads=True),
+    "holder_gone":       Kind(CRITICAL, settles_s=TRANSIENT_S, spreads=True),
+    "holder_removed":    Kind(CRITICAL, spreads=True),
     "initiator_refused": Kind(WARNING, begins=True, ends=True),  # events: login_denied, login
 }
 # fmt: on
