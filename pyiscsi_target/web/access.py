@@ -2,8 +2,8 @@
 
 - The static files of the web UI contain no data, so they are public, and so is signing in.
 - Reading requires a sign-in or a token, except from the server itself.
-- Every change requires one. Changes to disks and the configuration require a sign-in or the admin
-  token.
+- Every change requires a sign-in or a token. Changes to disks and the configuration require a
+  sign-in or the admin token.
 
 A sign-in is a bearer token too, which the browser keeps in its local storage. A cookie would be
 sent to every other service on the same host, whatever its port.

@@ -51,7 +51,8 @@ class Tls:
     async def _reload(self) -> None:
         try:
             loaded = await run_in_thread(self._load)
-        except CertificateError as error:  # its files may be half replaced; keep the old context
+        except CertificateError as error:
+            # The certificate's files may be only partly replaced, so keep the old context.
             log_event(_log, logging.WARNING, "certificate_unusable", reason=error)
         else:
             if loaded.fingerprint != self._loaded.fingerprint:

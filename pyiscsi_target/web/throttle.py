@@ -64,7 +64,7 @@ class Source:
 
 
 class Throttle:
-    """The recent sources of attempts."""
+    """Delays sign-in attempts, according to the recent failures of their source."""
 
     def __init__(self) -> None:
         self._sources: dict[str, Source] = {}  # the most recent last
