@@ -1,9 +1,9 @@
 """Finds the files of a container that are not where the operator believes them to be.
 
 - A mount of a single file keeps showing the old file after an editor has replaced it on the host.
-- A file that is on no volume is deleted with the container. The image's modes prevent that for its
-  own user, but not for root or in a derived image. It is never an error, because a container may be
-  meant to be thrown away.
+- A file that is on no volume is deleted with the container. The permissions in our container image
+  keep its default user from creating such files, but not root or the user of a derived image. Such
+  a file is never an error, because a container may be meant to be thrown away.
 """
 
 import os

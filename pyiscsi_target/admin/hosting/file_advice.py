@@ -20,11 +20,12 @@ from ...storage.vhdx.metadata import read_header_and_metadata
 Folder = tuple[str, Path]  # a key in [server], and a directory that it lists
 
 _LIST_SYNTAX = frozenset(",;[")
-_VHDX_OVERHEAD_BYTES = 4 << 20  # at least: the headers, the log, the metadata and the table
+# The minimum size of a VHDX's headers, log, metadata and block table.
+_VHDX_OVERHEAD_BYTES = 4 << 20
 
 
 def host_warnings(config: Config, base_dir: Path) -> Iterator[Message]:
-    """Yield all warnings of this module. Blocking."""
+    """Yield the warnings about the config's directories and space limits. Blocking."""
     yield from folder_warnings(server_folders(config), base_dir)
     yield from space_limit_warnings(config, base_dir)
 

@@ -179,7 +179,7 @@ def try_portals(server: ServerConfig, own: Sequence[Endpoint]) -> tuple[list[Mes
 
 
 def web_problems(server: ServerConfig, own: Sequence[Endpoint]) -> Iterator[Message]:
-    """Bind the addresses of the web UI and the metrics. See `try_portals`."""
+    """Try to bind the web UI's and the metrics' addresses. For `own`, see `try_portals`."""
     taken = dict.fromkeys(server.portals, "portals")
     for key, endpoint in web_listeners(server).items():
         rival = next((name for other, name in taken.items() if overlaps(endpoint, other)), None)
@@ -292,7 +292,7 @@ def _require_usable(disk: ServedDisk, served: Mapping[str, Json]) -> int | None:
 
 
 def why_disk_unusable(config: Config, name: str, base_dir: Path) -> str | None:
-    """Return why a disk could not be opened once it is free, or None. Blocking."""
+    """Return why a disk could not be opened, ignoring a lock on it, or None. Blocking."""
     disk = config.disks[name]
     try:
         with state_to_read(config) as state:

@@ -22,11 +22,11 @@ from ....windows.sddl import Access
 from .debian import Step
 
 _File = tuple[int, Path, bool]
-"""A descriptor, its path, and whether the file may be handed over."""
+"""A descriptor, its path, and whether the service may become the file's owner."""
 
 
 def plan(destination: Path, account: Account) -> list[Step]:
-    """Return a step for each entry that `perform` will hand over."""
+    """Return a step for each of root's backups in `destination` that `account` should own."""
     names = []
     with suppress(OSError), opened(destination, account) as directory:  # it may not exist yet
         if has_owners(destination):
@@ -45,7 +45,7 @@ def plan(destination: Path, account: Account) -> list[Step]:
 
 
 def perform(step: Step, account: Account, undo: ExitStack) -> None:
-    """Hand over what `plan` has returned. Closing `undo` reverts this. Raises OSError."""
+    """Make `account` the owner of a step's files. Closing `undo` reverts this. Raises OSError."""
     for descriptor, path, may_give in _files_of(step.path, account):
         if may_give:
             undo.callback(_take_back, path, os.fstat(descriptor), account)

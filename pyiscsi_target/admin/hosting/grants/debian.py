@@ -1,14 +1,16 @@
 """Gives the Debian package's service access to the paths in the arguments of a root command.
 
-The service is asked first, and nothing changes if it has the access. Otherwise:
+Access is first tested as the service's user, and nothing changes if the test passes. Otherwise:
 
-- A file that it only reads gets an ACL entry. Without ACLs, a file of root gets its group.
-- An image that it writes to becomes its own, with the snapshots, their labels and the journal,
-  because only the owner can make a file a read-only snapshot, or delete it from a sticky directory.
-  The previous owner keeps access through an ACL entry.
-- A new directory becomes its own. So does an empty one of root, unless it is top-level like /srv.
-- Any other directory of root gets its group and the sticky bit, so that it can add files, but
-  cannot rename or delete what is already there.
+- A file that the service only reads gets an ACL entry. Without ACLs, a file that root owns gets the
+  service's group.
+- The service becomes the owner of an image that it writes to, and of the snapshots, their labels
+  and the journal, because only the owner can make a file a read-only snapshot, or delete it from a
+  sticky directory. The previous owner keeps access through an ACL entry.
+- The service becomes the owner of a new directory, or of an empty one that root owns, unless that
+  is top-level like /srv.
+- Any other directory that root owns gets the service's group and the sticky bit, so that the
+  service can add files, but cannot rename or delete what is already there.
 
 Anything else would take access from a user or expose other files, so the error has a command for
 the administrator (`linux/access_remedies.py`). Block devices are left to a udev rule
@@ -83,7 +85,7 @@ class _Impossible(Exception):
 
 
 def lacking(named: Mapping[Path, Access], needs: Mapping[Path, Access]) -> Iterator[Step]:
-    """Yield the missing access that is both `named` and needed. Raises ExpectedError."""
+    """Yield the grants for missing access that is `named` and needed. Raises ExpectedError."""
     paths = {name: resolved(name) for name in named}
     names = sorted(named, key=lambda name: paths[name])  # a directory precedes its files
     granted: set[Path] = set()
@@ -392,7 +394,7 @@ def _account() -> Account:
 
 
 def perform(step: Step, undo: ExitStack) -> None:
-    """Grant what `lacking` has yielded. Closing `undo` reverts this.
+    """Perform a grant that `lacking` has planned. Closing `undo` reverts this.
 
     Raises ExpectedError or OSError.
     """

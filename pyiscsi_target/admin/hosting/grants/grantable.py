@@ -61,7 +61,7 @@ def is_root(path: Path) -> bool:
 
 
 def is_local(path: Path) -> bool:
-    """Return False for a share, a device and a drive that is not connected."""
+    """Return whether a path is on a connected local drive, rather than a share or a device."""
     return not is_on_share(path) and not is_device(path) and os.path.isdir(path.anchor)
 
 

@@ -191,7 +191,7 @@ def for_install(service: str, config: Config, file: Path) -> list[Grant]:
 def for_upgrade(
     service: str, config: Config, file: Path, warn: Callable[[str], None]
 ) -> list[Grant]:
-    """Return only the repairs inside directories that the service was granted before. Blocking."""
+    """Return the missing grants inside directories that the service already has. Blocking."""
     repairs = []
     for grant in _lacking(service, config, _needs(config, file)):
         if _allows(grant.path, grant.access, [service_sid(service)]):
@@ -364,7 +364,7 @@ def _lacking(
 
 
 def _permitted(grants: Sequence[Grant], named: Collection[Path]) -> list[Grant]:
-    """Return the safe grants. Raises ExpectedError if the service needs one of the others."""
+    """Return the grants that are safe. Raises ExpectedError if an unsafe one is needed."""
     permitted = []
     for grant in grants:
         if (what := why_unfit(grant.path, grant.access, is_named=grant.path in named)) is None:
@@ -427,7 +427,7 @@ def _excluding(sid: str, access: Access, directory: Path, *, depth: int) -> Iter
 
 
 def warnings_about(config: Config, file: Path) -> Iterator[str]:
-    """Yield what cannot be granted, and who else can change the config. Blocking."""
+    """Warn of directories that cannot be granted, and of who can change the config. Blocking."""
     if sys.platform != "win32":
         return
     yield from _out_of_reach(requirements.writable_directories(config, file.parent))

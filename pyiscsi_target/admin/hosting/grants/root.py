@@ -33,13 +33,13 @@ def applies_to(file: Path) -> bool:
 
 
 def lacking(named: _Needs, needs: _Needs) -> list[Step]:
-    """See `debian.lacking`."""
+    """Ask the root parent to plan the missing grants. See `debian.lacking`."""
     steps = ask_root("plan_grants", _as_json(named), _as_json(needs))
     return [Step(Path(path), Access(access), note) for path, access, note in steps]
 
 
 def perform(step: Step, undo: ExitStack) -> None:
-    """See `debian.perform`."""
+    """Ask the root parent to perform a planned grant. See `debian.perform`."""
     undo.callback(ask_root, "revert_grant", str(step.path))
     ask_root("grant", str(step.path), step.access)
 

@@ -26,7 +26,7 @@ PASSWORD_MIN = 10  # characters
 PASSWORD_MAX = 256
 SETUP_LINK_S = 3600
 SIGN_IN_S = 14 * 86400
-SIGN_INS_MAX = 100  # the oldest one ends first
+SIGN_INS_MAX = 100  # beyond this, the oldest sign-in ends
 SIGN_IN_PREFIX = "sign-in."  # other tokens contain no dot
 
 # One of OWASP's equivalent scrypt settings, chosen for its low memory use of 32 MiB.
