@@ -277,7 +277,8 @@ def _how_to_enter(copy: Path, old: ChapConfig, target: str, config: Path) -> str
     """Return instructions for restoring the target's `old` secret from its `copy`."""
     command = SetChapSecret(target=target, secret=SecretStr("")).command_line(config)
     if sys.platform == "win32":
-        if not old.secret.reveal().isascii():  # Windows PowerShell would pipe question marks
+        if not old.secret.reveal().isascii():
+            # In a pipe, Windows PowerShell would replace non-ASCII characters with question marks.
             return f"enter it at the prompt of: {command}"
         return f"run: Get-Content -LiteralPath {quote_for_cmdlet(str(copy))} | {command}"
     if "SUDO_USER" in os.environ:  # the user's shell cannot open the copy

@@ -37,7 +37,7 @@ class TargetAccess:
     credentials: Credentials | None
     discovery_credentials: Credentials | None
     needs_rule: bool = False
-    """Whether the server must first be asked to allow the names."""
+    """Whether the server must first be asked for a temporary rule that allows the names."""
     caveats: tuple[str, ...] = ()
     """Why a cluster may fail although the simulated nodes pass."""
 
@@ -164,7 +164,7 @@ def _local_portals(endpoints: Sequence[Endpoint]) -> Iterator[Portal]:
 
 
 def _allowed_names(target: TargetConfig, count: int) -> Iterator[list[str]]:
-    """Yield lists of names to try: invented ones that match a pattern, then the real nodes'."""
+    """Yield lists of initiator names to try: invented ones for each pattern, then real ones."""
     names = [rule.name for rule in target.initiators if rule.name is not None]
     for pattern in filter(is_pattern, names):
         numbers = range(1, count + 1)

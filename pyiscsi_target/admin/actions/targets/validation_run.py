@@ -31,7 +31,9 @@ def only_validation(state_dir: Path) -> Iterator[None]:
 def validate_with(
     access: TargetAccess, state_dir: Path, options: Options, run: Callable[[Options], Report]
 ) -> Report:
-    """Call `run` with the secret for discovery, announce it, and add the caveats to its report.
+    """Call `run` as a validation that the server knows of, and add the caveats to its report.
+
+    `run` receives `options` with the CHAP secret for discovery.
 
     If the access `needs_rule`, call this inside `only_validation`. Raises ExpectedError.
     """
