@@ -38,7 +38,8 @@ def is_config(path: Path) -> bool:
 def _is_served(path: Path) -> bool:
     """Return whether a config or state directory next to or above `path` lists it as a disk."""
     file = os.path.realpath(path)
-    for directory in filter(os.path.isdir, path.absolute().parents):  # Windows may deny access
+    # `isdir` skips the directories to which Windows denies access.
+    for directory in filter(os.path.isdir, path.absolute().parents):
         for config in _configs_in(directory):
             with suppress(ConfigError):
                 if not config.samefile(path) and file in disk_files(config):

@@ -328,7 +328,7 @@ class AllowValidatorRequest(Request):
     host: str = ""
     """The address that the validator connects from."""
     names: list[str] = Field(default_factory=list)
-    """The names of its nodes. An empty list ends its access."""
+    """The names of the validator's nodes. An empty list ends the validator's access."""
 
 
 # Long operations of the web UI

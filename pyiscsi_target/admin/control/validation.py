@@ -7,7 +7,7 @@ from pydantic import ValidationError
 
 from ...config.model import InitiatorRule
 
-# By pydantic's error type. The placeholders come from the error's context.
+# Our message for each of pydantic's error types. The placeholders come from the error's context.
 _MESSAGES: Mapping[str, str] = {
     "value_error": "{error}",
     "missing": "is required",
@@ -25,7 +25,7 @@ _MESSAGES: Mapping[str, str] = {
     "union_tag_not_found": "is required",
     "json_invalid": "must be valid JSON",
 }
-# By the first word of the error type, such as `int` in `int_parsing`.
+# What a value must be, by the first word of pydantic's error type, such as `int` in `int_parsing`.
 _EXPECTED_TYPES: Mapping[str, str] = {
     "bool": "true or false",
     "float": "a number",
