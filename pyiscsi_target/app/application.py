@@ -74,7 +74,7 @@ from .stop_request import StopRequest
 
 LOGOUT_GRACE_S = 1.0  # for initiators to read the notice that their connection is closing
 ANSWER_S = 0.2  # for a control response to be delivered before the server restarts
-# How long the start waits for a command that is editing the config, and may be suspended.
+# How long the start waits for a command that is editing the config, since it may be suspended.
 EDIT_WAIT_S = 5.0
 
 _DAMAGED_HINT = (

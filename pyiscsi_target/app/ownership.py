@@ -251,7 +251,8 @@ class DiskOwnership:
             await run_in_thread(self.state.check_pools)
             if self.failover is not None:
                 self.failover.gateway.cluster_answers()
-                await run_in_thread(self._remember_config)  # a pool may have come back
+                # Store the config again, in case an unavailable pool has come back.
+                await run_in_thread(self._remember_config)
         except StateError as error:
             log_event(_log, logging.WARNING, "ceph_not_checked", reason=error)
 

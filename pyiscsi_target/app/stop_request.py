@@ -60,11 +60,12 @@ class StopRequest:
         loop = asyncio.get_running_loop()
         for number in _STOP_SIGNALS:
             if number == _HANGUP and signal.getsignal(number) == signal.SIG_IGN:
-                continue  # set by `nohup`
+                continue  # `nohup` has made the process ignore SIGHUP
             handler: Callable[[], None] = self.request
             if number == _HANGUP and reload is not None and not _has_terminal():
                 handler = reload
-            elif number == signal.SIGINT and _logs_to_terminal():  # a warning must be visible
+            elif number == signal.SIGINT and _logs_to_terminal():
+                # Ctrl-C may be refused, but only if the user can see the warning about that.
                 handler = partial(self._on_ctrl_c, find_lost)
             try:
                 loop.add_signal_handler(number, handler)
