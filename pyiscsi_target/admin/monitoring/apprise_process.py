@@ -67,7 +67,10 @@ def _is_rejected(service: Any) -> bool:
 
 
 def _with_placeholders(url: str) -> str:
-    """Replace a mail URL's addresses with placeholders, because Apprise rejects iscsi@hv01.
+    """Replace a mail URL's addresses with placeholders that Apprise accepts.
+
+    Apprise rejects an address without a top-level domain, such as iscsi@hv01.
+    `_use_exact_addresses` puts the real addresses back.
 
     `_use_exact_addresses` puts the real addresses back.
     """

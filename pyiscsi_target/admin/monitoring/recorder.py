@@ -202,7 +202,7 @@ class History:
         ]
 
     async def run(self) -> None:
-        """Save what changes, until cancelled."""
+        """Save each history file when its content changes, until cancelled."""
 
         async def save() -> None:
             self._collect_failovers()

@@ -114,7 +114,7 @@ class Alert:
     target: str | None = None  # the target of a denied login
     destination: str | None = None  # a backup destination
     needs_password: bool = False  # the login was denied because it offered no CHAP secret
-    cause: str | None = None  # separates alerts that have the same kind and remedy
+    cause: str | None = None  # keeps apart alerts that have the same kind and remedy
     others: Sequence[Remedy] = ()  # alternatives, and actions that need the operator's input
     extent: int = 1  # how much has failed; the alert is reported again if this grows
     is_harmless: bool = False  # nothing is harmed now, so it is a warning whatever its kind

@@ -52,7 +52,7 @@ class DestinationWatch:
         return handle
 
     async def run(self, backups: LastBackups) -> None:
-        """Check until cancelled."""
+        """Check the destinations until cancelled."""
 
         def pause_s() -> float | None:
             is_changed = any(result.is_changed for result in backups.results.values())

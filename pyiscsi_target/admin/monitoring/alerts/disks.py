@@ -257,7 +257,7 @@ def _is_low_on_space(disk: ServedDisk) -> bool:
     size_bytes = disk.unit.store.size_bytes
     if disk.available_bytes is None or (disk.own_bytes or 0) >= size_bytes:
         return False
-    if disk.unit.space_is_low:  # initiators have been warned
+    if disk.unit.space_is_low:  # initiators have already been warned of low space
         return True
     return disk.available_bytes < max(FULL_BYTES, LOW_SPACE * size_bytes)
 

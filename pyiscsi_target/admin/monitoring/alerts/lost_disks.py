@@ -121,7 +121,7 @@ class LostDisks:
             self.search_again()
 
     async def run(self) -> None:
-        """Search until cancelled."""
+        """Search the backups whenever that is needed, until cancelled."""
         await periodically(
             self._search,
             lambda: CHECK_S if self._not_ready or self._found.awaited else None,
