@@ -30,7 +30,7 @@ from .operations import Call, Operations
 
 _PHYSICAL_BLOCK_BYTES = 4096
 _FREED_BYTES = 65536  # Ceph does not reliably free smaller ranges
-_THICK = 1  # a flag of rbd_aio_write_zeroes
+_THICK = 1  # the flag that makes rbd_aio_write_zeroes allocate the range
 
 _FAULTS = {
     errno.ENOSPC: StorageFault.OUT_OF_SPACE,
@@ -75,7 +75,7 @@ class CephDisk(BackingStore):
         read_only: bool,
         changed: Callable[[], None] = lambda: None,
     ) -> None:
-        """Blocking. Raises StorageError."""
+        """Serve an image that is already open. Blocking. Raises StorageError."""
         _, self._rbd = libraries()
         self.image = image
         self._handle = image.handle
@@ -154,8 +154,7 @@ class CephDisk(BackingStore):
         await self._run("write zeroes", offset_bytes, call)
 
     async def anchor(self, offset_bytes: int, length_bytes: int) -> None:
-        # `capabilities` does not offer anchoring
-        raise NotImplementedError
+        raise NotImplementedError  # `capabilities` does not offer anchoring
 
     async def extents(self, offset_bytes: int, length_bytes: int, limit: int) -> list[Extent]:
         end = offset_bytes + length_bytes
@@ -173,7 +172,8 @@ class CephDisk(BackingStore):
             return
         before_bytes = self.size_bytes
         if size_bytes < before_bytes:
-            end_bytes = min(before_bytes, self.image.size_bytes)  # it may have been truncated
+            # Another client may have shrunk the image already.
+            end_bytes = min(before_bytes, self.image.size_bytes)
             if size_bytes < end_bytes:
                 await require_no_data(self, self.image.name, size_bytes, end_bytes)
             # Lower the size before the image shrinks, or a probe could report the image

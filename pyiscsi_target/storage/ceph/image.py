@@ -264,7 +264,7 @@ class Image:
     def used_ranges(
         self, start_bytes: int, end_bytes: int, limit: int
     ) -> tuple[list[tuple[int, int]], int]:
-        """See `used_ranges`."""
+        """Return up to `limit` allocated ranges as (start, end), and where the scan ended."""
         with self._open() as handle:
             return used_ranges(handle, self.name, start_bytes, end_bytes, limit)
 

@@ -18,7 +18,7 @@ from .calls import check, libraries
 from .pool_space import PoolSpace
 
 CONNECT_TIMEOUT_S = 5  # without it, an unreachable monitor would block for minutes
-_DATA_POOL = 10  # an option of `rbd_create4`
+_DATA_POOL = 10  # the `rbd_create4` option that selects a separate data pool
 
 
 class Cluster:
@@ -37,7 +37,7 @@ class Cluster:
             check(read, f"the configuration of the Ceph cluster, {conf or 'ceph.conf'}")
             settings = {
                 # Without the cache, every acknowledged write is durable and visible to other
-                # clients. Pool and image settings override these: see `cache`.
+                # clients. Pool and image settings can override this; see `cache.py`.
                 "rbd_cache": "false",
                 "rbd_cache_writethrough_until_flush": "true",
                 "rbd_persistent_cache_mode": "disabled",

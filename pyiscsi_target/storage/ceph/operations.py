@@ -19,7 +19,7 @@ _EVENTFD = 2  # EVENT_TYPE_EVENTFD of librbd
 _BATCH = 64  # completions reaped per call
 
 Call = Callable[[c_void_p], int]
-"""Starts an operation with the given completion."""
+"""A function that starts an operation, given its librbd completion, and returns the status."""
 
 
 class _Operation:

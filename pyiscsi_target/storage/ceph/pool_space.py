@@ -6,7 +6,7 @@ from threading import Lock
 from time import monotonic
 from typing import Any
 
-_VALID_S = 5.0  # all disks in a cluster share one cached report
+_VALID_S = 5.0  # how long the report that all disks in a cluster share is cached
 _OBJECT_BYTES = 4 << 20  # the default object size of RBD images
 
 
@@ -14,7 +14,7 @@ class PoolSpace:
     """Queries and caches the free space of all pools. Thread-safe."""
 
     def __init__(self, ask: Callable[[], bytes]) -> None:
-        """`ask` returns the JSON output of `ceph df detail`, and may block."""
+        """Use `ask` to get the JSON output of `ceph df detail`. That call may block."""
         self._ask = ask
         self._asking = Lock()
         self._asked_s = -_VALID_S

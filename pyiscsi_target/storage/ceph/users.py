@@ -64,7 +64,8 @@ def watchers(image: c_void_p, name: str) -> list[str]:
 
 def lockers(image: c_void_p, name: str) -> list[Locker]:
     """Return the holders of the image's lock, which several clients can share."""
-    lengths = [c_size_t(_TEXT_BYTES) for _ in range(4)]  # of the tag, clients, locks, addresses
+    # The buffer sizes for the lock's tag, and for the lists of clients, locks and addresses.
+    lengths = [c_size_t(_TEXT_BYTES) for _ in range(4)]
     while True:
         texts = [create_string_buffer(length.value) for length in lengths]
         parts = [part for pair in zip(texts, map(byref, lengths), strict=True) for part in pair]

@@ -55,8 +55,9 @@ class DeviceIdentity:
     def matches(self, other: "DeviceIdentity") -> bool:
         """Return whether both identify the same device.
 
-        Only the best serial number must match, so a drive may move to another enclosure. It need
-        not be the best on both sides, because shared serial numbers are omitted.
+        The primary IDs must be equal. Of the serial numbers, only one side's best must be among the
+        other's, so that a drive may move to another enclosure. It need not be the best on both
+        sides, because shared serial numbers are omitted.
         """
         if self.primary is None or self.primary != other.primary:
             return False
@@ -91,7 +92,7 @@ def device_with(identity: DeviceIdentity) -> Device | None:
 
 
 def shared_id(device: Device) -> str | None:
-    """Return the primary ID of the device if it is not unique. Blocking."""
+    """Return the device's primary ID if it is not unique, and otherwise None. Blocking."""
     primary = _ids(device.disk)[:1]
     return primary[0] if primary and not _unshared(primary) else None
 

@@ -97,7 +97,7 @@ def set_length(fd: int, size_bytes: int) -> None:
 def _load_fallocate() -> Callable[[int, int, int, int], int] | None:
     """Return the C library's `fallocate`, or None. `os.posix_fallocate` has no modes."""
     library = c_library()
-    # The 64 in the name means offsets of 64 bits on 32-bit systems too.
+    # `fallocate64` takes 64-bit offsets even on 32-bit systems.
     function = getattr(library, "fallocate64", None) or getattr(library, "fallocate", None)
     if function is None:
         return None
@@ -279,7 +279,7 @@ def _anchors_trial(fd: int) -> bool:
             return False
         return list(unwritten_runs(fd, 0, _TRIAL_BYTES)) == [(0, _TRIAL_BYTES)]
     except OSError as error:
-        return error.errno in _FULL  # supported, but the file system is full
+        return error.errno in _FULL  # anchoring is supported, but the file system is full
 
 
 def overwrites_in_place(fd: int) -> bool:
@@ -306,7 +306,9 @@ FIEMAP_FLAG_SYNC = 0x1
 _HEADER = Struct("=QQIIII")
 # struct fiemap_extent: logical, physical, length, two reserved, flags, three reserved
 _EXTENT = Struct("=QQQ16xI12x")
-_EXTENTS_PER_CALL = 17  # `fcntl.ioctl` keeps the interpreter lock if the buffer exceeds 1024 bytes
+# More would not fit into 1024 bytes, above which `fcntl.ioctl` does not release the
+# interpreter lock.
+_EXTENTS_PER_CALL = 17
 
 EXTENT_LAST = 0x0001
 EXTENT_UNKNOWN = 0x0002  # not allocated yet

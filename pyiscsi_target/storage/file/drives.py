@@ -1,8 +1,8 @@
 """Records which drives the served disks are on, to decide whether the event loop may risk a wait.
 
-Any write can wait for its drive, because it updates the file's timestamps and so joins the journal.
-If that drive hangs, a write on the event loop stops all disks. That costs nothing while all disks
-are on that drive, and is otherwise avoided by using threads.
+Any write can wait for its drive, because its timestamp update goes through the file system's
+journal. If that drive hangs, a write on the event loop stops all disks. That costs nothing while
+all disks are on that drive, and is otherwise avoided by using threads.
 """
 
 import os

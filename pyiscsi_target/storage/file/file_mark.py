@@ -8,7 +8,8 @@ from struct import Struct
 
 from .file_system import statx
 
-_STATX_BTIME, _BIRTH = 0x800, Struct("=80xqI")  # the mask for the creation time, and its field
+# The statx mask that requests the creation time, and that field of struct statx.
+_STATX_BTIME, _BIRTH = 0x800, Struct("=80xqI")
 
 
 def file_mark(path: Path) -> str | None:

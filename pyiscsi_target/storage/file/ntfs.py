@@ -12,7 +12,7 @@ from ..formats import ImageFormat, format_of
 
 _NTFS_SPARSE = 0x200  # FILE_ATTRIBUTE_SPARSE_FILE
 _FILL_BYTES = 1 << 20
-_EMPTY_CLUSTER = bytes(512)  # the smallest hole
+_EMPTY_CLUSTER = bytes(512)  # the smallest range that NTFS can store as a hole
 
 
 def fill_ntfs_holes(

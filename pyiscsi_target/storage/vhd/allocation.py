@@ -8,8 +8,8 @@ medium may ever refer to something that is not there yet:
                       are set; then the initiator's write replaces them in place
   freed block         its slot is reused only after a flush that covers its BAT entry
 
-A write therefore always replaces sectors that exist with their old content, and after a power
-failure each sector holds old or new data. Changes that wait for a flush share it.
+A write therefore always overwrites sectors that are in the file and hold the old content, and after
+a power failure each sector holds old or new data. Changes that wait for a flush share it.
 """
 
 import asyncio
@@ -56,7 +56,7 @@ class Allocator:
     # Allocating
 
     async def prepare(self, block: int, start: int, end: int) -> int:
-        """See `BlockImage._prepare`."""
+        """Make bytes [start, end) of the block writable in place; see `BlockImage._prepare`."""
         first, stop = start // SECTOR, -(-end // SECTOR)
         # Look the block up again after each change, because it may be freed before this
         # task resumes.
@@ -88,7 +88,7 @@ class Allocator:
             await asyncio.wait((self._working,))
 
     async def _make(self, changes: Iterable[_Change]) -> None:
-        """Fill the missing sectors, flush once if that wrote anything, then set their bits."""
+        """Apply a batch: fill in missing sectors, flush if necessary, and then set their bits."""
         must_flush = False
         filled: list[_Change] = []
         for change in changes:
@@ -166,7 +166,7 @@ class Allocator:
             start += len(data)
 
     async def _commit(self, change: _Change) -> None:
-        """Set the bits, then write the table entry of a new block."""
+        """Mark the change's sectors in the bitmap, and then write the BAT entry of a new block."""
         for first, end in change.ranges:
             set_run(change.bitmap, first, end)
         bitmap = await self._tables.write_bitmap(change.block, change.file_offset, change.bitmap)
@@ -181,7 +181,7 @@ class Allocator:
     # Freeing
 
     async def discard(self, blocks: Sequence[int]) -> None:
-        """See `BlockImage._discard`."""
+        """Make the blocks read as zeroes, freeing them if possible; see `BlockImage._discard`."""
         free: list[int] = []
         zeroed: list[int] = []
         # A writable parent is the target of a merge. Zero blocks instead of freeing them then, so

@@ -144,7 +144,7 @@ class VhdDisk(BlockImage):
         await self.tables.space.replace_footer(footer)
 
     async def adopt(self, child: BackingStore) -> None:
-        """Take over the child's identity durably, so that its children accept this disk.
+        """Durably take over a merged child's identity, so that its children accept this disk.
 
         Raises StorageError.
         """

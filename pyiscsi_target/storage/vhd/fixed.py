@@ -111,7 +111,7 @@ class FixedVhd(RawStore):
     # Resizing
 
     def measure(self) -> int:
-        return self.size_bytes  # the rest of the file is the footer
+        return self.size_bytes  # the file is longer, but only because of its footer
 
     @property
     def expands_in_use(self) -> bool:
@@ -134,8 +134,8 @@ class FixedVhd(RawStore):
     async def _move_footer(self, footer: Footer) -> None:
         """Move the footer to the new end of the disk.
 
-        When expanding, the old footer is written there first, with the old size. The new size
-        follows once everything in between is zeroed. A write beyond the end extends the file only
+        When expanding, the old footer, with the old size, is first written at the new end. The new
+        size is written once the added range is zeroed. A write beyond the end extends the file only
         together with its data, so no other footer is needed meanwhile.
         """
         old_end, new_offset = self._footer_offset + FOOTER_BYTES, footer.current_size

@@ -88,7 +88,7 @@ class _Structure:
 
 
 class DiskType(IntEnum):
-    """VHD 1.0, "Hard Disk Footer Format": Disk Type."""
+    """The kind of disk (VHD 1.0, "Hard Disk Footer Format": Disk Type)."""
 
     FIXED = 2
     DYNAMIC = 3
@@ -127,7 +127,7 @@ def geometry_of(size_bytes: int) -> Geometry:
 
 @dataclass(frozen=True, slots=True)
 class Footer(_Structure):
-    """VHD 1.0, "Hard Disk Footer Format"."""
+    """The footer at the end of every VHD file (VHD 1.0, "Hard Disk Footer Format")."""
 
     COOKIE = b"conectix"
     CHECKSUM_OFFSET = 64
@@ -271,7 +271,7 @@ _LOCATORS_BYTES = 8 * _LOCATOR.size
 
 @dataclass(frozen=True, slots=True)
 class Header(_Structure):
-    """VHD 1.0, "Dynamic Disk Header Format".
+    """The header of a dynamic or differencing disk (VHD 1.0, "Dynamic Disk Header Format").
 
     Reserved bytes are preserved, so rewriting a header changes only the modified fields.
     """
@@ -354,7 +354,10 @@ def _ansi(raw: bytes) -> str:
 
 
 def _url(raw: bytes) -> str:
-    """`file://localhost/dir/parent.vhd`; XenServer also writes `file://./parent.vhd`."""
+    """Return the path in a file URL, such as `file://localhost/dir/parent.vhd`.
+
+    XenServer also writes `file://./parent.vhd`.
+    """
     try:
         parts = urlsplit(raw.split(b"\0")[0].decode("utf-8", "replace"))
     except ValueError:

@@ -68,8 +68,9 @@ def _is_by_this_program(footer: Footer, header: Header) -> bool:
 def _time_stamp_matches(stamp: int, footer: Footer, name: str) -> bool:
     """Whether the recorded time stamp matches the parent.
 
-    Some tools record the time stamp in the parent's footer, and others the modification time of its
-    file. The modification time is the later of the two, unless the parent was changed afterwards.
+    Some tools record the time stamp from the parent's footer, and others the modification time of
+    the parent's file. The modification time is the later of the two, unless the parent was changed
+    afterwards.
     """
     if stamp <= footer.time_stamp:
         return stamp == footer.time_stamp

@@ -141,7 +141,10 @@ def _open_parent(
 
 
 def record_parent(file: ImageFile, layout: Layout, parent: Footer) -> None:
-    """Write the parent's identity to the header, before the child's own identity changes."""
+    """Record the parent's identity in the child's header, unless it is there already.
+
+    This must be done before the child's own identity changes.
+    """
     if layout.header.parent_identity != parent.identity:
         layout.header = layout.header.with_parent(parent)
         # Only the first sector has changed.

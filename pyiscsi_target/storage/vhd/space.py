@@ -152,7 +152,7 @@ class Space:
             except StorageError as error:
                 if error.fault is not StorageFault.OUT_OF_SPACE or count == 1:
                     raise
-                self._batch = 1  # there may be room for one block
+                self._batch = 1  # retry with a single block, for which there may still be room
                 offsets = await self._make_ready(1)
             else:
                 largest = max(1, LARGEST_BATCH_BYTES // self._block_bytes)

@@ -191,7 +191,7 @@ class Tables:
             self._remember(block, bitmap)
 
     async def _load_unchanged(self, block: int) -> None:
-        """Like `load`, for a caller that excludes concurrent changes."""
+        """Load the block's bitmap. Unlike with `load`, the caller must exclude changes."""
         if self._is_unknown(block):
             self._remember(block, await self.read_bitmap(block))
 

@@ -34,7 +34,7 @@ class Allocator:
         self._working: asyncio.Task[None] | None = None
 
     async def prepare(self, block: int, start: int, end: int, *, becomes_zero: bool = False) -> int:
-        """See `BlockImage._prepare`."""
+        """Make bytes [start, end) of the block writable in place; see `BlockImage._prepare`."""
         # Checked again after each batch, because the block may be freed before this task resumes.
         while not await self._is_in_file(block, start, end):
             done = asyncio.get_running_loop().create_future()
@@ -44,7 +44,7 @@ class Allocator:
     async def write(
         self, block: int, start: int, end: int, data: Sequence[Buffer], *, durable: bool
     ) -> int:
-        """See `BlockImage._write_first`."""
+        """Write to sectors that may not be in the file yet; see `BlockImage._write_first`."""
         while not await self._is_in_file(block, start, end):
             done = asyncio.get_running_loop().create_future()
             await self._process(request := Request(block, start, end, done, data, durable))
@@ -158,12 +158,12 @@ class Allocator:
 
     async def _flush_logged(self) -> None:
         if self._logged:
-            # `_flush` has passed the error to the waiting writes
+            # `_flush` has passed the error to the waiting writes.
             with suppress(StorageError):
                 await self._flush()
 
     async def discard(self, blocks: Sequence[int]) -> None:
-        """See `BlockImage._discard`."""
+        """Make the blocks read as zeroes, and free their space; see `BlockImage._discard`."""
         state = BlockState.UNMAPPED if self._disk.parent is None else BlockState.ZERO
         tables, freed = self._tables, list[int]()
         try:

@@ -209,8 +209,8 @@ class Bat:
             if within == self._ratio:
                 offset = bitmaps[chunk]
                 entries[index - first] = offset | BlockState.FULLY_PRESENT if offset else 0
-            # The entries between the last block and the last bitmap stay zero.
             elif index - chunk < len(table):
+                # Only blocks get here. Entries between the last block and the last bitmap stay 0.
                 value = table[index - chunk]
                 assert value != UNKNOWN
                 entries[index - first] = raw_entry(value)

@@ -143,7 +143,8 @@ class Batch:
         self._space = tables.space
         self._block_bytes = disk.block_bytes
         self._sector_bytes = tables.bat.geometry.sector_bytes
-        self._empty: dict[int, int] = {}  # the file offsets of blocks that read as zeroes
+        # The file offsets of the blocks that are added as all zeroes, by block number.
+        self._empty: dict[int, int] = {}
         self._punched: set[int] = set()  # the blocks in `_empty` that already had space
         self._partial: dict[int, PartialBlock] = {}
         self._requests: list[Request] = []  # the requests for the blocks in `_partial`
@@ -162,7 +163,8 @@ class Batch:
             self._requests.append(request)
 
     async def _add_block(self, number: int) -> None:
-        # The data that is copied around a request must not overwrite a journaled write.
+        # Wait for the block's journaled writes and keep new ones out, so that the data that is
+        # copied from the parent cannot overwrite them.
         pending = await self._tables.pending.exclude(number)
         file_offset, state = offset_and_state(self._tables.blocks[number])
         if state == BlockState.PARTIALLY_PRESENT:
@@ -200,7 +202,7 @@ class Batch:
 
     async def _add_empty(self, block: int, file_offset: int) -> None:
         """Add a block that reads as zeroes. `file_offset` is its existing file offset, or 0."""
-        if file_offset:  # it contains old data
+        if file_offset:  # the existing space contains old data
             await self._file.punch(file_offset, self._block_bytes)
             self._punched.add(block)
             self.must_flush = True
@@ -234,7 +236,9 @@ class Batch:
                 writes.append((block.file_offset + request.start, request.data))
             elif not request.becomes_zero:
                 continue
-            elif not block.is_new:  # an interrupted batch may have left data there
+            elif not block.is_new:
+                # In an existing block, an interrupted batch may have left data in the
+                # range, so punch it.
                 self.must_flush = True
                 await self._disk.punch(
                     block.file_offset + request.start, request.end - request.start
@@ -297,7 +301,8 @@ class Batch:
         """Copy ranges (block, start, buffer) from the parent."""
         owners = self._disk.owners
         reads = [(block.number * self._block_bytes + start, into) for block, start, into in copies]
-        # A cache miss starts reading in the background, so trying all first overlaps the reads.
+        # Try all reads inline first. Each cache miss starts reading in the background,
+        # so the reads overlap.
         for read in [read for read in reads if not owners.read_now(*read)]:
             await owners.read(*read)
         writes = [

@@ -308,7 +308,7 @@ class VhdxDisk(BlockImage):
         await self._identify(uuid4())
 
     async def adopt(self, child: BackingStore) -> None:
-        """Take over the child's DataWriteGuid durably, so that its children accept this disk."""
+        """Durably take a merged child's DataWriteGuid, so that its children accept this disk."""
         assert isinstance(child, VhdxDisk)
         physical_bytes = child.metadata.physical_sector_bytes
         # Take over the child's physical sector size, because that is the one that initiators know.

@@ -267,7 +267,8 @@ DISK_ID_ITEM = UUID("BECA12AB-B2E6-4523-93EF-C309E000C746")
 LOGICAL_SECTOR_ITEM = UUID("8141BF1D-A96F-4709-BA47-F233A8FAAB5F")
 PHYSICAL_SECTOR_ITEM = UUID("CDA348C7-445D-4471-9CC9-E9885251C556")
 PARENT_LOCATOR_ITEM = UUID("A8D35F2D-B30B-454D-ABF7-D3D84834AB0C")
-# Our user item for `Capabilities.stays_thick`. Some readers reject LeaveBlockAllocated in a child.
+# The ID of our own user metadata item, which records `Capabilities.stays_thick`.
+# LeaveBlockAllocated cannot be used for that, because some readers reject it in a child.
 STAYS_THICK_ITEM = UUID("6D0C5B7A-41E3-4F58-9B26-8A1F3C7E52D4")
 LEAVE_BLOCK_ALLOCATED, HAS_PARENT = 0x1, 0x2  # flags in the File Parameters
 

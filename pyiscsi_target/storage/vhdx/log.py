@@ -135,7 +135,7 @@ class LogWriter:
                 self._block_changes.update(dict.fromkeys(blocks, self._entries[-1]))
 
     async def record_size(self) -> None:
-        """Record the size of the file in the log if it has grown on the medium.
+        """Log the file's size if a flush has made a larger size durable.
 
         Raises StorageError.
         """

@@ -1,4 +1,4 @@
-"""Logs which sectors of a child are present. Their data must be on the medium already."""
+"""Logs which sectors of a child are present, once their data is on the medium."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -17,7 +17,10 @@ _BLOCKS_MAX = 128  # per call of `log_marks`, so that other tasks do not wait fo
 
 @dataclass(slots=True)
 class PartialBlock:
-    """A block of a child. `own` has a bit for each sector that will be present, from bit 0."""
+    """A block of a child that may hold only some of its sectors.
+
+    `own` has a bit for each sector that will be present, starting at bit 0.
+    """
 
     number: int
     file_offset: int

@@ -42,10 +42,11 @@ from .header import Headers
 from .log_entry import Update, parse_header, parse_updates
 
 _LOG_BYTES_MAX = 256 * MIB  # typical logs are a few MiB
-_CHECKED_BYTES_MIN = 64 * MIB  # checksum budget, in addition to four times the log's length
+# The most log data to checksum is this, plus four times the log's length.
+_CHECKED_BYTES_MIN = 64 * MIB
 _ZERO_BYTES_MAX = 4 * GIB  # the total that zero descriptors may clear
 _MEMORY_BYTES_MAX = 32 * MIB  # the largest total size of entries to replay in memory
-# The most sectors to replay in memory. Most of so many would be zeroes, which share one buffer.
+# The most sectors to replay in memory. Most of them are zeroes, which share one buffer.
 _MEMORY_SECTORS_MAX = 1 << 18
 _REGION_TABLES = (REGION_TABLE_OFFSETS[0], REGION_TABLE_OFFSETS[-1] + REGION_TABLE_BYTES)
 

@@ -44,10 +44,11 @@ from .metadata import Span, read_metadata, read_regions
 from .pending import PendingBlock, PendingMarks
 from .space import Space, SpaceMap
 
-_BLOCKS_KEPT_MAX = 1 << 22  # larger disks load their entries on demand
+# For a disk with more blocks than this, BAT entries are loaded on demand.
+_BLOCKS_KEPT_MAX = 1 << 22
 _BAT_SECTORS_MAX = 256  # the most BAT sectors to cache as they were last logged
 _BAT_PART_BYTES = 64 << 10  # how much of the BAT is read at a time when a file is opened
-_BLOCKS_PER_SLICE = 4096  # examined before other tasks may run
+_BLOCKS_PER_SLICE = 4096  # the number of blocks examined before other tasks may run
 _PARTIALLY_PRESENT = int(BlockState.PARTIALLY_PRESENT)  # looking up an enum member is slow
 
 
@@ -151,7 +152,7 @@ class Tables:
         return pieces
 
     def own_sectors(self, block: int, start: int, end: int) -> int | None:
-        """See `BlockReader._own_sectors`."""
+        """Return a bit for each sector of the range that the file holds, or None if not loaded."""
         value = self.blocks[block]
         pending = self.pending.blocks.get(block)
         if value == NOT_PRESENT and pending is None:
@@ -266,7 +267,7 @@ class Tables:
     # Changes
 
     def add_pending(self, block: int, file_offset: int) -> PendingBlock:
-        """Let a block have pending marks, even if the BAT lacks it."""
+        """Create and return a block's `PendingBlock`. The block need not be in the BAT yet."""
         self.blocks.touch(block)
         pending = self.pending.blocks[block] = PendingBlock(block, file_offset)
         return pending
@@ -358,7 +359,8 @@ class Tables:
                 await self.log.apply()
             await self.log.record_size()
         except StorageError:
-            return  # the log keeps the changes, and reports the error when it is full
+            # Ignore the error. The log keeps the changes, and fails later if it becomes full.
+            return
         if self.log.is_applied:
             self.bitmaps.unpin()
 

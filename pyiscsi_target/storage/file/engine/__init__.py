@@ -5,13 +5,13 @@ that are listed after it.
 
   request_queue      routes submitted requests, and completes them through callbacks
   direct_io          submitted reads and durable writes with O_DIRECT
-  sequential_writes  prepares the range ahead of a log for them
+  sequential_writes  prepares the range ahead of sequential durable writes
   buffered_reads     submitted reads that fill the page cache
   buffered_writes    submitted writes to the page cache, and their group commit
   batches            when one thread makes all calls of a round, while the event loop waits
   threaded           coroutines that use the file's threads; they also repeat failed requests
   inline             the calls that may run on the event loop
-  windows_guard      the additional conditions for them on Windows
+  windows_guard      the additional conditions for inline calls on Windows
   flushes            shared syncs, dirty data, and the permanence of a failed sync
   in_flight          what the file has in flight, and how long that has been taking
   blocking           the blocking operations themselves

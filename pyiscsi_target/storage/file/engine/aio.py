@@ -56,9 +56,10 @@ if sys.platform == "linux":
 
 @cache
 def _system_call(*, blocking: bool) -> Callable[..., int]:
-    """Return syscall(2). It releases the interpreter lock if `blocking`.
+    """Return the C function syscall(2), which releases the interpreter lock if `blocking`.
 
-    `argtypes` would slow each call. Without it, plain integers must fit into 31 bits.
+    Its `argtypes` are not set, because that would slow each call. Plain integer arguments must
+    therefore fit into 31 bits.
     """
     return (ctypes.CDLL if blocking else ctypes.PyDLL)(None, use_errno=True).syscall
 
@@ -234,7 +235,8 @@ class AioContext:
         while done < count:
             rest = iocbs.pointers[_POINTER_BYTES * done :]
             accepted = call(self._io_submit, self._context, count - done, rest)
-            if accepted <= 0:  # the error belongs to the first operation
+            # The error belongs to the first remaining operation, so fail that one and continue.
+            if accepted <= 0:
                 tag = _IOCB.unpack_from(iocbs.memory, done * _IOCB_BYTES)[0]
                 is_temporary = ctypes.get_errno() in (errno.EAGAIN, errno.ENOMEM)
                 failure = tag, -errno.EAGAIN if is_temporary else REJECTED
@@ -248,7 +250,7 @@ class AioContext:
             self._complete(_EVENT.iter_unpack(self._events[: count * _EVENT_BYTES]))
 
     def _complete(self, results: Iterable[tuple[int, int]]) -> None:
-        """Deliver (tag, result) pairs."""
+        """Pass each (tag, result) pair to the callback of the operation with that tag."""
         batches: dict[OnEnded[Any], list[Operation]] = {}
         for tag, result in results:
             operation, on_complete = self._in_flight.pop(tag)

@@ -82,7 +82,7 @@ class BlockingFile:
         self.calls = best_calls(fd, writable=not read_only)
         self._control_fd = self.calls.control_fd(fd)
         self._extent_finder = ExtentFinder(fd, name, anchors=anchors)
-        self.is_resized = False  # since the last sync
+        self.is_resized = False  # whether the size has changed since the last sync
         self.medium = Medium.MEMORY if memory else Medium.LOCAL
         self.io_route = io_route
         self._why_threads = self._find_need_for_threads()
@@ -197,9 +197,9 @@ class BlockingFile:
         self.write_all(offset_bytes, data)
         try:
             sync_file(self.fd)
-        # The error may belong to an older write. Such an error is reported only once, so a second
-        # attempt shows whether this write has failed.
         except OSError:
+            # The error may belong to an older write. Such an error is reported only once, so a
+            # second attempt shows whether this write has failed.
             self.write_all(offset_bytes, data)
             try:
                 sync_file(self.fd)

@@ -140,7 +140,7 @@ class BlockingBudget:
         self.wary = self._wary_calls_left > 0
 
     def threaded_call(self, elapsed_s: float) -> None:
-        """Record the duration of a call in a thread, which may extend or end a pause."""
+        """Record the duration of a call in a thread, which may extend or end an inline pause."""
         if self._misses.paused_calls:
             self._misses.threaded_call(self._clock(), elapsed_s)
         if elapsed_s > SLOW_IN_THREAD_S:

@@ -28,7 +28,8 @@ STALL_S = 0.02
 # threads.
 BLOCKED_WRITES = 8
 SKIPPED_ATTEMPTS = 64
-# A deep queue counts as deep for this many more batches, because it is briefly short after a burst.
+# A queue is deep if it has more requests than there are threads. It still counts as deep for this
+# many batches afterwards, because it is briefly short after each burst.
 DEEP_BATCHES = 32
 
 # The results for which a thread retries a request. EAGAIN means cached pages, a hole or a contended
@@ -55,7 +56,10 @@ class DirectIo(Route):
         self._skipped_attempts = 0  # how many more requests go straight to threads
 
     def start(self, requests: list[Request]) -> None:
-        """Start requests that have a buffer. The writes must be in `WriteExclusion.direct`."""
+        """Start direct I/O for requests, each of which must have a `buffer`.
+
+        The caller must have added the writes to `WriteExclusion.direct`.
+        """
         inline, in_flight = self._inline, self._in_flight
         has_writes = bool(self._exclusion.direct)
         if len(in_flight.requests) > THREADS_PER_STORE:
@@ -92,7 +96,7 @@ class DirectIo(Route):
             self._aio.submit(requests, file.direct_fd, NOWAIT, self._ended_inline)
             self._reactor.expect_interrupt(self._in_flight.latency_s)
         elif file.has_full_length() and self._inline.is_thawed():
-            # Reads ignore RWF_DSYNC, so they can share the call.
+            # Reads ignore RWF_DSYNC, so they can be submitted together with the writes.
             self._aio.submit(requests, file.direct_fd, DSYNC | NOWAIT, self._ended_inline)
             self._reactor.expect_worker(self._in_flight.latency_s)
         else:

@@ -200,7 +200,8 @@ class FileIo(BlockingFile):
 
     @property
     def size_bytes(self) -> int:
-        # `fstat` would show a size whose `ftruncate` is still running, which no flush covers yet.
+        # Use the tracked length, because `fstat` could show the size from an `ftruncate` that is
+        # still running, which no flush covers yet.
         return self.length.minimum_size_bytes if self.length.is_file else self.measure_blocking()
 
     async def set_size(self, size_bytes: int) -> None:

@@ -169,7 +169,9 @@ class Syncs:
     def start(self, on_synced: OnSynced, writes: Sequence[Job]) -> None:
         """Start a sync that first runs `writes`. Raises StorageError if no thread can start."""
         dirty_bytes = self._dirty.size_bytes
-        load = dirty_bytes // PAGESIZE  # at worst, each page is written back separately
+        # Count the sync's requests in the device's queue. At worst, each page is
+        # written back separately.
+        load = dirty_bytes // PAGESIZE
 
         def ended(error: BaseException | None) -> None:
             self._in_flight.calls -= 1

@@ -17,7 +17,8 @@ from ..file_system import c_library
 from .aio import DSYNC, NOWAIT
 
 _IOVEC = Struct("PN")  # address, length
-_Memory = ctypes.c_char * 0  # refers to a buffer of any length
+# A zero-length array type, which gives the address of a buffer of any length.
+_Memory = ctypes.c_char * 0
 
 
 class Libc:
@@ -33,7 +34,10 @@ class Libc:
         return self._transfer(self._library.preadv2, fd, buffers[0], offset_bytes, flags)
 
     def pwritev(self, fd: int, buffers: Sequence[Buffer], offset_bytes: int, flags: int) -> int:
-        """Write the buffers. A single writable one is not copied, so it keeps its alignment."""
+        """Write the buffers, and return the number of bytes written.
+
+        A single writable buffer is not copied, so it keeps the alignment that O_DIRECT needs.
+        """
         data = buffers[0]
         if len(buffers) > 1 or memoryview(data).readonly:
             data = bytearray().join(buffers)

@@ -12,8 +12,8 @@ in calls, so that these trials cost the same small share however many files are 
 Threads gain nothing at queue depth 1, so a pause ends early if its calls overlap no others.
 """
 
-THREAD_S = 50e-6  # what a call in a thread costs the event loop
-COPY_S_PER_BYTE = 1e-9  # a generous estimate for a cache hit
+THREAD_S = 50e-6  # the event loop time that handing one call to a thread costs
+COPY_S_PER_BYTE = 1e-9  # a generous estimate of the copying time for a cache hit
 # Once inline calls have cost the event loop this much more than threads would, calls use threads.
 CREDIT_S = 0.004
 # The number of calls that then use threads. With this many, trying inline calls again after each
@@ -56,7 +56,7 @@ class MissBudget:
         self._lone_calls = 0
 
     def inline_call(self, lost_s: float) -> None:
-        """Record the `loss_s` of an inline call."""
+        """Record the time that an inline call has lost, and switch to threads if it adds up."""
         self._debt_s += lost_s
         if self._debt_s < 0:
             self._debt_s = 0.0
@@ -66,7 +66,7 @@ class MissBudget:
             self._lone_calls = 0
 
     def threaded_call(self, now_s: float, elapsed_s: float) -> None:
-        """Record a call that has used a thread during a pause."""
+        """Record a call in a thread while inline calls are paused, which may end the pause."""
         self.paused_calls -= 1
         if _overlaps.record(now_s, elapsed_s):
             self._lone_calls = 0

@@ -44,7 +44,7 @@ class CachePolicy:
         self.keeps_writes = False  # whether durable writes stay in the cache
 
     def count_bypass(self) -> None:
-        """Count a read that does not try the cache."""
+        """Count a read that goes direct without trying the page cache."""
         self.bypasses -= 1
 
     def count_miss(self, depth: int) -> None:

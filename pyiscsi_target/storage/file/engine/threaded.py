@@ -31,7 +31,7 @@ R = TypeVar("R")
 
 @dataclass(eq=False)
 class ThreadedIo:
-    """The coroutines of `file`. They raise StorageError."""
+    """The I/O of one file as coroutines that use its threads. They raise StorageError."""
 
     _file: BlockingFile
     _workers: Workers

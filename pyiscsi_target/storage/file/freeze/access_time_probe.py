@@ -12,7 +12,7 @@ from contextlib import ExitStack
 
 from ..file_system import statx
 
-_NEVER_READ = (0, 0)  # access and modification time
+_NEVER_READ = (0, 0)  # the access and modification times to which the probe file is reset
 _STATX_ATIME, _ATIME_SECONDS = 0x20, slice(64, 72)  # the mask, and the field of struct statx
 
 
@@ -45,10 +45,11 @@ def access_time_probe(fd: int, opened: ExitStack) -> Callable[[], bool]:
 
 
 def _was_read(fd: int) -> bool:
-    """Return whether the access time is set.
+    """Return whether the probe file's access time is set, which means that a read updated it.
 
-    `fstat` also queries the change time, so `utime` would then take a fine-grained timestamp. That
-    changes the next modification time of every file, and the next durable write must sync an inode.
+    This avoids `fstat`, which also queries the change time, so that `utime` would then take a
+    fine-grained timestamp. That changes the next modification time of every file, and the next
+    durable write must sync an inode.
     """
     status = statx(fd, _STATX_ATIME)
     return os.fstat(fd).st_atime_ns != 0 if status is None else any(status[_ATIME_SECONDS])

@@ -42,7 +42,7 @@ class FreezeProbe:
     __slots__ = ("_opened", "_probe", "_trusted_until_s", "may_write")
 
     def __init__(self, fd: int, direct_fd: int) -> None:
-        """See `freeze_probe`. Raises OSError if there is no way to probe."""
+        """Choose a way to probe the file; see `freeze_probe`. Raises OSError if there is none."""
         with ExitStack() as opened:
             try:
                 probe = io_uring_probe(fd, direct_fd, opened)

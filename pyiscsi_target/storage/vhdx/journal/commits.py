@@ -189,8 +189,8 @@ class Committer:
                 await self.commit()
                 return None
             await uninterrupted(self._close())
-        # The writes are still in the journal, and the next flush reports the error.
         except StorageError as error:
+            # The writes are still in the journal, and the next flush reports the error.
             self.suspend(error)
             if not error.is_permanent:
                 return None
@@ -238,7 +238,8 @@ class Committer:
             await self._tables.flush()
             file = self._journal.file
             self._journal = None
-            with suppress(StorageError):  # its records are obsolete
+            # The journal's records are obsolete, so errors do not matter.
+            with suppress(StorageError):
                 await file.set_size(0)
             with suppress(StorageError):
                 await file.close()

@@ -59,7 +59,7 @@ class FirstWrites:
     # The fast path
 
     def write_now(self, offset_bytes: int, length_bytes: int, data: Sequence[Buffer]) -> bool:
-        """See `BackingStore.write_now`."""
+        """Journal a first write inline, or return False; see `BackingStore.write_now`."""
         journal = self.committer.accepting
         number, start = divmod(offset_bytes, self._block_bytes)
         if journal is None or (block := self._block_now(number, start, length_bytes)) is None:
@@ -81,7 +81,7 @@ class FirstWrites:
         on_complete: OnComplete,
         token: object,
     ) -> bool:
-        """See `BackingStore.submit_write`."""
+        """Start a journaled first write, or return False; see `BackingStore.submit_write`."""
         journal = self.committer.accepting
         if journal is None:
             return False

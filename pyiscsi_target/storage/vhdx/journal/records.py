@@ -27,7 +27,9 @@ JOURNAL_BYTES = 2 * HALF_BYTES
 
 # The kinds of record. WRITTEN means that the pages are in the image.
 WRITTEN = 1
-REWRITING = 2  # pending pages are about to be overwritten, which a kill could leave half done
+# REWRITING means that pending pages are about to be overwritten, which a kill could
+# leave half done.
+REWRITING = 2
 
 _SIGNATURE = b"pij1"
 _PREFIX = Struct("<4s16sQ")
