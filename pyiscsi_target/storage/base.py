@@ -72,7 +72,10 @@ class StorageError(ExpectedError):
         self.offset_bytes = offset_bytes
 
     def message_about(self, file: str | Path) -> str:
-        """Return the message without its subject if that is `file`. A parent's name is kept."""
+        """Return the message without its leading file name, if that name is `file`.
+
+        An error about another file, such as a parent image, keeps its name.
+        """
         if self._subject is not None and str(self._subject) == str(file):
             return self._reason
         return str(self)
@@ -99,10 +102,13 @@ class Capabilities:
     read_only: bool = False
     volatile: bool = False  # the content is lost when the process ends (`ram:`)
     deallocate_granularity_bytes: int = 0
-    anchors: bool = False  # the medium can reserve space without data, and report where it has
+    # Whether the medium can reserve space without data, and report which ranges are reserved.
+    anchors: bool = False
     physical_block_bytes: int = 512  # the medium's preferred unit
     logical_block_bytes: int = 512  # the smallest unit of a block device
-    stays_thick: bool = False  # it has replaced a fully provisioned image, as after a snapshot
+    # Whether the image has replaced a fully provisioned one, as after a snapshot. It is then not
+    # presented to initiators as thin.
+    stays_thick: bool = False
 
     @property
     def is_thin(self) -> bool:
@@ -113,7 +119,7 @@ class Capabilities:
 class IoRoute(Enum):
     """Which routes the files of a disk may use. The value is that of the setting `io_route`."""
 
-    AUTO = "auto"  # the fastest one that is safe for each request
+    AUTO = "auto"  # the fastest route that is safe for each request
     INLINE = "inline"  # like AUTO, but on Windows too, cached I/O may run on the event loop
     THREADS = "threads"  # plain system calls in threads
 
@@ -190,9 +196,10 @@ _STRENGTH = {Provisioning.ANCHORED: 0, Provisioning.DEALLOCATED: 1, Provisioning
 
 
 def _settle_shared(found: list[Extent], extent: Extent, start: int) -> int:
-    """Assign the block at `start` to either `extent` or the last of `found`, which share it.
+    """Resolve a disk block that is shared by `extent` and the last extent in `found`.
 
-    Returns the new start of `extent`.
+    The block at `start` goes to the extent whose state ranks higher in `_STRENGTH`. Returns the new
+    start of `extent`.
     """
     last = found[-1]
     if _STRENGTH[extent.state] <= _STRENGTH[last.state]:
@@ -240,8 +247,10 @@ def deliver_completions(batches: Mapping[OnComplete, list[Completion]]) -> None:
 
 
 THREADS_PER_STORE = 8  # the number of blocking calls that run concurrently
-QUICK_EXTENTS = 8  # a query for at most this many is given only a few milliseconds of work
-COPIED_EXTENTS = 64  # per call of `copy_to`, so that the caller can stop between calls
+# A query for at most this many extents gets only a few milliseconds of work.
+QUICK_EXTENTS = 8
+# The most extents per call of `copy_to`, so that its caller can stop in between.
+COPIED_EXTENTS = 64
 
 
 class OpenFile(Protocol):
@@ -285,7 +294,7 @@ class BackingStore(ABC):
         return []
 
     def describe_route(self) -> RouteInUse:
-        """Return the I/O route, which for a chain is that of its last file. Does not block."""
+        """Return the I/O route in use. For a chain, it is the newest image's. Does not block."""
         return RouteInUse(None)
 
     @abstractmethod
@@ -406,7 +415,7 @@ class BackingStore(ABC):
         """
         block_bytes = self.capabilities.logical_block_bytes
         if destination.capabilities.logical_block_bytes > block_bytes:
-            return 0  # a destination block could be partly mapped
+            return 0  # a larger destination block could end up only partly mapped
         copied = 0
         for extent in await self.extents(offset_bytes, length_bytes, COPIED_EXTENTS):
             at, length = destination_offset_bytes + copied, extent.length_bytes
@@ -422,7 +431,10 @@ class BackingStore(ABC):
     async def share(
         self, offset_bytes: int, length_bytes: int, destination: "BackingStore", at_bytes: int
     ) -> int:
-        """Like `copy_to`, for a mapped range. A file-backed store calls `destination.receive`."""
+        """Copy a mapped range within the kernel for `copy_to`, and return the bytes copied.
+
+        A file-backed store does that by calling `destination.receive`.
+        """
         return 0
 
     async def receive(self, fd: int, from_bytes: int, offset_bytes: int, length_bytes: int) -> int:

@@ -12,11 +12,12 @@ from ..util.files import open_file
 
 BLOCK_SIZES = (512, 4096)
 
-GPT = b"EFI PART"  # UEFI 2.10 section 5.3.2: in block 1
+# UEFI 2.10 section 5.3.2: the signature of the GPT header in block 1
+GPT = b"EFI PART"
 _BOOT_SIGNATURE = b"\x55\xaa"  # of an MBR, and of the first sector of NTFS and FAT
 _SIGNATURE_AT = 510
 _ENTRIES_AT, _ENTRY = 446, struct.Struct("<B3xB3xII")  # of an MBR: status, type, start, length
-_PROTECTIVE = 0xEE  # the MBR of a disk with a GPT
+_PROTECTIVE = 0xEE  # the MBR partition type that marks a disk with a GPT
 _SECTOR_SIZE = struct.Struct("<11xH")  # in the first sector of NTFS and FAT
 
 

@@ -34,10 +34,10 @@ from .scratch_file import ScratchFile
 WRITE_TIMEOUT_S = 5.0
 UNMAP_TIMEOUT_S = 20.0  # a single UNMAP can cover 512 MiB
 
-_SAVE_BLOCKS = 8  # saved with one read
+_SAVE_BLOCKS = 8  # the most blocks that are saved with one read
 _PARALLEL_READS = 4  # half of a disk's threads
-_HOLE_BLOCKS = 1 << 18  # skipped in one step: 256 GiB
-_ZERO, _UNREADABLE = 0, 1  # markers in place of a scratch slot
+_HOLE_BLOCKS = 1 << 18  # the most blocks of a hole to skip in one step: 256 GiB
+_ZERO, _UNREADABLE = 0, 1  # markers for chunks that need no slot in the scratch file
 
 _Read = tuple[int, memoryview]  # offset in bytes, buffer
 
@@ -65,16 +65,16 @@ class _Saved:
 
 
 class CopyBeforeWrite:
-    """The current content of `store`, or only the chunks in `wanted`.
+    """A point-in-time copy of `store`, or of only the chunks in `wanted`.
 
-    `ended` completes with the reason why nothing more is saved. That is a failure unless the copy
-    `is_complete`.
+    The future `ended` completes with the reason why the copy has stopped saving old content. That
+    is a failure unless the copy `is_complete`.
     """
 
     def __init__(
         self, store: BackingStore, scratch: ScratchFile, wanted: DirtyBitmap | None = None
     ) -> None:
-        self.size_bytes = store.size_bytes  # at the point in time
+        self.size_bytes = store.size_bytes  # the disk's size when the copy began
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.is_complete = False  # all pieces have been yielded, and all of them were valid
         self._store = store
@@ -83,7 +83,8 @@ class CopyBeforeWrite:
         self._end = div_round_up(store.size_bytes, BLOCK_BYTES)
         self._next = 0  # all earlier blocks have been read
         self._data_end = 0  # no need to look for holes before this block
-        # It finds a reserved range before reading ahead into it makes it look like data.
+        # The cursor remembers extents, so that a reserved range is found before readahead into it
+        # makes it look like data.
         self._cursor = ExtentCursor()
         self._saved: dict[int, _Saved] = {}
         self._busy: dict[int, asyncio.Future[None]] = {}  # blocks that are being saved or read
@@ -92,7 +93,7 @@ class CopyBeforeWrite:
         self._calls: set[asyncio.Future[None]] = set()  # running calls to the store
 
     def end(self, reason: str | BaseException) -> None:
-        """Abandon the content. Only the first reason counts."""
+        """Stop saving old content, and give up the copy. Only the first reason is kept."""
         if not self.ended.done():
             self.ended.set_result(str(reason) or repr(reason))
             self._is_open.set()
@@ -127,12 +128,16 @@ class CopyBeforeWrite:
             slot = _ZERO if all_zero((data,)) else self._scratch.save_now(data)
             if slot is not None:
                 self._record(block, chunk, slot)
-        except Exception:  # the write must not fail; `save` meets the error again and handles it
+        except Exception:
+            # The write must not fail. `save` will hit the same error, and handle it.
             return False
         return slot is not None
 
     async def save(self, offset_bytes: int, length_bytes: int, *, zeroing: bool = False) -> None:
-        """Return when a range may change. With `zeroing`, holes in it need not be saved."""
+        """Save the old content of a range, and return once the range may be changed.
+
+        With `zeroing`, holes in the range need not be saved.
+        """
         if self.save_now(offset_bytes, length_bytes):
             return
         saving = asyncio.create_task(self._save_or_end(offset_bytes, length_bytes, zeroing))
@@ -146,7 +151,7 @@ class CopyBeforeWrite:
             )
 
     def _needed(self, block: int, mask: int = ALL_CHUNKS) -> int:
-        """Return those of the chunks whose old content is wanted and exists only on the disk."""
+        """Return the chunks in `mask` that the copy wants, and whose old content is not saved."""
         if self._wanted is not None:
             mask &= self._wanted.mask(block)
         saved = self._saved.get(block)
@@ -164,7 +169,8 @@ class CopyBeforeWrite:
     async def _save_or_end(self, offset_bytes: int, length_bytes: int, zeroing: bool) -> None:
         try:
             await self._save(offset_bytes, offset_bytes + length_bytes, zeroing)
-        except BaseException as error:  # the write proceeds as soon as this task ends
+        except BaseException as error:
+            # End the copy on any error, because the write proceeds as soon as this task ends.
             self.end(error)
             if not isinstance(error, Exception):
                 raise
@@ -267,7 +273,10 @@ class CopyBeforeWrite:
             yield batch
 
     async def _hole_end(self, first: int) -> int:
-        """Return the end of the run of wanted blocks from `first` on that were a hole."""
+        """Return the end of the run of wanted blocks from `first` that were a hole.
+
+        What counts is their state when the copy began. Returns `first` if there is no such run.
+        """
         if first < self._data_end or self._needed(first) != ALL_CHUNKS:
             return first
         is_hole, stop = await self._extent(
@@ -276,7 +285,8 @@ class CopyBeforeWrite:
         if not is_hole:
             self._data_end = stop
             return first
-        # Saved blocks, and blocks that are not wanted, may have become a hole only since.
+        # Stop at a block that is saved or not wanted, because it may have become a hole only after
+        # the copy began.
         blocks = range(first, stop)
         if self._wanted is None:
             return next(filter(self._saved.__contains__, blocks), stop) if self._saved else stop
@@ -329,7 +339,10 @@ class CopyBeforeWrite:
 
     @property
     def _readable_bytes(self) -> int:
-        """A disk shrinks only across zeroes, so whatever was cut off and not saved is zero."""
+        """The size up to which old content can still be read from the disk.
+
+        A disk can shrink only across zeroes, so whatever was cut off and not saved is zero.
+        """
         return min(self.size_bytes, self._store.size_bytes)
 
     @asynccontextmanager
@@ -346,7 +359,7 @@ class CopyBeforeWrite:
             done.set_result(None)
 
     async def _read(self, reads: Sequence[_Read]) -> set[int]:
-        """Fill buffers that hold zeroes. Returns the numbers of the chunks with medium errors."""
+        """Read into zero-filled buffers, and return the numbers of chunks with medium errors."""
         unreadable: set[int] = set()
 
         async def work() -> None:
@@ -374,7 +387,7 @@ class CopyBeforeWrite:
     def _read_now(self, offset_bytes: int, into: memoryview) -> bool:
         try:
             return len(into) <= BLOCK_BYTES and self._store.read_now(offset_bytes, into)
-        except StorageError:  # the caller's `read` meets it again
+        except StorageError:  # the caller then uses `read`, which hits the same error
             return False
 
     async def _extent(self, cursor: ExtentCursor, first: int, end: int) -> tuple[bool, int]:

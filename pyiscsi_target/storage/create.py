@@ -44,8 +44,9 @@ class NewImage:
     block_bytes: int = 0
     sector_bytes: int = 0
     physical_sector_bytes: int = 0  # only a VHDX records it; a child always has its parent's
-    stays_thick: bool = False  # of a child; see `Capabilities`
-    parent_path: Path | None = None  # of a child, if its open parent will get another name
+    stays_thick: bool = False  # applies only to a child; see `Capabilities.stays_thick`
+    # For a child: the path to record for its parent, if the open parent will be renamed.
+    parent_path: Path | None = None
 
     @property
     def fixed_bytes(self) -> int:
@@ -92,7 +93,8 @@ def new_image(
         if image.kind is ImageKind.FIXED:
             require_possible(path, image)
             (space or SpacePlan(path, "a fixed image")).require(image.fixed_bytes, is_data=False)
-        if owner is not None:  # first, so that the owner can remove what a kill leaves
+        # Set the owner first, so that the owner can remove the file if this process is killed.
+        if owner is not None:
             give_to_owner(temporary, owner)
         _fill(temporary, path, image, parent)
         yield temporary
@@ -119,12 +121,15 @@ def create_image(
 def _fill(file_path: Path, path: Path, image: NewImage, parent: BackingStore | None) -> None:
     """Turn an empty file into a new image, which will be moved to `path`. Raises StorageError."""
     try:
-        fd = open_locked(file_path, os.O_RDWR, shared=False)  # see `remove_leftovers`
+        # The lock keeps `remove_leftovers` away.
+        fd = open_locked(file_path, os.O_RDWR, shared=False)
     except OSError as error:
         raise open_error(error, str(path)) from error
     if image.kind is ImageKind.FIXED:
-        overwrite_in_place(fd)  # with copy-on-write, its writes could fail for lack of space
-    elif image.format is ImageFormat.RAW:  # Hyper-V rejects sparse VHD and VHDX files
+        # With copy-on-write, writes to a fixed image could fail for lack of space.
+        overwrite_in_place(fd)
+    elif image.format is ImageFormat.RAW:
+        # Only raw images are sparse, because Hyper-V rejects sparse VHD and VHDX files.
         make_sparse(fd)
     file = FileIo(fd, str(path))
     try:

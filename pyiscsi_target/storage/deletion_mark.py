@@ -18,9 +18,10 @@ def deletion_mark(snapshot: Path) -> Path:
 
 
 def require_not_partly_deleted(path: Path, child: Path | None) -> None:
-    """Raise StorageError (INVALID) unless the file may be opened, as the parent of `child` if any.
+    """Raise StorageError (INVALID) if the file is a partly deleted snapshot.
 
-    Blocking. Raises OSError.
+    The exception is a snapshot that is opened as the parent of `child`, if that belongs to the
+    snapshot's own image. Blocking. Raises OSError.
     """
     snapshot = path.resolve()
     parsed = parse_snapshot_path(snapshot)
@@ -40,7 +41,8 @@ def require_not_partly_deleted(path: Path, child: Path | None) -> None:
 
 def _belongs_to(child: Path, image: Path) -> bool:
     """Return whether a file may be the image or one of its snapshots."""
-    if not image.exists():  # a disk must not lose its data because it was moved or renamed
+    # If the image was moved or renamed, trust the child, so that the disk does not lose its data.
+    if not image.exists():
         return True
     is_snapshot = image_stem(child.name).casefold() == image.stem.casefold()
     return child.samefile(image) or (is_snapshot and child.parent.samefile(image.parent))

@@ -54,7 +54,10 @@ def chunks(mask: int) -> Iterator[int]:
 
 
 class DirtyBitmap:
-    """A set of chunks. It takes 32 KiB of memory for each 4 GiB of the disk that has any."""
+    """A set of changed chunks of a disk.
+
+    It takes 32 KiB of memory for each 4 GiB region of the disk that has any dirty chunk.
+    """
 
     __slots__ = ("pages",)
 
@@ -99,7 +102,7 @@ class DirtyBitmap:
             self.pages[number] = array("Q", union.to_bytes(PAGE_BYTES))
 
     def packed(self) -> Iterator[bytes]:
-        """Yield each page with its number, for `unpacked` on this machine."""
+        """Yield each page of the bitmap, serialized with its number, in native byte order."""
         for number, page in self.pages.items():
             yield number.to_bytes(8) + page.tobytes()
 

@@ -1,4 +1,4 @@
-"""The image formats by name. Configs need only this, and not the code that implements them."""
+"""The names of the image formats, which configs can import without the formats' code."""
 
 from enum import Enum
 from pathlib import Path

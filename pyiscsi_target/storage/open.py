@@ -57,7 +57,8 @@ from .vhdx.journal.file import JournalFile
 
 _log = logging.getLogger(__name__)
 
-PREFERRED_BLOCK_BYTES = 4096  # the maximum for disks; file systems report 128 KiB and more
+# The largest physical block size to report for a disk. File systems may prefer 128 KiB or more.
+PREFERRED_BLOCK_BYTES = 4096
 _NTFS_HOLE_BYTES = 64 << 10  # NTFS frees the space of a sparse file in units of 16 clusters
 
 
@@ -147,7 +148,7 @@ def _open_memory(path: str, request: DiskRequest) -> BackingStore:
 
 
 def _memory_file() -> int | None:
-    """Return a new file in memory, or None where there are none, as before Linux 3.17."""
+    """Return the descriptor of a new memfd, or None if the system has none (Linux < 3.17)."""
     try:
         return os.memfd_create("pyiscsi-target-ram", os.MFD_CLOEXEC)
     except (AttributeError, OSError):
@@ -197,7 +198,9 @@ def _open_existing(
     """Open and lock the last image of the chain."""
     name = str(chain.path)
     with _closed_on_error(_open_locked(chain.path, request)) as fd:
-        if not request.may_be_partly_deleted:  # under the lock, which a deletion needs too
+        # Check this while holding the image's lock, so that no snapshot deletion can
+        # start meanwhile.
+        if not request.may_be_partly_deleted:
             require_not_partly_deleted(chain.path, chain.child)
         is_block_device = stat.S_ISBLK(os.fstat(fd).st_mode)
         if is_block_device and request.format not in (None, ImageFormat.RAW):
@@ -231,12 +234,15 @@ def _open_existing(
             **more,
         )
     except BaseException:
-        io.close_blocking()  # it has opened other files besides `fd`
+        io.close_blocking()  # the `FileIo` has opened other descriptors besides `fd`
         raise
 
 
 def _open_parent(chain: Chain, request: DiskRequest) -> BackingStore:
-    """Open a parent read-only, so that many children can share it, unless a merge has locked it."""
+    """Open a parent read-only, so that many children can share it.
+
+    A parent that a merge has locked is opened for writing instead.
+    """
     request = replace(
         request,
         read_only=not (request.locks and request.locks.is_writable_parent(chain.path)),
@@ -250,7 +256,8 @@ def _open_parent(chain: Chain, request: DiskRequest) -> BackingStore:
     try:
         if (kept := _kept_layer(chain, request)) is not None:
             return kept
-        if request.replays_parents:  # a writer of the parent would corrupt the writable child
+        # For a writable child, make sure that nothing writes to the parent, which would corrupt it.
+        if request.replays_parents:
             require_no_writer(chain.path)
         store = _open_existing(chain, request)
         if request.replays_parents and isinstance(store, VhdxDisk) and store.is_replayed_in_memory:
@@ -263,7 +270,10 @@ def _open_parent(chain: Chain, request: DiskRequest) -> BackingStore:
 
 
 def _kept_layer(chain: Chain, request: DiskRequest) -> BackingStore | None:
-    """Return the last image of the chain on its current parents, if its file was kept open."""
+    """Reuse the last image of the chain if its file was kept open, or return None.
+
+    The image's parents are looked up again.
+    """
     if not (request.layers and request.read_only):
         return None
     layer = request.layers.open_layer(chain.path, request.io_route)
@@ -311,7 +321,8 @@ def _open_raw(
     fd: int, name: str, size_bytes: int, is_block_device: bool, request: DiskRequest
 ) -> BackingStore:
     """Return the store for an open, locked raw image or block device."""
-    # Hyper-V rejects sparse VHD and VHDX files, which can also be served as raw images.
+    # Make the file sparse only if it is not named like a VHD or VHDX. Those can be served as raw
+    # images too, and Hyper-V rejects them if they are sparse.
     becomes_sparse = not request.read_only and format_of(Path(name)) is ImageFormat.RAW
     if is_block_device:
         capabilities = _device_capabilities(fd, request)

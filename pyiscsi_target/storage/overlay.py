@@ -44,7 +44,7 @@ class OverlayStore(BlockImage):
         self._writes_now = True
 
     def open_files(self) -> list[OpenFile]:
-        return super().open_files()[1:]  # its own file only has the changes that are discarded
+        return super().open_files()[1:]  # omit the temporary file, which reopening would not need
 
     def _pieces(self, block: int, start: int, end: int) -> list[Piece]:
         state = self.table[block]
@@ -91,7 +91,8 @@ class OverlayStore(BlockImage):
         await self.in_use.wait(there)
         async with self.changing:
             for block in there:
-                if block not in self.in_use:  # otherwise the next write empties it
+                # A block that is still in use is emptied by its next write.
+                if block not in self.in_use:
                     await self._empty(block)
 
     def submit_write(

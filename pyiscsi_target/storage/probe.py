@@ -61,12 +61,16 @@ def _unpack(command: str) -> str:
 
 
 def _decompress(program: str) -> str:
-    """Windows PowerShell's `>` would corrupt binary data."""
+    """Return advice for decompressing a file with `program`.
+
+    On Windows, it suggests 7z instead, because PowerShell's `>` would corrupt binary data.
+    """
     return _unpack(shell.advice(posix=f"{program} -dc {{path}} > {{new}}", windows="7z x {path}"))
 
 
 _UNZIP = shell.advice(posix="unzip", windows="tar -xf")
-_TAR = _Archive("tar archive", b"", _unpack("tar -xf {path}"))  # or an appliance; see `_is_tar`
+# Tar files, which include virtual appliances, are detected by `_is_tar` instead of a magic.
+_TAR = _Archive("tar archive", b"", _unpack("tar -xf {path}"))
 _ARCHIVES = (
     _Archive("ZIP archive", b"PK\3\4", _unpack(f"{_UNZIP} {{path}}")),
     _Archive("7z archive", b"7z\xbc\xaf\x27\x1c", _unpack("7z x {path}")),
@@ -116,7 +120,8 @@ def require_format(path: Path, image_format: ImageFormat, option: str) -> None:
         )
     head, tail = _head_and_tail(path)
     found = _container_in(head, tail, image_format)
-    if found is None:  # a fixed VHD may hold anything before its footer
+    # Skip this check for an image, because a fixed VHD may hold anything before its footer.
+    if found is None:
         _require_no_archive(path, head, option.format(image_format.name.lower()))
     if found is None and image_format is not ImageFormat.RAW and _is_nonempty(path):
         named = image_format.name
@@ -206,7 +211,11 @@ def _head_and_tail(path: Path) -> tuple[bytes, bytes]:
 
 
 def _container_in(head: bytes, tail: bytes, expected: ImageFormat) -> _Container | None:
-    """The `expected` format is tried first, because a fixed VHD starts with the disk's data."""
+    """Return the image format whose magic is in the file's head or tail, or None.
+
+    The `expected` format is tried first, because a fixed VHD starts with the disk's data, which may
+    look like another format.
+    """
     for container in sorted(_CONTAINERS, key=lambda container: container.format is not expected):
         at = container.offset_bytes
         if (head if at >= 0 else tail[at:]).startswith(container.magic, max(at, 0)):

@@ -95,9 +95,11 @@ class RawStore(BackingStore):
     async def resize(self, size_bytes: int) -> None:
         if size_bytes < self.size_bytes:
             await require_no_data(self, self.file.name, size_bytes, self.size_bytes)
-        if await run_in_thread(self.measure) != size_bytes:  # it may be extended already
+        # Another program may have extended the file already.
+        if await run_in_thread(self.measure) != size_bytes:
             await self.file.set_size(size_bytes)
-        await self.file.flush()  # also if another program extended it, because the size is recorded
+        # Flush even if another program extended the file, because the server records the new size.
+        await self.file.flush()
         self.size_bytes = size_bytes
 
     def measure(self) -> int:

@@ -22,7 +22,7 @@ class DiskRequest:
     - `kind`: the kind of a new image
     - `discards`: changes are discarded on exit, so the image is never written and may be shared
     - `limit_bytes`: the image file does not grow beyond this
-    - `io_route`: the routes that its files may use; None accepts those of kept `layers` too
+    - `io_route`: the routes that its files may use; with None, kept `layers` may have any route
     - `format`: the image format, by default from the file name, as it always is for parents
     - `creates`: whether a missing file is created
     - `owner`: if root creates the image, it belongs to the owner of this path

@@ -44,7 +44,8 @@ def _ceph_image(path: str, rest: str) -> None:
 
 
 FILE = Kind("file:File", "a file")
-DRIVE = Kind("drive:DvdDrive", "a DVD drive", check=_require_no_argument)  # also for its ISO files
+# A DVD drive, which is also the kind of a drive that holds an ISO file.
+DRIVE = Kind("drive:DvdDrive", "a DVD drive", check=_require_no_argument)
 NO_DISC = "empty:"
 KINDS: Mapping[str, Kind] = {
     "empty": DRIVE,

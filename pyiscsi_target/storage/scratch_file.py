@@ -17,12 +17,12 @@ from .file.errors import open_error
 from .file.temporary import TemporaryFileIo
 from .space import SpacePlan
 
-STEP_SLOTS = 1024  # the file grows by this much between two checks of the free space
-FIRST_SLOT = 2  # lower numbers are left to the caller, as markers
+STEP_SLOTS = 1024  # the file grows by this many slots between checks of the free space
+FIRST_SLOT = 2  # the caller may use lower slot numbers as markers
 
 
 class ScratchFile:
-    """Stores chunks until they are read back, in the directory of the space plan."""
+    """Stores chunks in a temporary file in `space.path` until they are read back."""
 
     def __init__(self, space: SpacePlan) -> None:
         self._directory, self._space = space.path, space
@@ -43,7 +43,10 @@ class ScratchFile:
         return None
 
     async def save(self, chunks: Sequence[Buffer]) -> list[int]:
-        """Store chunks and return their slots. Only the last may be short. Raises StorageError."""
+        """Store chunks and return their slots. Raises StorageError.
+
+        Only the last chunk may be shorter than `CHUNK_BYTES`.
+        """
         while self._room < len(chunks):
             async with self._growing:
                 if self._closed:
@@ -86,7 +89,10 @@ class ScratchFile:
         self._limit += STEP_SLOTS
 
     def require_space(self, more_bytes: int = 0) -> None:
-        """Raise StorageError if the file exists and the reserve is no longer free. Blocking."""
+        """Raise StorageError unless `more_bytes` are free besides the reserve. Blocking.
+
+        Nothing is checked until the scratch file has been created.
+        """
         if self._file is not None:
             self._space.check(more_bytes, is_total=False)
 

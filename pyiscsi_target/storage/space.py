@@ -25,13 +25,15 @@ from .file.file_system import may_compress
 Reserves = Mapping[int, int]
 """The bytes that must stay free for the server's disks, by the `st_dev` of their file system."""
 
-RESERVE_BYTES = 1 << 30  # stay free next to the state and the disks, but at most a tenth
-_UNCHECKED_BYTES = 8 << 20  # at most between two checks, which are slow on a network file system
+# The space to keep free on a file system with state or disks, but at most a tenth of its size.
+RESERVE_BYTES = 1 << 30
+# The most to write between two checks of the free space, which are slow on a network file system.
+_UNCHECKED_BYTES = 8 << 20
 _MIN_WRITE_BYTES = 64 << 10  # a smaller write may still allocate this much
 
 
 def least_reserve_bytes(total_bytes: int) -> int:
-    """Return the reserve of a file system whose disks ask for none with `space_warning`."""
+    """Return the space to keep free on a file system if no `space_warning` asks for more."""
     return min(RESERVE_BYTES, total_bytes // 10)
 
 
@@ -57,10 +59,11 @@ class SpacePlan:
     """Guards the free space of one file system for one operation. Methods raise StorageError."""
 
     path: Path  # a file or directory that will be written; it need not exist yet
-    purpose: str  # completes "not enough space for"
+    purpose: str  # completes the message "not enough space for ..."
     reserves: Reserves = field(default_factory=dict)
     advice: str = "free some space and try again"
-    _credit_bytes: int = field(default=0, init=False)  # may be taken before the next check
+    # How much may be written before the next check.
+    _credit_bytes: int = field(default=0, init=False)
     _datasets: dict[int, str] | None = field(default=None, init=False)  # from `_other_datasets`
 
     def temporary(self) -> "SpacePlan":
@@ -83,8 +86,8 @@ class SpacePlan:
     def require(self, need_bytes: int, *, is_data: bool = True) -> None:
         """Raise OUT_OF_SPACE if an operation that needs this much is certain to fail. Blocking.
 
-        Data may need much less on a file system that compresses it, so only `take` can decide
-        there. Preallocated space is not data.
+        On a file system that compresses, data may need much less, so only `take` can decide there.
+        Pass `is_data=False` for preallocated space, which is never compressed.
         """
         if need_bytes > 0 and is_data and may_compress(self._directory()):
             need_bytes = 1
@@ -142,12 +145,17 @@ class SpacePlan:
         return usage.free if usage.total else 1 << 62, reserve_bytes, usage.total
 
     def _reserve_bytes(self, device: int, free_bytes: int) -> int:
-        """Return how much of a file system's free space the disks in it or in its ZFS pool need."""
+        """Return how much of a file system's free space must stay free for the server's disks.
+
+        On ZFS, that includes the disks in other datasets of the same pool.
+        """
         if self._datasets is None:
             self._datasets = _other_datasets(device) if self.reserves else {}
         reserve_bytes = self.reserves.get(device, 0)
         for other in self._datasets.keys() & self.reserves.keys():
-            unreachable_bytes = 0  # because of a reservation there, or a quota here
+            # The other dataset may have free space that this one cannot take, because of a
+            # reservation there or a quota here. That space counts towards its reserve.
+            unreachable_bytes = 0
             with suppress(OSError):
                 other_free_bytes = shutil.disk_usage(self._datasets[other]).free
                 unreachable_bytes = max(0, other_free_bytes - free_bytes)

@@ -36,6 +36,7 @@ def is_text_file(path: Path) -> bool:
         return False
     try:
         content.decode("utf-8")
-    except UnicodeDecodeError:  # a legacy code page, if most characters are ASCII
+    except UnicodeDecodeError:
+        # Treat it as text in a legacy code page if most characters are ASCII.
         return len(content.decode("ascii", "ignore")) > len(content) // 2
     return True

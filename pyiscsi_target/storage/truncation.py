@@ -68,7 +68,8 @@ def _needed_bytes(head: bytes, block_bytes: int) -> int:
     """Return the minimum size of a disk without a GPT, or 0 if it is unknown."""
     ends = [start + length for start, length in mbr_partitions(head[:_FIRST_SECTOR])]
     for at, magic, size in _FILE_SYSTEMS:
-        # The first sector of NTFS and FAT looks like an MBR.
+        # The first sector of NTFS and FAT looks like an MBR, so a signature in that sector takes
+        # precedence over apparent partitions.
         if head.startswith(magic, at) and (at < _FIRST_SECTOR or not ends):
             with suppress(error):  # the disk ends before the field
                 return size(head)
@@ -88,7 +89,7 @@ def _product(*numbers: Callable[[bytes], int]) -> Callable[[bytes], int]:
     return lambda head: left(head) * right(head)
 
 
-_MOST_SHIFT = 6  # of ext: blocks have at most 64 KiB
+_MOST_SHIFT = 6  # the largest block size shift of ext2/3/4, whose blocks have at most 64 KiB
 
 
 def _fat_bytes(head: bytes) -> int:
