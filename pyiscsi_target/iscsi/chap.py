@@ -60,7 +60,7 @@ class SecretUnavailable(ProtocolError):
 
 
 class Step(Enum):
-    """What the target expects next."""
+    """The part of the CHAP exchange that the target expects next."""
 
     ALGORITHM = auto()
     RESPONSE = auto()

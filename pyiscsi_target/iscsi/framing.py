@@ -26,7 +26,7 @@ from .text import ProtocolError
 RECEIVE_BUFFER_LENGTH = 512 * 1024  # bytes; the maximum size of one socket read
 SMALL_REST_LENGTH = 16 * 1024  # bytes; up to this, an unfinished PDU is copied out of the buffer
 
-# A sentinel that replaces a data segment with a bad digest.
+# A sentinel that is returned instead of a data segment whose digest is wrong.
 BAD_DIGEST = memoryview(b"")
 
 _NO_MEMORY = memoryview(b"")

@@ -80,7 +80,7 @@ def execute(lu: LogicalUnit, task: Task) -> Outcome:
 
 
 def data_out_length(lu: LogicalUnit, task: Task, announced: int | None = None) -> int | Result:
-    """Return the data-out length that the CDB specifies, or the result if the command may not run.
+    """Return the data-out length that the CDB specifies, or a Result that rejects the command.
 
     `announced` is how many bytes the initiator intends to send, if that is known.
     """
@@ -120,7 +120,7 @@ def _reserved_bit(row: CommandRow, cdb: bytes) -> ScsiError:
 def _schedule(lu: LogicalUnit, task: Task, row: CommandRow) -> Outcome:
     """Call the handler now, or queue the task if it is delayed or blocked."""
     if task.attribute >= TaskAttribute.ACA:
-        # No command causes an ACA condition (NORMACA=0), so none can belong to one.
+        # The ACA attribute is never valid, because no ACA condition ever exists (NORMACA=0).
         raise ScsiError(SenseKey.ILLEGAL_REQUEST, Asc.INVALID_MESSAGE_ERROR)
     lba, blocks = decode_extent(task.cdb)
     faults = lu.faults.of(task, row.key, lba, blocks)
@@ -143,7 +143,7 @@ async def _complete(
 ) -> Result:
     """Run a task that is in the task set to completion."""
     try:
-        if task.state is TaskState.QUEUED:  # `pending` is `run_later`
+        if task.state is TaskState.QUEUED:  # `run_later` acquires the queue slot itself
             result = await pending
         else:
             result = await run_in_slot(lu, task, row, pending)

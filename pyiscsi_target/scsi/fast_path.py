@@ -138,7 +138,7 @@ class FastPath:
             or blocks * lu.block_size != length
             # An empty transfer must succeed without reaching the store.
             or not length
-            # A large read would stall the event loop, and any large transfer may be too long.
+            # A large read would stall the event loop, and a large transfer may exceed the maximum.
             or length > INLINE_READ_MAX_BYTES
             # The command must fail with LOGICAL BLOCK ADDRESS OUT OF RANGE.
             or lba + blocks > lu.block_count

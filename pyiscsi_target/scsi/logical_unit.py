@@ -190,7 +190,8 @@ class LogicalUnit:
                 available_bytes=available_bytes,
                 hint="writes will fail when no space is left",
             )
-            if self.thin:  # a fixed disk with a snapshot needs space too, but has no threshold
+            # A fixed disk with a snapshot needs space too, but only thin disks have a threshold.
+            if self.thin:
                 self.attentions.establish_for_others(Asc.THIN_PROVISIONING_SOFT_THRESHOLD_REACHED)
         self.space_is_low = low
 
@@ -358,7 +359,7 @@ class LogicalUnit:
         return before
 
     async def clear_lost_reservations(self) -> bool:
-        """If the reservations are lost, serve the disk without any. Returns whether they were lost.
+        """Replace lost reservations with an empty state. Return whether they were lost.
 
         Raises ReservationsNotSaved.
         """
@@ -382,7 +383,7 @@ class LogicalUnit:
             await self._persist(result.state)
             self._commit(result)
             if recorded.registrations:
-                self.reserved_by = None  # a RESERVE would let its holder write although fenced
+                self.reserved_by = None  # a remaining RESERVE could let a fenced host write
             self.monitor.restored(before, result.state, self.hosts)
 
     async def _persist(self, state: State) -> None:

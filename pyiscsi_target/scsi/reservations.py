@@ -33,7 +33,8 @@ from .transport_ids import device_name
 
 NexusKey = tuple[str, int]  # initiator port name, relative target port: `Nexus.key`
 
-# Further registrations are rejected, because the state is saved as a whole and must stay small.
+# Registrations beyond this number are rejected, because the state is saved as a whole and must stay
+# small.
 REGISTRATIONS_MAXIMUM = 1024
 
 GENERATION_MASK = 0xFFFF_FFFF
@@ -53,7 +54,7 @@ class Access(Enum):
     CONTROLS = auto()  # conflicts like WRITES, but the command writes no blocks
     RESERVE = auto()  # RESERVE, forbidden by RESERVE and by any registration (SPC-2 clause 5.5.1)
     RELEASE = auto()  # RELEASE, forbidden by any registration
-    PERSISTENT = auto()  # PERSISTENT RESERVE IN and OUT, forbidden by RESERVE, even by one's own
+    PERSISTENT = auto()  # PERSISTENT RESERVE IN and OUT, which RESERVE forbids even to its holder
 
 
 # The commands that a RESERVE of another nexus does not forbid.
@@ -443,7 +444,10 @@ def _takes_over(state: State, key: int) -> bool:
 
 
 def _victims(state: State, requester: NexusKey, key: int) -> frozenset[NexusKey]:
-    """The nexuses that a PREEMPT removes. Raises ScsiError if the key may not be zero."""
+    """Return the nexuses whose registrations a PREEMPT of `key` removes.
+
+    Raises ScsiError if the key is zero, unless all registrants hold the reservation.
+    """
     if key:
         return frozenset(nexus for nexus, held in state.registrations.items() if held == key)
     if state.reservation is None or not state.reservation.held_by_all:

@@ -87,7 +87,8 @@ class TargetDevice:
     def __init__(self, name: str, units: Iterable[LogicalUnit] = ()) -> None:
         """`units` are all logical units of the target, whoever may use them.
 
-        `exchanged` names the disks at LUNs where initiators may remember a different disk.
+        `exchanged` has the disks, by LUN, that took over a LUN from a different disk, which
+        initiators may still remember.
         """
         self.name = name
         self.units = frozenset(units)
@@ -239,7 +240,7 @@ class TargetDevice:
             return TaskManagementResponse.FUNCTION_NOT_SUPPORTED
         is_cold_reset = function is TaskManagementFunction.TARGET_COLD_RESET
         if is_cold_reset and not self.units <= set(nexus.luns.values()):
-            # It would reset disks that this nexus may not use.
+            # A cold reset would affect disks that this nexus may not use.
             return TaskManagementResponse.FUNCTION_NOT_AUTHORIZED
         if action is not None and action.scope is Scope.ALL_LUNS:
             units = list(dict.fromkeys(nexus.luns.values()))

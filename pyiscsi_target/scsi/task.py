@@ -27,7 +27,7 @@ class Status(IntEnum):
 
 
 class TaskAttribute(IntEnum):
-    """SAM-6 clause 8.6; the values are those of RFC 7143 section 11.3.1."""
+    """How a task is ordered (SAM-6 clause 8.6), with the values of RFC 7143 section 11.3.1."""
 
     UNTAGGED = 0
     SIMPLE = 1
@@ -59,7 +59,7 @@ class TaskAborted(Exception):
 
 
 class Throttle(Protocol):
-    """A `scheduling.rate_limits.RateLimit`."""
+    """The interface of a rate limit, which `scheduling.rate_limits.RateLimit` implements."""
 
     max_iops: int | None
     max_throughput: int | None
@@ -246,7 +246,7 @@ class Task:
         self.answer_aborted = False  # respond with TASK ABORTED (TAS=1)
         self.is_stale_read = False  # writes do not wait for the range lock of a stale read
         self.is_overtaken = False  # a write has overtaken this read, whose data must be discarded
-        self.on_abort: Callable[[], None] | None = None  # interrupts its current wait
+        self.on_abort: Callable[[], None] | None = None  # interrupts the task's current wait
 
     def borrow(self, length_bytes: int) -> memoryview:
         """Return a buffer for the data-in of a coroutine, which must fill it completely.

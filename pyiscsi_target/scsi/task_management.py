@@ -22,9 +22,10 @@ from .task import Nexus, Task
 
 
 class TaskManagementFunction(Enum):
-    """SAM-6 clause 7, and the target resets of SAM-2, which RFC 7143 section 11.5.1 still has.
+    """The task management functions of SAM-6 clause 7, and the target resets of SAM-2.
 
-    SAM assigns no numbers to functions or responses, so the values are those of iSCSI.
+    RFC 7143 section 11.5.1 still has the target resets. SAM assigns no numbers to functions or
+    responses, so the values are those of iSCSI.
     """
 
     ABORT_TASK = 1
@@ -41,7 +42,7 @@ class TaskManagementFunction(Enum):
 
 
 class TaskManagementResponse(Enum):
-    """SAM-6 clause 7.1, and some responses that only iSCSI has (RFC 7143 section 11.6.1)."""
+    """The responses of SAM-6 clause 7.1, and some that only iSCSI has (RFC 7143 section 11.6.1)."""
 
     FUNCTION_COMPLETE = 0
     TASK_DOES_NOT_EXIST = 1

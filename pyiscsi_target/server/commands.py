@@ -95,7 +95,8 @@ class Commands:
         self._fast_path = FastPath(nexus, memory, self._complete_submitted)
         self.submitted = 0  # the number of `SubmittedTask`s, including aborted ones
         self._idle: asyncio.Future[None] | None = None
-        self.siblings: Mapping[int, Commands] = {}  # by CID, if the session has several connections
+        # If the session has several connections, this has the `Commands` of each, by CID.
+        self.siblings: Mapping[int, Commands] = {}
         self.in_doubt = False
 
     def execute(self, command: Command) -> None:
@@ -310,7 +311,7 @@ class Commands:
         return response
 
     def terminate(self) -> None:
-        """Abort the commands of this connection, which leaves a session that continues."""
+        """Abort the commands of this connection, because it is leaving a session that continues."""
         commands = self._engine.session.commands_of(self._engine.cid)
         tags, luns = {command.itt for command in commands}, [command.lun for command in commands]
         self.device.abort_tasks(self.nexus, luns, lambda task: task.tag in tags)

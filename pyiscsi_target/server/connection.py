@@ -160,7 +160,7 @@ class Connection:
             self.resume()
 
     def resume(self) -> None:
-        """Call `_advance`, and close the connection if that fails."""
+        """Send the responses and resume the backlog. An exception closes the connection."""
         try:
             self._advance()
         except Exception as error:
@@ -383,7 +383,7 @@ class Connection:
         self._commands.drop_task(event.command)
 
     def _on_task_management(self, event: events.TaskManagementRequested) -> None:
-        """Handle task management ahead of the backlog, because it may abort what blocks that."""
+        """Handle task management ahead of the backlog, as it may abort the commands in the way."""
         commands = self._commands
         assert commands is not None
         try:
@@ -603,7 +603,7 @@ class Connection:
             self.probe()
 
     def _stalled(self, now_s: float, timeout_s: float) -> CloseReason | None:
-        """Return what the initiator has stalled on for longer than `timeout_s`, if anything."""
+        """Return the reason to close if the initiator has stalled for over `timeout_s`, or None."""
         owed = self._engine.session.awaited(self._engine.cid) if self._reading else {}
         if not all(sibling._reading for sibling in self._siblings()):
             owed.pop(RESERVED_TAG, None)  # the missing command may be in a sibling's unread socket
@@ -614,12 +614,12 @@ class Connection:
         if not (self.closed or self.closing):
             record = self._liveness.polled if is_poll else self._liveness.asked
             record(self._loop.time(), self.received_at_s)
-            # Topping up a full socket would prevent `_on_writable`, a slow reader's sign of life.
+            # Add nothing to a full socket, so that `_on_writable` shows a slow reader's progress.
             if self._engine.ping() and not self._writing:
                 self.schedule_slice()
 
     def _check_liveness(self, now_s: float) -> None:
-        """Ping the initiator, and put the nexus in doubt if it may have abandoned this path."""
+        """Ping the initiator if needed, and mark the nexus in doubt if it may have given up."""
         commands, liveness = self._commands, self._liveness
         liveness.checked(now_s)
         if commands is None or self.closed or self.closing:

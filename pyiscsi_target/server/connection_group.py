@@ -68,7 +68,7 @@ class ConnectionGroup:
             return
         self._is_advancing = True
         try:
-            while True:  # sending may empty a backlog, after which more can start
+            while True:  # sending may empty a backlog, which lets more requests start
                 started = self._start_due(slice_is_over)
                 for member in [*self._members.values()]:
                     if member in started or member.has_responses:

@@ -290,7 +290,8 @@ class Connections:
             return
         self._running.validations.session_closed(session.nexus)
         if not session.nexus.is_validator:
-            # The initiator may already have reconnected.
+            # If the initiator has already reconnected, this session's registration may now be
+            # stale.
             warn_of_stale_registrations(session.nexus, self._running)
             is_frozen = session.login_result.initiator_name in self._cut_cables
             if not (session.connection.closing or is_frozen):

@@ -81,7 +81,7 @@ class Peer:
     local_address: str
     portal: Portal
     is_validator: bool = False
-    """Set at the login (see `validations`). Log events about such a peer are marked."""
+    """Whether the login came from the validator (see `validations`). Log events say so."""
 
     @property
     def local_endpoint(self) -> Endpoint:
@@ -381,7 +381,8 @@ class PortalListener:
                 accepted, remote = self.socket.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
-            except OSError as error:  # such as too many open files: the socket stays readable
+            except OSError as error:
+                # After an error such as too many open files, the socket stays readable, so pause.
                 log_event(_log, logging.ERROR, "accept_failed", reason=error.strerror)
                 self._loop.remove_reader(self.socket)
                 self._loop.call_later(ACCEPT_RETRY_S, self._retry)

@@ -33,7 +33,7 @@ class Session:
     login_result: LoginResult
     connections: dict[int, Connection]  # by CID, oldest first
     address: str  # of the first connection
-    protocol: TargetSession  # its command window, keys and outstanding commands
+    protocol: TargetSession  # the command window, keys and outstanding commands
     device: TargetDevice | None = None
     nexus: MappedNexus | None = None
     started_s: float = field(default_factory=time.time)
@@ -77,7 +77,10 @@ class Session:
             connection.probe(is_poll=is_poll)
 
     def counters(self) -> dict[str, float]:
-        """Return the totals of the session. None of them is counted on the fast path."""
+        """Return the session's totals of commands, waiting time and bytes.
+
+        They come from existing state, so that the fast path has to count nothing.
+        """
         moved = self._former_bytes.copy()
         for connection in self.connections.values():
             moved.update(connection.bytes_moved())

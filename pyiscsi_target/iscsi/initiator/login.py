@@ -167,7 +167,7 @@ class InitiatorLogin:
         return []
 
     def _record(self, name: str, text: str) -> None:
-        """Record the answer to our offer, if it is a possible result (section 6.2)."""
+        """Record the answer to our offer, or raise ProtocolError if it is invalid (section 6.2)."""
         key = KEYS[name]
         self._offered.remove(name)
         if text in RESERVED_ANSWERS:
@@ -197,7 +197,7 @@ class InitiatorLogin:
             flags = TRANSIT | stage_flags(self.stage, following)
         self._last_flags = flags
         data = encode_pairs(pairs)
-        if len(data) > LOGIN_SEGMENT_LENGTH:  # our own keys are much shorter
+        if len(data) > LOGIN_SEGMENT_LENGTH:  # only answers to the target's keys can be this long
             raise ProtocolError("the target has sent too many keys to answer")
         return flags, data
 

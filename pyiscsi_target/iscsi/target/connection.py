@@ -286,7 +286,7 @@ class TargetConnection:
                 self._deliver(due)
 
     def deliver(self, request: Command | Request) -> list[Event]:
-        """Return the events of a request from `session.queue`."""
+        """Process a request that was taken from `session.queue`, and return its events."""
         self._events = []
         self._deliver(request)
         return self._events
@@ -324,7 +324,7 @@ class TargetConnection:
         )
 
     def resume_login(self) -> SessionRequested | LoginFailed | None:
-        """Continue a held login. Return its event if that ends the login."""
+        """Continue a held login. Return an event if the login has now succeeded or failed."""
         try:
             login_result = self._login.resume()
         except ProtocolError as error:

@@ -76,7 +76,7 @@ class Command:
         self.flags = flags
         self.expected_length = expected_length  # Expected Data Transfer Length, in bytes
         self.cmd_sn = cmd_sn
-        self.cid = cid  # of the connection that carries its data and status (section 4.2.5.1)
+        self.cid = cid  # the connection that carries the data and status (section 4.2.5.1)
         self.credit = 1  # what the response adds to MaxCmdSN; 0 for an immediate command
         # Without a `transfer`, these are views of the receive buffer, valid until the round ends.
         self.data: list[memoryview | bytes] = []
@@ -222,7 +222,7 @@ class TransferQueue:
             self._waiting.append(command)
 
     def arrived(self, transfer: Transfer, length: int) -> None:
-        """Count solicited data that has arrived, or never will."""
+        """Stop counting solicited data as outstanding, because it has arrived or never will."""
         self._outstanding -= length
         transfer.outstanding -= length
 

@@ -74,7 +74,7 @@ class LogoutRequested:
 
     itt: int
     reason: LogoutReason
-    cid: int  # of the connection to close; for CLOSE_SESSION, the one that the request came on
+    cid: int  # the connection to close; for CLOSE_SESSION, the one that the request came on
 
 
 @dataclass(slots=True)

@@ -45,7 +45,7 @@ _OVERFLOW = int(DataInFlag.OVERFLOW)
 _UNDERFLOW = int(DataInFlag.UNDERFLOW)
 _PADDING = (b"", b"\0\0\0", b"\0\0", b"\0")
 
-PDUS_PER_BATCH = 512  # the most that fit into one sendmsg; encoding them takes a millisecond
+PDUS_PER_BATCH = 512  # the most PDUs that fit into one sendmsg; encoding them takes 1 ms
 
 _pack_data_in = DataIn.LAYOUT.pack
 _pack_response = ScsiResponse.LAYOUT.pack

@@ -129,7 +129,7 @@ class TargetSession:
         return queue is not None and any(map(queue.has_gap_before, queue.immediate))
 
     def is_waiting(self, cid: int) -> bool:
-        """Return whether a connection has outstanding commands, or may hold a missing CmdSN."""
+        """Return whether a connection has outstanding commands, or the session has a CmdSN gap."""
         return any(command.cid == cid for command in self.commands.values()) or self.has_gap
 
     def awaited(self, cid: int) -> Awaited:

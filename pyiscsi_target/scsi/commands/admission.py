@@ -101,7 +101,8 @@ async def run_in_slot(
                     return outcome
                 pending = outcome
         result = await pending
-        slots.complete(task)  # a rejected command would make the disk look fast
+        # Record the latency only on success. A rejected command would make the disk look fast.
+        slots.complete(task)
         return result
     finally:
         pending.close()  # the coroutine may never have started

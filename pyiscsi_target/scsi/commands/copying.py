@@ -253,7 +253,10 @@ class _Side(Task):
             lu.tasks.queue(self)
 
     async def use_disk(self) -> Result:
-        """Run the work, unless the medium has changed while the copy was waiting."""
+        """Run the work that was passed to `do`, with its range locked.
+
+        Raises ScsiError (COPY ABORTED) if the medium has changed while the copy was waiting.
+        """
         lu = self.lu
         lba, blocks = decode_extent(self.cdb)
         attentions = lu.attentions.pending.get(self.nexus, ())
@@ -343,7 +346,8 @@ def _use_disk(lu: LogicalUnit, task: Task) -> Outcome:
     return task.use_disk()
 
 
-# Faults and rate limits treat pieces as these commands. Pieces do not consume unit attentions.
+# The command rows of a copy's pieces. Injected faults and rate limits treat pieces as READ(16) and
+# WRITE(16), but pieces do not consume unit attentions.
 _READ = CommandRow(
     "88 00 FFFFFFFFFFFFFFFF FFFFFFFF 00 00", "READ(16)", _use_disk, Access.READS, BEFORE_ATTENTION
 )

@@ -232,7 +232,10 @@ def _commit(lu: LogicalUnit, task: Task, length: int, bodies: Mapping[PageKey, b
 async def _select_caching(
     lu: LogicalUnit, task: Task, length: int, bodies: Mapping[PageKey, bytes]
 ) -> Result:
-    """Finish a MODE SELECT that has the caching page. If its flush fails, WCE still stays off."""
+    """Finish a MODE SELECT that has the caching page, by turning the write cache off or on.
+
+    Turning it off includes a flush. If the flush fails, the cache still stays off.
+    """
     host, wants_cache = [task.nexus.initiator_name], CACHING.parse(bodies[CACHING_KEY]).wce
     add, remove = ([], host) if wants_cache else (host, [])
     try:

@@ -33,7 +33,7 @@ LBA_STATUS_HEADER = Struct("parameter_data_length" / Int32ub, Padding(4))
 _pack_lba_status = struct.Struct(">QIB3x").pack
 _LBA_STATUS_LENGTH = 16
 _BLOCKS_MAX = 0xFFFF_FFFF
-_EXTENTS_MAX = 1024  # the response may be shorter than the allocation length
+_EXTENTS_MAX = 1024  # per GET LBA STATUS, even if the allocation length has room for more
 
 
 def unmap(lu: LogicalUnit, task: Task) -> Outcome:
@@ -53,7 +53,8 @@ def _parse_unmap_list(lu: LogicalUnit, data: bytes) -> list[tuple[int, int]]:
     header = UNMAP_HEADER.parse(data)
     size = UNMAP_DESCRIPTOR.sizeof()
     first = UNMAP_HEADER.sizeof()
-    # An incomplete last descriptor is ignored. One that is missing in the data is an error.
+    # If the header's length ends inside a descriptor, that descriptor is ignored. If the data is
+    # shorter than the header says, that is an error.
     count = header.block_descriptor_data_length // size
     if header.unmap_data_length + 2 > len(data) or first + count * size > len(data):
         raise parameter_list_length_error()

@@ -58,7 +58,8 @@ ONE_COMMAND = Struct(
 # TASK SET, LOGICAL UNIT RESET and QUERY TASK; QUERY ASYNCHRONOUS EVENT, QUERY TASK SET and I_T
 # NEXUS RESET. No ACA, so no CLEAR ACA.
 _FUNCTIONS = bytes((0b1101_1000, 0b0000_0111))
-# TMFTMOV=0: no timeouts, because a function takes as long as the tasks that it aborts.
+# The additional length of the extended format. Its bytes are all zero, so it reports no timeouts
+# (TMFTMOV=0), because a task management function takes as long as the tasks that it aborts.
 _EXTENDED_LENGTH = 0x0C
 
 

@@ -126,7 +126,8 @@ _SPC: tuple[CommandRow, ...] = (
                report_supported.report_supported_tmfs, _ALWAYS, WITHOUT_MEDIUM),
 )
 
-# One handler for all service actions; those that use neither SCOPE nor TYPE (byte 2) ignore them.
+# All service actions of PERSISTENT RESERVE OUT share one handler. Those that do not use SCOPE and
+# TYPE (byte 2) ignore these fields.
 _PERSISTENT_RESERVE_OUT = tuple(
     CommandRow(f"5F {action:02X} FF 0000 FFFFFFFF 00",
                f"PERSISTENT RESERVE OUT, {action.name.replace('_', ' ')}",

@@ -47,7 +47,7 @@ DESIGNATOR_SCSI_NAME_STRING = 8
 TARGET_PORT_GROUP = 1  # all ports are in one group, because there are no ALUA access states
 
 THIRD_PARTY_COPY = 0x8F
-COPY_DESCRIPTOR_TYPES = bytes((0x02, 0x0A, 0xE4))  # see `extended_copy`
+COPY_DESCRIPTOR_TYPES = bytes((0x02, 0x0A, 0xE4))  # the descriptors that EXTENDED COPY supports
 
 MEDIUM_NON_ROTATING = 1
 PROVISIONING_FULL = 0
@@ -302,7 +302,8 @@ def _logical_block_provisioning(lu: LogicalUnit, nexus: Nexus) -> bytes:
     return content
 
 
-# With no limit on the size of a token and no optimal size, Windows writes 64 MiB per command.
+# The ODX limits. They specify no maximum or optimal token size, so Windows writes 64 MiB per
+# command.
 _ROD_LIMITS = struct.pack(
     ">6xHII16x",
     limits.MAXIMUM_TOKEN_RANGE_COUNT,

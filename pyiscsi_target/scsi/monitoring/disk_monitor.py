@@ -75,7 +75,7 @@ class DiskMonitor:
             self.writing_hosts.left(host)
 
     def wrote(self, nexus: Nexus, settings: DiskSettings) -> None:
-        """Record a write by a different host than the previous one.
+        """Record a write by a host other than the one that wrote last.
 
         Logs a failover if this write completes one, and a warning if both hosts write without a
         reservation.
@@ -132,7 +132,7 @@ class DiskMonitor:
     @never_raises
     def restored(self, before: State, now: State, hosts: set[str]) -> None:
         self._log_change(before, now, "restore", nexus=None)
-        self.failover_watch.reset()  # the operator has moved the disk, not the cluster
+        self.failover_watch.reset()  # a restore by the operator is not a failover
         for host in hosts:
             self.failover_watch.connected(host, now, monotonic())
         self.writing_hosts.last = None
@@ -183,7 +183,8 @@ class DiskMonitor:
             self.writing_hosts.reserved()
         for nexus in nexuses:
             if nexus.initiator_name in preempted and nexus.transport is not None:
-                nexus.transport.probe()  # a host is usually preempted because it has failed
+                # Ping the preempted host, because a host is usually preempted when it has failed.
+                nexus.transport.probe()
 
 
 def _times_of(nexus: Nexus, now_s: float) -> SessionTimes:

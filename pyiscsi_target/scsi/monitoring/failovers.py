@@ -71,7 +71,7 @@ class Failover:
     began_s: float | None = None
     """The Unix time at which the old host stopped. Earlier releases did not record it."""
     is_estimate: bool = False
-    """Whether `began_s` is only when the old host's sessions fell silent."""
+    """Whether `began_s` is estimated, from when the old host's sessions fell silent."""
     interrupts_writes: bool = True
     """Whether the old host was writing continuously until it stopped."""
 
@@ -194,7 +194,7 @@ class FailoverWatch:
         self._activity.writes.add(self.last_write_s)
 
     def wrote(self, host: str, time_s: float) -> None:
-        """Record the first write of a host after another's, or after a reservation change."""
+        """Record a host's first write since another host wrote or the reservations changed."""
         if self._phase is not _IN_USE or self._writer is None:
             self._start_writing(host, time_s)
         self.user = self._writer = host
@@ -219,7 +219,7 @@ class FailoverWatch:
             self._activity.checked(session, time_s, reserves=reserves)
 
     def connected(self, host: str, state: State, time_s: float) -> None:
-        """Record a host's new session. If it still owns the disk, there is no failover yet."""
+        """Record a host's new session. If the host still owns the disk, no failover has begun."""
         if self._phase is _Phase.UNUSED and host == _holder(state):
             self._give_to(host, time_s, is_proven=True)
         elif self._phase is _Phase.DISCONNECTED and host == self.user:

@@ -47,8 +47,8 @@ class WritingHosts:
     def wrote(self, host: str, *, agreed: bool) -> list[str]:
         """Record a write by a host other than `last`.
 
-        Returns the hosts with which it is now first seen to write in turns. `agreed` means that a
-        reservation controls writing, or that the disk is multi-writer.
+        Returns the hosts that it writes in turns with, except pairs that are already known or safe.
+        `agreed` means that a reservation controls writing, or that the disk is multi-writer.
         """
         self.last = host
         if agreed:

@@ -115,7 +115,8 @@ class OwnerActivity:
         heard_s = _last_heard_s(self._established(sessions), acted_s)
         outlived_s = heard_s - acted_s
         was_busy = self.writes.is_regular(acted_s - BUSY_S) and outlived_s <= IDLE_S
-        # A few commands in a row can look regular, but a long series is a cluster's heartbeat.
+        # How long the host may outlive its last check and still count as having failed then. A few
+        # checks in a row may be chance, but a long series is a cluster's heartbeat.
         patience_s = max(IDLE_S, self._checks.length_s)
         was_checking = self._checks.is_regular(acted_s - CHECK_S) and outlived_s <= patience_s
         if was_busy or was_checking:

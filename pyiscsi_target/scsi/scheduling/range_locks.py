@@ -39,7 +39,10 @@ class RangeLocks:
         self.tokens = Tokens(self._tokens_changed)
 
     def _tokens_changed(self) -> None:
-        """Keep an empty lock while there are tokens, because the fast path only tests `locks`."""
+        """Keep a placeholder in `locks` while the disk has valid ODX tokens.
+
+        The fast path calls `conflicts`, which checks for tokens, only if `locks` is not empty.
+        """
         if self.tokens.starts:
             self.locks[None] = 0, 0, False
         else:

@@ -123,7 +123,7 @@ class RateLimits:
         return any(limit.max_iops or limit.max_throughput for limit in self._of(task))
 
     def try_acquire(self, task: Task, length: int) -> bool:
-        """Charge the command and return True if it may run now."""
+        """If the command may run now, charge it to the limits and return True."""
         limits = self._of(task)
         if not all(limit.is_free for limit in limits):
             return False

@@ -16,7 +16,10 @@ class Reason(Enum):
 
 
 class SlowPath(set[tuple[Reason, object]]):
-    """The current reasons, each with its source. It is true while the slow path is required."""
+    """The set of current reasons for the slow path, each with the object that causes it.
+
+    The slow path is required while the set is not empty.
+    """
 
     def require(self, reason: Reason, source: object = None) -> None:
         """Require the slow path until `release` is called with the same arguments."""

@@ -295,7 +295,7 @@ class TaskSet:
                 self.wake_lock_waiters(task)
 
     def wake_lock_waiters(self, task: Task) -> None:
-        """Wake the tasks that are waiting for the range lock of this one."""
+        """Wake the tasks that are waiting for the range lock that `task` holds."""
         if task in self.lock_waiters:
             self.lock_waiters.pop(task).wake()
 

@@ -109,7 +109,7 @@ class DeniedLogins:
         )
 
     def dismiss(self, initiator: str, *, dry_run: bool = False) -> int:
-        """Remove an initiator's entries and ignore identical retries. Returns their number.
+        """Remove an initiator's entries, ignore identical retries, and return the entry count.
 
         `initiator` may also be an address, which selects that address's entries without a name.
         """

@@ -95,7 +95,8 @@ class ConnectionMemory:
     def hold_until_sent(self, length: int, arena: memoryview | None) -> None:
         """Account for the data-in of a command that had to wait, and for its arena if any."""
         self.unsent_length += length
-        # A steady reader always has something unsent, so the list must not grow with each command.
+        # Limit the list, which is emptied only when everything has been sent. For a host that reads
+        # steadily, that may never happen.
         if arena is not None and len(self._full_arenas) < ARENAS_KEPT:
             self._full_arenas.append(arena)
 

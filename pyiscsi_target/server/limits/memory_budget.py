@@ -28,7 +28,8 @@ EXCEEDING_MAX = 2  # connections that may exceed the budget at the same time
 RESERVE_LENGTH = EXCEEDING_MAX * 20 * MIB
 _LARGEST_DEFAULT_BYTES = 1024 * MIB
 _MUCH_LENGTH = 16 * MIB
-_PROCESSES_BYTES = 256 * MIB  # the server, the web UI and a backup, without the budget
+# The memory that the server, the web UI and a backup need in addition to the budget.
+_PROCESSES_BYTES = 256 * MIB
 
 
 def default_limit_bytes(host_bytes: int) -> int:

@@ -17,9 +17,10 @@ class StallWatch:
     def overdue(
         self, now_s: float, timeout_s: float, *, unread: bool, owed: Awaited
     ) -> CloseReason | None:
-        """Return what has stalled for longer than `timeout_s`. Call it about once a second.
+        """Return the reason to close if a transfer has stalled for over `timeout_s`, or None.
 
-        `unread` is whether responses are waiting to be sent. `owed` is `TargetSession.awaited`.
+        Call this about once a second. `unread` is whether responses are waiting to be sent. `owed`
+        is `TargetSession.awaited`.
         """
         if unread and now_s - self.sent_at_s > timeout_s:
             return CloseReason.RESPONSES_UNREAD

@@ -85,7 +85,7 @@ class Trace(Protocol):
 class _Request(NamedTuple):
     received_s: float
     header: bytes
-    parameters: bytes  # see `CommandRecord`
+    parameters: bytes  # the start of the parameter list of a PERSISTENT RESERVE OUT
 
 
 class ConnectionObserver(Observer):
@@ -246,7 +246,8 @@ class ConnectionObserver(Observer):
 
     @never_raises
     def pdu_rejected(self, reason: RejectReason, header: bytes, detail: str | None) -> None:
-        # If the initiator has sent a wrong length, the rest of this "header" is disk data.
+        # Record only the opcode. After a wrong length from the initiator, the rest of this "header"
+        # may be disk data.
         name = in_words(Opcode, header[0] & OPCODE_MASK)
         record = self._new_record(Kind.REJECT, name, in_words(RejectReason, reason))
         if detail is not None:

@@ -77,7 +77,7 @@ class PathLiveness:
             self._unread_since_s = now_s
 
     def checked(self, now_s: float) -> None:
-        """Record a check. A long gap since the previous one means that the server was paused.
+        """Record a liveness check. A long gap since the last means that the server was paused.
 
         Whichever runs first after a pause, the timer or the socket's callback, detects it here.
         """

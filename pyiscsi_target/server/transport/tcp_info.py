@@ -6,7 +6,7 @@ import struct
 from typing import NamedTuple
 
 HEADERS_LENGTH = {socket.AF_INET: 40, socket.AF_INET6: 60}  # of IP and TCP, without options
-_TIMESTAMPS, _TIMESTAMPS_LENGTH = 1, 12  # the option that nearly all connections have
+_TIMESTAMPS, _TIMESTAMPS_LENGTH = 1, 12  # the TCP option that nearly all connections use
 
 # The fields that are unpacked: backoff, options, snd_mss, unacked, sacked, total_retrans,
 # bytes_acked, bytes_received, notsent_bytes and data_segs_out
