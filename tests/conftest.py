@@ -37,6 +37,7 @@ from tests.support.collection import (
 from tests.support.frontends.advice import checking_advice
 from tests.support.surroundings.fixed_machine import fix_machine
 from tests.support.system.capabilities import CANNOT, HOLES
+from tests.support.system.clock import SteadyClock
 from tests.support.system.io_engines import ENGINES
 from tests.support.system.process import NO_HISTORY, NOT_INSTALLED
 from tests.support.system.temporary_space import allocated_bytes, unmount_all
@@ -187,6 +188,13 @@ def fast_drive(monkeypatch):
     monkeypatch.setattr(late_completions, "LATE_S", 60.0)
     monkeypatch.setattr(miss_budget, "CREDIT_S", 60.0)
     monkeypatch.setattr(request_queue, "SLOW_S", 60.0)
+
+
+@pytest.fixture
+async def steady_clock():
+    """Keep the delays of a busy machine from counting against the event loop's time limits."""
+    with pytest.MonkeyPatch.context() as patch:
+        yield SteadyClock(patch)
 
 
 @pytest.fixture

@@ -22,6 +22,7 @@ from tests.support.protocol.peer import PATIENCE_S, Address, Peer
 from tests.support.servers.server import TARGET, toml_document
 
 MIB = 1 << 20
+STOP_AFTER_FAILURE_S = 2 * PATIENCE_S  # the server first waits for initiators to log out
 
 
 def run_on_server_loop(main: Coroutine[Any, Any, Any]) -> Any:
@@ -120,7 +121,9 @@ class Live:
         self.peers: list[Peer] = []
         self.allowed_error: str | None = None  # a prefix of errors that may be logged
         self.faults: list[dict[str, Any]] = []  # calls of the event loop's exception handler
-        self.drained = False
+        self._held_stores: list[HeldStore] = []
+        self._is_draining = False
+        self._drained = asyncio.Event()
 
     def address(self, portal: int = 0) -> Address:
         endpoint = self.app.running.portals[portal].endpoint
@@ -139,10 +142,11 @@ class Live:
         return await peer.ready() if target is not None else peer
 
     def hold(self, disk: str = "disk", held_from: int = 0) -> HeldStore:
-        """Make the reads and writes of a disk wait from now on."""
+        """Make the reads and writes of a disk wait, at most until the end of `serving`."""
         unit = self.app._units[disk]
         store = HeldStore(unit.store, held_from)
         unit.store = store
+        self._held_stores.append(store)
         return store
 
     def exhaust_memory(self) -> None:
@@ -164,8 +168,29 @@ class Live:
                 await asyncio.sleep(0)
 
     async def drain(self) -> None:
-        self.drained = True
-        await self.app.drain()
+        self._is_draining = True
+        try:
+            await self.app.drain()
+        finally:
+            self._drained.set()
+
+    async def close(self) -> None:
+        """Close the peers, release the held disks, and wait until the server has stopped."""
+        for peer in self.peers:
+            peer.close()
+        for store in self._held_stores:
+            store.gate.set()
+        if not self._is_draining:
+            await self.drain()
+        await self._drained.wait()
+
+    async def close_after(self, failure: BaseException) -> None:
+        """Like `close`, but neither hang nor raise, which would hide the failure of the test."""
+        try:
+            async with asyncio.timeout(STOP_AFTER_FAILURE_S):
+                await self.close()
+        except Exception as error:
+            failure.add_note(f"Afterwards, the server did not stop: {error!r}")
 
     def assert_no_errors(self) -> None:
         """Check that the server logged no error."""
@@ -204,11 +229,12 @@ async def serving(config: Config, directory: Path) -> AsyncIterator[Live]:
         await app.start()
         try:
             yield live
+        except BaseException as failure:
+            await live.close_after(failure)
+            raise
+        else:
+            await live.close()
         finally:
-            for peer in live.peers:
-                peer.close()
-            if not live.drained:
-                await live.drain()
             loop.set_exception_handler(None)
         live.assert_no_errors()
         live.assert_no_leaks()

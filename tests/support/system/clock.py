@@ -1,9 +1,13 @@
 """Clocks that the test sets."""
 
+import asyncio
+import contextlib
 import os
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
+from tests.support.protocol.peer import PATIENCE_S
 from tests.support.system.process import run_tool
 
 
@@ -45,3 +49,45 @@ class ManualClock:
         for module in self.IMPORTS_MONOTONIC:
             patch.setattr(f"pyiscsi_target.scsi.{module}.monotonic", time.monotonic)
         patch.setattr("pyiscsi_target.scsi.monitoring.disk_monitor.time", time.time)
+
+
+class SteadyClock:
+    """The clock of the running event loop, which advances by at most `STEP_S` in each iteration.
+
+    Work on the loop therefore meets a short time limit however busy the machine is, while whatever
+    hangs still times out. Work in a thread or in the kernel also needs `stopped`.
+    """
+
+    STEP_S = 0.001
+
+    def __init__(self, patch):
+        loop = asyncio.get_running_loop()
+        self._step_began_s = loop.time()
+        self._real_step_began_s = time.perf_counter()
+        self._stops: list[float] = []  # the real time at which each one expires
+        select = loop.reactor.select
+
+        def select_briefly(timeout_s=None):
+            self._step_began_s = self._time()
+            self._real_step_began_s = time.perf_counter()
+            return select(self.STEP_S if timeout_s is None else min(timeout_s, self.STEP_S))
+
+        patch.setattr(loop, "time", self._time)
+        patch.setattr(loop.reactor, "select", select_briefly)
+
+    @contextlib.contextmanager
+    def stopped(self) -> Iterator[None]:
+        """Stop the clock during the block, but only for `PATIENCE_S`, so that a test can fail."""
+        self._step_began_s = self._time()
+        expires_s = time.perf_counter() + PATIENCE_S
+        self._stops.append(expires_s)
+        try:
+            yield
+        finally:
+            self._stops.remove(expires_s)
+
+    def _time(self) -> float:
+        real_s = time.perf_counter()
+        if any(real_s < expires_s for expires_s in self._stops):
+            return self._step_began_s
+        return self._step_began_s + min(real_s - self._real_step_began_s, self.STEP_S)
