@@ -179,8 +179,9 @@ class Node:
                 self.emit(story.DEFENDS)
 
     async def _write(self) -> None:
+        sent_at_s = self._scene.now_s()
         number = self.last_record = await self._log.append(self.session, self.name)
-        self._scene.acknowledged(number, self.name)
+        self._scene.acknowledged(number, self.name, sent_at_s)
         self.emit(story.WRITES, count=number)
 
     # As the standby node
@@ -233,15 +234,19 @@ class Node:
 
     async def _take_over(self, noticed_at_s: float) -> None:
         scene, other = self._scene, self.other
+        now_s = scene.now_s()
         takeover = Takeover(
             other.name,
             self.name,
             last_record=len(self._log.writers),
             unfinished=self._log.unfinished is not None,
-            noticed_s=noticed_at_s - scene.acknowledged_at_s,
-            challenge_s=scene.now_s() - noticed_at_s,
-            challenged_at_s=scene.now_s(),
+            noticed_s=0.0,
+            challenge_s=now_s - noticed_at_s,
+            challenged_at_s=now_s,
         )
+        takeover.set_gap(now_s - scene.acknowledged_at_s)
+        # Record it first. Otherwise, the incident could end when the old owner finds itself fenced.
+        scene.results.append(takeover)
         await self._disk.preempt(self.key, other.key, TYPE)
         await self._disk.register(self.key & ~CHALLENGE, existing=self.key)
         self.challenging = False
@@ -255,7 +260,6 @@ class Node:
         )
         other.registered = False
         scene.owner = self.name
-        scene.results.append(takeover)
         self.emit(story.TAKES_OVER)
 
     # After losing the disk

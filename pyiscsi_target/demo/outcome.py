@@ -10,7 +10,7 @@ class Takeover:
     """A failover from node `old` to node `new`.
 
     The I/O pause has three parts: `noticed_s` until the new owner detected the failure,
-    `challenge_s` for the challenge, and `target_s` for the commands up to its first write.
+    `challenge_s` for the challenge, and `target_s` for the commands until it sent its first write.
     `unfinished` is True if the old owner had a write in flight when it failed.
     """
 
@@ -28,6 +28,16 @@ class Takeover:
     def gap_s(self) -> float:
         """How long no node could write."""
         return self.noticed_s + self.challenge_s + self.target_s
+
+    def set_gap(self, gap_s: float) -> None:
+        """Move the start of the pause, so that it lasts for `gap_s`.
+
+        If the old owner was still writing during a part, only the rest of that part counts.
+        """
+        self.target_s = min(self.target_s, gap_s)
+        before_preempt_s = gap_s - self.target_s
+        self.challenge_s = min(self.challenge_s, before_preempt_s)
+        self.noticed_s = before_preempt_s - self.challenge_s
 
 
 @dataclass(frozen=True, slots=True)

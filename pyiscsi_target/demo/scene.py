@@ -81,13 +81,16 @@ class Scene:
         """Emit an event for a node."""
         self._on_event(line.event(self.now_s(), node, **values))
 
-    def acknowledged(self, number: int, writer: str) -> None:
-        """Record an acknowledged write. A new owner's first write completes its takeover."""
+    def acknowledged(self, number: int, writer: str, sent_at_s: float) -> None:
+        """Record an acknowledged write. A new owner's first write completes its takeover.
+
+        The pause ends when that write is sent, because the server counts a write when it arrives.
+        """
         self.acknowledged_at_s = self.now_s()
         takeover = self.pending_takeover
         if takeover is not None and takeover.new == writer:
             takeover.first_record = number
-            takeover.target_s = self.acknowledged_at_s - takeover.challenged_at_s
+            takeover.target_s = sent_at_s - takeover.challenged_at_s
 
     @property
     def pending_takeover(self) -> Takeover | None:

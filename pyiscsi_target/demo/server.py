@@ -90,7 +90,7 @@ class DemoServer:
         failovers = self.app.status.report()["failovers"]  # including those of earlier runs
         for takeover, failover in zip(reversed(takeovers), reversed(failovers), strict=False):
             if failover["gap_s"] is not None:
-                takeover.noticed_s += failover["gap_s"] - takeover.gap_s
+                takeover.set_gap(failover["gap_s"])
 
     def _slow_disk(self, latency_s: float) -> Callable[[], object]:
         fault = self.app.faults.add({"latency": f"{latency_s * 1000:.0f}ms"})

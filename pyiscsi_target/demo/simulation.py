@@ -115,15 +115,17 @@ class Simulation:
         length_s = planned.wait * timing.lead_s if planned else timing.together_s
         latest_s = now_s() + length_s + RECOVERY_MAXIMUM_S
         steady_since_s = now_s()
-        while (left_s := steady_since_s + length_s - now_s()) > 0:
-            if self._pressed is not None:
-                pressed, self._pressed = self._pressed, None
-                return pressed
-            await self._wait(min(left_s, timing.heartbeat_s / 2))
+        while self._pressed is None:
+            checked_at_s = now_s()
             if not self.is_steady:
-                steady_since_s = now_s()
-            expect(now_s() < latest_s, "the nodes did not recover")
-        return self._planned.popleft() if planned else None
+                steady_since_s = checked_at_s
+            left_s = steady_since_s + length_s - checked_at_s
+            if left_s <= 0:
+                return self._planned.popleft() if planned else None
+            expect(checked_at_s < latest_s, "the nodes did not recover")
+            await self._wait(min(left_s, timing.heartbeat_s / 2))
+        pressed, self._pressed = self._pressed, None
+        return pressed
 
     async def _end(self) -> Outcome:
         async with self.scene.log.lock:

@@ -22,6 +22,18 @@ TAKEOVER = Takeover(
 )
 
 
+@pytest.mark.parametrize(
+    ("gap_s", "parts_s"),
+    [(4.0, [1.82, 2.1, 0.08]), (1.0, [0, 0.92, 0.08]), (0.05, [0, 0, 0.05]), (0.0, [0, 0, 0])],
+)
+def test_parts_add_up_to_the_gap_and_are_never_negative(gap_s, parts_s):
+    takeover = replace(TAKEOVER)
+    takeover.set_gap(gap_s)
+    found_s = [takeover.noticed_s, takeover.challenge_s, takeover.target_s]
+    assert found_s == pytest.approx(parts_s)
+    assert min(found_s) >= 0
+
+
 @pytest.mark.parametrize("arrived", [True, False])
 def test_summary_of_a_takeover_shows_the_gap_and_its_phases(arrived):
     takeover = replace(TAKEOVER, first_record=17 if arrived else 16)

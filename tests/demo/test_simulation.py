@@ -24,8 +24,6 @@ POWER_OF_B = Incident("power", "B", 1.0)
 NETWORK = Incident("network", "A", 1.0)
 SLOW = Incident("slow", "A", 1.0)
 ENDLESS = replace(FAST, together_s=60.0)  # until something fails
-# Gives the owner time to respond and to preempt the challenger, even on a busy machine.
-PATIENT = replace(FAST, challenge_s=0.5, alone_s=0.5)
 
 
 class Scenario:
@@ -136,14 +134,24 @@ class TestIncidents:
         assert scenario.transcript[5:-1] == ["B LOSES POWER", "B reconnects as the same nexus"]
 
     @pytest.mark.slow
-    async def test_owner_defends_the_disk_during_a_network_partition(self, scenario):
-        outcome = await scenario.run(NETWORK, timing=PATIENT)
+    async def test_owner_defends_the_disk_during_a_network_partition(
+        self, steady_clock, scenario, monkeypatch
+    ):
+        execute = Session.execute
+
+        async def execute_in_no_time(*arguments, **options):
+            """The owner must respond during the challenge, however slow the disk is."""
+            with steady_clock.stopped():
+                return await execute(*arguments, **options)
+
+        monkeypatch.setattr(Session, "execute", execute_in_no_time)
+        outcome = await scenario.run(NETWORK)
         assert outcome.results == [Kept("network", "A", "B")]
         transcript = [line.partition(":")[0] for line in scenario.transcript[5:-1]]
         assert transcript == [
             "A NETWORK DOWN",
             "B misses 2 heartbeats from A",
-            "B challenges, waits 0.5 s",
+            "B challenges, waits 0.05 s",
             "A preempts the challenger",
             "B is preempted",
             f"B {[e for e in scenario.events if e.type == 'refused'][1].text.split(':')[0]}",
@@ -174,6 +182,39 @@ class TestIncidents:
         assert isinstance(second, Takeover)
         assert (first.old, first.new, first.unfinished) == ("A", "B", False)
         assert (second.old, second.new, second.unfinished) == ("B", "A", True)
+        assert min(first.noticed_s, first.challenge_s, first.target_s) >= 0
+
+    @pytest.mark.slow
+    async def test_slow_first_write_does_not_shorten_the_detection(self, scenario, monkeypatch):
+        """The server's gap ends when the write arrives, long before it is acknowledged."""
+        write = Session.write
+
+        async def acknowledge_late(self, lun, lba, data, **options):
+            await write(self, lun, lba, data, **options)
+            scene = scenario.simulation.scene
+            if scene.pending_takeover:
+                scene._started_s -= 10
+
+        monkeypatch.setattr(Session, "write", acknowledge_late)
+        (takeover,) = (await scenario.run(POWER_OF_A)).results
+        assert takeover.noticed_s > 0
+        assert takeover.challenge_s >= FAST.challenge_s
+
+    @pytest.mark.slow
+    async def test_partition_lasts_until_a_slow_takeover_is_complete(self, scenario, monkeypatch):
+        """The old owner finds itself fenced before the new one has checked its PREEMPT."""
+        preempt = Reservations.preempt
+
+        async def respond_late(self, key, victim, kind):
+            await preempt(self, key, victim, kind)
+            while scenario.a.state != "fenced":  # noqa: ASYNC110 - there is no event to wait for
+                await asyncio.sleep(FAST.heartbeat_s)
+            await asyncio.sleep(5 * FAST.alone_s)
+
+        monkeypatch.setattr(Node, "_renew", do_nothing)
+        monkeypatch.setattr(Reservations, "preempt", respond_late)
+        (takeover,) = (await scenario.run(NETWORK)).results
+        assert takeover.new == "B"
 
     @pytest.mark.slow
     async def test_button_press_replaces_the_planned_incident(self, scenario):
