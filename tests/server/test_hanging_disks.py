@@ -4,6 +4,7 @@ Even then, no command of an old session reaches the disk after a command of a ne
 """
 
 import asyncio
+import math
 import threading
 from typing import Any
 
@@ -31,6 +32,7 @@ from tests.support.protocol.reserving import (
     reserve_out,
 )
 from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.short_pauses import shorten_pauses
 
 BLOCK = 512
 DISKS = {name: {"path": f"{name}.img", "size": 4 * MIB} for name in ("hanging", "working")}
@@ -227,8 +229,7 @@ async def request(live, name, **arguments):
 async def test_control_requests_time_out_on_a_hung_disk(tmp_path, monkeypatch):
     """Otherwise no disk could be changed. Hosts can still use the blocks that respond."""
     monkeypatch.setattr(task_set, "QUIESCE_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(snapshots, "QUIESCE_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(snapshots, "_EARLY_FLUSH_FACTOR", 1000)
+    shorten_pauses(monkeypatch, 0.01)
     for module in (pause, snapshots):
         monkeypatch.setattr(module, "QUIESCE_S", 0.01)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
@@ -245,6 +246,7 @@ async def test_control_requests_time_out_on_a_hung_disk(tmp_path, monkeypatch):
         await store.begun.get()
         store.gate.set()
         assert (await peer.finish(tag)).status == (await peer.finish(elsewhere)).status == 0
+        monkeypatch.undo()
         assert (await request(live, "resize", disk="hanging", size_bytes=8 * MIB))["size_bytes"]
 
 
@@ -260,11 +262,11 @@ async def test_snapshot_times_out_on_a_hung_flush(tmp_path, monkeypatch):
     monkeypatch.setattr(AioContext, "acquire", lambda: None)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         monkeypatch.setattr(blocking, "sync_file", sync)
-        monkeypatch.setattr(snapshots, "QUIESCE_TIMEOUT_S", 0.5)  # the sync must begin
+        monkeypatch.setattr(snapshots, "_EARLY_FLUSH_FACTOR", 0.005)
         try:
             with pytest.raises(ControlError, match=r"hanging.* still has I/O in progress"):
                 await request(live, "snapshot", disks=["hanging"], snapshot="one")
-            assert syncing.wait(10)
+            await live.until(syncing.is_set)
             peer = await live.log_in()
             await use(peer, HANGING)
         finally:
@@ -279,6 +281,7 @@ async def test_hung_disk_is_logged_and_raises_an_alert(tmp_path, monkeypatch):
     monkeypatch.setattr(disk_watch, "WATCH_INTERVAL_S", 0.001)
     monkeypatch.setattr(disk_watch, "ANSWERS_INTERVAL_S", 0.001)
     monkeypatch.setattr(disk_watch, "HANGS_S", 0.0)
+    monkeypatch.setattr(disk_watch, "PROBE_HANGS_S", math.inf)  # only the write counts
     released, checked = threading.Event(), set()
 
     def check_file(disk):

@@ -10,6 +10,7 @@ from pyiscsi_target.admin.handlers import pause, snapshots
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.storage.filters import FilterStore
 from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.short_pauses import shorten_pauses
 
 NAMES = ["quorum", "data", "logs"]
 
@@ -41,7 +42,6 @@ class Cluster:
         self.live = live
         self._directory = directory
         self._peers = peers
-        self.held_stores = []
 
     def request(self, request, **arguments):
         state_dir = self._directory / "state"
@@ -57,7 +57,6 @@ class Cluster:
     async def begin_long_write(self, disk):
         """Return a function that lets the write finish."""
         store = self.live.hold(disk)
-        self.held_stores.append(store)
         writing = asyncio.create_task(self.write(disk, b"long"))
         await store.begun.get()
 
@@ -91,12 +90,7 @@ async def serving_cluster(directory):
         for lun, name in enumerate(NAMES):
             peers[name] = await live.log_in(isid=bytes(5) + bytes([lun]))
             await peers[name].ready(lun=lun)
-        cluster = Cluster(live, directory, peers)
-        try:
-            yield cluster
-        finally:
-            for store in cluster.held_stores:  # or a failed test would hang
-                store.gate.set()
+        yield Cluster(live, directory, peers)
 
 
 @pytest.fixture(autouse=True)
@@ -210,8 +204,7 @@ async def test_command_that_begins_after_the_request_does_not_fail_it(
 
 
 async def test_hung_flush_pauses_the_disks_only_once(tmp_path, monkeypatch):
-    monkeypatch.setattr(snapshots, "QUIESCE_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(snapshots, "_EARLY_FLUSH_FACTOR", 1000)
+    shorten_pauses(monkeypatch, 0.05)
     async with serving_cluster(tmp_path) as cluster:
         data = cluster.count_flushes("data")
         data.gate.clear()
