@@ -222,6 +222,7 @@ SHORT = {"ping_interval_s": 0.1, "ping_timeout_s": 0.1}
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sent", [b"", b"\x43\x87", b"GET / HTTP/1.1\r\n\r\n"])
+@pytest.mark.usefixtures("steady_clock")
 async def test_incomplete_login_times_out(tmp_path, sent):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         peer = await live.connect()
@@ -231,6 +232,7 @@ async def test_incomplete_login_times_out(tmp_path, sent):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_a_partial_login_does_not_extend_the_timeout(tmp_path):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         peer = await live.connect()
@@ -244,6 +246,7 @@ async def test_a_partial_login_does_not_extend_the_timeout(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_the_login_timeout_does_not_end_sessions(tmp_path):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         session = await live.log_in()
@@ -253,6 +256,7 @@ async def test_the_login_timeout_does_not_end_sessions(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_initiator_that_answers_pings_stays_connected(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
@@ -263,6 +267,7 @@ async def test_initiator_that_answers_pings_stays_connected(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_initiator_that_misses_a_ping_is_disconnected(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
@@ -275,6 +280,7 @@ async def test_initiator_that_misses_a_ping_is_disconnected(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_an_idle_discovery_session_is_closed(tmp_path):
     """It is not pinged (RFC 7143 section 7.4.3)."""
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
@@ -284,6 +290,7 @@ async def test_an_idle_discovery_session_is_closed(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_silent_initiator_with_running_commands_is_disconnected(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
@@ -297,6 +304,7 @@ async def test_silent_initiator_with_running_commands_is_disconnected(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_ping_response_with_the_wrong_tag_is_ignored(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
@@ -312,6 +320,7 @@ async def test_ping_response_with_the_wrong_tag_is_ignored(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_unread_ping_response_prevents_a_timeout(tmp_path, monkeypatch):
     """A slow disk keeps the server from reading, so the initiator is not silent."""
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 4096)
@@ -332,6 +341,7 @@ async def test_unread_ping_response_prevents_a_timeout(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_initiator_that_withholds_write_data_is_disconnected(tmp_path, monkeypatch):
     """It is disconnected although it answers pings, because its command occupies memory."""
     monkeypatch.setattr(connections, "STALL_TIMEOUT_S", 0.2)
@@ -346,6 +356,7 @@ async def test_initiator_that_withholds_write_data_is_disconnected(tmp_path, mon
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_connection_that_does_not_read_its_logout_response_is_closed(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         for listener in live.app._portals.listeners.values():
@@ -360,6 +371,7 @@ async def test_connection_that_does_not_read_its_logout_response_is_closed(tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_initiator_that_never_reads_is_disconnected(tmp_path):
     """The ping is queued behind megabytes of unread responses."""
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:

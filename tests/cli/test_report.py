@@ -4,6 +4,7 @@ import json
 import os
 import sys
 import zipfile
+from concurrent.futures import ThreadPoolExecutor
 from threading import Event, Thread
 
 import pytest
@@ -11,6 +12,7 @@ from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report import parts as sources
+from pyiscsi_target.util.threads import run_in_thread
 from tests.support.servers.server import TARGET, Setup, serving
 
 SECRET, MUTUAL, DISCOVERY = "Correct-Horse-1", 'battery"st\\ple', "discovery&-13"
@@ -130,15 +132,23 @@ def test_hanging_or_failing_part_does_not_affect_the_others(setup, tmp_path, mon
     def fail():
         raise ZeroDivisionError
 
+    async def run_part(call):
+        """A healthy part blocks the event loop, so that the short limit cannot interrupt it."""
+        if call is sources.journal:
+            return await run_in_thread(call)
+        with ThreadPoolExecutor() as threads:
+            return threads.submit(call).result()
+
     released = Event()
-    monkeypatch.setattr("pyiscsi_target.cli.report.PART_LIMIT_S", 2.0)
+    monkeypatch.setattr("pyiscsi_target.cli.report.PART_LIMIT_S", 0.05)
+    monkeypatch.setattr("pyiscsi_target.cli.report.run_in_thread", run_part)
     monkeypatch.setattr(sources, "journal", released.wait)
     monkeypatch.setattr(sources, "system", fail)
     try:
         found = parts(setup.write(tmp_path))
     finally:
         released.set()
-    assert found["log.txt"] == "timed out after 2 s\n"
+    assert found["log.txt"] == "timed out after 0.05 s\n"
     assert "ZeroDivisionError" in found["system.json"]
     assert 'user = "node"' in found["config.toml"]
 

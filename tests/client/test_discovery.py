@@ -70,6 +70,7 @@ async def test_protected_discovery_needs_credentials():
             await discover(fake.portal)
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_silent_target_times_out_the_login():
     async with fake_target() as fake:
         fake.silent = True
@@ -78,6 +79,7 @@ async def test_silent_target_times_out_the_login():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_target_that_stalls_after_login_times_out_send_targets():
     async with fake_target() as fake:
 

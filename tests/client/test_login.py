@@ -141,6 +141,7 @@ async def test_redirection_without_a_valid_address_fails():
 # Targets that do not respond
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_silent_target_times_out_the_login():
     async with fake_target() as fake:
         fake.silent = True

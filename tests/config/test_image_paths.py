@@ -1,13 +1,14 @@
 """Loading a config does not wait for its images, yet two paths to one image are rejected."""
 
 import os
-import threading
 
 import pytest
 
+from pyiscsi_target.config import load
 from pyiscsi_target.config.editing.edit import edit_config
 from pyiscsi_target.config.load import ConfigError, load_config
 from tests.support.storage.backups import run
+from tests.support.system.hung_threads import hanging_threads
 
 DISKS = '[disks.remote]\npath = "share/remote.img"\n[disks.a]\npath = "a.img"\n'
 LINKED = '[disks.b]\npath = "link.img"\n'
@@ -61,11 +62,8 @@ def test_edit_that_adds_a_link_to_another_disk_is_rejected(config):
 def test_reload_rejects_a_link_even_while_another_disk_hangs(config, monkeypatch):
     running = load_config(config)
     config.write_text(DISKS + LINKED)
-    returned = threading.Event()
-    on_share_access(monkeypatch, config.parent / "share", lambda path: returned.wait())
-    monkeypatch.setattr("pyiscsi_target.config.load._RESOLVING_S", 0.04)
-    try:
+    monkeypatch.setattr(load, "_RESOLVING_S", 0.001)
+    with hanging_threads(load) as hang:
+        on_share_access(monkeypatch, config.parent / "share", lambda path: hang())
         with pytest.raises(ConfigError, match=DUPLICATE):
             load_config(config, running=running)
-    finally:
-        returned.set()

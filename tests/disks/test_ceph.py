@@ -384,6 +384,7 @@ async def test_image_that_hangs_on_open_does_not_block_other_disks(images, tmp_p
     config = config_of(tmp_path, server=server_of(images, tmp_path), disks=disks)
     async with serving(config, tmp_path) as live:
         live.allowed_error = "disk_not_ready"
+        await live.until(lambda: "b" not in live.app.disks_not_ready())  # on a busy machine
         assert "is taking too long to open" in live.app.disks_not_ready()["a"]
         async with Session.connect(Portal(*live.address()), TARGET) as session:
             await session.ready(1)

@@ -38,18 +38,23 @@ def hang(monkeypatch):
     return begin
 
 
-async def test_hanging_flush_does_not_block_later_reloads(tmp_path, monkeypatch, hang):
+async def test_hanging_flush_does_not_block_later_reloads(
+    tmp_path, monkeypatch, hang, steady_clock
+):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         live.allowed_error = "reload_failed"
-        _, released = hang()
-        monkeypatch.setattr(changes, "PREPARE_TIMEOUT_S", 0.1)
+        begun, released = hang()
         state_dir = live.app.running.config.server.state_dir
         before = (tmp_path / "config.toml").read_text()
         through = {"hanging": {**DISKS["hanging"], "write_cache": False}}
         config_of(tmp_path, disks=through)
         try:
+            with monkeypatch.context() as patch, steady_clock.stopped():
+                patch.setattr(changes, "PREPARE_TIMEOUT_S", 0.05)
+                asked = asyncio.create_task(asyncio.to_thread(ask, state_dir, "reload"))
+                await live.until(begun.is_set)
             with pytest.raises(ControlError, match='disk "hanging": timed out'):
-                await asyncio.to_thread(ask, state_dir, "reload")
+                await asked
             (tmp_path / "config.toml").write_text(before)
             assert (await asyncio.to_thread(ask, state_dir, "reload"))["applied"]
         finally:

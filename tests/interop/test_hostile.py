@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import Initiator, Portal, Session
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import BHS_LENGTH
@@ -14,13 +15,33 @@ from tests.support.protocol.peer import Peer
 from tests.support.servers.server import TARGET, Setup, serving
 from tests.support.storage.images import MIB
 
+DISKS = {"disk": {"path": "disk.img", "size": 16 * MIB}}
+
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    disks = {"disk": {"path": "disk.img", "size": 16 * MIB}}
-    setup = Setup(disks, server={"login_timeout_s": 1.0})
-    with serving(setup, tmp_path_factory.mktemp("server")) as server:
+def directory(tmp_path_factory):
+    return tmp_path_factory.mktemp("server")
+
+
+@pytest.fixture(scope="module")
+def server(directory):
+    with serving(Setup(DISKS), directory) as server:
         yield server
+
+
+@contextlib.contextmanager
+def short_login_timeout(directory):
+    """Shorten the timeout only during the block, so that correct clients need not meet it."""
+
+    def reload(**settings):
+        Setup(DISKS, server=settings).write(directory)
+        assert ask(directory / "state", "reload")["applied"]
+
+    reload(login_timeout_s=0.1)
+    try:
+        yield
+    finally:
+        reload()
 
 
 async def assert_serves(server):
@@ -64,10 +85,11 @@ GARBAGE = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("garbage", GARBAGE)
-async def test_garbage_instead_of_a_login_closes_the_connection(server, garbage):
+async def test_garbage_instead_of_a_login_closes_the_connection(server, directory, garbage):
     with await Peer.connect(server.address) as peer:
         await peer.send(GARBAGE[garbage])
-        await peer.wait_closed()  # after the login timeout at the latest
+        with short_login_timeout(directory):
+            await peer.wait_closed()  # after the login timeout at the latest
     await assert_serves(server)
 
 

@@ -44,6 +44,7 @@ async def test_a_short_freeze_delays_commands(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_long_freeze_closes_the_session_silently(tmp_path):
     """The server times the node out as if it had failed, and accepts it again afterwards."""
     config = config_of(tmp_path, server={"ping_interval_s": 0.1, "ping_timeout_s": 0.1})

@@ -130,6 +130,7 @@ async def test_a_write_that_waited_for_its_turn_during_a_pause_is_in_doubt(
     assert (await second.finish(tag)).must_retry
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_a_gap_that_stays_ends_the_session(live, session, monkeypatch):
     monkeypatch.setattr("pyiscsi_target.server.connections.STALL_TIMEOUT_S", 2)
     first, second = await session.open()

@@ -78,6 +78,7 @@ async def test_held_login_does_not_block_other_sessions(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_the_login_timeout_ends_a_held_login(tmp_path):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         router = FakeRouter(live)

@@ -14,6 +14,7 @@ from pyiscsi_target.validate import CHECKS, Conclusion, Options, Verdict, mtu, v
 from pyiscsi_target.validate.checks import arbitration, device
 from pyiscsi_target.validate.gates import free_disk
 from tests.support.frontends.validation import QUICK, judge
+from tests.support.protocol.impatience import is_large_read, shorten_timeout
 from tests.support.protocol.relay import Link, relaying
 from tests.support.servers.broken_target import illegal_request
 from tests.support.servers.live import MIB, config_of, serving
@@ -27,14 +28,7 @@ PREEMPT_AND_ABORT = 5
 @pytest.fixture
 def impatient(monkeypatch):
     """Shorten the timeout of large reads only, so that a busy machine fails nothing else."""
-    execute = Session.execute
-
-    def execute_impatiently(session, lun, cdb, **options):
-        if cdb[0] == READ_10 and options["read_length"] > 8192:
-            options["timeout_s"] = 0.05
-        return execute(session, lun, cdb, **options)
-
-    monkeypatch.setattr(Session, "execute", execute_impatiently)
+    shorten_timeout(monkeypatch, is_large_read)
 
 
 @pytest.fixture
@@ -98,7 +92,7 @@ async def test_target_on_which_small_reads_fail_too_gets_no_mtu_hint(live, break
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("impatient", "steady_clock")
 async def test_read_that_trickles_in_gets_no_mtu_hint(live, monkeypatch):
     monkeypatch.setattr(mtu, "_PING_TIMEOUT_S", 1.0)
     results = await validate_over(Link(bytes_per_s=100_000), live, "large-reads")
@@ -190,7 +184,8 @@ async def test_missing_response_to_preempt_and_abort_fails_on_a_slow_link(live, 
 
     release = asyncio.Event()
     breaker.instead(PR_OUT, lambda task: hang() if task.cdb[1] == PREEMPT_AND_ABORT else None)
-    results = await validate_over(slow_link, live, "large-reads", "abort-amid-reads", timeout_s=2)
+    shorten_timeout(breaker.patch, lambda cdb: (cdb[0], cdb[1]) == (PR_OUT, PREEMPT_AND_ABORT))
+    results = await validate_over(slow_link, live, "large-reads", "abort-amid-reads")
     release.set()
     assert results["abort-amid-reads"].verdict is Verdict.FAIL
     assert "PREEMPT AND ABORT" in results["abort-amid-reads"].fix

@@ -236,6 +236,7 @@ async def test_closed_port_raises_connection_lost():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_silent_target_fails_the_validation():
     async with fake_target() as fake:
         fake.silent = True
@@ -248,6 +249,7 @@ async def test_silent_target_fails_the_validation():
     assert "node 1 (iqn.2026-11.org.pyiscsi-target:validate-node-1) could not" in stay.seen
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_target_that_sends_garbage_fails_the_validation():
     async with fake_target() as fake:
         fake.script = lambda data: random.Random(len(data)).randbytes(200)
@@ -264,6 +266,7 @@ async def test_target_that_closes_the_connection_fails_the_validation():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_target_that_hangs_after_login_fails_the_validation(live, breaker):
     """The target responds to no command. A sample of the checks is enough."""
     release = asyncio.Event()
@@ -314,7 +317,7 @@ async def test_target_that_disappears_fails_one_check_and_skips_the_rest(live):
                 connection.close("gone")
 
     report = await validate(
-        options_for(live, timeout_s=1.0),
+        options_for(live),
         checks=checks_of("inquiry", "register", "reserve"),
         on_progress=disconnect,
     )

@@ -22,6 +22,7 @@ from pyiscsi_target.admin.control import (
 from pyiscsi_target.admin.control import server as server_module
 from pyiscsi_target.admin.control.server import CONNECTIONS_MAXIMUM, LINE_LENGTH_MAXIMUM
 from pyiscsi_target.state.store import StateStore
+from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.control import control_server
 from tests.support.system.small_file_system import frozen, small_file_system
 
@@ -314,22 +315,30 @@ def ask_or_return_error(directory):
 @pytest.mark.slow
 async def test_client_detects_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
     """A slow request is not a sign of that, because the server still responds to others."""
-    monkeypatch.setattr(client, "FROZEN_S", 0.2)
-    thawed = threading.Event()
-    questions = 0
+    monkeypatch.setattr(client, "FROZEN_S", 0.02)
+    frozen, thawed = threading.Event(), threading.Event()
+    answers = 0
 
     async def slow(request):
-        while questions < 4:  # noqa: ASYNC110 - one question after each silence
+        while answers < 4:  # noqa: ASYNC110 - one question after each silence
             await asyncio.sleep(0.001)
+        frozen.set()
         thawed.wait()  # stalls the whole event loop
         return {}
 
     hello = client._hello
 
     def counted(directory):
-        nonlocal questions
-        questions += 1
-        return hello(directory)
+        """Apply the short limit only to the question that gets no answer."""
+        nonlocal answers
+        if answers == 4:
+            assert frozen.wait(PATIENCE_S)
+            return hello(directory)
+        with monkeypatch.context() as patch:
+            patch.setattr(client, "FROZEN_S", PATIENCE_S)
+            response = hello(directory)
+        answers += 1
+        return response
 
     monkeypatch.setattr(client, "_hello", counted)
     server = control_server(tmp_path, {"status": slow})
@@ -344,7 +353,8 @@ async def test_client_detects_a_server_that_freezes_during_a_request(tmp_path, m
 
     with pytest.raises(ControlError, match="has not responded"):
         await asyncio.to_thread(ask_and_thaw)
-    assert questions >= 4
+    assert answers == 4
+    monkeypatch.undo()
     await asyncio.to_thread(
         client._require_responsive, tmp_path
     )  # all earlier connections have closed

@@ -228,7 +228,7 @@ async def test_path_of_a_missing_disk_can_change_without_force(tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_disk_that_hangs_does_not_stop_others(tmp_path, monkeypatch):
+async def test_a_disk_that_hangs_does_not_stop_others(tmp_path, monkeypatch, steady_clock):
     """The reload disables the write cache of both disks, so both are flushed."""
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
         live.allowed_error = "reload_failed"
@@ -240,12 +240,13 @@ async def test_a_disk_that_hangs_does_not_stop_others(tmp_path, monkeypatch):
             await asyncio.Event().wait()
 
         monkeypatch.setattr(live.app._units["b"].store, "flush", hang)
-        monkeypatch.setattr(reload_disks, "PREPARE_TIMEOUT_S", 1)
+        monkeypatch.setattr(reload_disks, "PREPARE_TIMEOUT_S", 0.05)
         through = {name: {**disk, "write_cache": False} for name, disk in DISKS.items()}
-        asked = asyncio.create_task(reload(live, tmp_path, disks=through, targets=TARGETS))
-        await flushing.wait()
-        assert not await write(peer, b"goes on")
-        assert not asked.done()
+        with steady_clock.stopped():
+            asked = asyncio.create_task(reload(live, tmp_path, disks=through, targets=TARGETS))
+            await flushing.wait()
+            assert not await write(peer, b"goes on")
+            assert not asked.done()
         with pytest.raises(ControlError, match='disk "b": timed out'):
             await asked
         monkeypatch.undo()

@@ -103,8 +103,8 @@ async def test_backup_uses_the_running_config_even_if_the_file_has_changed(tmp_p
 
 @pytest.mark.slow
 async def test_a_hung_disk_stalls_no_other_and_the_rest_is_saved(tmp_path, monkeypatch):
-    monkeypatch.setattr(pause, "QUIESCE_S", 0.05)
-    monkeypatch.setattr(handler, "SLOW_DISK_S", 0.5)
+    monkeypatch.setattr(pause, "QUIESCE_S", 0)  # the held write counts as slow from the start
+    monkeypatch.setattr(handler, "SLOW_DISK_S", 0.05)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         peer, held, units = await live.log_in(), live.hold("raw"), live.app._units
         tag, pdu = peer.scsi(write_16(0, 1), data=b"o" * 512, immediate_bytes=512)

@@ -22,6 +22,7 @@ from pyiscsi_target.state.store import StateReader, StateStore
 from pyiscsi_target.util.errors import ExpectedError
 from tests.support.servers.live import MIB, serving
 from tests.support.storage.backups import Lab, run
+from tests.support.system.hung_threads import hanging_threads
 
 DATA = b"data" * (MIB // 4)
 EARLIER = "An earlier disk with its name"
@@ -122,19 +123,17 @@ async def test_releasing_the_backups_of_a_recreated_disk_warns_until_it_is_dismi
 async def test_destination_that_hangs_does_not_prevent_a_restore(lab, monkeypatch, tmp_path):
     await lab.fill()
     await lab.run("backup", tmp_path / "nas")
-    returns, listdir = Event(), catalog.os.listdir
+    listdir = catalog.os.listdir
 
     def hanging(path):
         if path == tmp_path / "nas":
-            returns.wait()
+            hang()
         return listdir(path)
 
     monkeypatch.setattr(catalog, "RESPONSE_S", 0.05)
-    monkeypatch.setattr(catalog.os, "listdir", hanging)
-    try:
+    with hanging_threads(catalog) as hang:
+        monkeypatch.setattr(catalog.os, "listdir", hanging)
         assert "nas is not responding" in await lab.run("backups", "restore", lab.destination, "a")
-    finally:
-        returns.set()
 
 
 @pytest.mark.slow

@@ -232,6 +232,7 @@ async def test_dismissal_and_restore_forget_only_their_own_hosts(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("steady_clock")
 async def test_repeated_ping_timeouts_raise_an_alert(tmp_path):
     """A timeout that is caused by fault injection does not count."""
     pings = {"ping_interval_s": 0.1, "ping_timeout_s": 0.1}
