@@ -1,6 +1,7 @@
 """Alerts for backups that failed or did not run."""
 
 import threading
+from contextlib import contextmanager
 
 import pytest
 
@@ -249,3 +250,19 @@ def test_stored_results_are_bounded(store, monkeypatch):
 def test_finished_backup_is_not_taken_for_an_interrupted_one_after_a_restart(store):
     after(store, {"began": True}, {"error": None})
     assert not kinds(store, DAY_S)
+
+
+def test_success_that_overtakes_the_start_of_a_watch_is_not_marked_as_interrupted(store):
+    backups = LastBackups(store)
+    lock = backups._lock
+
+    @contextmanager
+    def lock_that_another_report_gets_next():
+        with lock:
+            yield
+        backups._lock = lock
+        note(backups, "/srv", None, 1)
+
+    backups._lock = lock_that_another_report_gets_next()
+    backups.update({"folder": "/srv", "began": True}, 0)
+    assert not [*backup_alerts(backups, "lab.toml", 2)]

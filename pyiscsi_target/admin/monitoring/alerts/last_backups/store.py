@@ -39,7 +39,7 @@ class LastBackups:
         self._lock = Lock()
         for folder, known in self._results.items():
             if known.running and watches:
-                self._watch(folder)
+                self._watch(folder, known)
 
     @property
     def results(self) -> Mapping[str, Results]:
@@ -82,20 +82,20 @@ class LastBackups:
             most_recent = [*results.items()][-MAX_DESTINATIONS:]
             self._results = dict(most_recent)
             save_results(self._store, self._results, self.job_errors)
-        if known.running and self._watches and folder in self._results:
-            self._watch(folder)
+        if known.running and self._watches:
+            self._watch(folder, known)
 
     def save(self) -> None:
         """Store a change of `job_errors`. Blocking. Raises StateError."""
         with self._lock:
             save_results(self._store, self._results, self.job_errors)
 
-    def _watch(self, folder: str) -> None:
+    def _watch(self, folder: str, watched: Results) -> None:
         """Mark the backup to a destination as interrupted as soon as its command is gone.
 
-        Any later event ends this watch. If the backup is still running, `record` starts another.
+        The watch ends when an event replaces the `watched` results, which another thread may have
+        done already. If the backup is still running, `record` starts another watch.
         """
-        watched = self._results[folder]
 
         def is_current() -> bool:
             return self._results.get(folder) is watched
