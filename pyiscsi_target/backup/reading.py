@@ -95,7 +95,8 @@ async def read_image(
         if error.fault is StorageFault.BUSY:
             raise
         _require_readable_parents(image)
-        check.damaged, check.problem = [(0, image.entry.size_bytes)], str(error)
+        check.damaged = [(0, image.entry.size_bytes)]
+        check.problem = error.diagnosis  # without advice, because nothing may change a backup
 
 
 def _require_readable_parents(image: Image) -> None:

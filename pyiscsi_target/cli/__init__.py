@@ -10,9 +10,11 @@ import atexit
 import gc
 import os
 import sys
+from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
 from logging import ERROR, WARNING
+from pathlib import Path
 from typing import Any
 
 import click
@@ -148,7 +150,7 @@ class _Main(Group):
         try:
             return super().invoke(ctx)
         except ExpectedError as error:
-            for line in error.lines:
+            for line in _lines_of(error):
                 inform(ERROR, line)
             if HINT in ctx.meta:
                 inform(ERROR, ctx.meta[HINT])
@@ -178,6 +180,19 @@ class _Main(Group):
         finally:
             current_origin.reset(origin)
             on_delay.reset(token)
+
+
+def _lines_of(error: ExpectedError) -> Sequence[str]:
+    """Return the lines of an error, without any advice to change an image in a backup."""
+    from ..storage.base import StorageError
+
+    if not (isinstance(error, StorageError) and error.advice and error.subject):
+        return error.lines
+    from .common.backup_advice import why_unchangeable  # imports the backup package
+
+    if refusal := why_unchangeable(Path(error.subject)):
+        return [error.diagnosis, refusal]
+    return error.lines
 
 
 def _rescue_of_config(error: ExpectedError) -> str | None:

@@ -52,6 +52,9 @@ class StorageError(ExpectedError):
     `fault` classifies the failure, and `offset_bytes` is its location, if known. The message
     includes the file name. An error of opening, locking or reading a file passes that name as
     `subject`, so that a report about the file can omit it (`message_about`).
+
+    The message ends with the `advice`, if there is any, which says how to mend that file. It is
+    kept apart from the `diagnosis`, because it does not apply to a file that must not change.
     """
 
     is_permanent = False  # the operation keeps failing until the store is reopened
@@ -63,9 +66,12 @@ class StorageError(ExpectedError):
         offset_bytes: int | None = None,
         *,
         subject: str | Path | None = None,
+        advice: str | None = None,
     ) -> None:
-        super().__init__(message if subject is None else f"{subject}: {message}")
-        self._subject = subject
+        self.diagnosis = message if subject is None else f"{subject}: {message}"
+        super().__init__(_with_advice(self.diagnosis, advice))
+        self.subject = subject
+        self.advice = advice
         self._reason = message
         self.fault = fault
         self.kind = _ERROR_KINDS.get(fault, ErrorKind.FAILED)
@@ -76,9 +82,17 @@ class StorageError(ExpectedError):
 
         An error about another file, such as a parent image, keeps its name.
         """
-        if self._subject is not None and str(self._subject) == str(file):
+        return _with_advice(self.diagnosis_about(file), self.advice)
+
+    def diagnosis_about(self, file: str | Path) -> str:
+        """Like `message_about`, but without the advice."""
+        if self.subject is not None and str(self.subject) == str(file):
             return self._reason
-        return str(self)
+        return self.diagnosis
+
+
+def _with_advice(diagnosis: str, advice: str | None) -> str:
+    return diagnosis if advice is None else f"{diagnosis}; {advice}"
 
 
 class NoThread(StorageError):
@@ -227,6 +241,12 @@ class Finding:
 
     text: str
     remedy: Remedy
+    advice: str | None = None  # how to mend the image if that takes a decision of the user
+
+    @property
+    def message(self) -> str:
+        """The text, followed by the advice."""
+        return _with_advice(self.text, self.advice)
 
 
 Completion = tuple[Any, bytes | StorageError | None]

@@ -50,6 +50,7 @@ from ...util.durability import sync_directory
 from ...util.files import remove, require_closed
 from ...util.rounding import round_up
 from ..common import completion
+from ..common.backup_advice import why_unchangeable
 from ..common.backup_guard import protect_images, reject_original
 from ..common.config_file import image_config_argument
 from ..common.options import (
@@ -552,15 +553,22 @@ def _accept_truncation(path: Path) -> bool:
 def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:
     """Print the findings, and exit with an error if the image is damaged."""
     damaged = any(finding.remedy is not Remedy.COMPACT for finding in found)
-    listed = [{"text": reported.text, "remedy": reported.remedy.value} for reported in found]
+    refusal = why_unchangeable(path)
+    texts = [finding.text if refusal else finding.message for finding in found]
+    listed = [
+        {"text": text, "remedy": finding.remedy.value}
+        for text, finding in zip(texts, found, strict=True)
+    ]
     add_result(sound=not damaged, findings=listed)
     if as_json:
         echo_json({"path": str(path), "sound": not damaged, "findings": listed})
     else:
-        for finding in found:
+        for text, finding in zip(texts, found, strict=True):
             command = command_line("disk", finding.remedy.value, str(path))
-            hint = "" if finding.remedy is Remedy.NONE else f" (run: {command})"
-            echo(f"{path}: {finding.text}{hint}")
+            hint = "" if refusal or finding.remedy is Remedy.NONE else f" (run: {command})"
+            echo(f"{path}: {text}{hint}")
+        if damaged and refusal:
+            echo(refusal)
         if not found:
             echo(f"{path}: no errors found")
     if damaged:

@@ -133,9 +133,8 @@ def image(config: Config, name: str, path: Path) -> Json:
     found: Json = {"path": str(file), "file_bytes": status.st_size, "mode": oct(status.st_mode)}
     folders = disk.parent_folders(config.server.parent_folders)
     try:
-        found["findings"] = [
-            finding.text for finding in asyncio.run(check_image(file, folders, disk.image_format))
-        ]
+        findings = asyncio.run(check_image(file, folders, disk.image_format))
+        found["findings"] = [finding.message for finding in findings]
         store = open_image(
             file, read_only=True, image_format=disk.image_format, parent_folders=folders
         )

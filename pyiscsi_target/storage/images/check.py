@@ -44,18 +44,17 @@ async def check_image(
             locks=locks,
         )
     except StorageError as error:
-        text = error.message_about(path)
+        text = error.diagnosis_about(path)
+        advice = error.advice
         if error.fault is StorageFault.READ_ONLY:  # opening it for writing repairs it
-            return [Finding(text, Remedy.REPAIR)]
+            return [Finding(text, Remedy.REPAIR, advice)]
         if error.fault not in _DAMAGE or not path.exists():  # noqa: ASYNC240 (offline command)
             raise
         if (truncation := await find_truncation(path, locks)) is not None:
             words = ["pyiscsi-target", "disk", "repair", "--accept-truncation", str(path)]
-            text += (
-                f"; up to {format_size(truncation.missing_bytes)} of the disk's data is missing;"
-                f" to use the image without that data, run: {shell.join(words)}"
-            )
-        return [Finding(text, Remedy.NONE)]
+            text += f"; up to {format_size(truncation.missing_bytes)} of the disk's data is missing"
+            advice = f"to use the image without that data, run: {shell.join(words)}"
+        return [Finding(text, Remedy.NONE, advice)]
     async with disk:
         found = await _findings(disk)
         parent = getattr(disk, "parent", None)

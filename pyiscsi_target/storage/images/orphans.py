@@ -140,8 +140,9 @@ def parent_of(
             with unlocked(parent) as file:
                 if fits(file):
                     return parent
-            message = f"its parent {parent} has changed; {how_to_accept(str(image))}"
-            raise StorageError(StorageFault.INVALID, message, subject=image)
+            message = f"its parent {parent} has changed"
+            advice = how_to_accept(str(image))
+            raise StorageError(StorageFault.INVALID, message, subject=image, advice=advice)
     return None
 
 

@@ -20,13 +20,13 @@ def check_parent(child: Layout, child_name: str, footer: Footer, name: str) -> s
     returned instead.
     """
     header = child.header
+    advice = how_to_accept(child_name)
     if footer.unique_id != header.parent_unique_id:
         message = (
             f"its parent {name} is a different disk: its unique ID is"
-            f" {UUID(bytes=footer.unique_id)}, not {UUID(bytes=header.parent_unique_id)};"
-            f" {how_to_accept(child_name)}"
+            f" {UUID(bytes=footer.unique_id)}, not {UUID(bytes=header.parent_unique_id)}"
         )
-        raise StorageError(StorageFault.INVALID, message, subject=child_name)
+        raise StorageError(StorageFault.INVALID, message, subject=child_name, advice=advice)
     if _time_stamp_matches(header.parent_time_stamp, footer, name):
         return None
     message = (
@@ -34,8 +34,7 @@ def check_parent(child: Layout, child_name: str, footer: Footer, name: str) -> s
         f" {footer.time_stamp}, not {header.parent_time_stamp}), so the data may be inconsistent"
     )
     if _is_by_this_program(child.footer, header):
-        message = f"{message}; {how_to_accept(child_name)}"
-        raise StorageError(StorageFault.INVALID, message, subject=child_name)
+        raise StorageError(StorageFault.INVALID, message, subject=child_name, advice=advice)
     return message
 
 

@@ -420,26 +420,29 @@ def _open_parent(
         raise StorageError(StorageFault.MISSING, message, subject=name)
     parent = find_parent(metadata.parent_paths)
     guid = tables.headers.current.data_write_guid
-    problem = _parent_problem(name, parent, metadata, guid, accepts=accepts)
-    if problem:
+    if error := _why_not_parent(name, parent, metadata, guid, accepts=accepts):
         parent.close_blocking()
-        message = f"its parent {metadata.parent_paths.name!r} {problem}"
-        raise StorageError(StorageFault.INVALID, message, subject=name)
+        raise error
     return parent
 
 
-def _parent_problem(
+def _why_not_parent(
     name: str, parent: BackingStore, metadata: Metadata, own_guid: UUID, *, accepts: bool
-) -> str:
-    """Return why this is not the child's parent, or an empty string if it is."""
+) -> StorageError | None:
+    """Return the error to raise if this is not the parent of the child `name`."""
+    advice = None
     if not isinstance(parent, VhdxDisk):
-        return "is not a VHDX file"
-    if not accepts and not metadata.fits_parent(own_guid, parent.data_write_guid):
+        problem = "is not a VHDX file"
+    elif not accepts and not metadata.fits_parent(own_guid, parent.data_write_guid):
         linkages = " or ".join(map(str, metadata.parent_linkages))
-        return (
+        problem = (
             f"was changed since, or is another file: its DataWriteGuid is {parent.data_write_guid},"
-            f" not {linkages}; {how_to_accept(name)}"
+            f" not {linkages}"
         )
-    if parent.metadata.logical_sector_bytes != metadata.logical_sector_bytes:
-        return f"has sectors of {parent.metadata.logical_sector_bytes} bytes"
-    return ""
+        advice = how_to_accept(name)
+    elif parent.metadata.logical_sector_bytes != metadata.logical_sector_bytes:
+        problem = f"has sectors of {parent.metadata.logical_sector_bytes} bytes"
+    else:
+        return None
+    message = f"its parent {metadata.parent_paths.name!r} {problem}"
+    return StorageError(StorageFault.INVALID, message, subject=name, advice=advice)

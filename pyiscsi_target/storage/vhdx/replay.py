@@ -241,11 +241,9 @@ def _replay_in_memory(file: ImageFile, log: Log, sequence: ActiveSequence) -> "O
 
 
 def _too_large(file: ImageFile) -> StorageError:
-    message = (
-        "was not closed cleanly, and its log is too large to be replayed in memory;"
-        " run `disk repair` on it with write access"
-    )
-    return StorageError(StorageFault.READ_ONLY, message, subject=file.name)
+    message = "was not closed cleanly, and its log is too large to be replayed in memory"
+    advice = "run `disk repair` on it with write access"
+    return StorageError(StorageFault.READ_ONLY, message, subject=file.name, advice=advice)
 
 
 class OverlaidFile:

@@ -40,7 +40,7 @@ def test_accept_parent_repairs_the_child_of_a_replaced_parent(chain):
     parent.unlink()
     done("create", parent, "--size", 8 * MIB)
     assert "--accept-parent" in refused("info", child)
-    done("repair", child, "--accept-parent")
+    assert "--accept-parent" not in done("repair", child, "--accept-parent")
     done("info", child)
 
 
