@@ -66,12 +66,24 @@ class _ServedImages:
             return None  # the usual case, which needs no access to the image
         image = Path(str(here.path))
         former = self._by_mark.get(file_mark(image))  # its file may have been renamed too
-        if former is None and self._paths & {here.path, here.relative}:
+        is_at_known_path = bool(self._paths & {here.path, here.relative})
+        if former is None and is_at_known_path and not self._is_new(disk):
             known_names = self._known.names_of(image)
             former = next((known for known in known_names if known in self._served), None)
         if former is None or name not in self.records:
             return former
         return None if self.records[name].seed == self.records[former].seed else former
+
+    def _is_new(self, disk: DiskConfig) -> bool:
+        """Return whether a disk's image is yet to be created, or has just been.
+
+        In a copied state directory, `KnownDisks` compares only paths, so it would take that image
+        for a lost one that had its path.
+        """
+        image = image_path(disk.path, Path())
+        if image is None:
+            return False
+        return is_announced(image, self._state_dir) or not os.path.exists(image)
 
 
 def changed_identities(config: Config, only: Collection[str] | None = None) -> Iterator[Message]:
