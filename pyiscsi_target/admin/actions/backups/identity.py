@@ -1,19 +1,23 @@
 """The `backups restore-identity` action, for disks that have outlived their state directory."""
 
 import logging
+from collections.abc import Collection
 from typing import Annotated, Literal
 
 from pydantic import Field
 
 from ....backup.catalog import Catalog, absent_warnings, lost_identities, unconfirmed_disks
-from ....disks.identity.document import load_records
+from ....config.model import Config
+from ....disks.identity.document import IdentityRecord, load_records
 from ....server.reload.change import Subject
 from ....state.store import StateReader
 from ....util.errors import UsageError
+from ...control.command_line import command_line
 from ...control.requests import describe_disks
 from ..action import Action, Button, Text
-from ..configs import require_disk
+from ..configs import listed, require_disk
 from ..context import ActionContext, Outcome, change
+from ..result_lines import NextStep
 from .other_copies import absent_from, backups_everywhere
 
 
@@ -87,8 +91,43 @@ class RestoreIdentity(Action):
             lines.append(f'Disk "{name}" has {text}.')
         if not self.keep_current:
             context.explain("The data will not be changed. Do not continue on a copy of a server.")
-            lines.append("Reconnect the initiators, and then make a new backup.")
+            without_data = _disks_without_data(config, catalog, but=lost)
+            lines.append(_next_step(context, without_data))
+            if without_data:
+                context.explain(f"Afterwards, {_still_to_restore(without_data)}.")
         if context.dry_run:
             outcome = Outcome(changes=tuple(changes), harmful=tuple(response["harmful"]))
             return outcome.with_result(disks=[*lost])
         return Outcome(tuple(lines)).with_result(disks=[*lost])
+
+
+def _disks_without_data(config: Config, catalog: Catalog, but: Collection[str]) -> list[str]:
+    """Return the disks that have a backup, and were created empty or have not been found since."""
+    names = []
+    for name, disk in config.disks.items():
+        if name in but or not disk.is_backed_up:
+            continue
+        record = catalog.records.get(name, IdentityRecord())
+        is_missing = not record.was_served and catalog.copies(name, disk.path).lookalikes
+        if is_missing or catalog.earlier_disks(name, disk.path, record):
+            names.append(name)
+    return names
+
+
+def _still_to_restore(disks: list[str]) -> str:
+    names = listed([f'"{disk}"' for disk in disks])
+    return f"{'disk' if len(disks) == 1 else 'disks'} {names} may still need a restore"
+
+
+def _next_step(context: ActionContext, without_data: list[str]) -> NextStep:
+    """Return the last line of the result. Only the alerts know of everything that is left to do."""
+    if without_data:
+        command = command_line("status", str(context.file))
+        how = context.wording(cli=f"To see how, run: {command}", web="The alerts show how.")
+        why = _still_to_restore(without_data)
+        return NextStep(f"Do not reconnect the initiators yet, because {why}. {how}")
+    where = context.wording(cli="`status`", web="the Overview")
+    return NextStep(
+        f"If {where} shows no alert about a disk, reconnect the initiators, and then make a new"
+        " backup."
+    )

@@ -1,4 +1,4 @@
-"""Tells a restore about the copies in the destinations that it does not use. Everything blocks."""
+"""Tells a restore about the copies that it does not use. Everything blocks."""
 
 import logging
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -17,8 +17,9 @@ from ....backup.destination import Backup, Image, is_backup
 from ....config.model import Config
 from ....disks.identity.document import load_records, seeds_in
 from ....state.store import StateReader
-from ...jobs.backup_report import known_destinations
+from ...jobs.backup_report import current_seeds, known_destinations
 from ...monitoring.alerts.last_backups import absent_destinations
+from ..configs import listed
 from ..context import ActionContext
 
 
@@ -43,6 +44,26 @@ def other_copies(context: ActionContext, config: Config, copy: Image) -> Iterato
     if copy.seed not in seeds_in(current).values():  # the state does not know that disk's backups
         forgotten = [folder for folder in job_destinations(copy.backup) if folder in known]
     yield from absent_warnings(absent_from(config, backups, forgotten), copy)
+
+
+def warn_of_related_disks(
+    context: ActionContext, config: Config, disk: str, targets: Iterable[str], copy: Image
+) -> None:
+    """Warn if the restore of a `disk` leaves out other disks of its `targets` in that backup."""
+    names_by_seed = {seed: name for name, seed in current_seeds(config).items() if seed}
+    images = copy.backup.images.values()
+    # A disk may have been renamed since, or have lost its identity with the state directory.
+    backed_up = {names_by_seed.get(image.seed or "", image.disk) for image in images}
+    mapped = {name for target in targets for name in config.targets[target].disks}
+    if others := sorted((backed_up & mapped) - {disk}):
+        names = listed([f'"{other}"' for other in others])
+        context.inform(
+            logging.WARNING,
+            f"This restore leaves out other disks of the same target: {names}. A database needs all"
+            f" of its disks from the same backup, {copy.backup.path}. Before you reconnect the"
+            ' initiators, read "Restoring all disks of a database" under Emergencies in the'
+            " manual.",
+        )
 
 
 def absent_from(config: Config, backups: Sequence[Backup], used: Iterable[Path] = ()) -> Absent:

@@ -29,7 +29,7 @@ from ...jobs.backup_report import current_seeds
 from ..context import Outcome, change
 from ..disks.silent_sessions import PAUSED_NODES
 from .identity_match import LOST_STATE, Adoption
-from .other_copies import other_copies
+from .other_copies import other_copies, warn_of_related_disks
 from .recovery_sources import newer_data
 from .restore_writing import RestoredDisk, RestorePlan, Way, send_copy, write
 from .standalone_image import require_room
@@ -165,6 +165,8 @@ def _explain(disk: RestoredDisk, plan: RestorePlan, state: RestoreDiskResponse) 
     context = disk.context
     for text in other_copies(context, disk.config, plan.copy):
         context.inform(logging.WARNING, text)
+    targets = [name for name, target in disk.config.targets.items() if disk.name in target.disks]
+    warn_of_related_disks(context, disk.config, disk.name, targets, plan.copy)
     if plan.adoption is not None:
         context.explain(
             f'Disk "{disk.name}" {plan.adoption.value}, so it will get'

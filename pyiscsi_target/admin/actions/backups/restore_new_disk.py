@@ -23,7 +23,7 @@ from ..context import ActionContext, Outcome
 from ..disks.luns import free_lun
 from ..disks.mappings import add_mapping, describe_mapping, explain_rescan
 from ..disks.new_disk import directories_for_new_images, require_unused_name, warn_of_former_disk
-from .other_copies import other_copies
+from .other_copies import other_copies, warn_of_related_disks
 from .recovery import Recovery
 from .recovery_additions import Additions
 from .recovery_plan import Plan, choose_copy, old_directory
@@ -128,22 +128,23 @@ def _add_original(new: Additions, name: str) -> Outcome:
         context.inform(logging.WARNING, text)
     path = _add_disk(new, image.disk, name, Reach.RESTORED)
     new.set_state(image.disk, name, {})
-    mappings = []
+    mappings = {}  # by target
     for target, old in new.plan.saved.config.targets.items():
         luns = [lun for lun, mapped in old.luns.items() if mapped == image.disk]
         if luns and target in config.targets:
             wanted = None if luns[0] in config.targets[target].luns else luns[0]
             lun = free_lun(config, context.file, target, name, wanted, context.inform, is_new=False)
             add_mapping(context, new.edit, target, lun, name)
-            mappings.append(describe_mapping(target, lun))
+            mappings[target] = describe_mapping(target, lun)
         elif luns:
             context.inform(logging.WARNING, f"Its target {target} no longer exists.")
         if any(image.disk in (rule.luns or {}).values() for rule in old.initiators):
             text = f"It is not added to the LUN maps of individual initiators of target {target}."
             context.inform(logging.WARNING, text)
     _rejoin_jobs(new, image, name)
+    warn_of_related_disks(context, config, name, mappings, image)
     context.explain("The disk will have its old serial number and WWN, but no reservations.")
-    where = f"and mapped it {' and '.join(mappings)}" if mappings else "without a target"
+    where = f"and mapped it {' and '.join(mappings.values())}" if mappings else "without a target"
     line = f'Restored disk "{name}" from {image.backup.path} to {path}, {where}.'
     return Outcome((line,), result={"path": str(path), "size_bytes": image.entry.size_bytes})
 

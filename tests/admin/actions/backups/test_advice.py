@@ -1,0 +1,141 @@
+"""What the commands that follow a loss tell the user to do next."""
+
+import asyncio
+import shutil
+
+import pytest
+import tomlkit
+
+from pyiscsi_target.config.load import load_config
+from tests.support.frontends.commands import change, succeeds
+from tests.support.servers.live import serving
+from tests.support.servers.server import TARGET
+from tests.support.storage.backups import Lab, run
+from tests.support.storage.images import KIB
+from tests.support.storage.losses import EmptySetup
+
+SIZE = 64 * KIB
+
+
+def lab_with(tmp_path, *names):
+    """Return a lab whose raw disks are in the directory to which a recovery restores them."""
+    disks = {name: {"path": f"disks/{name}.img", "size": SIZE} for name in names}
+    lab = Lab(tmp_path, disks, server={"backup_folder": str(tmp_path / "backups")})
+    (lab.directory / "disks").mkdir()
+    for name in names:
+        image_of(lab, name).write_bytes(name.encode().ljust(SIZE))
+    return lab
+
+
+def image_of(lab, name):
+    return lab.directory / "disks" / f"{name}.img"
+
+
+def edit_config(lab, edit):
+    document = tomlkit.parse(lab.config.read_text())
+    edit(document)
+    lab.config.write_text(tomlkit.dumps(document))
+
+
+def database_warning(lab, disk, *options):
+    """Restore a disk, and return the warning about the other disks of a database, or ""."""
+    output = run("backups", "restore", lab.config, lab.destination, disk, *options)
+    return "".join(line for line in output.splitlines() if "database" in line)
+
+
+# A restore of one disk
+
+
+def test_restore_names_only_the_disks_of_its_target_that_the_backup_has(tmp_path):
+    lab = lab_with(tmp_path, "logs", "data", "elsewhere")
+    lab.back_up()
+
+    def rearrange(document):
+        document["disks"]["later"] = {"path": "later.img", "size": SIZE}
+        document["targets"][TARGET]["luns"] = {"0": "logs", "1": "data", "2": "later"}
+        document["targets"][f"{TARGET}-2"] = {"luns": {"0": "elsewhere"}}
+
+    edit_config(lab, rearrange)
+    image_of(lab, "logs").unlink()
+    for options in (["--dry-run"], []):
+        warning = database_warning(lab, "logs", *options)
+        named = [disk for disk in load_config(lab.config).disks if f'"{disk}"' in warning]
+        assert named == ["data"]
+        assert str(lab.backups()[0]) in warning
+
+
+@pytest.mark.slow
+def test_restore_of_a_copy_or_of_a_targets_only_disk_names_no_other_disk(tmp_path):
+    lab = lab_with(tmp_path, "logs", "data")
+    lab.back_up()
+    assert not database_warning(lab, "logs", "--as-copy")
+    run("disk", "unmap", "data", "--config", lab.config)
+    assert not database_warning(lab, "logs")
+
+
+@pytest.mark.slow
+def test_restore_of_a_deleted_disk_names_the_others_as_they_are_called_now(tmp_path):
+    lab = lab_with(tmp_path, "logs", "data")
+    lab.back_up()
+    run("disk", "rename", "data", "tables", "--config", lab.config)
+    run("disk", "detach", "logs", "--config", lab.config)
+    image_of(lab, "logs").unlink()
+    for options in (["--dry-run"], []):
+        assert '"tables"' in database_warning(lab, "logs", *options)
+
+
+# A lost state directory
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("fate", ["recreated", "missing", "survived"])
+async def test_restored_identity_is_followed_by_the_disks_that_need_a_restore(tmp_path, fate):
+    lab = lab_with(tmp_path, "logs", "data")
+    await asyncio.to_thread(lab.back_up)
+    shutil.rmtree(lab.state_dir)
+    if fate != "survived":
+        image_of(lab, "logs").unlink()
+    if fate == "missing":
+        edit_config(lab, lambda document: document["disks"]["logs"].pop("size"))
+    async with serving(load_config(lab.config), lab.directory) as live:
+        live.allowed_error = ("disk_not_ready", "identity_lost")
+        preview = await succeeds("backups", "restore-identity", lab.config, "--dry-run")
+        result = await succeeds("backups", "restore-identity", lab.config)
+    last_line = result.stdout.splitlines()[-1]
+    assert ('"logs"' in last_line) == (fate != "survived")
+    assert ('"logs" may' in preview.output) == (fate != "survived")
+    assert '"data"' not in last_line
+    assert "status" in last_line
+
+
+# A lab that was copied back to its path
+
+
+def copied_back_without_its_disks(tmp_path):
+    """Return a lab whose files are all copies, and that has lost "logs" and its config's disks."""
+    lab = lab_with(tmp_path, "logs")
+    lab.back_up()
+    original = lab.directory.rename(tmp_path / "original")
+    shutil.copytree(original, lab.directory)
+    image_of(lab, "logs").unlink()
+    EmptySetup({}).write(lab.directory)
+    return lab
+
+
+def test_image_that_is_restored_into_a_copied_lab_is_not_taken_for_the_lost_one(tmp_path):
+    lab = copied_back_without_its_disks(tmp_path)
+    assert "logs-old" not in run("backups", "restore-server", lab.config, lab.destination)
+    assert image_of(lab, "logs").exists()
+    assert "logs-old" not in run("check", lab.config)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["restore-server", "attach"])
+async def test_server_of_a_copied_lab_does_not_take_a_new_image_for_the_lost_one(tmp_path, command):
+    lab = await asyncio.to_thread(copied_back_without_its_disks, tmp_path)
+    words = ["backups", "restore-server", lab.destination]
+    if command == "attach":
+        words = ["disk", "attach", image_of(lab, "logs"), "--create", "--size", SIZE]
+        words += ["--name", "fresh", "--no-target"]
+    async with serving(load_config(lab.config), lab.directory):
+        assert "last served" not in str((await change(lab.config, *words))["warnings"])
