@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import asdict
-from typing import Any
+from typing import Any, Self
 
 from ...util.errors import ErrorKind, ExpectedError, kind_of, remedies_of
 from ...util.remedy import COMMANDS, Remedy
@@ -25,6 +25,27 @@ A command sets it around the request. In a server, the dispatcher sets it for th
 
 class ControlError(ExpectedError):
     """A request was rejected, or the connection failed. The message is for the operator."""
+
+
+class DiskError(ControlError):
+    """A request has failed for one `disk`. The message names it, and the `reason` does not."""
+
+    def __init__(self, disk: str, reason: str, message: str | None = None) -> None:
+        super().__init__(message or f'disk "{disk}": {reason}')
+        self.disk = disk
+        self.reason = reason
+
+    @classmethod
+    def stating(cls, disk: str, predicate: str) -> Self:
+        """Return an error whose message is a sentence with the disk as its subject."""
+        return cls(disk, f"it {predicate}", f'disk "{disk}" {predicate}')
+
+
+def reason_about(disk: str, error: ExpectedError) -> str:
+    """Return the message of an error, for a sentence that has already named this disk."""
+    if isinstance(error, DiskError) and error.disk == disk:
+        return error.reason
+    return str(error)
 
 
 class NotRunning(ControlError):
@@ -51,6 +72,8 @@ def error_response(error: ExpectedError) -> Json:
     response: Json = {"error": str(error)}
     if (kind := kind_of(error)) is not ErrorKind.FAILED:
         response["error_kind"] = kind
+    if isinstance(error, DiskError):
+        response |= {"disk": error.disk, "reason": error.reason}
     if remedies := remedies_of(error):
         response["remedies"] = [asdict(remedy) for remedy in remedies]
     return response
@@ -61,7 +84,10 @@ def answer_in(line: bytes) -> Json:
     response: Json = json.loads(line)
     if "error" in response:
         matching = (kind for kind in ErrorKind if kind == response.get("error_kind"))
-        error = ControlError(str(response["error"])).of_kind(next(matching, ErrorKind.FAILED))
+        error = ControlError(str(response["error"]))
+        if "reason" in response:  # older servers send only the message
+            error = DiskError(response["disk"], response["reason"], response["error"])
+        error.kind = next(matching, ErrorKind.FAILED)
         remedies = response.get("remedies", ())
         error.remedies = [Remedy(**remedy) for remedy in remedies if remedy["action"] in COMMANDS]
         raise error

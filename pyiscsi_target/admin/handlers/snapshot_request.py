@@ -41,7 +41,7 @@ from ...storage.space import Reserves
 from ...util.errors import ErrorKind, ExpectedError, UsageError
 from ...util.tasks import uninterrupted
 from ..control import OR_FORCE, ControlError, Json
-from ..control.messages import on_progress, without_override
+from ..control.messages import DiskError, on_progress, without_override
 from ..control.requests import ChangeSnapshotRequest, SnapshotRequest, describe_disks
 from ..control.responses import SnapshotResponse, SnapshotSizes
 from .snapshot_reservations import ReservationRestore, recorded_reservations
@@ -67,10 +67,6 @@ class ChangedDisks:
 
 changed_disks: ContextVar[ChangedDisks | None] = ContextVar("changed_disks", default=None)
 """A command sets this to learn what Ctrl-C has left of a request that ran in its own process."""
-
-
-class DiskError(ControlError):
-    """An error whose message already begins with the disk that it is about."""
 
 
 class SnapshotDisks(Protocol):
@@ -221,7 +217,7 @@ async def _take(disks: SnapshotDisks, images: Mapping[str, Path], request: Snaps
         if errors:
             not_undone = await _undo_take(disks, images, changed.done, name)
             disk, error = next(iter(errors.items()))
-            raise ControlError(f'disk "{disk}": {error}{_already_changed(not_undone)}') from error
+            raise DiskError(disk, f"{error}{_already_changed(not_undone)}") from error
 
 
 def _new_label(unit: LogicalUnit | None, request: SnapshotRequest) -> Label:
@@ -295,7 +291,7 @@ async def _revert(
         try:
             await disks.exchange(disk, step, keeps_content=False)
         except StorageError as error:
-            raise ControlError(f'disk "{disk}": {error}{_already_changed(changed.done)}') from error
+            raise DiskError(disk, f"{error}{_already_changed(changed.done)}") from error
         if request.with_reservations and disk in reservations:
             await uninterrupted(reservations[disk].apply())
         changed.done.append(disk)
@@ -408,13 +404,13 @@ async def _delete(
             await disks.delete(disk, deletion, partial(report_overall, disk))
             changed.done.append(disk)
     except ExpectedError as error:  # `disk` and `deletion` are the ones that have failed
-        message = str(error)
-        if not isinstance(error, DiskError):
-            message = f'disk "{disk}": {message}'
+        failure = error if isinstance(error, DiskError) else DiskError(disk, str(error))
+        ending = ""
         if await disks.read(disk, deletion_mark(deletion.snapshot).exists):
-            message += f'; snapshot "{request.snapshot}" is partly deleted, so delete it again'
-        message += _already_changed(changed.done)
-        raise ControlError(message).of_kind(error.kind) from error
+            ending = f'; snapshot "{request.snapshot}" is partly deleted, so delete it again'
+        ending += _already_changed(changed.done)
+        reason = f"{failure.reason}{ending}"
+        raise DiskError(failure.disk, reason, f"{failure}{ending}").of_kind(error.kind) from error
 
 
 async def _plan_deletions(
@@ -427,8 +423,8 @@ async def _plan_deletions(
         deletion = await disks.read(disk, partial(plan_deletion, image, name, reserves))
         label = await disks.read(disk, partial(read_label, deletion.snapshot))
         if request.job and request.job != label.job:
-            message = f'disk "{disk}": snapshot "{name}" is exempt, or was not taken by this job'
-            raise ControlError(message).of_kind(ErrorKind.IN_USE)
+            message = f'snapshot "{name}" is exempt, or was not taken by this job'
+            raise DiskError(disk, message).of_kind(ErrorKind.IN_USE)
         deletions[disk] = deletion
     return deletions
 

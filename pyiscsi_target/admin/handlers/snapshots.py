@@ -46,6 +46,7 @@ from ...util.memory import trim_heap
 from ...util.threads import run_in_thread, shielded
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
+from ..control.messages import DiskError
 from ..control.requests import (
     ChangeSnapshotRequest,
     PingSessionsRequest,
@@ -54,7 +55,7 @@ from ..control.requests import (
 )
 from .live_deletion import LiveDeletion
 from .pause import QUIESCE_S, Pause, is_busy_since
-from .snapshot_request import CHANGES, Children, DiskError, change_labels, change_snapshots
+from .snapshot_request import CHANGES, Children, change_labels, change_snapshots
 
 T = TypeVar("T")
 
@@ -178,12 +179,11 @@ class _ServedImages:
             raise unknown_disk(disk, self._disks.by_name)
         find_image = partial(exchangeable_image, served, keeps_content=change is not RESTORE)
         if (image := await self.read(disk, find_image)) is None:
-            raise ControlError(
-                f'disk "{disk}" cannot have snapshots because it is not stored in an image file'
-            )
+            predicate = "cannot have snapshots because it is not stored in an image file"
+            raise DiskError.stating(disk, predicate)
         # A restore replaces the content, so it also repairs a disk that cannot be opened.
         if change is not RESTORE and served.why_not_ready:
-            raise ControlError(f'disk "{disk}": {served.why_not_ready}')
+            raise DiskError(disk, served.why_not_ready)
         return image
 
     def configured_images(self) -> Images:
@@ -245,9 +245,9 @@ class _ServedImages:
                 return await run_in_thread(call)
         except TimeoutError:
             why = "a directory that contains disks is not responding; try again when it recovers"
-            raise ControlError(f'disk "{disk}" was not changed: {why}') from None
+            raise DiskError.stating(disk, f"was not changed: {why}") from None
         except StorageError as error:
-            raise ControlError(f'disk "{disk}": {error}') from error
+            raise DiskError(disk, str(error)) from error
 
     @asynccontextmanager
     async def paused(
@@ -312,7 +312,7 @@ class _ServedImages:
                 except StorageError as error:
                     # On a full drive, restoring one disk makes room for the next one's child.
                     if change is not RESTORE or error.fault is not StorageFault.OUT_OF_SPACE:
-                        raise ControlError(f'disk "{disk}": {error}') from error
+                        raise DiskError(disk, str(error)) from error
             if change is RESTORE and len(children) == len(kept):
                 for disk in kept:
                     await in_thread(partial(kept[disk].free_last, images[disk]))
@@ -369,7 +369,7 @@ class _StillBusy(DiskError):
     """A disk's commands or its flush did not end in time."""
 
     def __init__(self, disk: str) -> None:
-        super().__init__(f'disk "{disk}" {IO_IN_PROGRESS}')
+        super().__init__(disk, f"it {IO_IN_PROGRESS}", f'disk "{disk}" {IO_IN_PROGRESS}')
 
 
 @asynccontextmanager
@@ -439,7 +439,7 @@ async def _flush(disks: ServedDisks, names: Sequence[str], end_s: float) -> None
         try:
             await shielded(disks.units[name].store.flush())
         except StorageError as error:
-            raise DiskError(f'disk "{name}": {error}') from error
+            raise DiskError(name, str(error)) from error
         left.remove(name)
 
     try:
@@ -461,5 +461,8 @@ def reserved_by(unit: LogicalUnit) -> set[str]:
 
 
 def unknown_disk(name: object, known: Iterable[str]) -> ControlError:
-    message = f'there is no disk "{name}"; the server has: {", ".join(known)}'
-    return ControlError(message).of_kind(ErrorKind.NOT_FOUND)
+    others = f"the server has: {', '.join(known)}"
+    message = f'there is no disk "{name}"; {others}'
+    return DiskError(str(name), f"there is no such disk; {others}", message).of_kind(
+        ErrorKind.NOT_FOUND
+    )

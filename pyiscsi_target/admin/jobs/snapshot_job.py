@@ -22,7 +22,7 @@ from ...util.errors import ErrorKind, ExpectedError
 from ...util.rounding import div_round_up
 from ...util.threads import run_in_thread
 from ..control import ControlError, ask
-from ..control.messages import on_progress
+from ..control.messages import on_progress, reason_about
 from ..control.origin import Origin, current_origin
 from .process import RunResult
 
@@ -94,13 +94,14 @@ def _delete_expired(
             request(disk_names, snapshot)
         except ControlError as error:
             what = f'snapshot "{snapshot}" of disk "{disk_names[0]}"'
+            reason = reason_about(disk_names[0], error)
             if len(disk_names) > 1:  # one disk must not keep the snapshots of the others
                 for disk in disk_names:
                     retry(disk, snapshot)
             elif error.kind in (ErrorKind.INVALID, ErrorKind.IN_USE):  # something depends on it
-                result.output.append(f"Kept {what}: {error}")
+                result.output.append(f"Kept {what}: {reason}")
             else:
-                result.errors.append(f"{what} was not deleted: {error}")
+                result.errors.append(f"{what} was not deleted: {reason}")
             return
         for disk in disk_names:
             result.output.append(f'Deleted snapshot "{snapshot}" of disk "{disk}".')
@@ -120,11 +121,11 @@ def _delete_expired(
 def _take(disks: list[str], request: Callable[..., None], errors: list[str]) -> bool:
     """Take one snapshot of all the disks that can have one, and return whether there were any."""
 
-    def why_not(disk_names: list[str], **options: bool) -> str | None:
+    def why_not(disk_names: list[str], **options: bool) -> ExpectedError | None:
         try:
             request(disk_names, **options)
         except ExpectedError as error:
-            return str(error)
+            return error
         return None
 
     why = why_not(disks) if disks else None
@@ -133,8 +134,7 @@ def _take(disks: list[str], request: Callable[..., None], errors: list[str]) -> 
             disk: disk_error for disk in disks if (disk_error := why_not([disk], dry_run=True))
         }
         for disk, disk_error in failed.items():
-            reason = disk_error.removeprefix(f'disk "{disk}": ')
-            errors.append(f'disk "{disk}" was skipped: {reason}')
+            errors.append(f'disk "{disk}" was skipped: {reason_about(disk, disk_error)}')
         if failed:
             disks = [disk for disk in disks if disk not in failed]
             why = why_not(disks) if disks else None
