@@ -1,6 +1,8 @@
 """Scheduled snapshots, through the command line and a real server."""
 
+import errno
 import json
+import os
 import time
 from datetime import datetime
 from unittest.mock import Mock
@@ -8,17 +10,22 @@ from unittest.mock import Mock
 import pytest
 
 from pyiscsi_target.admin.jobs.history import next_time_s
+from pyiscsi_target.admin.jobs.snapshot_job import run_snapshot_job
 from pyiscsi_target.config.advice import advise
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.config.tables.backup_jobs import SnapshotJobConfig
+from pyiscsi_target.storage.base import ImageKind
+from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file import new_file
+from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.children import create_child
-from pyiscsi_target.storage.images.snapshot_marks import label_file
+from pyiscsi_target.storage.images.snapshot_marks import Label, label_file
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.support.frontends.commands import change, fails, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
+from tests.support.system.small_file_system import small_file_system
 
 DISKS = {name: {"path": f"{name}.vhdx", "size": 4 * MIB} for name in ("data", "log")}
 
@@ -112,6 +119,75 @@ async def test_mapping_a_disk_that_the_targets_job_must_skip_warns(tmp_path, mon
             assert output.count('job "auto" will skip disk') == is_skipped
 
 
+@pytest.fixture
+def no_hard_links(monkeypatch):
+    """Make the trial of hard links fail, as it does on exFAT."""
+    link = os.link
+
+    def refuse_trial(source, target, **options):
+        if os.path.basename(source) == "source":
+            raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+        link(source, target, **options)
+
+    monkeypatch.setattr(os, "link", refuse_trial)
+    monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
+
+
+@pytest.mark.usefixtures("no_hard_links")
+async def test_job_and_its_new_disks_are_warned_of_a_lack_of_hard_links(tmp_path):
+    file = tmp_path / "config.toml"
+    config_of(tmp_path, disks={"data": DISKS["data"]})
+    added = await change(file, "schedule", "add-snapshots", "auto", "--target", TARGET)
+    attach = "disk", "attach", tmp_path / "new.vhdx", "--create", "--size", "4MiB", "--dry-run"
+    for result, disk in ((added, "data"), (await change(file, *attach), "new")):
+        (warning,) = result["warnings"]
+        assert f'"{disk}"' in warning
+        assert "hard links" in warning
+    assert "auto" in load_config(file).snapshot_jobs
+
+
+@pytest.mark.usefixtures("no_hard_links")
+async def test_raw_disk_is_not_advised_to_become_a_vhdx_where_that_has_no_snapshots(tmp_path):
+    config_of(tmp_path, disks={"raw": {"path": "raw.img", "size": MIB}})
+    add = "schedule", "add-snapshots", "auto", "raw", "--config", tmp_path / "config.toml"
+    assert "another file system" in await fails(*add, status=1)
+
+
+@pytest.mark.slow
+async def test_job_on_exfat_only_advises_to_move_the_image(tmp_path):
+    file = tmp_path / "config.toml"
+    with small_file_system(tmp_path, "exfat") as drive:
+        disks = {"data": {"path": str(drive / "data.vhdx"), "size": MIB}}
+        async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+            live.allowed_error = "problem"
+            added = await change(file, "schedule", "add-snapshots", "auto", "data")
+            (warning,) = added["warnings"]
+            failure = await fails("schedule", "run", "auto", "--config", file, status=1)
+    for text in (warning, failure):
+        assert "hard links" in text
+        assert "move the image" in text
+        assert " raw " not in text
+
+
+async def test_job_names_each_disk_that_it_skips_or_whose_snapshot_it_keeps_once(tmp_path):
+    file = tmp_path / "config.toml"
+    disks = {"data": DISKS["data"], "ram": {"path": "ram:", "size": MIB}}
+    config_of(tmp_path, disks=disks)
+    job = '[snapshot_jobs.auto]\ndisks = ["data", "ram"]\nkeep = 1\n'
+    file.write_text(f"{file.read_text()}\n{job}")
+    image = tmp_path / "data.vhdx"
+    create_image(image, NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, 4 * MIB))
+    old = snapshots.take_snapshot(image, "auto-20200101-0300", label=Label(job="auto"))
+    create_child(tmp_path / "child.vhdx", old.path)
+    async with serving(load_config(file), tmp_path):
+        result = await run_snapshot_job("auto", load_config(file), file)
+    (skipped,) = result.errors
+    assert skipped.count('"ram"') == 1
+    kept = result.output[-1]
+    assert "child.vhdx" in kept
+    assert kept.count('disk "data"') == 1
+
+
 def snapshot_names(directory, disk):
     return [one.name for one in list_snapshots(directory / f"{disk}.vhdx")]
 
@@ -144,7 +220,8 @@ async def test_disk_that_cannot_have_a_snapshot_does_not_stop_the_others(tmp_pat
     assert ("snapshot_jobs", "auto", "disks") in dict(advise(load_config(file)))
     async with serving(load_config(file), tmp_path) as live:
         live.allowed_error = "problem"
-        assert '"old"' in await fails("schedule", "run", "auto", "--config", file, status=1)
+        failure = await fails("schedule", "run", "auto", "--config", file, status=1)
+        assert failure.count('"old"') == 1
         assert snapshot_names(tmp_path, "data") == snapshot_names(tmp_path, "log") != []
         await change(file, "schedule", "change", "auto", "--disk", "data", "--disk", "log")
         await change(file, "schedule", "run", "auto")

@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal
@@ -14,8 +13,6 @@ from ....config.load import config_error
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....config.tables.fields import MAX_LUN
-from ....storage.base import StorageError
-from ....storage.images.snapshots import why_unschedulable
 from ....storage.schemes import image_path
 from ....util.errors import ErrorKind, UsageError
 from ...control import OR_FORCE, ControlError
@@ -27,6 +24,7 @@ from ..configs import listed, require_disk, require_target
 from ..context import ActionContext, Outcome
 from ..inventory import current_status, disk_users
 from .luns import free_lun
+from .snapshot_selection import warn_if_job_skips
 
 Lun = Annotated[
     int | None,
@@ -82,10 +80,7 @@ def add_mapping(context: ActionContext, edit: ConfigEdit, target: str, lun: int,
     for name, job in edit.config.snapshot_jobs.items():
         if job.target == target and disk in (config := edit.draft()[1]).disks_of_job(job):
             image = image_path(config.disks[disk].path, base_dir_of(context.file))
-            with suppress(StorageError):  # its directory may not exist yet
-                if why := why_unschedulable(image and image.resolve()):
-                    text = f'Snapshot job "{name}" will skip disk "{disk}" and raise an alert'
-                    context.inform(logging.WARNING, f"{text}, because {why}.")
+            warn_if_job_skips(name, disk, image and image.resolve(), context)
 
 
 def map_disk(

@@ -13,7 +13,12 @@ from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of
 from ....storage.base import StorageError
 from ....storage.images import orphans
-from ....storage.images.snapshots import existing_snapshot, why_unschedulable
+from ....storage.images.snapshots import (
+    existing_snapshot,
+    supports_differencing,
+    why_no_links,
+    why_unschedulable,
+)
 from ....storage.schemes import image_path
 from ....storage.snapshot_names import snapshot_path
 from ....util.errors import ErrorKind, ExpectedError, UsageError
@@ -84,6 +89,19 @@ def images_supporting_snapshots(config: Config, file: Path) -> dict[str, Path]:
     return {
         disk: image for disk, image in images if not (config.disks[disk].cdrom or _is_device(image))
     }
+
+
+def warn_if_job_skips(job: str, disk: str, image: Path | None, context: ActionContext) -> bool:
+    """Warn if a job can never take a snapshot of a disk, and return whether that is so."""
+    why = None
+    with suppress(StorageError):  # its directory may not exist yet
+        why = why_unschedulable(image)
+    if image is not None and why is None and supports_differencing(image):
+        why = why_no_links(image)
+    if why is not None:
+        text = f'Snapshot job "{job}" will skip disk "{disk}" and raise an alert, because {why}.'
+        context.inform(logging.WARNING, text)
+    return why is not None
 
 
 def warn_of_ambiguous_name(
