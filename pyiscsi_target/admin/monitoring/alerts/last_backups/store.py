@@ -33,7 +33,8 @@ class LastBackups:
         """Load the results. With `watches`, notice the backups that are killed. Blocking."""
         self._store = store
         self._watches = watches
-        self._results = load_results(store)  # other threads read it, so it is only ever replaced
+        # Other threads read this dict, so it is replaced instead of changed.
+        self._results = load_results(store)
         self.job_errors = load_job_errors(store)
         """By destination. Other threads read it, so replace it instead of changing it."""
         self._lock = Lock()
@@ -48,7 +49,9 @@ class LastBackups:
 
     def last_success(self) -> str | None:
         """Return when the last successful backup to any destination ended."""
-        limit_s = time.time() + _MAX_CLOCK_ERROR_S  # a wrong time must not hide the real ones
+        # Ignore times far in the future, which come from a wrong clock and would hide the real
+        # ones.
+        limit_s = time.time() + _MAX_CLOCK_ERROR_S
         times_s = []
         for known in self._results.values():
             times_s += [end_s for end_s in known.times_s if end_s < limit_s]
