@@ -1,6 +1,7 @@
 """Backups of a running server, and restoring them as another server."""
 
 import asyncio
+import math
 import os
 import shutil
 import sys
@@ -28,6 +29,7 @@ from pyiscsi_target.backup import verification, writing
 from pyiscsi_target.backup.destination import backups_in, directories_in
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks import watch as disk_watch
 from pyiscsi_target.storage.base import StorageFault
 from pyiscsi_target.storage.copy_before_write import CopyBeforeWrite
 from pyiscsi_target.storage.filters import ErrorStore, Operation
@@ -105,19 +107,28 @@ async def test_backup_uses_the_running_config_even_if_the_file_has_changed(tmp_p
 async def test_a_hung_disk_stalls_no_other_and_the_rest_is_saved(tmp_path, monkeypatch):
     monkeypatch.setattr(pause, "QUIESCE_S", 0)  # the held write counts as slow from the start
     monkeypatch.setattr(handler, "SLOW_DISK_S", 0.05)
+    monkeypatch.setattr(disk_watch, "HANGS_S", math.inf)  # or the backup would not wait for it
+    quiesce = pause.Pause.quiesce
+    paused_while_busy = set()
+
+    async def observed_quiesce(*arguments):
+        busy = await quiesce(*arguments)
+        if busy:
+            paused_while_busy.update(name for name in units if units[name].tasks.quiesces)
+        return busy
+
+    monkeypatch.setattr(pause.Pause, "quiesce", observed_quiesce)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         peer, held, units = await live.log_in(), live.hold("raw"), live.app._units
         tag, pdu = peer.scsi(write_16(0, 1), data=b"o" * 512, immediate_bytes=512)
         await peer.send(pdu)
         await held.begun.get()
-        try:
-            backup = asyncio.create_task(back_up(tmp_path, status=1))
-            await live.until(lambda: units["raw"].tasks.quiesces > units["vhd"].tasks.quiesces)
-            assert 'disk "raw" is missing: its storage is not responding' in await backup
-            assert saved_disks(tmp_path) == {"vhd", "vhdx"}
-            assert '"raw" is missing' in (await alerts(live))[0]
-        finally:
-            held.gate.set()
+        output = await back_up(tmp_path, status=1)
+        assert 'disk "raw" is missing: its storage is not responding' in output
+        assert paused_while_busy == {"raw"}
+        assert saved_disks(tmp_path) == {"vhd", "vhdx"}
+        assert '"raw" is missing' in (await alerts(live))[0]
+        held.gate.set()
         await peer.finish(tag)
 
 
