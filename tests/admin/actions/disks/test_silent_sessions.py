@@ -9,6 +9,7 @@ import pytest
 from pyiscsi_target.admin.actions.disks import silent_sessions
 from pyiscsi_target.admin.handlers import snapshots as handlers
 from pyiscsi_target.cli.common import actions
+from pyiscsi_target.server.connection import Connection
 from pyiscsi_target.server.sessions import Session
 from tests.support.frontends.commands import change, fails, result_of
 from tests.support.servers.live import MIB, config_of, serving
@@ -93,8 +94,12 @@ async def test_restore_runs_when_the_sessions_have_closed(lab):
 @pytest.mark.exhaustive
 async def test_restore_outlasts_the_real_timeout(lab, monkeypatch):
     monkeypatch.setattr(silent_sessions, "GRACE_S", 3000)  # the announced time comes first
+    check = Connection.check
+    monkeypatch.setattr(Connection, "check", Mock())  # no timeout before the restore waits for it
     async with lab.serving(ping_interval_s=1, ping_timeout_s=1):
-        assert (await lab.restore())["ok"]
+        restore = await lab.waiting_restore()
+        monkeypatch.setattr(Connection, "check", check)
+        assert (await restore)["ok"]
         assert len(lab.live.events("connection_lost")) == 1
 
 
