@@ -33,6 +33,7 @@ class OpenOptions:
 
     is_first: bool = True  # it was not open before
     is_exchanged: bool = False  # this server has just changed its files
+    is_rollback: bool = False  # it was serving this file until a failed reload closed it
     accepted_bytes: int | None = None  # the operator accepts that it was truncated to this size
     locks: Locks | None = None  # held while it was briefly closed: see `Backend.keep_locked`
     layers: KeptLayers | None = None  # what was kept of its chain meanwhile
@@ -139,6 +140,9 @@ class Backend(ABC):
                 record = self.records.of(self.name) or IdentityRecord()
                 detached = detachment_of(None, self.config, record.detached)
             self.records.change(self.name, IdentityRecord(detached=detached))
+
+    def forget_record(self) -> None:  # noqa: B027
+        """Drop any cached copy of the disk's record, because a reload is being rolled back."""
 
     async def remember_size(self, size_bytes: int) -> None:  # noqa: B027
         """Record the disk's new size. Raises StorageError."""

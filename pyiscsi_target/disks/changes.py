@@ -25,6 +25,7 @@ from typing import NamedTuple
 from ..config.model import Config, DiskConfig
 from ..scsi.identifiers import Identity
 from ..scsi.sense import Asc
+from ..state.store import StateError
 from ..storage.base import StorageError, StorageFault
 from ..storage.file.locks import Locks
 from ..storage.kept_layers import KeptLayers
@@ -33,10 +34,13 @@ from ..util.threads import run_in_thread, shielded
 from .change_plan import DiskPlan, reopening_keys
 from .disk import ServedDisk
 from .failed_files import reopen_failed
+from .identity.document import Records
+from .identity.records import warn_of_unsaved_record
 from .in_parallel import for_each
 from .lost_files import Fate
 from .offline_disks import is_released, release
 from .reopening import is_endangered, require_reopenable, would_lose_writes
+from .restore_marker import RestoreMarker
 from .served import ServedDisks
 
 PREPARE_TIMEOUT_S = 30.0
@@ -117,8 +121,10 @@ class DiskChanges:
         self._in_use: list[ServedDisk] = []  # added, but locked, perhaps under its former name
         self._still_missing: list[ServedDisk] = []  # reopened, but not yet at its new path
         # What to roll back to
+        self._records: Records | None = None
         self._closed: dict[ServedDisk, _FormerConfig] = {}
-        self._closed_bytes: dict[ServedDisk, int] = {}
+        self._closed_bytes: dict[ServedDisk, int] = {}  # of those that had a working, open file
+        self._partly_restored: list[ServedDisk] = []  # opening an empty file clears their marker
         self._locks = Locks()  # for the disks in `_closed`
         # Which disk to blame for a timeout
         self._opening: dict[str, None] = {}  # added disks that are being opened, oldest first
@@ -158,6 +164,7 @@ class DiskChanges:
     async def _open_added(self, limit: asyncio.Timeout) -> None:
         """Open the added disks. The timeout applies to each, because no initiator is waiting."""
         loop = asyncio.get_running_loop()
+        self._records = await run_in_thread(partial(self._disks.stored_records, self._config))
         self._identities = await run_in_thread(partial(self._disks.identities, self._config))
         self._added = await self._disks.make_all(self.plan.added, self._config, self._identities)
 
@@ -237,6 +244,8 @@ class DiskChanges:
                 self._disks.note_lost_writes(disk)
             elif disk.unit.store.is_ready and disk.name not in self.plan.new_files:
                 self._closed_bytes[disk] = disk.unit.store.size_bytes
+            elif await run_in_thread(RestoreMarker(disk.backend).exists):
+                self._partly_restored.append(disk)
             await self._close(disk)
         for disk in reopened:
             disk.configure(config.disks[disk.name], config)
@@ -291,12 +300,32 @@ class DiskChanges:
             release(disk)
         for disk, former in self._closed.items():
             disk.configure(former.config, former.full_config)
+        await run_in_thread(self._undo_records)
+        for disk in self._closed:
             if is_released(disk):
                 continue
             if disk.name in self.plan.new_files:  # the old file cannot be opened again
                 disk.unit.content_replaced()
             with suppress(Exception):  # already logged
                 await disk.open_as_before(self._locks, self._closed_bytes.get(disk))
+
+    def _undo_records(self) -> None:
+        """Revert what opening the disks has stored. Blocking. A failure is only logged."""
+        if self._records is None:
+            return
+        names = {*self.plan.added, *(disk.name for disk in self._closed)}
+        for disk in self._closed:
+            disk.backend.forget_record()
+        try:
+            created = self._disks.roll_back_records(self._records, names)
+            for disk in self._added:
+                if disk.name in created:
+                    disk.backend.record_detachment(was_available=True)
+            for disk in self._partly_restored:
+                RestoreMarker(disk.backend).set()
+        except (StateError, StorageError) as error:
+            for name in sorted(names):
+                warn_of_unsaved_record(name, error)
 
     # Switching
 

@@ -84,6 +84,7 @@ class ServedDisk:
         self._refused_bytes = 0  # a size to which the disk could not be expanded
         self._accepted_bytes: int | None = None  # see `OpenOptions`
         self._is_exchanging = False
+        self._is_rolling_back = False
         self._layers: KeptLayers | None = None  # see `keeping_layers`
         self._opening: asyncio.Task[None] | None = None
         self._began_s = 0.0  # when `_opening` was started
@@ -156,17 +157,27 @@ class ServedDisk:
             raise
 
     async def open_as_before(self, locks: Locks, size_bytes: int | None) -> None:
-        """Like `open_or_retry`, after a failed reload, which may have recorded another file."""
+        """Like `open_or_retry`, for the rollback of a reload that has closed the disk.
+
+        `size_bytes` is the size of the file that was being served, or None if there was none.
+        """
         self._accepted_bytes = size_bytes
+        self._is_rolling_back = size_bytes is not None
         try:
             await self.open_or_retry(locks)
         finally:
             self._accepted_bytes = None
+            self._is_rolling_back = False
 
     async def open(self, locks: Locks | None = None, layers: KeptLayers | None = None) -> None:
         """Open the store and attach it to the logical unit. Raises StorageError."""
         opening = OpenOptions(
-            self.store is None, self._is_exchanging, self._accepted_bytes, locks, layers
+            is_first=self.store is None,
+            is_exchanged=self._is_exchanging,
+            is_rollback=self._is_rolling_back,
+            accepted_bytes=self._accepted_bytes,
+            locks=locks,
+            layers=layers,
         )
         store = await self.tracker.open(self.backend, opening)
         self.store = store

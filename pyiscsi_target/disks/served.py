@@ -29,9 +29,10 @@ from ..util.threads import run_in_thread
 from .adoption import adopt_identity
 from .backend import backend_of
 from .disk import ServedDisk, settings_of
-from .identity.document import load_records, parse_record
+from .identity.document import Records, load_records, parse_record
 from .identity.identities import confirm_identities, identities_of, store_cache_off_by
 from .identity.records import DiskRecords, warn_of_unsaved_record
+from .identity.rollback import roll_back_records
 from .in_parallel import for_each
 from .offline_disks import OfflineDisks
 from .operation_locks import EVERYTHING, OperationLocks, Scope
@@ -174,6 +175,18 @@ class ServedDisks:
         records = load_records(self._state)  # once, rather than in `make` for each disk
         self._cache_off_by = {name: record.cache_off_by for name, record in records.items()}
         return identities
+
+    def stored_records(self, config: Config) -> Records:
+        """Return all records, including those that `config` finds in Ceph.
+
+        Blocking. Raises StateError.
+        """
+        self._state.locate_disks(config)
+        return load_records(self._state)
+
+    def roll_back_records(self, before: Records, names: Collection[str]) -> set[str]:
+        """See `identity.rollback.roll_back_records`."""
+        return roll_back_records(self._state, before, names)
 
     def not_ready(self) -> dict[str, str]:
         """Return the disks that are not ready, with the reasons."""
