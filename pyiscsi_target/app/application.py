@@ -49,6 +49,7 @@ from ..admin.monitoring.recorder import History
 from ..admin.monitoring.server_status import ServerStatus
 from ..admin.monitoring.traces import Traces
 from ..backup.offline_lock import preempting_offline_backup
+from ..backup.originals import original_with
 from ..config.editing.edit import wait_for_edit
 from ..config.iscsi_names import normalise
 from ..config.load import ConfigError, check_restart, is_outdated
@@ -119,7 +120,7 @@ class Application:
         """
         self._stop = StopRequest(lambda: len(self.connections.open))
         self._background = BackgroundTasks()
-        self._disks = ServedDisks(base_dir)
+        self._disks = ServedDisks(base_dir, original_with)
         self._units = self._disks.units
         self.running = RunningConfig(config, self._units)
         self._portals = Portals()

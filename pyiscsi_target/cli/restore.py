@@ -10,12 +10,12 @@ from ..admin.control.command_line import command_line
 from ..admin.hosting.file_advice import space_limit_warnings
 from ..backup.destination import local_directory
 from ..backup.manifest import CONFIG
+from ..backup.originals import is_original
 from ..backup.restore.server import RestoreOptions
 from ..backup.restore.server import restore as restore_server
 from ..config.load import load_config
 from ..config.messages import spell
 from ..util.errors import ExpectedError, UsageError
-from .common.backup_guard import is_original
 from .common.options import PORTAL
 from .common.output import echo, inform, progress_bar
 from .common.results import add_result, json_result

@@ -26,6 +26,10 @@ from .identity.document import IdentityRecord
 from .identity.records import DiskRecords
 from .lost_files import LostFile, OpenFiles
 
+FindBackup = Callable[[Path], Path | None]
+"""Returns the original backup that contains an image, if any. Blocking. It is passed down from
+`backup.originals`, which this package cannot import."""
+
 
 @dataclass(frozen=True, slots=True)
 class OpenOptions:
@@ -71,7 +75,12 @@ class Backend(ABC):
     drive: Drive | None = "network"  # what the open disk waits for; None if that is nothing
 
     def __init__(
-        self, name: str, records: DiskRecords, base_dir: Path, changed: Callable[[], None]
+        self,
+        name: str,
+        records: DiskRecords,
+        base_dir: Path,
+        changed: Callable[[], None],
+        backup_with: FindBackup,
     ) -> None:
         """The backend calls `changed` to request a probe, if it can detect changes itself.
 
@@ -81,7 +90,13 @@ class Backend(ABC):
         self.records = records
         self.base_dir = base_dir
         self.changed = changed
+        self.backup_with = backup_with
         self.files = OpenFiles()  # none, unless the backend records them
+
+    def successor(self, config: DiskConfig) -> "Backend":
+        """Return a new, unconfigured backend for the same disk, of the kind that `config` needs."""
+        kind = backend_of(config)
+        return kind(self.name, self.records, self.base_dir, self.changed, self.backup_with)
 
     def configure(self, config: DiskConfig, full_config: Config) -> None:
         """Use new settings for this disk, and the server-wide settings in `full_config`."""

@@ -95,9 +95,8 @@ class ServedDisk:
         """Use a new config. Keys marked with `Reopens` take effect only when it is reopened."""
         self.config = config
         self.full_config = full_config
-        kind, old = backend_of(config), self.backend
-        if not isinstance(old, kind):  # for example, the disk moved from a file to memory
-            self.backend = kind(self.name, old.records, old.base_dir, old.changed)
+        if not isinstance(self.backend, backend_of(config)):  # such as from a file to memory
+            self.backend = self.backend.successor(config)
         self.backend.configure(config, full_config)
         if self.store is not None:
             self.backend.configure_store(self.store)

@@ -210,6 +210,16 @@ def parent_warning(image: Path, children: Sequence[Path]) -> str:
     )
 
 
+def backup_error(image: Path, backup: Path) -> StorageError:
+    """Return the error for an image in an original `backup` that is about to be changed."""
+    message = (
+        f"{image}: is part of a backup, and a write would damage it and the backups that depend on"
+        f" it; to use the data in {backup}, give the disk a `path` that does not lead there, and"
+        " restore it with `backups restore`"
+    )
+    return StorageError(StorageFault.INVALID, message)
+
+
 def require_same_device(name: str, path: Path, served: ImageRecord) -> None:
     """Raise StorageError if `path` now refers to a different device than the one last `served`.
 

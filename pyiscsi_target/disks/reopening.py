@@ -16,7 +16,7 @@ from ..storage.file.errors import open_error
 from ..storage.file.locks import IgnoredLock
 from ..storage.kept_layers import children_in
 from ..storage.schemes import image_path
-from .backend import Backend, backend_of
+from .backend import Backend
 from .file_checks import require_access
 from .lost_files import Fate, LostFile
 
@@ -94,7 +94,7 @@ def is_endangered(disk: Disk) -> bool:
 
 def require_reopenable(disk: Disk, config: DiskConfig, full_config: Config) -> None:
     """Raise StorageError if the disk `is_endangered`, and `config` would not open. Blocking."""
-    store, old = disk.store, disk.backend
+    store = disk.store
     if store is None or not is_endangered(disk):
         return
     lost_files = require_known_files(disk)
@@ -104,7 +104,7 @@ def require_reopenable(disk: Disk, config: DiskConfig, full_config: Config) -> N
     for lost in lost_files:
         if lost.is_parent and lost.is_replaced and keeps_image:  # even a partial copy may open
             raise StorageError(StorageFault.GONE, str(lost))
-    backend = backend_of(config)(old.name, old.records, old.base_dir, old.changed)
+    backend = disk.backend.successor(config)
     backend.configure(config, full_config)
     try:
         backend.require_usable(IgnoredLock(store.locked_fd))

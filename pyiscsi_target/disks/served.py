@@ -7,7 +7,7 @@ disks are opened concurrently, and slow ones do not delay the others.
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Collection, Coroutine, Mapping, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -27,10 +27,15 @@ from ..storage.unavailable import AbsentStore
 from ..util.tasks import periodically, uninterrupted
 from ..util.threads import run_in_thread
 from .adoption import adopt_identity
-from .backend import backend_of
+from .backend import FindBackup, backend_of
 from .disk import ServedDisk, settings_of
 from .identity.document import Records, load_records, parse_record
-from .identity.identities import confirm_identities, identities_of, store_cache_off_by
+from .identity.identities import (
+    confirm_identities,
+    identities_of,
+    record_absent_disks,
+    store_cache_off_by,
+)
 from .identity.records import DiskRecords, warn_of_unsaved_record
 from .identity.rollback import roll_back_records
 from .in_parallel import for_each
@@ -54,7 +59,7 @@ _log = logging.getLogger(__name__)
 class ServedDisks:
     """All disks of the server, by name."""
 
-    def __init__(self, base_dir: Path) -> None:
+    def __init__(self, base_dir: Path, backup_with: FindBackup) -> None:
         """Missing directories are created only below `base_dir`, the config's directory."""
         self.by_name: dict[str, ServedDisk] = {}
         self.units: dict[str, LogicalUnit] = {}
@@ -67,6 +72,7 @@ class ServedDisks:
         self._noticing: asyncio.Task[None] | None = None  # see `notice_lost_files`
         self._notice_by_s = 0.0  # when its callers stop waiting
         self._base_dir = base_dir
+        self._backup_with = backup_with
         self._reservation_workers = Workers("reservations")
         self.offline = OfflineDisks(self.by_name, self.locks, self.run_in_background)
 
@@ -77,6 +83,8 @@ class ServedDisks:
         self.use_state(state)
         self.offline.names = config.offline_disks
         await self.open_missing(config)
+        with suppress(StateError):  # a full drive must not prevent the start
+            await run_in_thread(partial(record_absent_disks, config.disks, state))
         await self.offline.close_idle(EVERYTHING)
 
     async def open_missing(self, config: Config) -> None:
@@ -254,7 +262,7 @@ class ServedDisks:
         unit.mode.keep_cache_off(self._cache_off_by.get(name, frozenset()))  # none in a dry run
         unit.mode.save_cache_off_by = partial(store_cache_off_by, self._state, name)
         changed = partial(self._request_probe, name)
-        backend = backend_of(disk)(name, self._records, self._base_dir, changed)
+        backend = backend_of(disk)(name, self._records, self._base_dir, changed, self._backup_with)
         return ServedDisk(disk, unit, backend, config)
 
     def add(self, disk: ServedDisk) -> None:

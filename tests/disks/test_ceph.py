@@ -119,7 +119,7 @@ async def test_two_gateways_require_the_exclusive_lock_feature(images, tmp_path)
     images.rbd("create", "a", "--size", "64M", "--image-feature", "layering")
     config = config_of(tmp_path, server=server_of(images, tmp_path), disks={"disk": IMAGE})
     state = StateStore(tmp_path / "state")
-    ceph_backend = Ceph("disk", DiskRecords(state), tmp_path, lambda: None)
+    ceph_backend = Ceph("disk", DiskRecords(state), tmp_path, lambda: None, lambda _: None)
     gateways = {"one": Mock(), "other": Mock()}
     ceph_backend.configure(config.disks["disk"], config.model_copy(update={"gateways": gateways}))
     with pytest.raises(StorageError, match="rbd feature enable rbd/a exclusive-lock"):

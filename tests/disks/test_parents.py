@@ -1,13 +1,22 @@
 """An image that has children, such as Hyper-V checkpoints, is not served writable by accident."""
 
+import os
+import re
+import shlex
+import shutil
+from contextlib import closing
+
 import pytest
 
+from pyiscsi_target.disks.identity.document import changing_records
+from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.images import orphans
 from pyiscsi_target.storage.images.children import descends_from
 from tests.support.frontends.commands import fails, listed, succeeds
 from tests.support.frontends.disk_commands import done
-from tests.support.servers.live import config_of, serving
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.storage.backups import run
 
 GUID = "0F3C5E1A-7B2D-4C6E-9A8B-1D2E3F4A5B6C"
 
@@ -76,6 +85,70 @@ async def test_attaching_a_parent_to_a_running_server_needs_the_override(tmp_pat
         assert descends_from(child, parent)
         await succeeds("disk", "attach", parent, "--ignore-children", "--config", file)
         assert not (await listed("disk", file))["data"]["problem"]
+
+
+async def served_golden_image(directory):
+    """Serve "data" as a writable disk, and return the disks of a config with it and without it."""
+    others = {"other": {"path": "other.img", "size": MIB}}
+    disks = others | {"data": {"path": "data.vhdx", "size": 8 * MIB}}
+    async with serving(config_of(directory, disks=disks), directory):
+        return disks, others
+
+
+async def test_detached_disk_that_has_become_a_parent_needs_the_override(tmp_path):
+    disks, _ = await served_golden_image(tmp_path)
+    parent, child, file = tmp_path / "data.vhdx", tmp_path / "child.vhdx", tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        live.allowed_error = "reload"
+        await succeeds("disk", "detach", "data", "--config", file)
+        await succeeds("disk", "create", child, "--parent", parent)
+        assert child.name in await fails("disk", "attach", parent, "--config", file, status=1)
+        assert list(live.app._units) == ["other"]
+        await succeeds("disk", "attach", parent, "--ignore-children", "--config", file)
+        assert live.app._units["data"].store.is_ready
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("removal", ["in an editor", "with a command"])
+async def test_disk_that_was_removed_while_the_server_was_stopped_is_checked(tmp_path, removal):
+    disks, others = await served_golden_image(tmp_path)
+    if removal == "with a command":
+        await succeeds("disk", "detach", "data", "--config", tmp_path / "config.toml")
+    else:
+        async with serving(config_of(tmp_path, disks=others), tmp_path):
+            pass
+    done("create", tmp_path / "child.vhdx", "--parent", tmp_path / "data.vhdx")
+    assert "child.vhdx" in await problem_of(tmp_path, **disks["data"])
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("event", ["copied", "restarted", "recorded without its image"])
+async def test_parent_that_is_already_served_writable_still_starts(tmp_path, event):
+    disks, _ = await served_golden_image(tmp_path)
+    parent = tmp_path / "data.vhdx"
+    done("create", tmp_path / "child.vhdx", "--parent", parent)
+    if event == "copied":
+        os.replace(shutil.copy(parent, tmp_path / "copy"), parent)
+    elif event == "recorded without its image":
+        with (
+            closing(StateStore(config_of(tmp_path).server.state_dir)) as state,
+            changing_records(state) as records,
+        ):
+            records["data"] = records["data"].without("image")
+    assert not await problem_of(tmp_path, **disks["data"])
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("image_format", ["vhdx", "vhd"])
+def test_resizing_a_parent_warns_with_the_command_that_repairs_the_child(tmp_path, image_format):
+    parent, child = with_checkpoint(tmp_path, image_format)
+    assert child.name not in run("disk", "resize", parent, "8MiB")
+    preview = run("disk", "resize", parent, "16MiB", "--dry-run")
+    result = run("disk", "resize", parent, "16MiB")
+    (advice,) = re.findall("pyiscsi-target (disk repair .*)", result)
+    assert advice in preview
+    run(*shlex.split(advice))
+    assert descends_from(child, parent)
 
 
 async def test_init_warns_about_a_parent(tmp_path):

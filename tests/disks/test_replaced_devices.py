@@ -40,7 +40,7 @@ class Machine:
         state = StateStore(config.server.state_dir)
         try:
             identities_of(config.disks, state)
-            file = File("disk", DiskRecords(state), self.folder, lambda: None)
+            file = File("disk", DiskRecords(state), self.folder, lambda: None, lambda _: None)
             file.configure(config.disks["disk"], config)
             if accepts:
                 file.check_device(is_open=False, must_open=False)

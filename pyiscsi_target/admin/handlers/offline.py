@@ -24,6 +24,7 @@ from threading import Thread
 from typing import Any
 
 from ...backup.offline_lock import is_offline_backup, is_server_waiting
+from ...backup.originals import original_with
 from ...config.model import Config
 from ...config.pipe import base_dir_of
 from ...disks.disk import ServedDisk
@@ -163,7 +164,7 @@ async def _handled(
 @asynccontextmanager
 async def _opened(config: Config, path: Path) -> AsyncIterator[ServedDisks]:
     """Set up the disks as a server does, without opening their files."""
-    disks = ServedDisks(base_dir_of(path))
+    disks = ServedDisks(base_dir_of(path), original_with)
     with _state(config) as state:
         disks.use_state(state)
         identities = disks.identities(config)

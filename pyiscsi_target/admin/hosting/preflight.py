@@ -10,6 +10,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from ...backup.originals import original_with
 from ...config.gateways import NO_GATEWAY, own_gateway
 from ...config.messages import Message
 from ...config.model import Config, ServerConfig
@@ -83,7 +84,7 @@ def host_problems(
     yield from _listeners(config.server, running)
     yield from _certificate(config.server)
     with ExitStack() as closing:
-        opened = ServedDisks(base_dir)
+        opened = ServedDisks(base_dir, original_with)
         try:
             config = yield from _without_missing_pools(config)
             stored_state = closing.enter_context(state_to_read(config))
@@ -296,7 +297,8 @@ def why_disk_unusable(config: Config, name: str, base_dir: Path) -> str | None:
     disk = config.disks[name]
     try:
         with state_to_read(config) as state:
-            backend = backend_of(disk)(name, DiskRecords(state), base_dir, lambda: None)
+            kind = backend_of(disk)
+            backend = kind(name, DiskRecords(state), base_dir, lambda: None, original_with)
             backend.configure(disk, config)
             try:
                 backend.require_usable()

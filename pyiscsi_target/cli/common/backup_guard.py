@@ -1,22 +1,19 @@
 """Keeps commands from writing to a backup, whose file modes do not protect it from root.
 
-A copy of a backup may be in use as a server, which must keep working. A directory with a manifest
-therefore counts as an original only if it has a backup's name, is in a destination, and has no
-state files other than those that its manifest lists. A write to any other one gets a warning.
-
-Any new file in its state directory, even a lock, would make an original pass for a copy. Commands
-must therefore call these functions first, even for a dry run. All of them block.
+A write to an original backup is rejected, and one to a copy gets a warning (`backup.originals`).
+Commands must call these functions before they lock a state directory, even for a dry run. The
+server checks each image again when it opens it (`disks.file`), but it may be stopped, or be an
+older version. All functions block.
 """
 
 import logging
-import os
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from ...admin.control.command_line import command_line
-from ...backup.destination import LOCK, Backup, has_backup_name, is_backup
-from ...backup.manifest import CONFIG, DISKS, MANIFESTS, STATE
+from ...backup.manifest import DISKS
+from ...backup.originals import backup_with, original_with
 from ...config.load import real_paths
 from ...config.model import Config
 from ...config.pipe import base_dir_of
@@ -27,23 +24,9 @@ from ...util.errors import ExpectedError
 from .output import inform
 
 
-def is_original(directory: Path) -> bool:
-    """Return whether a directory is a backup in its destination, and has never been served."""
-    if not (has_backup_name(directory) and os.path.lexists(directory.parent / LOCK)):
-        return False
-    manifest = Backup.load(directory).manifest
-    if manifest is None:
-        return False
-    state_files: set[str] = set()
-    with suppress(OSError):
-        state_files = {f"{STATE}/{name}" for name in os.listdir(directory / STATE)}
-    return state_files <= {*manifest.files, *manifest.file_digests}
-
-
 def reject_original(path: Path) -> None:
     """Raise ExpectedError if an image, a config or a state directory is in an original backup."""
-    directory = _backup_with(path)
-    if directory is not None and is_original(directory):
+    if (directory := original_with(path)) is not None:
         raise ExpectedError(
             f"{path}: is part of a backup, and a write would damage it and the backups that depend"
             f" on it; {_remedy(directory)}"
@@ -88,25 +71,15 @@ def protect_server(file: Path, config: Config) -> None:
     protect_config(file, config, writable)
 
 
-def _backup_with(path: Path) -> Path | None:
-    """Return the backup, or the copy of one, that has this image, config or state directory."""
-    real_path = Path(os.path.realpath(path))
-    for entry in (real_path, real_path.parent):
-        if entry.name in (CONFIG, DISKS, STATE):
-            has_manifest = any(os.path.lexists(entry.parent / name) for name in MANIFESTS)
-            if has_manifest and is_backup(entry.parent):
-                return entry.parent
-    return None
-
-
 def _was_served_writable(image: Path, state_dir: Path) -> bool:
     with suppress(StateError):
-        return any(not record.read_only for record in KnownDisks(state_dir).records_of(image))
+        records = KnownDisks(state_dir).records_of(image)
+        return any(record.was_served_writable for record in records)
     return False
 
 
 def _warn_of_copies(paths: Iterable[Path]) -> None:
-    for directory in dict.fromkeys(map(_backup_with, paths)):
+    for directory in dict.fromkeys(map(backup_with, paths)):
         if directory is not None:
             inform(
                 logging.WARNING,

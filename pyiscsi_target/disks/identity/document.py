@@ -95,7 +95,9 @@ class IdentityRecord(_Stored):
     format: str | None = None  # see `was_served` and `is_from_first_version`
     size_bytes: int | None = None  # of a raw disk; None accepts any size
     image: ImageRecord | None = None  # None if an older version served it
-    read_only: bool = False  # a VHD or VHDX was not writable
+    # The image was not writable, or the server has since started without the disk. Older versions
+    # did not store this for raw images.
+    read_only: bool = False
     created: bool | None = None  # true if this server created the image, and served no other since
     # The server created the image unasked, so it may have replaced a lost disk. This lasts until
     # that is dismissed, or the identity is confirmed or changed.
@@ -118,6 +120,11 @@ class IdentityRecord(_Stored):
     def was_served(self) -> bool:
         """Whether the disk has ever been served. Until then, `format` is null."""
         return self.format is not None or self.is_from_first_version
+
+    @property
+    def was_served_writable(self) -> bool:
+        """Whether the disk was writable when it was last served, and has stayed in the config."""
+        return self.was_served and not self.read_only and self.detached is None
 
     def had_seed(self, seed: str | None, time_s: float) -> bool:
         """Return whether a backup with this identity and time is of this disk."""

@@ -9,7 +9,7 @@ the config override the stored values.
 
 import secrets
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import closing
 from pathlib import Path
 
@@ -102,6 +102,18 @@ def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
             if not is_same_file(recorded, image):
                 records[name] = records[name].without("created")
             assign_images(records, {name: image})
+
+
+def record_absent_disks(names: Collection[str], store: StateStore) -> None:
+    """Record that the disks other than `names` are not being served writable. Blocking.
+
+    A disk that was removed from the config of a stopped server has no recorded detachment, but its
+    image may get children before it returns. Raises StateError.
+    """
+    with changing_records(store) as records:
+        for name in records.keys() - names:
+            if records[name].was_served_writable and records[name].last_image.file:
+                records[name] |= IdentityRecord(read_only=True)
 
 
 async def store_cache_off_by(store: StateStore, name: str, initiators: frozenset[str]) -> None:

@@ -2,11 +2,16 @@
 
 import os
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+import pyiscsi_target
 from pyiscsi_target.cli.serve import server as serve_module
+from pyiscsi_target.disks.identity.document import IdentityRecord, save_records
+from pyiscsi_target.disks.identity.images import mark_image
+from pyiscsi_target.state.store import StateStore
 from tests.support.servers.server import Setup
 from tests.support.storage.backups import Lab, run
 
@@ -121,6 +126,30 @@ def test_other_config_may_only_read_a_backup(backup, no_server, tmp_path):
 
     Setup({}, server={"state_dir": backup / "state"}).write(tmp_path)
     assert REJECTED in run("serve", config, status=1)
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        pytest.param({"format": None}, id="never served"),
+        pytest.param({"format": "vhdx", "read_only": True}, id="read-only"),
+        pytest.param({"format": "vhdx", "detached": {}}, id="detached"),
+    ],
+)
+def test_record_of_a_disk_that_is_not_served_writable_is_no_excuse(backup, tmp_path, record):
+    config = Setup({"a": {"path": backup / IMAGE}}).write(tmp_path)
+    with closing(StateStore(tmp_path / "state")) as state:
+        image = mark_image(str(backup / IMAGE), state.directory)
+        save_records(state, {"a": IdentityRecord(image=image, **record)})
+    assert REJECTED in run("disk", "resize", "a", "8MiB", "--config", config, status=1)
+
+
+def test_python_api_does_not_serve_the_config_of_a_backup(backup):
+    make_writable(backup)
+    before = files_in(backup)
+    with pytest.raises(pyiscsi_target.StartError, match="is a backup"):
+        pyiscsi_target.serve(backup / "config.toml").__enter__()
+    assert files_in(backup) == before
 
 
 @pytest.mark.slow

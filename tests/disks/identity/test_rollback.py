@@ -116,8 +116,7 @@ async def test_partly_restored_disk_stays_offline_after_a_failed_change_of_its_p
     config = config_of(tmp_path, disks={"a": RAW})
     async with serving(config, tmp_path) as live:
         RestoreMarker(live.app._disks.by_name["a"].backend).set()
-    with open(tmp_path / "empty.img", "wb") as empty:
-        empty.truncate(MIB)
+    done("create", tmp_path / "empty.img", "--size", "1MiB")
     async with serving(config, tmp_path) as live:
         await fail_to_reload(live, tmp_path, {"a": {"path": "empty.img"}})
         assert "interrupted" in live.app._disks.not_ready()["a"]
