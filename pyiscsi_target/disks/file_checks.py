@@ -212,10 +212,10 @@ def parent_warning(image: Path, children: Sequence[Path]) -> str:
 
 def backup_error(image: Path, backup: Path) -> StorageError:
     """Return the error for an image in an original `backup` that is about to be changed."""
+    undo = "remove this link" if image.is_symlink() else "set `path` to a file elsewhere"
     message = (
         f"{image}: is part of a backup, and a write would damage it and the backups that depend on"
-        f" it; to use the data in {backup}, give the disk a `path` that does not lead there, and"
-        " restore it with `backups restore`"
+        f" it; {undo}, and then restore the disk from {backup} with `backups restore`"
     )
     return StorageError(StorageFault.INVALID, message)
 
