@@ -62,6 +62,7 @@ class LostFile:
     moved_to: Path | None = None  # its current name, which only Linux reveals
     is_replaced: bool = False  # a file is at its path
     can_rename: bool = False  # the server may move it back, so that it need not be copied
+    is_redirected: bool = False  # a link now leads somewhere else than when the file was opened
 
     @property
     def is_disconnected(self) -> bool:
@@ -197,7 +198,17 @@ def _examine(
                 return None
     except (OSError, StorageError):
         return LostFile(known.real_path, file, opened, is_parent, _fate_without_path(file))
-    return LostFile(path, file, opened, is_parent, fate, moved_to, now is not None, can_rename)
+    return LostFile(
+        path,
+        file,
+        opened,
+        is_parent,
+        fate,
+        moved_to,
+        is_replaced=now is not None,
+        can_rename=can_rename,
+        is_redirected=path != known.real_path,
+    )
 
 
 def _current_name(file: OpenFile, known: _Known) -> Path | None:

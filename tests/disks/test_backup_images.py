@@ -163,6 +163,18 @@ class TestRejected:
             assert REJECTED in await api.refused("snapshot", snapshot="one", disks=["data"])
 
     @pytest.mark.slow(after=1)
+    async def test_rescue_does_not_follow_a_link_in_place_of_a_deleted_image(self, site):
+        async with serving(site.configure(), site.directory) as live:
+            live.allowed_error = ("disk_file_lost", "reload_failed")
+            site.own_image.unlink()
+            site.own_image.symlink_to(site.backup_image)
+            assert REJECTED in await fails("reload", site.file, "--force", status=1)
+            assert "remove the link" in await fails("disk", "rescue", site.file, "data", status=1)
+            site.own_image.unlink()
+            await succeeds("disk", "rescue", site.file)
+            assert site.own_image.is_file()
+
+    @pytest.mark.slow(after=1)
     async def test_command_without_a_server_does_not_open_it(self, site):
         site.configure(path=site.backup_image)
         assert REJECTED in await fails("backup", site.file, site.directory / "copies", status=1)

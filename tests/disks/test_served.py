@@ -647,8 +647,8 @@ async def test_opening_on_request_does_not_fail_on_the_lock_of_a_running_retry(
     has_lock, may_finish = threading.Event(), threading.Event()
     open_known = disk_file.File._open_known
 
-    def open_slowly(backend, opening):
-        store = open_known(backend, opening)
+    def open_slowly(backend, *arguments):
+        store = open_known(backend, *arguments)
         has_lock.set()
         may_finish.wait(PATIENCE_S)
         return store

@@ -176,6 +176,11 @@ class _Request:
     def _require_rescuable(self, disk: ServedDisk, file: LostFile) -> None:
         if file.other_remedy is not None:
             raise ControlError(f"{file}. {file.other_remedy.removesuffix('.')}")
+        if file.is_replaced and file.is_redirected:  # perhaps to a backup or a golden image
+            raise ControlError(
+                f"{file.file.name} now leads to {file.path}, which a rescue would replace; remove"
+                " the link or undo its change, and try again"
+            )
         if file.is_replaced and not self._request.disks:
             raise ControlError(
                 f"another file is at {file.path}, which may be deliberate. To rename that one and"
