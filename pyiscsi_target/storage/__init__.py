@@ -8,5 +8,5 @@ images. `filters`, `overlay` and `tracking_store` wrap another store, and `image
 
 `create.new_image` builds an image under a temporary name, and publishes it through `file.new_file`.
 Clones, conversions and restores fill it with `images.convert.ImageWriter`, which skips zeroes and
-follows the space plan (`space`).
+follows the space plan (`space`). `flush_batch` decides when such jobs flush.
 """

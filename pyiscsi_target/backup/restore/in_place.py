@@ -16,6 +16,7 @@ from ...storage.blocks.image import BlockImage
 from ...storage.blocks.layout import Source
 from ...storage.dirty_bitmap import BLOCK_BYTES
 from ...storage.file.allocation import shared_bytes
+from ...storage.flush_batch import FlushBatch
 from ...storage.raw import RawStore
 from ...storage.space import SpacePlan
 from ...storage.vhdx.disk import VhdxDisk
@@ -143,6 +144,7 @@ class Overwriter(Estimate):
         self._may_deallocate = can_free and disk.config.kind != "fixed"
         self._space = room.plan if room else None
         self._floor: SpacePlan | None = None  # see `_check_space`
+        self._unflushed = FlushBatch()
 
     async def write(self, offset: int, data: bytes) -> None:
         """Make the disk contain `data` at `offset`."""
@@ -152,6 +154,10 @@ class Overwriter(Estimate):
         await self._take_space(offset, ranges)
         for start, end in ranges:
             await self._store.write(offset + start, (data[start:end],))
+            self._unflushed.add(offset + start, end - start)
+        if self._unflushed.is_full:
+            with self._unflushed.flushing():
+                await self._store.flush()
 
     async def zero(self, start: int, end: int) -> None:
         """Make a range read as zeroes."""

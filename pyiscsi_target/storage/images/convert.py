@@ -12,6 +12,7 @@ from ..blocks.content import CHUNK_BYTES, data_chunks, read_into
 from ..blocks.image import BlockImage
 from ..create import NewImage
 from ..dirty_bitmap import CHUNK_BYTES as _GRAIN_BYTES  # the shortest run that becomes a hole
+from ..flush_batch import FlushBatch
 from ..open import open_image
 from ..space import SpacePlan
 from .inspect import estimate_data_bytes
@@ -23,6 +24,7 @@ class ImageWriter:
     def __init__(self, store: BackingStore, space: SpacePlan | None = None) -> None:
         self.store, self._space = store, space
         self._block = -1  # of a VHD or VHDX: the one that was written last
+        self._unflushed = FlushBatch()
 
     async def write(self, offset_bytes: int, data: memoryview) -> list[tuple[int, int]]:
         """Write what is not zero, and return (start, end) of those runs. Raises StorageError."""
@@ -33,6 +35,10 @@ class ImageWriter:
             pieces = (data[start:end], bytes(rest)) if rest else (data[start:end],)
             if not store.write_now(offset_bytes + start, pieces):
                 await store.write(offset_bytes + start, pieces)
+            self._unflushed.add(offset_bytes + start, end - start)
+        if self._unflushed.is_full:
+            with self._unflushed.flushing():
+                await store.flush()
         return runs
 
     async def _take_space(self, position: int, length_bytes: int) -> None:

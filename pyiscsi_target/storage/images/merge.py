@@ -22,6 +22,7 @@ from ..blocks.content import CHUNK_BYTES, read_into
 from ..blocks.image import BlockImage
 from ..blocks.layout import Piece, Source
 from ..file.locks import Locks
+from ..flush_batch import FlushBatch
 from ..formats import format_of
 from ..open import open_image
 from ..space import SpacePlan
@@ -117,6 +118,7 @@ class Merge:
         self.parent = parent = child.parent
         self.copied_bytes = 0
         self._space = space
+        self._unflushed = FlushBatch(_FLUSH_BYTES)
         # The unit in which the parent takes space: a whole block if its file has no holes.
         self._frees_bytes = parent.capabilities.deallocate_granularity_bytes
         is_vhd_child = isinstance(parent, VhdDisk) and parent.parent is not None
@@ -161,20 +163,21 @@ class Merge:
         self, ranges: Iterable[Range], after_batch: Callable[[], Awaitable[object]]
     ) -> None:
         """Copy what the child owns of these ascending ranges to the parent, and flush it."""
-        flushed_bytes = self.copied_bytes
-        async for batch in self._batches(ranges):
+        async for batch in self._batches(ranges, self._unflushed):
             if self._space and (need_bytes := await self._unallocated_bytes(self._units(batch))):
                 await self._space.take_async(need_bytes)
             await uninterrupted(self._copy_batch(batch))
             self.copied_bytes += _data_bytes(batch)
-            if self.copied_bytes - flushed_bytes >= _FLUSH_BYTES:
-                flushed_bytes = self.copied_bytes
-                # No test can notice this flush, because it only bounds the dirty data.
-                await self.parent.flush()
+            if self._unflushed.is_full:
+                with self._unflushed.flushing():
+                    await self.parent.flush()
             await after_batch()
         await self.parent.flush()
 
-    async def _batches(self, ranges: Iterable[Range]) -> AsyncIterator[list[Extent]]:
+    async def _batches(
+        self, ranges: Iterable[Range], unflushed: FlushBatch | None = None
+    ) -> AsyncIterator[list[Extent]]:
+        """Yield the extents to copy together. A batch also ends once it fills `unflushed`."""
         batch: list[Extent] = []
         batch_bytes = hole_bytes = 0
         extents = _own_extents(self.child, ranges)
@@ -190,7 +193,11 @@ class Merge:
                 else:
                     batch_bytes += part.length_bytes
                 is_large = batch_bytes >= _BATCH_BYTES or hole_bytes >= _BATCH_HOLE_BYTES
-                if is_large or len(batch) == _BATCH_EXTENTS:
+                needs_flush = False
+                if unflushed is not None:
+                    unflushed.add(part.offset_bytes, 0 if is_hole else part.length_bytes)
+                    needs_flush = unflushed.is_full
+                if is_large or needs_flush or len(batch) == _BATCH_EXTENTS:
                     yield batch
                     batch, batch_bytes, hole_bytes = [], 0, 0
         if batch:

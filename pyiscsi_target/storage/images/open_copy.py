@@ -27,6 +27,7 @@ from ..file.file_system import reports_holes_reliably
 from ..file.new_file import COPY_BYTES, data_bytes
 from ..file.ntfs import fill_ntfs_holes
 from ..file.os_lock import lock_image
+from ..flush_batch import FlushBatch
 from ..formats import ImageFormat, format_of
 from ..space import SpacePlan
 
@@ -136,7 +137,7 @@ def _copy_data(
     skips_zeroes: bool,
 ) -> None:
     size_bytes = os.fstat(fd).st_size
-    unsynced_bytes = 0
+    unflushed = FlushBatch(_UNSYNCED_BYTES)
     # Find all runs first, or the copy would follow its own readahead through reserved ranges.
     for offset, end in list(data_runs(source.fd, 0, size_bytes)):
         while offset < end:
@@ -148,12 +149,11 @@ def _copy_data(
             if space is not None:
                 space.take(len(data))
             os.lseek(fd, offset, os.SEEK_SET)
+            unflushed.add(offset, len(data))
             offset += os.write(fd, data)
-            unsynced_bytes += len(data)
-            if unsynced_bytes >= _UNSYNCED_BYTES:
-                # No test can notice this sync, which only shortens the final one.
-                sync_file(fd)
-                unsynced_bytes = 0
+            if unflushed.is_full:
+                with unflushed.flushing():
+                    sync_file(fd)
 
 
 def _copy_attributes(source: int, copy: int, status: os.stat_result) -> None:
