@@ -18,19 +18,21 @@ from ..storage.blocks.layout import Piece, Source
 from ..storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap
 from ..storage.file.allocation import space_used
 from ..storage.file.ntfs import fill_ntfs_holes
+from ..storage.flush_batch import FlushBatch
 from ..storage.images.merge import merge_into_parent
 from ..storage.open import open_image
 from ..storage.space import SpacePlan
 from ..storage.vhdx.disk import VhdxDisk
 from ..util.durability import sync_directory
 from ..util.files import LONG_RETRY_S, discard, remove, replace, set_mode, set_times
+from ..util.progress import DiskProgress, Progress
 from .checksums import DIGEST_BYTES, NO_DATA, Records, differing, digest_of, read_records
 from .destination import Backup, Image, hand_over, images_by_disk, seal
 from .manifest import Ranges
 from .output_file import OutputFile, ScatteredReader, unreliable
 from .reading import has_all_records, open_backup_image
 
-_WINDOW_PIECES = 4096  # are read back together
+_WINDOW_PIECES = 4096  # at most, are read back together
 _CHECKED_PIECES = 16  # between two checks of the free space
 _TIME_STEP_S = 4  # more than the tolerance of `robocopy /FFT` and `rsync --modify-window=2`
 
@@ -55,7 +57,7 @@ class _Medium:
         self._file.close()
 
 
-def has_intact_changes(child: Image, parent: Image) -> bool:
+def has_intact_changes(child: Image, parent: Image, progress: Progress) -> bool:
     """Return whether the child's own data turns the parent's checksums into the child's.
 
     If so, merging them loses no good data. Raises StorageError (BUSY).
@@ -63,7 +65,7 @@ def has_intact_changes(child: Image, parent: Image) -> bool:
 
     async def compare() -> bool:
         expected = read_records(child.path, child.entry.size_bytes)
-        async with aclosing(_changed_records(child, parent)) as records:
+        async with aclosing(_changed_records(child, parent, progress)) as records:
             async for record in records:
                 if record[1] != NO_DATA and record != next(expected, None):
                     return False
@@ -77,11 +79,14 @@ def has_intact_changes(child: Image, parent: Image) -> bool:
         return False
 
 
-async def _changed_records(child: Image, parent: Image) -> AsyncGenerator[tuple[int, bytes], None]:
+async def _changed_records(
+    child: Image, parent: Image, progress: Progress
+) -> AsyncGenerator[tuple[int, bytes], None]:
     """Yield the parent's records, updated with the digests of the child's own data."""
     size_bytes = child.entry.size_bytes
     old = Records(read_records(parent.path, size_bytes))
     block, digests = -1, bytearray(NO_DATA)
+    checking = DiskProgress(progress, size_bytes, child.entry.written_bytes)
     async with open_backup_image(child) as store:
         if not isinstance(store, VhdxDisk) or not store.parent or store.size_bytes != size_bytes:
             raise StorageError(StorageFault.INVALID, f"{child.path}: does not match its manifest")
@@ -100,6 +105,8 @@ async def _changed_records(child: Image, parent: Image) -> AsyncGenerator[tuple[
                     first = at % BLOCK_BYTES // CHUNK_BYTES * DIGEST_BYTES
                     digests[first : first + DIGEST_BYTES] = digest_of(data[:CHUNK_BYTES])
                     data = data[CHUNK_BYTES:]
+                checking.advance(end, piece.length_bytes)
+    checking.finish()
     yield block, bytes(digests)
     for record in old.before(size_bytes):
         yield record
@@ -170,14 +177,14 @@ def unshare(image: Path, space: SpacePlan) -> None:
         discard(temporary)
 
 
-def merge(parent: Path, child: Image, space: SpacePlan) -> None:
+def merge(parent: Path, child: Image, space: SpacePlan, progress: Progress) -> None:
     """Merge a verified child into its unshared parent. Raises StorageError and OSError.
 
     The result has the child's name, and often its size. It gets a later modification time than any
     earlier file of that name, or else rsync and similar tools would not copy it.
     """
     set_mode(parent, 0o600)
-    asyncio.run(_merge(parent, child, space))
+    asyncio.run(_merge(parent, child, space, progress))
     fill_ntfs_holes(parent, space.check)
     seal(parent, max(time.time(), child.path.stat().st_mtime + _TIME_STEP_S))
     replace(parent, child.path, LONG_RETRY_S)
@@ -185,7 +192,7 @@ def merge(parent: Path, child: Image, space: SpacePlan) -> None:
     sync_directory(parent.parent)
 
 
-async def _merge(path: Path, child: Image, space: SpacePlan) -> None:
+async def _merge(path: Path, child: Image, space: SpacePlan, progress: Progress) -> None:
     """Like `merge_image`, but reads the result back, and opens the child only for reading."""
     parent = open_image(path, read_only=False, parent_folders=(child.backup.path.parent,))
     try:
@@ -197,10 +204,12 @@ async def _merge(path: Path, child: Image, space: SpacePlan) -> None:
         assert isinstance(parent, VhdxDisk)
         assert isinstance(source, VhdxDisk)
         if parent.size_bytes != source.size_bytes:  # damage that the child hides
-            await merge_into_parent(source, lambda *_: None, adopts=True)
+            await merge_into_parent(source, progress, adopts=True)
             return
         await parent.begin_merge()  # keeps its DataWriteGuid, so the child stays valid
-        changed = await _copy(source, parent, space)
+        copying = DiskProgress(progress, source.size_bytes, child.entry.written_bytes)
+        changed = await _copy(source, parent, space, copying)
+        copying.finish()
         if parent.parent is None and has_all_records(child):
             await _free_empty_blocks(parent, child, changed)
             # No test can notice this flush, because the blocks read as zeroes with or without it.
@@ -208,10 +217,13 @@ async def _merge(path: Path, child: Image, space: SpacePlan) -> None:
         await parent.adopt(source)
 
 
-async def _copy(child: VhdxDisk, parent: VhdxDisk, space: SpacePlan) -> DirtyBitmap:
+async def _copy(
+    child: VhdxDisk, parent: VhdxDisk, space: SpacePlan, progress: DiskProgress
+) -> DirtyBitmap:
     """Write the child's own data to the parent durably, and return where that is."""
     changed, crc = DirtyBitmap(), 0
     unchecked: list[tuple[int, int]] = []
+    unflushed = FlushBatch(max_writes=_WINDOW_PIECES)
     with closing(_Medium(child.file.name, is_cached=True)) as medium:
         async for offset, piece in child.own_pieces(0, child.size_bytes):
             if not len(unchecked) % _CHECKED_PIECES:
@@ -224,16 +236,20 @@ async def _copy(child: VhdxDisk, parent: VhdxDisk, space: SpacePlan) -> DirtyBit
             changed.mark(offset, len(data))
             unchecked.append((offset, offset + len(data)))
             crc = crc32c(data, crc)
-            if len(unchecked) == _WINDOW_PIECES:
+            progress.advance(offset, len(data))
+            unflushed.add(offset, len(data))
+            if unflushed.is_full:
+                with unflushed.flushing():
+                    await parent.flush()
                 await _read_back(parent, unchecked, crc)
                 unchecked, crc = [], 0
+    await parent.flush()
     await _read_back(parent, unchecked, crc)
     return changed
 
 
 async def _read_back(disk: VhdxDisk, ranges: Ranges, expected_crc: int) -> None:
-    """Flush, and raise StorageError unless the medium has what was written to the ranges."""
-    await disk.flush()
+    """Raise StorageError unless the medium has what was written to the ranges and flushed."""
     crc = 0
     with closing(_Medium(disk.file.name)) as medium:
         for start, end in ranges:

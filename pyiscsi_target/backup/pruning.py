@@ -29,7 +29,7 @@ from ..util.files import (
     rename,
     require_closed,
 )
-from ..util.progress import Progress
+from ..util.progress import Progress, split_progress
 from .chains import depends_on, other_directories
 from .destination import (
     LOCK,
@@ -174,7 +174,9 @@ class Pruner:
             raise StillNeeded(f"both {names[0]} and {names[1]} depend on it")
         return self._images[children[0]] if children else None
 
-    def damaged_families(self, images: Sequence[Image], old: Collection[Backup]) -> set[str]:
+    def damaged_families(
+        self, images: Sequence[Image], old: Collection[Backup], progress: Progress
+    ) -> set[str]:
         """Verify what the removal of `old` will merge, among a disk's images, newest first.
 
         Returns the families in which that is damaged. Raises StorageError (BUSY).
@@ -182,20 +184,26 @@ class Pruner:
         kept = {
             image.entry.family for image in images if image.backup not in old or image is images[0]
         }
-        return {
-            child.entry.family
+        merges = {
+            parent.path: child
             for child, parent in pairwise(images)
             if parent.backup in old
             and parent.entry.format == "vhdx"
             and parent.entry.family == child.entry.family in kept
             and child.is_good
-            and not self._has_intact_changes(parent.path, child)
+        }
+        return {
+            child.entry.family
+            for parent, child, part in _with_progress(merges, progress)
+            if not self._has_intact_changes(parent, child, part)
         }
 
-    def _has_intact_changes(self, file: Path, child: Image) -> bool:
+    def _has_intact_changes(self, file: Path, child: Image, progress: Progress) -> bool:
         if self._verified.get(child.path) != file:
             parent = self._images.get(file)  # unknown if its removal was interrupted
-            if parent is None or parent.was_modified() or not has_intact_changes(child, parent):
+            if parent is None or parent.was_modified():
+                return False
+            if not has_intact_changes(child, parent, progress):
                 return False
             self._verified[child.path] = file
         return True
@@ -205,8 +213,8 @@ class Pruner:
         try:
             doubtful = [
                 child
-                for parent, child in merges.items()
-                if child.was_modified() or not self._has_intact_changes(parent, child)
+                for parent, child, part in _with_progress(merges, progress)
+                if child.was_modified() or not self._has_intact_changes(parent, child, part)
             ]
             verify_images(doubtful, self._inform, progress)
         except StorageError as error:
@@ -228,7 +236,13 @@ class Pruner:
     def remove(self, path: Path, progress: Progress) -> Merges:
         """Remove a backup. Raises StillNeeded, StorageError and OSError."""
         merges = self.plan(path)
-        self.verify(merges, progress)
+        merged_bytes = unverified_bytes = 0
+        for parent, child in merges.items():
+            merged_bytes += child.entry.written_bytes
+            if self._verified.get(child.path) != parent:
+                unverified_bytes += child.entry.written_bytes
+        verifying, merging = split_progress(progress, [unverified_bytes, merged_bytes])
+        self.verify(merges, verifying)
         if merges:
             for parent in merges:
                 unshare(parent, SpacePlan(path, "copying a hard-linked image", self.reserves))
@@ -236,7 +250,7 @@ class Pruner:
             write_private(path / REMOVING, b"")
             sync_directory(path)
             self._remove_files(path, merges)  # on a full drive, this makes room for the VHDX log
-            self._merge(merges, space)
+            self._merge(merges, space, merging)
         removed = path.parent / REMOVED  # a partly deleted backup must not look like one
         try:
             rename(path, removed, LONG_RETRY_S)
@@ -268,10 +282,14 @@ class Pruner:
             for image in backup.images.values():
                 del self._images[image.path]
 
-    def _merge(self, merges: Merges, space: SpacePlan) -> None:
+    def _merge(self, merges: Merges, space: SpacePlan, progress: Progress) -> None:
+        def report(done_bytes: int, total_bytes: int) -> None:
+            with suppress(ExpectedError):  # it is too late to cancel: the backup is partly deleted
+                progress(done_bytes, total_bytes)
+
         try:
-            for parent, child in merges.items():
-                merge(parent, child, space)
+            for parent, child, part in _with_progress(merges, report):
+                merge(parent, child, space, part)
                 self._verified[child.path] = self._verified.pop(parent, None)
                 child.backup.verification.merged_ns[child.disk] = child.mtime_ns() or 0
         finally:
@@ -280,6 +298,12 @@ class Pruner:
                 stored.merged_ns |= backup.verification.merged_ns
                 with suppress(OSError):  # the images then count as modified, and are verified
                     write_verification(backup.path, stored)
+
+
+def _with_progress(merges: Merges, progress: Progress) -> Iterator[tuple[Path, Image, Progress]]:
+    """Return each parent and its child, with the child's share of the progress."""
+    parts = split_progress(progress, [child.entry.written_bytes for child in merges.values()])
+    return zip(merges, merges.values(), parts, strict=True)
 
 
 def require_unlocked(paths: Iterable[Path]) -> None:

@@ -382,7 +382,7 @@ class BackUp(Action):
             for disk, images in images_by_disk(earlier).items():
                 try:
                     due = job.due_images(images) if disk in plan.disks and not self.full else []
-                    families = plan.pruner.damaged_families(images, old)
+                    families = plan.pruner.damaged_families(images, old, progress)
                     due += [image for image in images if image.entry.family in families]
                     damaged = recheck(images, due, context.inform, progress)
                 except StorageError as error:  # an image is open for writing, or access is denied
