@@ -463,6 +463,5 @@ def reserved_by(unit: LogicalUnit) -> set[str]:
 def unknown_disk(name: object, known: Iterable[str]) -> ControlError:
     others = f"the server has: {', '.join(known)}"
     message = f'there is no disk "{name}"; {others}'
-    return DiskError(str(name), f"there is no such disk; {others}", message).of_kind(
-        ErrorKind.NOT_FOUND
-    )
+    error = DiskError(str(name), f"there is no such disk; {others}", message)
+    return error.of_kind(ErrorKind.NOT_FOUND)
