@@ -122,8 +122,10 @@ def _still_to_restore(disks: list[str]) -> str:
 def _next_step(context: ActionContext, without_data: list[str]) -> NextStep:
     """Return the last line of the result. Only the alerts know of everything that is left to do."""
     if without_data:
-        command = command_line("status", str(context.file))
-        how = context.wording(cli=f"To see how, run: {command}", web="The alerts show how.")
+        how = context.wording(
+            cli=f"To see how, run: {command_line('status', str(context.file))}",
+            web="The alerts show how.",
+        )
         why = _still_to_restore(without_data)
         return NextStep(f"Do not reconnect the initiators yet, because {why}. {how}")
     where = context.wording(cli="`status`", web="the Overview")
