@@ -22,7 +22,10 @@ def owner_of(
     disks: Mapping[str, DiskConfig],
     state: StateReader,
 ) -> str | None:
-    """Return the one of `disks` that initiators would mistake for `disk` with this identity."""
+    """Return the name of the disk in `disks` that has the seed or WWN of `identity`, or None.
+
+    Initiators would mistake `disk` for that disk if it adopted the identity.
+    """
     entries, record = load_records(state), parse_record("", identity)
     wwn = identity_of("", record, disk).naa
     for name in disks.keys() & entries.keys():
@@ -41,12 +44,13 @@ def adopt_identity(
 ) -> None:
     """Store the identity and other `documents` of the future disk `name`.
 
-    `taken` has the disks that are being served. A detached disk that has this identity gets a new
-    one, so that both can be served later. This can be repeated after an interruption. Blocking.
-    Raises ExpectedError.
+    `taken` has the names of the served disks. A detached disk that has this identity gets a new
+    identity, so that both can be served later. This can be repeated after an interruption.
+    Blocking. Raises ExpectedError.
     """
     record = parse_record(name, identity)
-    # A detached disk knows of the initiators that have turned its cache off since the backup.
+    # Initiators may have turned the write cache off since the backup. The record of a detached disk
+    # with the same seed lists them.
     same = [stored for stored in load_records(state).values() if stored.seed == record.seed]
     record = record.with_cache_off_by(
         {who for known in (record, *same) for who in known.cache_off_by}

@@ -35,12 +35,13 @@ FindBackup = Callable[[Path], Path | None]
 class OpenOptions:
     """The circumstances in which a disk is opened."""
 
-    is_first: bool = True  # it was not open before
-    is_exchanged: bool = False  # this server has just changed its files
-    is_rollback: bool = False  # it was serving this file until a failed reload closed it
-    accepted_bytes: int | None = None  # the operator accepts that it was truncated to this size
-    locks: Locks | None = None  # held while it was briefly closed: see `Backend.keep_locked`
-    layers: KeptLayers | None = None  # what was kept of its chain meanwhile
+    is_first: bool = True  # the disk was not open before
+    is_exchanged: bool = False  # the server has just changed the disk's files, as for a snapshot
+    is_rollback: bool = False  # the disk was serving this file until a failed reload closed it
+    accepted_bytes: int | None = None  # the operator accepts a file truncated to this size
+    # The locks that were held while the disk was briefly closed. See `Backend.keep_locked`.
+    locks: Locks | None = None
+    layers: KeptLayers | None = None  # the parent images that stayed open during that time
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +73,7 @@ class Backend(ABC):
     config: DiskConfig
     full_config: Config  # the config that contains this disk
     harm: str | None = None  # why the open disk could not be reopened, and what to do about it
-    drive: Drive | None = "network"  # what the open disk waits for; None if that is nothing
+    drive: Drive | None = "network"  # the drive that serves the disk's I/O; None for a RAM disk
 
     def __init__(
         self,
@@ -82,16 +83,17 @@ class Backend(ABC):
         changed: Callable[[], None],
         backup_with: FindBackup,
     ) -> None:
-        """The backend calls `changed` to request a probe, if it can detect changes itself.
+        """Create the backend of the disk `name`.
 
-        Missing directories are created only below `base_dir`.
+        If the backend can detect changes itself, it calls `changed` to request a probe. Missing
+        directories are created only below `base_dir`.
         """
         self.name = name
         self.records = records
         self.base_dir = base_dir
         self.changed = changed
         self.backup_with = backup_with
-        self.files = OpenFiles()  # none, unless the backend records them
+        self.files = OpenFiles()  # empty, unless the backend records the files that it opens
 
     def successor(self, config: DiskConfig) -> "Backend":
         """Return a new, unconfigured backend for the same disk, of the kind that `config` needs."""
@@ -137,7 +139,8 @@ class Backend(ABC):
     def check_device(self, *, is_open: bool, must_open: bool) -> NewDevice:
         """Describe the device that `accept_device` would record. Blocking. Raises StorageError.
 
-        If `must_open`, or if it would replace an open device, verify that it can be served.
+        If `must_open` is set, or if the new device would replace an open device, also verify that
+        the new device can be served.
         """
         raise StorageError(StorageFault.INVALID, f"{self.config.path}: is not a block device")
 
@@ -148,10 +151,10 @@ class Backend(ABC):
         """Record that the closed disk was removed from the config. Blocking."""
         if not self.config.is_backed_up:  # a RAM disk or a DVD drive has no image of its own
             return
-        with suppress(StateError):  # the disk has already been removed
+        with suppress(StateError):  # the removal is done, so a failure to record it is ignored
             if was_available:
                 detached = detachment_of(self.path, self.config, None)
-            else:  # its file system may hang
+            else:  # do not examine the image of an unavailable disk: its file system may hang
                 record = self.records.of(self.name) or IdentityRecord()
                 detached = detachment_of(None, self.config, record.detached)
             self.records.change(self.name, IdentityRecord(detached=detached))

@@ -75,7 +75,8 @@ class Ceph(Backend):
                 image.claim(self.full_config.server.ceph_object)
             accepted_bytes = opening.accepted_bytes or config.size_bytes
             require_not_truncated(self.name, config, image.size_bytes, served, accepted_bytes)
-            # With two gateways, `disk resize` updates the config of only one of them.
+            # With two gateways, `disk resize` updates the config of only one of them. An image that
+            # has its recorded size is therefore accepted, whatever the config says.
             is_known = served is not None and served.size_bytes == image.size_bytes
             if opening.is_first and opening.accepted_bytes is None and not is_known:
                 require_configured_size(config, image.size_bytes)

@@ -24,14 +24,16 @@ from .served import ServedDisks
 class _Verdict(Enum):
     """Whether a kept disk is reopened, and why."""
 
-    # These are reopened before the switch to the new config, and an error rolls the reload back.
+    # In these cases, the disk is reopened before the switch to the new config, and an error rolls
+    # the reload back.
     REOPEN_FOR_CONFIG = auto()  # a key has changed that applies only when the disk is opened
-    REOPEN_REPLACED = auto()  # its path leads to another file than the open one
-    OPEN_OFFLINE = auto()  # it was closed because it is offline, and is needed now
-    # This is reopened after the switch, because there is nothing to roll back to (`failed_files`).
-    REOPEN_FAILED = auto()  # its open file no longer works, as after its drive was unplugged
-    # These are not reopened.
-    LEAVE_FAILED = auto()  # reopening it gives up its unflushed writes, which requires force
+    REOPEN_REPLACED = auto()  # the file at the disk's path is no longer the open file
+    OPEN_OFFLINE = auto()  # the disk is closed and offline, but goes online or gets new settings
+    # A failed disk is reopened after the switch to the new config, because there is nothing to roll
+    # back to (see `failed_files`).
+    REOPEN_FAILED = auto()  # the open file no longer works, as after its drive was unplugged
+    # In these cases, the disk is not reopened.
+    LEAVE_FAILED = auto()  # reopening a failed disk loses unflushed writes, so it needs force
     LEAVE = auto()
 
 
@@ -64,7 +66,7 @@ class DiskPlan:
     offline: Collection[str]
     """The disks that `config` keeps closed."""
     may_discard_writes: bool
-    """Whether an older copy may take the place of an image that was deleted while it was open."""
+    """Whether a disk whose open image was deleted may switch to an older copy, losing writes."""
 
     # What happens to the disks
     added: tuple[str, ...]
@@ -79,21 +81,21 @@ class DiskPlan:
 
     # Which of the `reopened` disks are special
     new_files: frozenset[str]
-    """Those whose path no longer leads to a working, open file."""
+    """The names of the reopened disks whose open file was replaced or has failed."""
     exchanged: tuple[ServedDisk, ...]
-    """Those that initiators see as a different disk afterwards."""
+    """The reopened disks that initiators see as different disks after the reload."""
     opened_from_offline: tuple[ServedDisk, ...]
-    """Those that were closed because they are offline, and that a rollback closes again."""
+    """The reopened disks that were closed because they are offline. A rollback closes them."""
 
     # What the operator is warned of
     abandoned: tuple[ServedDisk, ...]
-    """The removed disks that have lost a file."""
+    """The removed disks whose image or parent was moved, replaced, deleted or disconnected."""
     superseded: tuple[ServedDisk, ...]
-    """The reopened disks whose open image may have writes that their next one lacks."""
+    """The reopened disks whose open image was deleted or replaced, and may have newer writes."""
     failed: tuple[ServedDisk, ...]
-    """The disks whose file has failed, and that are reopened, before the switch or after it."""
+    """The disks whose file has failed, and that the reload reopens at any of its steps."""
     left_failed: tuple[ServedDisk, ...]
-    """The disks whose file has failed, and that only force would reopen."""
+    """The disks whose file has failed, and that only a forced reload would reopen."""
 
     def affected_names(self) -> frozenset[str]:
         """Return the disks that the reload may touch. Other operations may be using the rest."""
@@ -116,8 +118,8 @@ def plan_disk_changes(
 ) -> DiskPlan:
     """Return what applying `config` would do to the served disks.
 
-    A disk whose file was replaced or has failed is reopened for that reason only if it is
-    `selected`. An action selects the disks that it is about. `reload` passes None, for all disks.
+    A replaced or failed file causes its disk to be reopened only if that disk is in `selected`. An
+    action selects the disks that it applies to. `reload` passes None, which selects all disks.
     """
     served = disks.by_name
     offline = config.offline_disks
@@ -157,7 +159,7 @@ def plan_disk_changes(
     return DiskPlan(
         config=config,
         offline=offline,
-        may_discard_writes=force and selected is None,  # only `reload --force`, and no action
+        may_discard_writes=force and selected is None,  # `reload --force`, but never an action
         added=tuple(added),
         removed=tuple(removed),
         reopened=tuple(reopened),
@@ -186,7 +188,7 @@ def _is_closed_but_needed(disk: ServedDisk, after: DiskConfig, *, stays_offline:
 
 def _gets_new_file(disk: ServedDisk, verdict: _Verdict) -> bool:
     """Return whether the open file was replaced or has failed, so a rollback cannot reopen it."""
-    if verdict is _Verdict.OPEN_OFFLINE:  # it has no open file
+    if verdict is _Verdict.OPEN_OFFLINE:  # an offline disk has no open file
         return False
     return disk.is_replaced or disk.has_failed
 
@@ -233,6 +235,6 @@ def replaces(before: DiskConfig, after: DiskConfig, *, is_new_file: bool) -> boo
         return bool(noticeable_keys - {"path"})
     if is_new_file or before.image_format is not after.image_format:
         return True
-    if before.is_volatile:  # reopening it for any reason discards its data
+    if before.is_volatile:  # reopening a volatile disk for any reason discards its data
         return bool(changed_keys)
     return bool(noticeable_keys)

@@ -7,7 +7,7 @@ fingerprints still match. After a crash, or a change while the server was down, 
 therefore reads the whole disk. Block devices and Ceph images have no fingerprint and are not saved.
 
 A local writer, such as a loop device, changes the image unseen at any time. The disk therefore has
-no bitmaps from the first probe that sees one until the first probe that no longer does.
+no bitmaps from the first probe that sees such a writer until the first probe that sees none.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ SAVE_TIMEOUT_S = 5.0  # the state directory may hang
 
 
 class ChangeTracker:
-    """The state that backups keep for one disk. It follows the disk's store from open to close."""
+    """Tracks the changed blocks and the running backup of one disk, as it is opened and closed."""
 
     def __init__(self, unit: LogicalUnit, state_dir: Path) -> None:
         self.is_restoring = False  # a backup is being restored into the disk
@@ -58,8 +58,8 @@ class ChangeTracker:
         self._loop: asyncio.AbstractEventLoop | None = None  # None until the disk is first opened
         self._unit = unit
         self._file = state_dir / f"{unit.name}.changes"
-        self._bitmaps: Bitmaps = {}  # without the most recent changes
-        self._filter: TrackingStore | None = None  # has the most recent changes
+        self._bitmaps: Bitmaps = {}  # these lack the changes that are still in `_filter`
+        self._filter: TrackingStore | None = None  # records new changes until `_collect`
         self._unmerged: DirtyBitmap | None = None  # see `take_unmerged`
         self._copy: CopyBeforeWrite | None = None
         self._is_suspended = False
@@ -83,10 +83,11 @@ class ChangeTracker:
         *,
         reads_all: bool = False,
     ) -> tuple[CopyBeforeWrite, DirtyBitmap | None]:
-        """Take a point in time for `backup`. The caller has quiesced the disk.
+        """Begin a point-in-time copy of the disk for `backup`. The caller has quiesced the disk.
 
-        Returns the copy, and the changes since the backup `since` if they are known. The copy then
-        has only those, unless it `reads_all`. Without a `destination`, tracking is not affected.
+        Returns the copy, and the changes since the backup `since` if they are known. In that case,
+        the copy covers only the changed blocks, unless `reads_all` is set. Without a `destination`,
+        tracking is not affected.
         """
         self._collect()
         changes = None
@@ -96,7 +97,8 @@ class ChangeTracker:
             if since is not None and changes is not None:
                 bitmaps[since] = DirtyBitmap()
                 bitmaps[since].update(changes)
-            self._bitmaps[destination] = bitmaps  # last, so that no exception leaves half a bitmap
+            # Assign this last, so that an exception cannot leave an incomplete bitmap.
+            self._bitmaps[destination] = bitmaps
             for old in [*self._bitmaps][:-MAX_DESTINATIONS]:
                 del self._bitmaps[old]
         store, wanted = self._tracked_store(), None if reads_all else changes
@@ -105,7 +107,7 @@ class ChangeTracker:
         return self._copy, changes
 
     def changed_bytes(self, destination: str | None) -> int | None:
-        """Return the size of the blocks that a destination lacks, or None if that is unknown."""
+        """Return the size of the changes since a destination's last backup, or None if unknown."""
         self._collect()
         bitmaps = self._bitmaps.get(destination or "", {}).values()
         return max((bitmap.blocks_bytes() for bitmap in bitmaps), default=None)
@@ -113,7 +115,8 @@ class ChangeTracker:
     def take_unmerged(self) -> DirtyBitmap:
         """Return the changes since the previous call. The caller has quiesced the disk.
 
-        They are tracked from the first call until the disk is reopened, for a snapshot's deletion.
+        Deleting a snapshot uses this to catch up with the writes made during its merge. The changes
+        are tracked from the first call until the disk is reopened.
         """
         self._collect()
         self._tracked_store()
@@ -127,12 +130,12 @@ class ChangeTracker:
         return self._filter
 
     def copy_of_constant(self, store: BackingStore, scratch: ScratchFile) -> CopyBeforeWrite:
-        """Return a copy of a store beneath the disk that hosts cannot change."""
+        """Begin a backup's copy of `store`, a layer of the disk that hosts cannot write to."""
         self._copy = CopyBeforeWrite(store, scratch)
         return self._copy
 
     def _end_copy(self) -> None:
-        if self.is_being_copied:  # by the next backup
+        if self.is_being_copied:  # the next backup has already begun its copy
             return
         self._copy = None
         if self._filter is not None:
@@ -169,9 +172,10 @@ class ChangeTracker:
             self._copy.end(reason)
 
     def report_local_writer(self, *, is_present: bool) -> None:
-        """Pass the result of a probe from its thread to the event loop, which owns the bitmaps.
+        """Report whether a probe has found a local writer. Called on the probe's thread.
 
-        A running backup continues, and the changes for a snapshot's deletion are kept.
+        The event loop, which owns the bitmaps, drops them if there is a writer. A running backup
+        continues, and the changes that are tracked for a snapshot's deletion are kept.
         """
 
         def record() -> None:
@@ -217,7 +221,7 @@ class ChangeTracker:
         return store
 
     def attach(self, store: BackingStore) -> BackingStore:
-        """Return what the logical unit must use for a store that was just opened."""
+        """Return the store for the logical unit: `store`, wrapped if its writes are tracked."""
         self._is_suspended, self._filter, self._unmerged = False, None, None
         if not self._bitmaps and not self.is_being_copied:
             return store
@@ -272,7 +276,8 @@ class ChangeTracker:
 
     def _save(self, saved: SavedBitmaps, image: Path, opened: os.stat_result) -> None:
         files = {os.path.abspath(image): fingerprint(image), **saved.files}
-        # The fingerprint would hide the changes of a writer that has come since the last probe.
+        # If a local writer has appeared since the last probe, the fingerprint would cover writes
+        # that the bitmaps lack.
         if os.path.samestat(image.stat(), opened) and local_writers(image) is None:
             save_bitmaps(self._file, replace(saved, files=files))
 
@@ -319,5 +324,8 @@ def _parents(store: BackingStore) -> list[str]:
 
 
 def _guids(store: BackingStore) -> list[str]:
-    """Return the DataWriteGuids. Windows may write to a mounted VHDX without updating its times."""
+    """Return the DataWriteGuid of each VHDX in the chain.
+
+    These reveal changes even if Windows writes to a mounted VHDX without updating its file times.
+    """
     return [str(layer.data_write_guid) for layer in layers(store) if isinstance(layer, VhdxDisk)]

@@ -12,7 +12,7 @@
 A disk is quiesced from before it is closed until the switch, so its commands wait and never fail.
 
 Closing a disk that has lost a file, or its access to one, cannot be rolled back. Such a disk is
-therefore closed last, and only if it is removed or its new config opens.
+therefore closed last, and only if it is removed or can be opened with its new config.
 """
 
 import asyncio
@@ -44,11 +44,13 @@ from .restore_marker import RestoreMarker
 from .served import ServedDisks
 
 PREPARE_TIMEOUT_S = 30.0
-CHECK_TIMEOUT_S = 5.0  # for `find_obstacles`, which a revocation of access waits for
+# The limit for each disk in `find_obstacles`. It is short, because a reload that revokes access has
+# to wait for these checks.
+CHECK_TIMEOUT_S = 5.0
 
 
 async def find_obstacles(plan: DiskPlan) -> dict[str, str]:
-    """Return why disks could not be reopened now, by their name."""
+    """Return the reason, by disk name, for each disk that the plan cannot safely reopen now."""
     reasons = {}
 
     async def check(disk: ServedDisk) -> None:
@@ -118,13 +120,17 @@ class DiskChanges:
         # What the preparation has produced
         self._identities: dict[str, Identity] = {}
         self._added: list[ServedDisk] = []
-        self._in_use: list[ServedDisk] = []  # added, but locked, perhaps under its former name
-        self._still_missing: list[ServedDisk] = []  # reopened, but not yet at its new path
+        # Added disks whose image was locked, perhaps by the same disk under its former name
+        self._in_use: list[ServedDisk] = []
+        self._still_missing: list[ServedDisk] = []  # reopened disks with no file at their new path
         # What to roll back to
         self._records: Records | None = None
         self._closed: dict[ServedDisk, _FormerConfig] = {}
-        self._closed_bytes: dict[ServedDisk, int] = {}  # of those that had a working, open file
-        self._partly_restored: list[ServedDisk] = []  # opening an empty file clears their marker
+        # The sizes of the closed disks that had a working, open file
+        self._closed_bytes: dict[ServedDisk, int] = {}
+        # Closed disks with a restore marker. Opening an empty file clears the marker, so a rollback
+        # must set it again.
+        self._partly_restored: list[ServedDisk] = []
         self._locks = Locks()  # for the disks in `_closed`
         # Which disk to blame for a timeout
         self._opening: dict[str, None] = {}  # added disks that are being opened, oldest first
@@ -162,7 +168,7 @@ class DiskChanges:
             raise StorageError(StorageFault.GONE, message) from None
 
     async def _open_added(self, limit: asyncio.Timeout) -> None:
-        """Open the added disks. The timeout applies to each, because no initiator is waiting."""
+        """Open the added disks, restarting the timeout after each, as no initiator is waiting."""
         loop = asyncio.get_running_loop()
         self._records = await run_in_thread(partial(self._disks.stored_records, self._config))
         self._identities = await run_in_thread(partial(self._disks.identities, self._config))
@@ -186,7 +192,7 @@ class DiskChanges:
         closing = self._disks_to_close()
         to_quiesce = [*self._disks_losing_write_cache(), *closing]
         layers = await self._keep_layers(held)
-        for disk in to_quiesce:  # before quiescing any, because a flush may hang
+        for disk in to_quiesce:  # flush all disks before quiescing any, because a flush may hang
             await self._flush(disk)
         for disk in to_quiesce:
             await self._quiesce(disk, held)
@@ -201,12 +207,12 @@ class DiskChanges:
         return []
 
     def _disks_losing_write_cache(self) -> list[ServedDisk]:
-        """Return the disks that switch to write-through, so that they must be flushed first."""
+        """Return the disks that switch to write-through, and must therefore be flushed first."""
         cached = [disk for disk in self.plan.changed_online if disk.config.write_cache]
         return [disk for disk in cached if not self._config.disks[disk.name].write_cache]
 
     async def _keep_layers(self, held: AsyncExitStack) -> dict[ServedDisk, KeptLayers]:
-        """Keep the layers of the disks that get the same image again, to shorten their pause."""
+        """For each disk that reopens the same image, keep its parents open to shorten its pause."""
         layers = {}
         for disk in self.plan.reopened:
             has_same_path = disk.config.path == self._config.disks[disk.name].path
@@ -224,7 +230,7 @@ class DiskChanges:
             self._current = disk.name
             if not await run_in_thread(partial(is_endangered, disk)):
                 intact.append(disk)
-            elif disk.name in self._config.disks:  # otherwise `close_removed` closes it
+            elif disk.name in self._config.disks:  # `close_removed` closes a removed disk later
                 await _require_safe_reopening(disk, self.plan)
                 endangered.append(disk)
         return intact, endangered
@@ -261,7 +267,8 @@ class DiskChanges:
     def _is_moved_while_not_ready(self, disk: ServedDisk) -> bool:
         """Return whether a disk that is not ready gets a new path.
 
-        It has nothing to lose, so that path may be missing until a backup is restored there.
+        Such a disk has no data to lose, so the reload accepts a new path that does not exist until
+        a backup is restored there.
         """
         if disk.why_not_ready is None or not disk.config.is_backed_up:
             return False

@@ -47,7 +47,7 @@ from .reopening import exchangeable_image
 
 RETRY_INTERVAL_S = 2.0  # between attempts to open a disk
 START_TIMEOUT_S = 15.0  # per disk; slower disks start as not ready
-ATTEMPT_WAIT_S = 5.0  # for a running attempt, before `open_now` replaces it
+ATTEMPT_WAIT_S = 5.0  # how long `open_now` waits for a running attempt before cancelling it
 MAX_PHYSICAL_BLOCK_BYTES = 4096  # SQL Server and ESXi reject disks with larger physical blocks
 
 _LOST_HINT = (
@@ -72,9 +72,10 @@ class ServedDisk:
         self.unit = unit
         self.backend = backend
         self.tracker = ChangeTracker(unit, backend.records.store.directory)
-        self.store: BackingStore | None = None  # None until it has been opened
-        self.why_not_ready: str | None = None  # None if it is ready or still being opened
-        self.missing_parent: Path | None = None  # if that is why it is not ready
+        self.store: BackingStore | None = None  # None until the disk has been opened
+        self.why_not_ready: str | None = None  # None if the disk is ready or still being opened
+        # The missing parent image, if that is why the disk is not ready
+        self.missing_parent: Path | None = None
         self.remedies: Sequence[Remedy] = ()  # for `why_not_ready`
         self.configure(config, full_config)
         self.lost_files: tuple[LostFile, ...] = ()
@@ -88,11 +89,11 @@ class ServedDisk:
         self._layers: KeptLayers | None = None  # see `keeping_layers`
         self._opening: asyncio.Task[None] | None = None
         self._began_s = 0.0  # when `_opening` was started
-        self._tried = asyncio.Event()  # set after its first attempt
-        self._attempt = asyncio.Lock()  # held during each of its attempts
+        self._tried = asyncio.Event()  # set after the first attempt to open the disk
+        self._attempt = asyncio.Lock()  # held during each attempt to open the disk
 
     def configure(self, config: DiskConfig, full_config: Config) -> None:
-        """Use a new config. Keys marked with `Reopens` take effect only when it is reopened."""
+        """Use a new config. Keys marked with `Reopens` take effect when the disk is reopened."""
         self.config = config
         self.full_config = full_config
         if not isinstance(self.backend, backend_of(config)):  # such as from a file to memory
@@ -235,12 +236,12 @@ class ServedDisk:
 
     @property
     def is_disconnected(self) -> bool:
-        """Whether it has lost files, but only along with their drives."""
+        """Whether the disk has lost files, and all of them are on disconnected drives."""
         return self.is_file_lost and all(file.is_disconnected for file in self.lost_files)
 
     @property
     def has_failed(self) -> bool:
-        """Whether its open file is of no further use, so that only reopening the disk helps."""
+        """Whether the open file no longer works, so that only reopening the disk helps."""
         if self.path is None or self.store is None or not self.unit.store.is_ready:
             return False
         if self.is_disconnected:
@@ -287,7 +288,10 @@ class ServedDisk:
             await self.resize(size_bytes)
 
     async def fixed_space(self, reserves: Reserves | None = None) -> FixedSpace:
-        """Return what keeps a fixed image allocated. Call this before the image is changed."""
+        """Return a `FixedSpace`, which keeps a fixed image allocated.
+
+        Call this before the image is changed.
+        """
         return await FixedSpace.of(self.backend, self.unit.store, reserves)
 
     def _note_size(self) -> None:
@@ -306,7 +310,7 @@ class ServedDisk:
     async def accept_device(self, device: NewDevice) -> None:
         """Serve the disk from the device that `check_device` found. Raises StorageError.
 
-        If it `replaces_open`, the caller must have quiesced the disk.
+        If `device.replaces_open` is set, the caller must have quiesced the disk.
         """
         await run_in_thread(self.backend.accept_device)
         if device.replaces_open:
@@ -358,7 +362,8 @@ class ServedDisk:
 
     async def open_now(self) -> None:
         """Retry opening the disk immediately. Raises StorageError."""
-        # The thread of a cancelled attempt continues, and its file lock would fail the new one.
+        # Wait for a running attempt first. If it were cancelled, its thread would continue, and its
+        # file lock would make the new attempt fail.
         with suppress(TimeoutError):
             async with asyncio.timeout(ATTEMPT_WAIT_S), self._attempt:
                 if self.unit.store.is_ready:
@@ -374,8 +379,8 @@ class ServedDisk:
     async def keeping_layers(self, but: Collection[Path] = ()) -> AsyncIterator[KeptLayers]:
         """Let `exchange`, or `close` and `open`, reopen the chain without reading it again.
 
-        Enter the block before pausing the disk, and leave it afterwards. `but` are the parents that
-        will change. Raises StorageError.
+        Enter the block before pausing the disk, and leave it after the pause. The parent images
+        stay open during the block, except those in `but`, which will change. Raises StorageError.
         """
         parent = next(islice(image_chain(self.unit.store), 1, None), None)
         try:
@@ -424,15 +429,17 @@ class ServedDisk:
             await run_in_thread(partial(change, locks))
         finally:
             await self.open_or_retry(locks, self._layers)
-            # An outdated size stays as in the config file, or a reload would seem to lower it.
+            # If the config file's size was already outdated and the disk's size has not changed,
+            # keep that value. Otherwise, the next reload would seem to shrink the disk.
             if self.unit.store.size_bytes != before_bytes or not is_size_outdated:
                 self._note_size()
 
     async def switch_to_copy(self, afterwards: AsyncExitStack) -> None:
         """Serve the copy of the image that is now at the disk's path. Raises StorageError.
 
-        The caller must have quiesced the disk. Unlike `exchange`, this keeps the old files until
-        the new ones are open, and serves them after an error. Otherwise, `afterwards` closes them.
+        The caller must have quiesced the disk. Unlike `exchange`, this keeps the old files open
+        until the new ones are, and continues to serve the old files after an error. On success,
+        they are closed when the `afterwards` stack exits.
         """
         old = self.store
         assert old is not None
@@ -445,7 +452,7 @@ class ServedDisk:
             raise
         finally:
             self._is_exchanging = False
-        afterwards.enter_context(suppress(StorageError, OSError))  # nothing depends on them now
+        afterwards.enter_context(suppress(StorageError, OSError))  # the old files no longer matter
         afterwards.push_async_callback(old.close)
         afterwards.push_async_callback(self._unlock_copies)
 
@@ -465,21 +472,24 @@ class ServedDisk:
         self.has_unknown_files = bool(unknown)
         self.is_replaced = found.is_replaced
         is_image_written = not (self.config.read_only or self.config.discard_on_exit)
-        self.local_writer = found.local_writer if is_image_written else None  # a second writer
+        # A local writer is a risk only if the server writes to the image too.
+        self.local_writer = found.local_writer if is_image_written else None
 
     def check_file(self) -> None:
         """Probe the disk's storage, and log if its file has disappeared or returned. Blocking."""
         store = self.store
         if store is None or not self._is_serving(store):
             return
-        # Probes can overlap, and one that began before the writer was seen must not clear it.
+        # Probes can overlap. A probe that began before a local writer was seen must not report that
+        # the writer is gone.
         had_writer = self.tracker.has_local_writer
         found = self.backend.probe(store)
         if found.local_writer is not None:
             self.tracker.report_local_writer(is_present=True)
         if not self._is_serving(store):  # the probe may have seen our own renames
             return
-        # Writers are found by the file's path, so that of a moved file may still be there.
+        # Local writers are found by the file's path, so a file that was moved may still have a
+        # writer that the probe cannot see.
         if had_writer and found.local_writer is None and not found.lost_files:
             self.tracker.report_local_writer(is_present=False)
         was_lost = self.is_file_lost

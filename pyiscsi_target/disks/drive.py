@@ -67,7 +67,7 @@ class DvdDrive(Backend):
     def probe(self, store: BackingStore) -> ProbeResult:
         """Report an ISO file that was overwritten in place as replaced.
 
-        A deleted one is no risk, because nothing is written to it.
+        A deleted ISO file is no risk, because nothing is written to it.
         """
         now = self.path and _version_of(self.path)
         return ProbeResult(store.size_bytes, is_replaced=now not in (None, self._version))

@@ -1,7 +1,8 @@
 """Reopens a disk whose open file no longer works, as after its drive was unplugged.
 
-Unflushed writes are lost by then, which initiators must check for. This therefore happens only on
-request. It is not part of a reload's transaction, because there is nothing to roll back to.
+The disk's unflushed writes are lost, so initiators must check their file systems. The disk is
+therefore reopened only on request. This is not part of a reload's transaction, because there is
+nothing to roll back to.
 """
 
 import asyncio
@@ -20,13 +21,15 @@ TIMEOUT_S = 5.0  # for each step on the old file, which may hang
 async def reopen_failed(disks: ServedDisks, disk: ServedDisk) -> None:
     """Close the file, and serve the one at the disk's path. Sessions and reservations are kept.
 
-    The caller holds the disk's lock. Raises StorageError if the disk is not working afterwards.
-    If its file was closed, it is then opened as soon as possible: XFS cannot be mounted again while
-    a file of its earlier mount is open.
+    The caller holds the disk's lock. Raises StorageError if the disk is not working afterwards. If
+    the old file has been closed by then, the server keeps trying to open the disk. The old file is
+    closed even if the new one is missing, because XFS cannot be mounted again while a file of its
+    earlier mount is open.
     """
     can_flush = await _flush(disk)
     is_missing = any(not (file.is_parent or file.is_replaced) for file in disk.lost_files)
-    if can_flush and is_missing and not disk.unit.read_only:  # it is the only way to the data
+    # If the image is gone but the open file still works, closing it could lose the only copy.
+    if can_flush and is_missing and not disk.unit.read_only:
         message = f"{disk.path}: no such file, and the open one still works; mount its file system"
         raise StorageError(StorageFault.MISSING, message)
     with suppress(TimeoutError):

@@ -74,8 +74,8 @@ def require_right_file(
     """Raise StorageError if `image` is missing or has the wrong format. Blocking.
 
     `served` is the disk's record, or None for a new disk. `names` caches directory listings.
-    `locks` are those of the images that the caller keeps locked. The `state_dir` may know the image
-    of a new disk.
+    `locks` are those of the images that the caller keeps locked. If the records in `state_dir` know
+    a new disk's raw image, its content is not mistaken for another format.
     """
     wanted = disk.image_format
     if not disk.format and served is not None and served.image_format is not wanted:
@@ -126,13 +126,15 @@ def require_access(store: BackingStore, disk: DiskConfig, lost: Sequence[LostFil
         path = Path(file.name)
         writes = depth == 0 and not (file.read_only or disk.read_only or disk.discard_on_exit)
         _require_permission(path, writes=writes)
-        if writes and sys.platform != "win32":  # where opening a journal would delay its deletion
+        # Skip the journal on Windows, where opening it would delay its deletion.
+        if writes and sys.platform != "win32":
             _require_permission(journal_path(path), writes=False)
 
 
 def _require_permission(path: Path, *, writes: bool) -> None:
-    # On a share, closing a descriptor can release the lock, so the file is opened only to learn the
-    # error. Windows keeps a lock with its handle, and its `access` ignores the ACL.
+    # On a share, closing any descriptor of a file can release its lock, so open the file only if
+    # `access` fails, to learn the error. On Windows, always open it: there, a lock stays with its
+    # own handle, and `access` ignores the ACL.
     mode = os.R_OK | os.W_OK if writes else os.R_OK
     if sys.platform != "win32" and os.access(path, mode):
         return
@@ -365,7 +367,10 @@ def _exists(image: Path) -> bool:
 
 
 def _is_in_use(image: Path, locks: Locks | None) -> bool:
-    """Return whether another disk has the file open. If it opens it later, this disk retries."""
+    """Return whether another disk has the file open.
+
+    If that disk has yet to open the file, the caller's next attempt will find it in use.
+    """
     try:
         require_unused(image, locks)
     except (StorageError, OSError) as error:

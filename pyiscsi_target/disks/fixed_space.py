@@ -1,7 +1,8 @@
 """Keeps the space of a fixed raw or VHD image allocated when it is expanded or restored.
 
 A fixed VHDX does that itself. A raw file or a fixed VHD may just as well be sparse, so the config
-decides: it has `kind = "fixed"`, or `thin = false` for an image that is fully allocated.
+decides: a disk is fixed if it has `kind = "fixed"`, or if it has `thin = false` and its image is
+fully allocated.
 
 A requested expansion allocates first, and fails if it cannot. A start, a merge or a restore must
 work on a full drive, so it allocates last, and only if there is room. Where the file system cannot
@@ -36,7 +37,7 @@ class FixedSpace:
     def __init__(self, name: str, plan: SpacePlan | None, start_bytes: int) -> None:
         self._name = name
         self._plan = plan  # None if the disk is not fixed
-        self._start_bytes = start_bytes  # its size before the operation
+        self._start_bytes = start_bytes  # the disk's size before the operation
 
     @classmethod
     async def of(
@@ -64,7 +65,7 @@ class FixedSpace:
 
     @asynccontextmanager
     async def expanding(self, store: BackingStore, size_bytes: int) -> AsyncIterator[None]:
-        """Allocate the space that the block will add to the disk. Raises StorageError."""
+        """Allocate the space that the `with` block will add to the disk. Raises StorageError."""
         image = self._image(store)
         if image is None or size_bytes <= self._start_bytes:
             yield
@@ -110,7 +111,10 @@ class FixedSpace:
 
 
 def _flat_image(store: BackingStore) -> RawStore | None:
-    """Return the writable raw image or fixed VHD behind a store, which is a parent in a merge."""
+    """Return the bottom layer of a store if it is a writable raw image or fixed VHD, or None.
+
+    During a merge, that layer is the parent that is being written to.
+    """
     *_, root = layers(store)
     if isinstance(root, RawStore) and not root.capabilities.read_only:
         return root
@@ -126,7 +130,8 @@ def _plan_if_fixed(
     is_allocated = image is not None and _used_bytes(image) >= image.size_bytes
     if backend.config.kind != "fixed" and not is_allocated:
         return None
-    # Not the whole reserve, or a restore on a full drive could not take back what it has freed.
+    # A temporary plan may use part of the drive's reserve. Otherwise, a restore on a full drive
+    # could not allocate the space again that it has just freed.
     return SpacePlan(path, "a fixed image", reserves, advice="free some space").temporary()
 
 

@@ -26,7 +26,7 @@ class FreeSpace:
     def __init__(self, unit: LogicalUnit) -> None:
         self._unit = unit
         self._written_bytes = 0  # total written at the time of the last probe
-        self.runs_low = False  # at the current write rate, the next probe must come sooner
+        self.runs_low = False  # writes will soon reach the threshold, so probe more often
 
     def found(
         self, config: DiskConfig, available_bytes: int | None, allocated_bytes: int | None

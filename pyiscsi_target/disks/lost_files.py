@@ -59,9 +59,9 @@ class LostFile:
     id: FileId
     is_parent: bool
     fate: Fate
-    moved_to: Path | None = None  # its current name, which only Linux reveals
-    is_replaced: bool = False  # a file is at its path
-    can_rename: bool = False  # the server may move it back, so that it need not be copied
+    moved_to: Path | None = None  # the file's current name, which only Linux reveals
+    is_replaced: bool = False  # another file, or changed content, is at its path
+    can_rename: bool = False  # the server can move the file back, instead of copying it
     is_redirected: bool = False  # a link now leads somewhere else than when the file was opened
 
     @property
@@ -118,7 +118,7 @@ class OpenFiles:
         """Remember the files of a store that has just been opened. Raises OSError."""
         image, *parents = store.open_files()
         statuses = {image: os.stat(image.name)}
-        for parent in parents:  # one that was kept open may have moved since it got its name
+        for parent in parents:  # a parent that was kept open may have moved, so use its descriptor
             statuses[parent] = os.fstat(parent.fd)
         self._known = {
             file.name: _Known(Path(os.path.realpath(file.name)), status)
@@ -126,9 +126,9 @@ class OpenFiles:
         }
 
     def accept_copy(self, lost: LostFile) -> None:
-        """Lock the copy of an unchanging file, and expect it at its path from now on.
+        """Lock the copy that a rescue has made of a lost, unchanging file, and track it instead.
 
-        Does nothing if this disk does not use that file. Raises OSError and StorageError.
+        Does nothing if this disk does not use the lost file. Raises OSError and StorageError.
         """
         for name, known in self._known.items():
             if _id_of(known.status) == lost.id and Path(os.path.realpath(name)) == lost.path:
@@ -147,7 +147,8 @@ class OpenFiles:
     def lost(self, store: BackingStore, configured: Path | None) -> Iterator[LostFile]:
         """Yield the lost and the unknown files, from the image to the oldest parent.
 
-        If a parent is `configured` with `differencing_of`, the disk opens only while that exists.
+        `configured` is the disk's `differencing_of`, if any. The disk can be opened only while that
+        path exists.
         """
         known = self._known
         files = store.open_files()
@@ -177,7 +178,10 @@ class OpenFiles:
 def _examine(
     file: OpenFile, known: _Known, child: Child | None, configured: Path | None
 ) -> LostFile | None:
-    """Describe a file, unless it or an equivalent one would be opened again."""
+    """Return None if reopening the disk would find this file, or a valid copy of a parent.
+
+    Otherwise, or if that is unknown, return a `LostFile`.
+    """
     is_parent = child is not None
     opened = _id_of(known.status)
     try:
@@ -188,7 +192,7 @@ def _examine(
                 return None
         path = Path(os.path.realpath(file.name))
         moved_to = _current_name(file, known)
-        if now is None and moved_to == path:  # it has just returned
+        if now is None and moved_to == path:  # the file has just been moved back
             return None
         fate = _fate(file, known, path, moved_to)
         can_rename = _can_rename(file, moved_to)
@@ -230,7 +234,8 @@ def _fate(file: OpenFile, known: _Known, path: Path, moved_to: Path | None) -> F
     """Return the fate of a file that has changed, or is no longer at `path`. Raises OSError."""
     if moved_to is None and _is_disconnected(file, known, path):
         return Fate.DISCONNECTED
-    if moved_to == path:  # if only a rescue's copy was overwritten, the open file is intact
+    # The file was overwritten in place. If it is only a rescue's copy, the open file is intact.
+    if moved_to == path:
         is_open = os.path.samestat(os.fstat(file.fd), known.status)
         return Fate.OVERWRITTEN if is_open else Fate.MISSING
     if moved_to == known.real_path or stat.S_ISBLK(known.status.st_mode):
@@ -241,17 +246,18 @@ def _fate(file: OpenFile, known: _Known, path: Path, moved_to: Path | None) -> F
 
 
 def _fate_without_path(file: OpenFile) -> Fate:
-    """Return what the open file alone reveals."""
+    """Return the fate of a file whose path cannot be examined, judging by its descriptor."""
     try:
         status = os.fstat(file.fd)
     except OSError as error:
         return Fate.UNKNOWN if error.errno in _RECONNECTING else Fate.DISCONNECTED
-    is_deleted = status.st_nlink == 0 and sys.platform == "win32"  # which denies access to it
+    # Windows denies access to the path of a file that was deleted while it is open.
+    is_deleted = status.st_nlink == 0 and sys.platform == "win32"
     return Fate.MISSING if is_deleted else Fate.UNKNOWN
 
 
 def _is_disconnected(file: OpenFile, known: _Known, path: Path) -> bool:
-    """Return whether the open file has left its path along with its device or file system."""
+    """Return whether the open file's device was removed, or its file system was unmounted."""
     try:
         status = os.fstat(file.fd)
     except OSError as error:
@@ -267,7 +273,7 @@ def _is_disconnected(file: OpenFile, known: _Known, path: Path) -> bool:
 
 
 def _status(path: Path) -> os.stat_result | None:
-    """Return None if there is no such file. Raises OSError if that is unknown."""
+    """Return a file's status, or None if it does not exist. Raises OSError if that is unknown."""
     try:
         return path.stat()
     except OSError as error:
@@ -280,7 +286,8 @@ def _finds_parent(child: Child, parent: OpenFile, *, may_move: bool) -> bool:
     """Return whether the child would accept the file that it finds now in place of `parent`."""
     path = Path(parent.name)
     try:
-        if may_move and not path.exists():  # for example, it may be next to the child now
+        # The parent may have moved to where the child still finds it, such as its own directory.
+        if may_move and not path.exists():
             path = Chain(Path(child.file.name)).to_parent(child.parent_paths).path
         if not path.is_file():
             return False

@@ -30,7 +30,7 @@ class OfflineDisks:
         locks: OperationLocks,
         in_background: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
     ) -> None:
-        self.names: Collection[str] = ()  # according to the served config
+        self.names: Collection[str] = ()  # the disks that are offline in the served config
         self._by_name = by_name
         self._locks = locks
         self._in_background = in_background
@@ -56,8 +56,8 @@ class OfflineDisks:
     async def opened(self, scope: Scope) -> AsyncIterator[None]:
         """Keep the disks in `scope` open during the block. The caller holds their locks.
 
-        A disk that cannot be opened is not ready, like any other. One that is still in use when the
-        block ends is closed by the next `update`.
+        An offline disk that cannot be opened becomes not ready. A disk that is still in use when
+        the block ends is closed by the next `update`.
         """
         await for_each([*filter(is_released, self._select(scope))], self._open)
         try:
@@ -103,7 +103,7 @@ class OfflineDisks:
     async def _close(self, disk: ServedDisk) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(PROBE_TIMEOUT_S):
-                await run_in_thread(disk.check_file)  # it may just have been moved
+                await run_in_thread(disk.check_file)  # the image may just have been moved
             if self._is_idle(disk):
                 release(disk)
                 await asyncio.wait([self._in_background(disk.close())], timeout=CLOSE_TIMEOUT_S)

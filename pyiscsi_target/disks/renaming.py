@@ -1,7 +1,8 @@
 """Moves a disk's stored identity, reservations and restore marker to a new name.
 
 They are first copied to the new name, then the change is committed, and then they are removed from
-the old name. Whenever the power fails, the name under which the disk is known has them.
+the old name. If the power fails at any point, they are therefore stored under the name that the
+disk has afterwards.
 """
 
 from collections.abc import Collection, Iterator
@@ -39,7 +40,10 @@ def successor_name(state: StateReader, name: str, taken: Collection[str]) -> str
     existing = {image.name for image in recorded_images(state.directory)}
 
     def is_free(other: str) -> bool:
-        """A deleted predecessor at the same path is forgotten, so that rebuilds leave no trail."""
+        """Return whether `other` is unused, or names a deleted image that had the same path.
+
+        Reusing that name keeps old records from piling up when a disk is rebuilt repeatedly.
+        """
         if other not in entries:
             return True
         image = entries[other].last_image
@@ -105,7 +109,8 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
         disks = {**config.disks, new: config.disks[old]}
         state.locate_disks(config)
         seeds = seeds_of(state)
-        if old not in seeds or seeds.get(new) != seeds[old]:  # else this rename was interrupted
+        # If both names have the same seed, an earlier attempt at this rename was interrupted.
+        if old not in seeds or seeds.get(new) != seeds[old]:
             release_name(state, new, config.disks)
         state.locate_disks(config.model_copy(update={"disks": disks}))
         entries = load_records(state)
@@ -118,5 +123,6 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
             with changing_records(state) as entries:
                 unused = IdentityRecord(format=None, size_bytes=None, image=ImageRecord(now=new))
                 entries[old] = entries[old].without("restore", "write_cache_off") | unused
-            del entries[old]  # Ceph state objects keep the entry saved above
+            # Drop the old name's entry. Ceph state objects still keep the unused entry saved above.
+            del entries[old]
             save_records(state, entries)

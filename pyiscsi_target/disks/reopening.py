@@ -48,8 +48,8 @@ def require_known_files(disk: Disk) -> tuple[LostFile, ...]:
 def exchangeable_image(disk: Disk, *, keeps_content: bool = True) -> Path | None:
     """Return the file to take snapshots of, if any. Blocking. Raises StorageError.
 
-    It is an error if the disk could not be reopened. Without `keeps_content`, the caller is
-    responsible for the parents that it needs.
+    The error is also raised if the disk could not be reopened after closing it. Without
+    `keeps_content`, lost parents are no error: the caller must check those that it needs.
     """
     image = disk.backend.image()
     if image is None:
@@ -79,7 +79,7 @@ def _require_parents(disk: Disk) -> None:
 def is_endangered(disk: Disk) -> bool:
     """Return whether closing the disk now could not be undone. Blocking.
 
-    Closing a file on a disconnected drive loses nothing more, and may be the only way back.
+    Closing a file on a disconnected drive loses nothing more, and may be the only way to recover.
     """
     if lost := disk.find_lost_files():
         harmless = {Fate.DISCONNECTED, Fate.UNKNOWN} if disk.has_failed else {Fate.DISCONNECTED}
@@ -117,7 +117,7 @@ def would_lose_writes(disk: Disk, config: DiskConfig) -> bool:
     path = image_path(config.path, disk.backend.base_dir)
     if path is None or config.image_format is not disk.config.image_format:
         return False
-    with suppress(OSError):  # opening the file reports that
+    with suppress(OSError):  # opening the file will report the error
         lost = disk.find_lost_files()
         return any(disk.backend.files.is_older_copy(path, file) for file in lost)
     return False

@@ -58,7 +58,7 @@ def is_per_disk(document: str) -> bool:
 
 class _Loaded(NamedTuple):
     kept: State
-    dropped: State = NOTHING  # by a reboot
+    dropped: State = NOTHING  # the state that a reboot has discarded, because APTPL was not set
 
 
 class KnownReservations:
@@ -105,7 +105,10 @@ class StoredReservations(KnownReservations):
     """Reads and saves the reservations of disks (a `ReservationStore`)."""
 
     def __init__(self, store: StateStore, boot_id: str, workers: Workers) -> None:
-        """`workers` must be dedicated, so that a hung disk cannot keep a node from taking over."""
+        """Use `workers` to save reservations.
+
+        No disk may share these threads, so that a hung disk cannot keep a node from taking over.
+        """
         super().__init__(store, boot_id)
         self._store = store
         self._workers = workers
@@ -113,7 +116,8 @@ class StoredReservations(KnownReservations):
     def open(self, disk: str, *, is_server: bool = False) -> State:
         """Like `load`, but also create the files, so that later changes need no free space.
 
-        A server also logs the reservations that a reboot has dropped. A command leaves that to it.
+        With `is_server`, also log the reservations that a reboot has dropped. Commands leave that
+        message to the server.
         """
         empty = self._document(disk, NOTHING)
         self._store.create(document_name(disk), empty)
@@ -128,7 +132,7 @@ class StoredReservations(KnownReservations):
                 hint="the server has rebooted, and the initiators had not set APTPL; any of them"
                 " can write until the disk is reserved again",
             )
-            with suppress(StateError):  # then the next start logs it again
+            with suppress(StateError):  # if this fails, the next start repeats the warning
                 self._store.save(document_name(disk), empty)
         return kept
 
@@ -153,9 +157,10 @@ def encode_record(state: State) -> Document | None:
 
 
 def decode_record(record: Any) -> State | None:
-    """Return the state in a snapshot's record, or None unless a server could have written it.
+    """Return the reservation state in a snapshot's record, or None if the record is invalid.
 
-    Unlike a state document, the record has no checksum, and travels with the image.
+    Only what a server could have written is accepted, because the record travels with the image
+    and, unlike a state document, has no checksum.
     """
     try:
         state = _decode(record)

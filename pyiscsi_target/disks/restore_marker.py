@@ -88,7 +88,8 @@ class RestoreMarker:
                 if await first_data(store, 0, store.size_bytes) is None:
                     await run_in_thread(self.clear)
                     return store
-                await run_in_thread(self.set)  # so that it is read only once
+                # Mark the new file, so that later attempts do not search it for data again.
+                await run_in_thread(self.set)
             except BaseException:
                 await store.close()
                 raise
@@ -149,7 +150,7 @@ def marker_renamed(
         except OSError as error:
             raise open_error(error, str(target)) from error
     else:
-        delete_marker(state_dir, new)  # an older version may have left it
+        delete_marker(state_dir, new)  # an older version may have left a stale marker
     if entry.restore and entry.restore.marker == _location(source):
         entry |= IdentityRecord(restore=entry.restore | RestoreRecord(marker=_location(target)))
     yield entry

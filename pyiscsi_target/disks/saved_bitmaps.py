@@ -24,9 +24,10 @@ _FORMAT = f"2 {sys.byteorder}"
 _MAX_HEADER_BYTES = 1 << 20
 
 Bitmaps = dict[str, dict[str, DirtyBitmap]]
-"""By destination and backup ID: the changes since that backup.
+"""The changes since each backup, by destination and backup ID.
 
-A destination has up to two, because only its next backup shows whether the last one succeeded.
+A destination has up to two bitmaps, because only its next backup shows whether the last backup
+succeeded.
 """
 
 Fingerprint = list[int]
@@ -50,7 +51,7 @@ def fingerprint(path: str | Path) -> Fingerprint:
 
 
 def _change_time(path: str | Path, status: os.stat_result) -> int:
-    """Return the time of the last change, which a program that restores the mtime also updates."""
+    """Return the file's change time, which advances even if a program restores the mtime."""
     if sys.platform == "win32":  # `st_ctime` is the creation time
         from ..windows import files
 

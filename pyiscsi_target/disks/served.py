@@ -49,7 +49,7 @@ OPEN_NEXT_S = 1.0  # if a disk takes longer than this to open, start on the next
 CEPH_TIMEOUT_S = 5.0  # kept short: after a takeover, initiators have no other path to any disk
 PROBE_TIMEOUT_S = 2.0  # for probing all disks
 BATCH_S = 1.0  # see `changing_together`
-BATCH_PER_DISK_S = 0.05  # is added to that, because a save takes longer with more disks
+BATCH_PER_DISK_S = 0.05  # added to BATCH_S for each disk, because larger saves take longer
 SLOW_END_S = 2.0  # before logging the disks that have not closed yet
 REMINDER_S = 60.0  # between repetitions of that message
 
@@ -64,13 +64,15 @@ class ServedDisks:
         self.by_name: dict[str, ServedDisk] = {}
         self.units: dict[str, LogicalUnit] = {}
         self.removed: list[ServedDisk] = []  # no longer served, but not closed yet
-        self.lost_writers: set[str] = set()  # from `note_lost_writes`, until they get an alert
+        # Initiators that may have lost cached writes, and have no alert yet. See
+        # `note_lost_writes`.
+        self.lost_writers: set[str] = set()
         self.locks = OperationLocks()
         self.probe_requested = asyncio.Event()  # set when a backend detects a change
         self._is_probe_deferred = False  # see `changing_together`
         self._background: set[asyncio.Task[None]] = set()
         self._noticing: asyncio.Task[None] | None = None  # see `notice_lost_files`
-        self._notice_by_s = 0.0  # when its callers stop waiting
+        self._notice_by_s = 0.0  # when callers stop waiting for `_noticing`
         self._base_dir = base_dir
         self._backup_with = backup_with
         self._reservation_workers = Workers("reservations")
@@ -78,7 +80,8 @@ class ServedDisks:
 
     async def open(self, config: Config, state: StateRouter) -> None:
         """Open all disks that can be opened now. The caller holds all locks. Raises StateError."""
-        # Busy disks can take all threads that the system allows, and fencing must still work.
+        # Start the thread that saves reservations now. Busy disks may later take all threads that
+        # the system allows, and fencing must still work.
         self._reservation_workers.has_thread()
         self.use_state(state)
         self.offline.names = config.offline_disks
@@ -133,9 +136,10 @@ class ServedDisks:
     async def changing_together(self, names: Collection[str]) -> AsyncIterator[None]:
         """Batch the state updates and the probes of disks that the block reopens or closes.
 
-        Each of these covers all disks, so one for each disk would take quadratic time. A batch ends
-        with the block, or after a few seconds. A kill before that leaves outdated file marks,
-        which the next start replaces. A new size cannot wait: call `save_records` for it.
+        Every save and every probe covers all disks, so running one per disk would take quadratic
+        time. A batch ends with the block, or after a few seconds. If the server is killed before
+        that, the stored file marks are outdated, and the next start replaces them. A disk's new
+        size must be saved immediately, with `save_records`.
         """
         if len(names) < 2:
             yield
@@ -180,12 +184,12 @@ class ServedDisks:
         """Return the identities of all disks. Blocking. Raises StateError."""
         self._state.locate_disks(config)
         identities = identities_of(config.disks, self._state)
-        records = load_records(self._state)  # once, rather than in `make` for each disk
+        records = load_records(self._state)  # load them once, not in `make` for each disk
         self._cache_off_by = {name: record.cache_off_by for name, record in records.items()}
         return identities
 
     def stored_records(self, config: Config) -> Records:
-        """Return all records, including those that `config` finds in Ceph.
+        """Return the records of all disks, including those stored in Ceph for `config`.
 
         Blocking. Raises StateError.
         """
@@ -253,13 +257,13 @@ class ServedDisks:
         self, name: str, config: Config, identity: Identity, *, is_server: bool = False
     ) -> ServedDisk:
         """Create a disk without opening it. Blocking. Raises StateError."""
-        # This comes before a new image can use up the free space.
+        # Create the reservation files before a new image can use up the free space.
         reserved = self._reservations.open(name, is_server=is_server)
         disk = config.disks[name]
         store = AbsentStore(f"{disk.path}: is being opened")
         settings = settings_of(disk, store)
         unit = LogicalUnit(name, store, identity, settings, self._reservations, reserved)
-        unit.mode.keep_cache_off(self._cache_off_by.get(name, frozenset()))  # none in a dry run
+        unit.mode.keep_cache_off(self._cache_off_by.get(name, frozenset()))  # empty in a dry run
         unit.mode.save_cache_off_by = partial(store_cache_off_by, self._state, name)
         changed = partial(self._request_probe, name)
         backend = backend_of(disk)(name, self._records, self._base_dir, changed, self._backup_with)

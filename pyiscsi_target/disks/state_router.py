@@ -8,7 +8,7 @@ The state directory also has a copy of all identities, for commands that choose 
 locations store the port numbers that registrations refer to. If all disks are in Ceph, the numbers
 there take precedence, because another server may have served the disks last.
 
-With `moves`, the state directory itself may have come from another machine.
+With `server.moves`, the state directory itself may have come from another machine.
 """
 
 from collections.abc import Iterator, Sequence
@@ -47,7 +47,8 @@ class StateRouter(StateStore):
     def locate_disks(self, config: Config) -> None:
         """Locate the state of the configured disks. Blocking.
 
-        Raises StateError, including when a disk changes location, away from its reservations.
+        Raises StateError, including when a served disk would move between Ceph and a file, or
+        between pools, and leave its reservations behind.
         """
         disks = {name: pool_of(disk.path) for name, disk in config.disks.items()}
         objects = self._pools.open(filter(None, disks.values()))
@@ -68,7 +69,8 @@ class StateRouter(StateStore):
     def take_former(self, path: str, names: Sequence[str]) -> "StateRouter":
         """Forget the location of disks that are not served, so that new ones can be anywhere.
 
-        Returns a store that has them at `path`, and must not be closed. Raises StateError.
+        Returns a second store that finds their state where a disk with this `path` keeps it. That
+        store must not be closed. Raises StateError.
         """
         former, pool = StateRouter(self.local, self._pools, names), pool_of(path)
         for name in names:
@@ -123,7 +125,8 @@ class StateRouter(StateStore):
     def create(self, name: str, document: Document) -> None:
         if name not in self._owners:
             self.local.create(name, document)
-        elif not self._owners[name].has(name):  # a disk that was in a file keeps its document
+        # A disk that has moved from a file to Ceph keeps its document from the state directory.
+        elif not self._owners[name].has(name):
             self._owners[name].save(name, self.local.load(name) or document)
 
     def save(self, name: str, document: Document) -> None:

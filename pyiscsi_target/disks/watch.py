@@ -18,8 +18,10 @@ from .served import ServedDisks
 WATCH_INTERVAL_S = 10.0  # between rounds
 SOON_S = 1.0  # between rounds while a disk is filling up
 ANSWERS_INTERVAL_S = 2.0  # between checks for hung disks
-HANGS_S = 5.0  # age of the oldest command; initiators give up after 30 s (Linux) or 60 s (Windows)
-PROBE_HANGS_S = 5.0  # age of a probe, which shows that an idle disk hangs
+# A disk hangs if its oldest command is older than this. Initiators give up after 30 s (Linux) or 60
+# s (Windows).
+HANGS_S = 5.0
+PROBE_HANGS_S = 5.0  # an idle disk hangs if its probe takes longer than this
 
 _log = logging.getLogger(__name__)
 
@@ -29,7 +31,7 @@ class DiskWatch:
 
     def __init__(self, disks: ServedDisks) -> None:
         self._disks = disks
-        self._in_check: dict[ServedDisk, float] = {}  # since when a thread is probing each
+        self._in_check: dict[ServedDisk, float] = {}  # when each disk's running probe began
         self._tasks = BackgroundTasks()
 
     async def run(self) -> None:

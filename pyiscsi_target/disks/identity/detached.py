@@ -38,18 +38,19 @@ class DetachedImage:
     """None if no detachment was recorded, as when the config of a stopped server was edited."""
     is_created: bool
     is_modified: bool
-    """Whether something has written to it since it was detached."""
+    """Whether the image has been modified since it was detached."""
 
 
 def detachment_of(image: Path | None, disk: DiskConfig, earlier: Detachment | None) -> Detachment:
     """Describe the detachment of a closed disk. Blocking.
 
-    `image` is None if it must not be examined. An `earlier` detachment is still recorded if the
-    disk has not been served since.
+    `image` is None if the file must not be examined. `earlier` is the detachment that is still in
+    the disk's record, if the disk has not been served since. The result updates it.
     """
     layout = set(keys_with(Trait.REATTACHED, DiskConfig))
     settings = disk.model_dump(mode="json", include=layout, exclude_defaults=True)
-    if disk.image_format is ImageFormat.RAW:  # or it would be guessed from the disk's data
+    # Always record a raw disk's block size. Otherwise, it would be guessed from the disk's data.
+    if disk.image_format is ImageFormat.RAW:
         settings["block_size"] = disk.block_size
     others = {*keys_with(Reach.INHERITED, DiskConfig), "space_limit"} - layout
     record = (earlier or Detachment()) | Detachment(
@@ -64,7 +65,7 @@ def detachment_of(image: Path | None, disk: DiskConfig, earlier: Detachment | No
 
 
 def _as_in_config(disk: DiskConfig, keys: set[str]) -> dict[str, Any]:
-    """Return those of the keys that are set, spelled so that a config accepts them."""
+    """Return the values of the `keys` that the disk sets, in the form that a config file uses."""
     values = disk.model_dump(mode="json", include=keys, exclude_unset=True)
     for key in values.keys() & {"space_limit", "space_warning"}:
         values[key] = exact_size(values[key])
@@ -82,7 +83,10 @@ def _modified_ns(image: Path) -> int | None:
 
 
 def is_same_file(stored: ImageRecord | None, now: ImageRecord) -> bool:
-    """Return whether both describe the same file at the same path, or one that was copied along."""
+    """Return whether both records describe the same file at the same path.
+
+    An image that was copied together with the state directory also counts as the same file.
+    """
     if stored is None or not stored.file:
         return False
     if _was_copied_along(stored, now):
@@ -98,7 +102,7 @@ def _was_copied_along(stored: ImageRecord, now: ImageRecord) -> bool:
 
 
 def _own_copy(image: ImageRecord, state_dir: Path) -> ImageRecord | None:
-    """Describe the copy of a recorded image that `_was_copied_along`, if there is one."""
+    """Describe the image's copy if it was copied with the state directory, or return None."""
     if image.relative is None:
         return None
     now = mark_image(os.path.normpath(state_dir.absolute() / image.relative), state_dir)
@@ -117,7 +121,7 @@ def adopt_copied_images(records: Records, state_dir: Path) -> None:
             records[name] = record.without("created") | IdentityRecord(image=image.without("file"))
             continue
         records[name] |= IdentityRecord(image=copy)
-        if record.detached and record.detached.time_s:  # most ways of copying change the time
+        if record.detached and record.detached.time_s:  # copying usually changes the mtime
             modified = Detachment(modified_ns=_modified_ns(Path(copy.path)))
             records[name] |= IdentityRecord(detached=record.detached | modified)
 
@@ -156,10 +160,10 @@ def _locate(image: ImageRecord, state_dir: Path) -> Path | None:
 
 @dataclass(frozen=True, slots=True)
 class KnownRawImage:
-    """A raw image that holds what initiators wrote, so that its content must not be probed."""
+    """A raw image whose content comes from initiators, and must not be probed for a format."""
 
     block_size: int | None = None
-    """The block size that it had when it was detached, if that is recorded."""
+    """The disk's block size when it was detached, if that is recorded."""
 
 
 def known_raw_image(image: Path, state_dir: Path) -> KnownRawImage | None:
@@ -185,11 +189,12 @@ def known_raw_image(image: Path, state_dir: Path) -> KnownRawImage | None:
     return None
 
 
-# Images that a command creates for the server, which has locked the document
+# A running server has locked the identities document, so a command that creates an image or a disk
+# leaves it a note: an empty file in the state directory.
 
 
 def announce_new_image(image: Path, state_dir: Path) -> None:
-    """Leave a note for the server that it may count this image as its own. Blocking."""
+    """Leave a note that tells the server to record this image as one it created. Blocking."""
     with suppress(OSError):
         _leave_note(_note_for(image, state_dir))
 
@@ -210,7 +215,10 @@ def take_announcement(image: Path, state_dir: Path) -> bool:
 
 
 def announce_new_disk(name: str, state_dir: Path) -> None:
-    """Leave a note that the empty image which the server will create is wanted. Blocking."""
+    """Leave a note that the user has asked for the new, empty disk `name`. Blocking.
+
+    When the server creates the image, it then does not suspect that it has replaced a lost disk.
+    """
     with suppress(OSError):
         _leave_note(_note_for_disk(name, state_dir))
 

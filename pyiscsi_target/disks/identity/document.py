@@ -39,7 +39,7 @@ class ImageRecord(_Stored):
     """The image from which a disk was last served. See `images`."""
 
     path: str | None = None  # absolute
-    relative: str | None = None  # to the state directory
+    relative: str | None = None  # the path relative to the state directory
     file: str | None = None  # the image's file mark
     state: str | None = None  # the state directory's file mark
     device: str | None = None  # the primary identifier of a block device
@@ -48,7 +48,7 @@ class ImageRecord(_Stored):
 
     @property
     def is_block_device(self) -> bool:
-        """Whether it is a block device, even one that has no identifier."""
+        """Whether the image is a block device, even one that has no identifier."""
         return "device" in self.model_fields_set
 
     @property
@@ -68,15 +68,17 @@ class Detachment(_Stored):
     modified_ns: int | None = None  # of the image
     read_only: bool = False
     discard_on_exit: bool = False
-    settings: dict[str, Any] = {}  # the config keys that determined its identity and layout
-    other_settings: dict[str, Any] = {}  # separate, because older versions apply all `settings`
+    settings: dict[str, Any] = {}  # the config keys that determined the disk's identity and layout
+    # The disk's other config keys. They are kept apart, because older versions apply every key in
+    # `settings`.
+    other_settings: dict[str, Any] = {}
 
 
 class RestoreRecord(_Stored):
     """A disk's last restore in place. See `restore_marker`."""
 
     id: str | None = None
-    marker: str | None = None  # the host and path of the marker file; None once it has completed
+    marker: str | None = None  # the marker file's host and path; None once the restore completes
 
 
 class IdentityRecord(_Stored):
@@ -86,26 +88,27 @@ class IdentityRecord(_Stored):
     vendor: str = ""
     product: str = ""
     serial: str = ""
-    unconfirmed: bool = False  # it was generated only because no identity was stored
-    former_seeds: dict[str, float] = {}  # with the time at which `disk new-identity` replaced each
+    unconfirmed: bool = False  # the identity was generated only because none was stored
+    # The disk's earlier seeds, each with the time at which `disk new-identity` replaced it
+    former_seeds: dict[str, float] = {}
     # The initiators that keep the write cache off, separated by commas. It is a string so that it
     # can travel with the `identity_keys`, even to a server of an earlier release.
     write_cache_off: str = ""
 
     format: str | None = None  # see `was_served` and `is_from_first_version`
     size_bytes: int | None = None  # of a raw disk; None accepts any size
-    image: ImageRecord | None = None  # None if an older version served it
+    image: ImageRecord | None = None  # None if an older version last served the disk
     # The image was not writable, or the server has since started without the disk. Older versions
     # did not store this for raw images.
     read_only: bool = False
     created: bool | None = None  # true if this server created the image, and served no other since
-    # The server created the image unasked, so it may have replaced a lost disk. This lasts until
-    # that is dismissed, or the identity is confirmed or changed.
+    # The server created an empty image that nobody asked for, so it may have replaced a lost disk.
+    # The flag stays until the user dismisses it, or the identity is confirmed or changed.
     began_empty: bool = False
-    # When that was, or when an existing image was first served with an unconfirmed identity. None
-    # if it is unknown or the clock was wrong.
+    # When the server created that empty image, or first served an existing image with an
+    # unconfirmed identity. None if the time is unknown or the clock was wrong.
     began_s: float | None = None
-    detached: Detachment | None = None  # None once it is served again
+    detached: Detachment | None = None  # None once the disk is served again
     restore: RestoreRecord | None = None
 
     parent_folders: list[str] = []  # see `legacy`
@@ -113,7 +116,7 @@ class IdentityRecord(_Stored):
 
     @property
     def is_from_first_version(self) -> bool:
-        """Whether it was last served by the first version, which stored no `format` key."""
+        """Whether the disk was last served by the first version, which stored no `format` key."""
         return "format" not in self.model_fields_set
 
     @property
@@ -127,7 +130,7 @@ class IdentityRecord(_Stored):
         return self.was_served and not self.read_only and self.detached is None
 
     def had_seed(self, seed: str | None, time_s: float) -> bool:
-        """Return whether a backup with this identity and time is of this disk."""
+        """Return whether a backup that was made with `seed` at `time_s` belongs to this disk."""
         return seed == self.seed or time_s <= self.former_seeds.get(seed or "", -inf)
 
     @property
@@ -137,7 +140,7 @@ class IdentityRecord(_Stored):
 
     @property
     def identity_keys(self) -> dict[str, str]:
-        """The keys that initiators rely on, as control requests carry them."""
+        """The identity and the write cache setting, in the form that control requests carry."""
         keys = self.model_dump(include={"seed", "serial", "vendor", "product"})
         return keys | {"write_cache_off": self.write_cache_off} if self.write_cache_off else keys
 
@@ -194,7 +197,7 @@ def seeds_in(records: Mapping[str, IdentityRecord]) -> dict[str, str]:
 
 
 def records_in(document: Document | None) -> Records:
-    """Return the valid records in a document that may be anything, such as one from a backup."""
+    """Return the valid records in an unchecked document, such as one from a backup."""
     records = {}
     for name, entry in entries_in(document).items():
         with suppress(StateError):

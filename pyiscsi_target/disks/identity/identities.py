@@ -81,7 +81,7 @@ def _require_unique_wwns(
 def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
     """Record a disk's image as detached, before the disk is removed from the config.
 
-    Does nothing if a server is running, because it has already done this. Raises StateError.
+    Does nothing if a server is running, because the server records this itself. Raises StateError.
     """
     if disk.cdrom or not directory.is_dir() or is_in_use(directory):
         return
@@ -96,7 +96,8 @@ def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
         if recorded.device and recorded.path == image.path:
             return  # the path may lead to another device by now
         if recorded != image:
-            # Last served by an older version: see `legacy_settings`
+            # A record without an image is from an older version. Keep the `served_bytes` that
+            # `legacy_settings` infers from that, because the record now gets an image.
             if records[name].image is None and records[name].served_bytes is None:
                 records[name] |= IdentityRecord(served_bytes=0)
             if not is_same_file(recorded, image):
@@ -120,7 +121,8 @@ async def store_cache_off_by(store: StateStore, name: str, initiators: frozenset
     """Durably store the initiators that keep a disk's write cache off. Raises StateError."""
 
     def save() -> None:
-        with changing_records(store) as records:  # `DiskRecords` would defer it during a reload
+        # Save directly, because `DiskRecords` would defer the change during a reload.
+        with changing_records(store) as records:
             if name not in records:
                 raise StateError(f'{DOCUMENT}: the entry of disk "{name}" is missing')
             records[name] = records[name].with_cache_off_by(initiators)
@@ -166,9 +168,10 @@ def regenerate_identities(
 def confirm_identities(
     disks: Mapping[str, DiskConfig], store: StateStore, former: Mapping[str, Mapping[str, str]]
 ) -> dict[str, Identity]:
-    """Give disks their `former` identities, or with an empty one, confirm the current one.
+    """Give each disk in `former` its former identity, and mark the identity as confirmed.
 
-    Returns the identities of all `disks`. Raises StateError, and then changes nothing.
+    A disk whose entry is empty keeps its current identity. Returns the identities of all `disks`.
+    Raises StateError, in which case nothing has changed.
     """
     with changing_records(store) as stored:
         for name, keys in former.items():
@@ -197,7 +200,7 @@ def _new_record(random_bits: Callable[[int], int]) -> IdentityRecord:
 
 
 def identity_of(name: str, stored: IdentityRecord, disk: DiskConfig) -> Identity:
-    """Return the identity that a disk has with a record. Raises StateError."""
+    """Return a disk's identity from its stored record and its config. Raises StateError."""
     try:
         if not (stored.vendor and stored.product and stored.serial):
             raise ValueError("the vendor, product or serial number is missing")

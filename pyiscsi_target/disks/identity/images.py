@@ -65,15 +65,15 @@ def assign_images(records: Records, images: Mapping[str, ImageRecord]) -> None:
 
 
 def cache_off_for_image(path: str, state_dir: Path, records: Iterable[IdentityRecord]) -> set[str]:
-    """Return the initiators that turned the write cache off for this image under other names.
+    """Return the initiators that turned off this image's write cache under another disk name.
 
-    They may not notice a new name, because the config can keep the WWN. Blocking.
+    They may not notice that the disk was renamed, because the config can keep its WWN. Blocking.
     """
     here = describe_image(path, state_dir)
     return {
         initiator
         for record in records
-        if has_same_path(record.last_image, here)  # only then is the image accessed
+        if has_same_path(record.last_image, here)  # first, to avoid accessing the image
         and _is_same(record.last_image, mark_image(path, state_dir))
         for initiator in record.cache_off_by
     }

@@ -18,7 +18,9 @@ from .document import IdentityRecord
 class LegacySettings:
     """The inherited settings of one disk."""
 
-    parent_folders: tuple[Path, ...] | None = ()  # additional ones; None allows any, for now
+    # Directories in which parents are allowed, besides the configured ones. None allows any
+    # directory, until `legacy_keys` has recorded those that are in use.
+    parent_folders: tuple[Path, ...] | None = ()
     served_bytes: int | None = None  # see `storage.vhd.sizes`
 
 
@@ -28,7 +30,9 @@ def legacy_settings(record: IdentityRecord | None) -> LegacySettings:
         return LegacySettings()
     is_anywhere = record.is_from_first_version and not record.parent_folders
     served_bytes = record.served_bytes
-    # Versions that record the image also record an ambiguous size, so this is a different file.
+    # A record with neither an image nor `served_bytes` is from a version that sized VHDs by their
+    # geometry, which 0 stands for. Later versions record both for a VHD with an ambiguous size, so
+    # an image without `served_bytes` means that a different file was served.
     if served_bytes is None and record.image is None:
         served_bytes = 0
     folders = None if is_anywhere else tuple(map(Path, record.parent_folders))
@@ -46,6 +50,7 @@ def legacy_keys(disk: BackingStore, legacy: LegacySettings) -> IdentityRecord:
         folders = {str(Path(parent.file.name).resolve().parent) for parent in images[1:]}
         more |= IdentityRecord(parent_folders=sorted(folders))
     if images and not isinstance(images[0], VhdxDisk):
-        # Even if it is unambiguous: an older version may merge it into a parent with two sizes.
+        # Record a VHD's size even if it is unambiguous, because an older version may merge the
+        # image into a parent that has two possible sizes.
         more |= IdentityRecord(served_bytes=images[0].size_bytes)
     return more

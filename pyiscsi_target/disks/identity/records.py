@@ -31,11 +31,11 @@ class DiskRecord:
 
     image_format: ImageFormat
     size_bytes: int | None = None  # of a raw disk; None accepts any size
-    image: ImageRecord | None = None  # None if it was served by an older version
+    image: ImageRecord | None = None  # None if an older version last served the disk
 
     @property
     def entry(self) -> IdentityRecord:
-        """The changes that store this record."""
+        """This record as a set of changes to the disk's `IdentityRecord`."""
         entry = IdentityRecord(format=self.image_format.name.lower(), size_bytes=self.size_bytes)
         return entry if self.image is None else entry | IdentityRecord(image=self.image)
 
@@ -62,22 +62,25 @@ def state_errors() -> Iterator[None]:
 
 
 def warn_of_unsaved_record(disk: str, error: Exception) -> None:
-    """Log that the record of a disk is outdated. That must not take a served disk offline."""
+    """Log that a disk's record could not be saved, which must not take the disk offline."""
     hint = "if the disk has shrunk, it will be rejected as truncated at the next start"
     log_event(_log, logging.WARNING, "size_not_stored", disk=disk, reason=error, hint=hint)
 
 
 class DiskRecords:
-    """The entries of all disks, for a process that has locked the state directory. Thread-safe."""
+    """Reads and updates the `IdentityRecord` of each disk. Thread-safe.
+
+    The process must have locked the state directory.
+    """
 
     def __init__(self, store: StateStore) -> None:
         self.store = store
         self._lock = Lock()
         self._is_together = False
-        self._deferred: frozenset[str] | None = None  # the disks of `together`; None for all
+        self._deferred: frozenset[str] | None = None  # disks that `together` batches; None for all
         self.changing: set[str] = set()  # disks whose changes wait for `save_changes`
         self._read: Records | None = None  # the cached entries
-        self._read_from: list[bytes] | None = None  # the files that they were parsed from
+        self._read_from: list[bytes] | None = None  # the file contents that `_read` came from
         self._names: SimilarNames | None = None  # during `together`
         self._neighbors: Neighbors | None = None  # during `together`
         self._changes: Records = {}  # not saved yet

@@ -25,7 +25,8 @@ def roll_back_records(store: StateStore, before: Records, tried: Collection[str]
             was_served = former is not None and former.was_served
             has_new_image = record.created and record.last_image.file not in known_files
             if name not in tried:
-                if former is not None and record.last_image.now in tried:  # it lost its image
+                # If a tried disk has taken over this disk's image, give the image back.
+                if former is not None and record.last_image.now in tried:
                     records[name] = record | IdentityRecord(image=former.image)
             elif has_new_image and not was_served:
                 kept.add(name)
