@@ -3,9 +3,9 @@
 `plan` computes the changes, and `reloader` applies them. If a setting requires a restart, the
 server keeps running with the old value, and accepts the new one in later reloads.
 
-Every reload also predicts whether the new config will work later, with the code that will then
-decide it. Only new problems are reported, and no key has a separate rule.
-`tests/cluster/test_every_setting.py` tries each key.
+Every reload also predicts whether the new config will work at the next login and the next start. It
+runs the code that will make those decisions, so no config key needs a rule of its own. Only new
+problems are reported. `tests/cluster/test_every_setting.py` tries each key.
 
   next_login                  the next login of each connected host
   registrations               the stored registrations

@@ -71,7 +71,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A changed setting. It has no values if they are secret, or are tables themselves."""
+    """A changed setting. `before` and `after` are None if the values are secret, or are tables."""
 
     key: str
     before: str | None = None
@@ -130,7 +130,7 @@ class Predicate(str):
 
 @dataclass(frozen=True, slots=True)
 class Fact:
-    """A detail whose `terse` form, which commands print, is not a `sentence`."""
+    """A detail of a change in two forms: `terse` for commands, and `sentence` for descriptions."""
 
     terse: str
     sentence: str
@@ -210,7 +210,7 @@ def compare(before: BaseModel, after: BaseModel) -> tuple[Difference, ...]:
 def _worded(
     terse: Difference, display: Display | None, before: Any, after: Any
 ) -> tuple[Difference, ...]:
-    """Return a difference in the words of a form, or nothing if its terse form has all facts."""
+    """Return a difference with the web UI's labels and units, or () if `terse` needs none."""
     has_entries = bool(terse.removed or terse.added)
     if isinstance(before, Authentication):
         return (terse, *compare(before, after))
@@ -251,7 +251,7 @@ def _difference(key: str, before: object, after: object) -> Difference:
         return Difference(key, inner=compare(before, after))
     if key in SECRET_KEYS or isinstance(before, BaseModel) or isinstance(after, BaseModel):
         return Difference(key)
-    if key == "web":  # None is not its default
+    if key == "web":  # None means that the web UI is off, so do not show it as "not set"
         before, after = before or False, after or False
     old, new = _entries(before), _entries(after)
     if old is None or new is None:

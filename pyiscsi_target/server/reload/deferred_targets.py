@@ -109,7 +109,7 @@ class DeferredTargets:
     async def _try(self, reloader: Reloader) -> None:
         async def apply(config: Config) -> None:
             if config.disks.keys() != self._served.disks.keys():
-                # A plain reload would open either all of them or none.
+                # Open the disks first, because a reload alone would open either all or none.
                 await reloader.disks.open_missing(config)
                 await reloader.apply(config, force=True)
 

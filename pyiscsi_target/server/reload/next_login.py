@@ -1,9 +1,9 @@
 """Predicts whether the connected hosts could log in again under a changed config.
 
 A reload leaves most sessions open, so a host may notice a change only weeks later, when it
-reconnects. No key has a rule here: each host's last login is repeated with the code that will
-decide the next one. Whatever would also go wrong under the old config is not reported.
-`registrations` covers what is stored for hosts, whether or not they are connected.
+reconnects. Instead of having a rule for each config key, this module replays each host's last login
+with the code that will decide its next one. Whatever would also go wrong under the old config is
+not reported. `registrations` covers what is stored for hosts, whether or not they are connected.
 
 Everything here works on copies of the server's state, so that it can run in a thread.
 """
@@ -30,11 +30,11 @@ from .plan import Finding, new_findings
 
 @dataclass(frozen=True, slots=True)
 class ConnectedHost:
-    """A normal session."""
+    """A copy of what the prediction needs from a host's normal (not discovery) session."""
 
     login: LoginResult
     peers: tuple[Peer, ...]
-    """Its connections, oldest first."""
+    """The session's connections, oldest first."""
     luns: Mapping[int, str]
 
     @classmethod
@@ -81,7 +81,7 @@ def next_login_findings(
         if old.server != new.server or old_target != new_target:
             known = [*old_server.log_in(host)]
             findings |= dict.fromkeys(new_findings(known, new_server.log_in(host)))
-        else:  # it still counts towards the server's limits
+        else:  # the host is unaffected, but still counts towards the server's limits
             old_server.count(host)
             new_server.count(host)
     return [*findings]
@@ -95,7 +95,8 @@ class _Rehearsal:
         self._running.portals = layout.portals
         self._connections: Counter[str] = Counter()  # by address
         self._connection_count = 0
-        self._sessions: Counter[tuple[str, str]] = Counter()  # by target, and name, address or ""
+        # Session counts by target, and by initiator name, address, or "" for the target's total
+        self._sessions: Counter[tuple[str, str]] = Counter()
 
     def count(self, host: ConnectedHost) -> None:
         """Count a host's session and connections."""
@@ -105,7 +106,7 @@ class _Rehearsal:
             self._sessions[host.target, key] += 1
 
     def log_in(self, host: ConnectedHost) -> Iterator[Finding]:
-        """Yield what the host would not get."""
+        """Replay the host's login, and yield a finding for each thing that would no longer work."""
         reached = [self._connect(peer) for peer in host.peers]
         for old_peer, peer in zip(host.peers, reached, strict=True):
             if (reason := self._why_denied(host, old_peer, peer, reached[0])) is not None:
@@ -123,7 +124,11 @@ class _Rehearsal:
     def _why_denied(
         self, host: ConnectedHost, old_peer: Peer, peer: Peer | None, leading: Peer | None
     ) -> str | None:
-        """`peer` is the next connection of `old_peer`, and `leading` the one with the session."""
+        """Return why a connection of the host could not log in again, or None if it could.
+
+        `peer` is `old_peer` after reconnecting, and `leading` is the session's first connection
+        after reconnecting. Each is None if no portal would accept it.
+        """
         if peer is None:
             return f"no portal listens on {old_peer.local_endpoint}"
         if self._running.config.server.is_disabled(peer.local_address):

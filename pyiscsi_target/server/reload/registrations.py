@@ -1,7 +1,7 @@
 """Predicts which hosts would lose their registrations under a changed config.
 
 A registration belongs to a target port, which is a target at one portal. Labs are usually changed
-while their nodes are off, so this starts from the registrations, not from the sessions.
+while their nodes are off, so this module starts from the registrations, not from the sessions.
 """
 
 from collections import defaultdict
@@ -33,7 +33,7 @@ class _Loss(NamedTuple):
     """Why a registration is of no use at the next login."""
 
     cause: str
-    is_path_gone: bool  # otherwise, the host can still use that path, and gets conflicts on it
+    is_path_gone: bool  # if False, the host can still use the path, but gets reservation conflicts
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,12 +42,12 @@ class Registrations:
 
     by_disk: Mapping[str, State]
     target_ports: Mapping[int, TargetPort]
-    """As they were last served, by relative target port ID."""
+    """The target ports as they were last served, by relative target port ID."""
     sessions: Mapping[NexusKey, Endpoint] = field(default_factory=dict)
     """The address of the server to which each connected nexus has connected."""
 
     def findings(self, after: Layout, before: Layout | None = None) -> list[Finding]:
-        """Report the registrations that are of no use under `after`, but were under `before`."""
+        """Report the registrations that were usable under `before`, but not under `after`."""
         losses = self._losses(after)
         known = self._losses(before) if losses and before is not None else {}
         grouped: dict[tuple[str, str, bool], dict[str, None]] = defaultdict(dict)
@@ -111,7 +111,11 @@ class Registrations:
         portals: Sequence[Portal],
         layout: Layout,
     ) -> _Loss | None:
-        """`targets` are those that have the disk, and `portals` those that accept connections."""
+        """Return why the registration of `nexus` is unusable under `layout`, or None if it works.
+
+        `targets` are the targets that have the disk, and `portals` the portals that accept
+        connections.
+        """
 
         def keeps_access(portal: Portal) -> bool:
             paths = ((nexus[0], layout.ports[target, portal.group_tag]) for target in targets)
@@ -124,7 +128,9 @@ class Registrations:
         address = self.sessions.get(nexus) or (old and old.endpoint)
         reached = [portal for portal in portals if address and _reaches(address, portal.endpoint)]
         valid = [portal for portal in reached or portals if keeps_access(portal)]
-        if valid and (valid == reached or not reached):  # it can be set up for another portal
+        # The registration works if it is valid at every portal that the host's address reaches. If
+        # the address reaches none, the host can be set up for another, valid portal.
+        if valid and (valid == reached or not reached):
             return None
         if valid:
             cause = f"{address} will be split, if it does not connect through {valid[0].endpoint}"
@@ -141,7 +147,8 @@ class Registrations:
     def _has_other_path(self, state: State, lost: NexusKey, kept: Iterable[NexusKey]) -> bool:
         """Return whether a multipath host can do without a path.
 
-        Of a connected host, only the sessions count, because its other registrations may be stale.
+        If the host is connected, only its paths that have a session count, because its other
+        registrations may be stale.
         """
         for other in kept:
             is_usable = other in self.sessions or lost not in self.sessions

@@ -157,7 +157,7 @@ class Reloader:
     async def apply(self, config: Config, *, force: bool) -> list[str]:
         """Apply a config, and return what is not working yet.
 
-        That may be hung disks, disks that cannot be expanded, and missing addresses. Raises
+        The messages report hung disks, disks that cannot be expanded, and missing addresses. Raises
         Busy, HarmfulReload, PortalError, StorageError or StateError, in which case nothing has
         changed. The caller must hold the lock on the config.
         """
@@ -244,7 +244,7 @@ class Reloader:
             for unit in set(nexus.luns.values()) - units:
                 unit.revoke(nexus)
             if luns is None or effect is SessionEffect.LOGS_IN_AGAIN:
-                # It may use its remaining disks until it has logged out.
+                # The initiator may use its remaining disks until it has logged out.
                 nexus.luns = {lun: unit for lun, unit in nexus.luns.items() if unit in units}
                 ending.append(session)
             elif effect is SessionEffect.GETS_LUNS:
