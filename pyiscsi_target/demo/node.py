@@ -43,7 +43,7 @@ class Node:
     other: "Node"
 
     def __init__(self, name: str, portal: Portal, target: str, scene: Scene) -> None:
-        """The initiator name and ISID are fixed, so that every session is the same I_T nexus."""
+        """Create a node whose fixed initiator name and ISID make every session the same nexus."""
         initiator = Initiator(
             f"iqn.2026-11.org.pyiscsi-target:node-{name.lower()}",
             isid=bytes([0x80, 0, 0, 0, 0, ord(name)]),
@@ -126,7 +126,7 @@ class Node:
                 await self._stand_by()
 
     def lose_power(self) -> None:
-        """Power off; an owner does so in mid-write. The caller has already cancelled `run`."""
+        """Power off, in mid-write if this node is the owner. The caller has cancelled `run`."""
         line = story.LOSES_POWER_IDLE
         if self._scene.owner == self.name:
             self._unfinished = self._log.begin(self.session, self.name).number
@@ -245,7 +245,8 @@ class Node:
             challenged_at_s=now_s,
         )
         takeover.set_gap(now_s - scene.acknowledged_at_s)
-        # Record it first. Otherwise, the incident could end when the old owner finds itself fenced.
+        # Record the takeover before the PREEMPT. Otherwise, the incident could end as soon as the
+        # old owner finds itself fenced.
         scene.results.append(takeover)
         await self._disk.preempt(self.key, other.key, TYPE)
         await self._disk.register(self.key & ~CHALLENGE, existing=self.key)

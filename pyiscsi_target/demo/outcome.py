@@ -32,7 +32,8 @@ class Takeover:
     def set_gap(self, gap_s: float) -> None:
         """Move the start of the pause, so that it lasts for `gap_s`.
 
-        If the old owner was still writing during a part, only the rest of that part counts.
+        The pause consists of detection, the challenge and the target's commands. If the old owner
+        was still writing during one of these, only the rest of that phase counts.
         """
         self.target_s = min(self.target_s, gap_s)
         before_preempt_s = gap_s - self.target_s

@@ -73,7 +73,7 @@ class DemoServer:
         )
 
     async def perform(self, simulation: Simulation) -> Outcome:
-        """Run a simulation. Raises ClientError, and DemoFailed even if only the server fails."""
+        """Run a simulation. Raises ClientError, or DemoFailed, even for a logged server error."""
         self.errors.clear()
         outcome = await simulation.run()
         if self.errors:
@@ -82,7 +82,7 @@ class DemoServer:
         return outcome
 
     def _adopt_server_times(self, outcome: Outcome) -> None:
-        """Make each takeover as long as the server reports it, because the web UI shows both.
+        """Set each takeover's pause to the server's figure, because the web UI shows both.
 
         The nodes cannot tell when the old owner's last, unacknowledged write has arrived.
         """

@@ -19,7 +19,7 @@ from .scene import Scene, Timing
 from .shared_log import expect
 from .story import Event
 
-RECOVERY_MAXIMUM_S = 60.0  # after an incident
+RECOVERY_MAXIMUM_S = 60.0  # how long the nodes may take to recover from an incident
 
 SlowDisk = Callable[[float], Callable[[], object]]  # takes a latency; returns an undo function
 

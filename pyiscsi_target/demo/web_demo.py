@@ -22,7 +22,9 @@ from .shared_log import DemoFailed
 from .story import Event
 
 EVENTS_MAXIMUM = 100  # shown in the web UI; button presses can prolong a run indefinitely
-BUSY_RECORDS = 16  # in a row; after fewer, the server would only estimate the time of a failover
+# The incident buttons are enabled once the owner has written this many records in a row. After
+# fewer writes, the server could only estimate the duration of a failover.
+BUSY_RECORDS = 16
 
 # Slow enough to read each sentence, and to press a button before the run ends
 WEB_TIMING = Timing(
