@@ -1,7 +1,8 @@
 """Decides what a config reload does with each disk. `changes` carries out the plan.
 
-A disk is added, removed or kept. `_verdict` decides whether a kept disk is reopened, which closes
-its image and opens the one at its configured path. Most settings change while the disk stays open.
+A disk is added, removed or kept. `_decide_reopening` decides whether a kept disk is reopened, which
+closes its image and opens the one at its configured path. Most settings change while the disk stays
+open.
 
 A reopened disk keeps its logical unit, and therefore its reservations. It keeps its sessions only
 if initiators see the same disk afterwards (see `replaces`).
@@ -21,7 +22,7 @@ from .offline_disks import is_released
 from .served import ServedDisks
 
 
-class _Verdict(Enum):
+class _Reopening(Enum):
     """Whether a kept disk is reopened, and why."""
 
     # In these cases, the disk is reopened before the switch to the new config, and an error rolls
@@ -37,22 +38,22 @@ class _Verdict(Enum):
     LEAVE = auto()
 
 
-_REOPENED = (_Verdict.REOPEN_FOR_CONFIG, _Verdict.REOPEN_REPLACED, _Verdict.OPEN_OFFLINE)
+_REOPENED = (_Reopening.REOPEN_FOR_CONFIG, _Reopening.REOPEN_REPLACED, _Reopening.OPEN_OFFLINE)
 
 
-def _verdict(
+def _decide_reopening(
     disk: ServedDisk, after: DiskConfig, *, is_selected: bool, stays_offline: bool, force: bool
-) -> _Verdict:
+) -> _Reopening:
     """Decide whether to reopen a kept disk. For `is_selected`, see `plan_disk_changes`."""
     if reopens(disk.config, after):
-        return _Verdict.REOPEN_FOR_CONFIG
+        return _Reopening.REOPEN_FOR_CONFIG
     if is_selected and disk.has_failed:
-        return _Verdict.REOPEN_FAILED if force else _Verdict.LEAVE_FAILED
+        return _Reopening.REOPEN_FAILED if force else _Reopening.LEAVE_FAILED
     if is_selected and disk.is_replaced:
-        return _Verdict.REOPEN_REPLACED
+        return _Reopening.REOPEN_REPLACED
     if _is_closed_but_needed(disk, after, stays_offline=stays_offline):
-        return _Verdict.OPEN_OFFLINE
-    return _Verdict.LEAVE
+        return _Reopening.OPEN_OFFLINE
+    return _Reopening.LEAVE
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,19 +128,19 @@ def plan_disk_changes(
     removed = [disk for disk in served.values() if disk.name not in config.disks]
     kept = [disk for disk in served.values() if disk.name in config.disks]
 
-    verdicts: dict[ServedDisk, _Verdict] = {}
+    reopenings: dict[ServedDisk, _Reopening] = {}
     for disk in kept:
-        verdicts[disk] = _verdict(
+        reopenings[disk] = _decide_reopening(
             disk,
             config.disks[disk.name],
             is_selected=selected is None or disk.name in selected,
             stays_offline=disk.name in offline,
             force=force,
         )
-    reopened = [disk for disk in kept if verdicts[disk] in _REOPENED]
-    not_reopened = [disk for disk in kept if verdicts[disk] not in _REOPENED]
-    reopened_afterwards = [disk for disk in kept if verdicts[disk] is _Verdict.REOPEN_FAILED]
-    left_failed = [disk for disk in kept if verdicts[disk] is _Verdict.LEAVE_FAILED]
+    reopened = [disk for disk in kept if reopenings[disk] in _REOPENED]
+    not_reopened = [disk for disk in kept if reopenings[disk] not in _REOPENED]
+    reopened_afterwards = [disk for disk in kept if reopenings[disk] is _Reopening.REOPEN_FAILED]
+    left_failed = [disk for disk in kept if reopenings[disk] is _Reopening.LEAVE_FAILED]
     changed_online = [disk for disk in not_reopened if disk.config != config.disks[disk.name]]
 
     new_files = set()
@@ -147,7 +148,7 @@ def plan_disk_changes(
     opened_from_offline = []
     for disk in reopened:
         after = config.disks[disk.name]
-        is_new_file = _gets_new_file(disk, verdicts[disk])
+        is_new_file = _gets_new_file(disk, reopenings[disk])
         if is_new_file:
             new_files.add(disk.name)
         if replaces(disk.config, after, is_new_file=is_new_file):
@@ -186,9 +187,9 @@ def _is_closed_but_needed(disk: ServedDisk, after: DiskConfig, *, stays_offline:
     return not stays_offline or disk.config != after
 
 
-def _gets_new_file(disk: ServedDisk, verdict: _Verdict) -> bool:
+def _gets_new_file(disk: ServedDisk, reopening: _Reopening) -> bool:
     """Return whether the open file was replaced or has failed, so a rollback cannot reopen it."""
-    if verdict is _Verdict.OPEN_OFFLINE:  # an offline disk has no open file
+    if reopening is _Reopening.OPEN_OFFLINE:  # an offline disk has no open file
         return False
     return disk.is_replaced or disk.has_failed
 
