@@ -100,6 +100,8 @@ class ActionContext:
     inform: Inform = lambda level, text: None
     """Receives warnings and, in a dry run, explanations."""
     progress: Progress = lambda name: nullcontext(lambda done, total: None)
+    shows_progress: bool = False
+    """Whether `progress` draws on a terminal, so that it is worth asking the server for it."""
     from_web_ui: bool = False
     """Whether the user fills in a form, cannot wait for long, and has restricted rights."""
     has_locks: bool = False

@@ -445,6 +445,8 @@ class SnapshotJobReport(TypedDict):
     every_hours: int
     keep: int
     running: bool
+    progress: ProgressReport | None
+    """null unless the job is running and has begun to delete snapshots"""
     next_run: str | None
     last_run: str | None
     error: str | None

@@ -152,6 +152,7 @@ def snapshot_job_report(
     history: JobHistory,
     *,
     running: bool = False,
+    progress: ProgressReport | None = None,
     next_run_s: float | None = None,
 ) -> SnapshotJobReport:
     """Describe a snapshot job for `status` and `schedule list`."""
@@ -164,6 +165,7 @@ def snapshot_job_report(
         "every_hours": job.every_hours,
         "keep": job.keep,
         "running": running,
+        "progress": progress,
         "next_run": None if running else _iso_time(next_run_s),
         "last_run": _iso_time(history.last_run_s),
         "error": history.snapshot_error,

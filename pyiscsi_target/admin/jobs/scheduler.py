@@ -210,7 +210,8 @@ class Scheduler:
         try:
             await self._save()
             if isinstance(job, SnapshotJobConfig):
-                self._finish(await run_snapshot_job(name, self._config(), Path(self._file)))
+                file = Path(self._file)
+                self._finish(await run_snapshot_job(name, self._config(), file, on_progress))
                 return
             result = await run_in_process(
                 Run(
@@ -306,13 +307,15 @@ class Scheduler:
 
     # Status
 
+    def _progress(self) -> ProgressReport | None:
+        return self._running.progress[-1] if self._running and self._running.progress else None
+
     def report(self) -> list[BackupJobReport]:
         """Describe the backup jobs."""
         running, due_s = self._running and self._running.name, self._due_s()
-        progress = self._running.progress[-1] if self._running and self._running.progress else None
         errors = self._results.job_errors
         return [
-            job_report(name, job, history, errors, running=True, progress=progress)
+            job_report(name, job, history, errors, running=True, progress=self._progress())
             if name == running
             else job_report(name, job, history, errors, next_run_s=due_s.get(name))
             for name, job, history in self._jobs()
@@ -323,9 +326,9 @@ class Scheduler:
         """Describe the snapshot jobs."""
         running, due_s = self._running and self._running.name, self._due_s()
         return [
-            snapshot_job_report(
-                name, self._config(), past, running=name == running, next_run_s=due_s.get(name)
-            )
+            snapshot_job_report(name, self._config(), past, running=True, progress=self._progress())
+            if name == running
+            else snapshot_job_report(name, self._config(), past, next_run_s=due_s.get(name))
             for name, job, past in self._jobs()
             if isinstance(job, SnapshotJobConfig)
         ]

@@ -24,6 +24,7 @@ from ...util.threads import run_in_thread
 from ..control import ControlError, ask
 from ..control.messages import on_progress, reason_about
 from ..control.origin import Origin, current_origin
+from ..control.schema import ProgressReport
 from .process import RunResult
 
 # Each request reads all images to look for orphans, so one for each disk would take quadratic time.
@@ -31,19 +32,27 @@ from .process import RunResult
 _DELETION_GROUPS = 8
 
 
-async def run_snapshot_job(name: str, config: Config, file: Path) -> RunResult:
+async def run_snapshot_job(
+    name: str, config: Config, file: Path, report: Callable[[ProgressReport], None]
+) -> RunResult:
     """Run the job and return its result. Cancellation stops a deletion, which the next run ends."""
     stopped = Event()
     try:
-        return await run_in_thread(partial(_run, name, config, file, stopped))
+        return await run_in_thread(partial(_run, name, config, file, report, stopped))
     finally:
         stopped.set()
 
 
-def _run(name: str, config: Config, file: Path, stopped: Event) -> RunResult:
-    def require_running(done_bytes: int = 0, total_bytes: int = 0) -> None:
+def _run(
+    name: str, config: Config, file: Path, report: Callable[[ProgressReport], None], stopped: Event
+) -> RunResult:
+    def require_running() -> None:
         if stopped.is_set():
             raise ControlError("the job was stopped")
+
+    def report_merge(done_bytes: int, total_bytes: int) -> None:
+        require_running()
+        report(ProgressReport(step="merging", done_bytes=done_bytes, total_bytes=total_bytes))
 
     def request(request: str, disks: list[str], snapshot: str, **options: bool) -> None:
         require_running()
@@ -60,7 +69,7 @@ def _run(name: str, config: Config, file: Path, stopped: Event) -> RunResult:
             result.errors.append(str(error))
             return []
 
-    on_progress.set(require_running)
+    on_progress.set(report_merge)
     current_origin.set(Origin("job", name))
     job, result = config.snapshot_jobs[name], RunResult(errors=[], output=[])
     if job.target is not None and job.target not in config.targets:

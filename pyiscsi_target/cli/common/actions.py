@@ -106,7 +106,9 @@ def command_of(action: type[Action]) -> click.Command:
         disks = given.get("disks") or [given.get("disk", "")]
         if (config := config or config_for_disks(disks)) is not None:
             add_result(config=config)
-            context = ActionContext(config, None, parent_folders, dry_run, inform, progress_bar)
+            context = ActionContext(
+                config, None, parent_folders, dry_run, inform, progress_bar, sys.stderr.isatty()
+            )
         else:
             context = ImageFiles(Path(), None, parent_folders, dry_run, inform, names=disks)
             if action is TakeSnapshot:

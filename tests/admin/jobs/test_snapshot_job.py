@@ -180,7 +180,7 @@ async def test_job_names_each_disk_that_it_skips_or_whose_snapshot_it_keeps_once
     old = snapshots.take_snapshot(image, "auto-20200101-0300", label=Label(job="auto"))
     create_child(tmp_path / "child.vhdx", old.path)
     async with serving(load_config(file), tmp_path):
-        result = await run_snapshot_job("auto", load_config(file), file)
+        result = await run_snapshot_job("auto", load_config(file), file, lambda report: None)
     (skipped,) = result.errors
     assert skipped.count('"ram"') == 1
     kept = result.output[-1]

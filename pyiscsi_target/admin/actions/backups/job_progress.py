@@ -1,0 +1,64 @@
+"""Shows the progress of a job that the server runs, while a command waits for its result.
+
+The progress comes from the status report, in which older servers have it too.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+from ....util.threads import run_in_thread
+from ...control import ControlError, Json, ask
+from ...control.schema import ProgressReport
+from ..context import Progress
+
+_POLL_S = 0.5
+_PAUSE_FACTOR = 4  # times the duration of the last request, which grows with the number of disks
+_UNKNOWN = ProgressReport(step="running", done_bytes=0, total_bytes=0)
+
+
+async def follow_job(
+    request: Callable[[], Json], state_dir: Path, name: str, display: Progress
+) -> Json:
+    """Make a request that waits for the job `name`, and show its progress until the response."""
+    showing = asyncio.create_task(_show_steps(state_dir, name, display))
+    try:
+        return await run_in_thread(request)
+    finally:
+        showing.cancel()
+        await asyncio.wait([showing])
+
+
+async def _show_steps(state_dir: Path, name: str, display: Progress) -> None:
+    """Show one bar for each step of the job, until cancelled."""
+    with ExitStack() as bar:
+        shown = _UNKNOWN
+        advance = bar.enter_context(display(shown["step"]))
+        pause_s = _POLL_S
+        while True:
+            await asyncio.sleep(pause_s)
+            began_s = time.monotonic()
+            report = await run_in_thread(partial(_progress_of, state_dir, name))
+            pause_s = max(_POLL_S, (time.monotonic() - began_s) * _PAUSE_FACTOR)
+            if report is None:
+                continue
+            is_repeated = report["done_bytes"] < shown["done_bytes"]  # as for each expired backup
+            if report["step"] != shown["step"] or is_repeated:
+                bar.close()
+                advance = bar.enter_context(display(report["step"]))
+            if report["total_bytes"]:
+                advance(report["done_bytes"], report["total_bytes"])
+            shown = report
+
+
+def _progress_of(state_dir: Path, name: str) -> ProgressReport | None:
+    """Return the current step of a job, or None if the server reports none. Blocking."""
+    try:
+        status = ask(state_dir, "status")
+    except ControlError:  # if the server has failed, the request that waits reports that
+        return None
+    jobs = [*status.get("backup_jobs", ()), *status.get("snapshot_jobs", ())]
+    return next((job.get("progress") for job in jobs if job["name"] == name), None)
