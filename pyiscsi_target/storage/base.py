@@ -411,7 +411,8 @@ class BackingStore(ABC):
 
         There is at least one, and each consists of whole blocks. They may cover less than the range
         if there are more than `limit`, or if searching further would be slow. A caller that
-        searches a whole disk should ask for more than `QUICK_EXTENTS`.
+        searches a whole disk should ask for more than `QUICK_EXTENTS`. With a `limit` of 1, holes
+        may be reported as mapped.
         """
 
     async def copy_to(

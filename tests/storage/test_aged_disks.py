@@ -4,7 +4,14 @@ import os
 
 import pytest
 
-from pyiscsi_target.storage.base import QUICK_EXTENTS, ImageKind, StorageError, end_of
+from pyiscsi_target.storage.base import (
+    QUICK_EXTENTS,
+    Extent,
+    ImageKind,
+    Provisioning,
+    StorageError,
+    end_of,
+)
 from pyiscsi_target.storage.blocks import extent_search
 from pyiscsi_target.storage.blocks.content import ExtentCursor
 from pyiscsi_target.storage.create import NewImage, create_image
@@ -76,11 +83,47 @@ async def test_quick_query_stops_early_where_a_backup_continues(tmp_path):
     chain = await aged_chain(tmp_path / "disk.vhdx", 4 * SIZE, 1, 400)
     chain.add_child()
     async with chain.open() as disk:
-        for limit in (1, QUICK_EXTENTS):
+        for limit in (2, QUICK_EXTENTS):
             [extent] = await disk.extents(0, disk.size_bytes, limit)
             assert end_of(extent) < disk.size_bytes
         extent = await ExtentCursor().extent_at(disk, 0, disk.size_bytes)
         assert end_of(extent) == disk.size_bytes
+
+
+async def test_walk_by_single_extents_takes_few_queries_and_skips_fragments(tmp_path, monkeypatch):
+    monkeypatch.setattr(extent_search, "_QUICK_PIECES_MAX", 40)
+    chain = await aged_chain(tmp_path / "disk.vhdx", 10 * MIB, 0, 0)
+    for layer in range(2):
+        chain.add_child()
+        async with chain.open() as disk:
+            for at in range(layer * PAGE, 10 * MIB, 128 * KIB):
+                await chain.write(disk, at, PAGE)
+    async with chain.open() as disk:
+        with counting() as work:
+            extents = await all_extents(disk, 1)
+    assert [end_of(extent) for extent in extents] == [8 * MIB, 10 * MIB]
+    assert work.file_queries <= 2  # only of the base
+
+
+@needs(ANCHORS)
+async def test_only_a_query_for_one_extent_reports_holes_as_data(tmp_path, monkeypatch):
+    monkeypatch.setattr(extent_search, "_QUICK_PIECES_MAX", 1)
+    chain = Chain(tmp_path / "disk.vhdx", 16 * MIB)
+    async with chain.open() as disk:
+        await chain.write(disk, 0, 4 * PAGE)
+    chain.add_child()
+    async with chain.open() as disk:
+        await chain.write(disk, PAGE, PAGE)
+        await disk.flush()
+        await chain.trim(disk, PAGE, PAGE)
+        assert await disk.extents(0, 16 * MIB, 1) == [Extent(0, 8 * MIB, Provisioning.MAPPED)]
+        [hole] = await disk.extents(4 * PAGE, 15 * MIB, 1)
+        assert hole.state is not Provisioning.MAPPED
+        assert end_of(hole) < 8 * MIB
+        for limit in (2, QUICK_EXTENTS, 1024):
+            extents = await all_extents(disk, limit)
+            data = [extent for extent in extents if extent.state is Provisioning.MAPPED]
+            assert sum(extent.length_bytes for extent in data) == 3 * PAGE
 
 
 async def test_snapshots_share_the_work_of_one_query(tmp_path, monkeypatch):

@@ -10,6 +10,9 @@ because some hosts send one before each read.
 
 Layers pass on only their holes, which are the extents that are not mapped. Whatever no layer has
 shown to be a hole is data.
+
+A query for a single extent may report holes as data, because QEMU walks a whole disk that way, and
+reads zeroes faster than a deep chain can find them. All other queries are exact.
 """
 
 import asyncio
@@ -17,6 +20,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from ...util.rounding import round_up
 from ..base import QUICK_EXTENTS, BackingStore, Extent, Provisioning, append, end_of
 from .layout import Layer, Piece, Source
 
@@ -31,6 +35,10 @@ _QUICK_GROWTH = 16  # instead of 2, because a quick query has time for only a fe
 _PIECES_PER_LOAD = 16  # take about as long as reading a block's metadata
 _PIECES_PER_QUERY = 32  # take about as long as a call in a thread
 
+# For a single extent
+_FRAGMENT_BYTES = 32 << 10  # a child's shorter pieces count as data; hosts see no smaller holes
+_ASSUMED_DATA_BYTES = 8 << 20  # data continues to a multiple of this if the search ends within it
+
 _Pieces = list[tuple[int, Piece]]  # consecutive, each with its offset in the disk
 
 
@@ -39,6 +47,7 @@ class _Budget(NamedTuple):
 
     size: int  # see `_BUDGET_MAX`
     pieces: int
+    skips_fragments: bool  # see `_FRAGMENT_BYTES`
 
 
 class _Batch(NamedTuple):
@@ -56,11 +65,12 @@ async def find_extents(image: Layer, start: int, end: int, limit: int) -> list[E
     if limit <= QUICK_EXTENTS:
         pieces_max, growth = _QUICK_PIECES_MAX, _QUICK_GROWTH
     pieces_per_layer = -(-pieces_max // _count_layers(image))
+    is_single = limit == 1
     size = 2 * limit
     pieces = 0
     while start < end and len(found) <= limit and pieces < pieces_max:
         size = min(size, _BUDGET_MAX)
-        batch = await _search(image, start, end, _Budget(size, pieces_per_layer))
+        batch = await _search(image, start, end, _Budget(size, pieces_per_layer, is_single))
         size *= growth
         pieces += batch.pieces
         for hole in batch.holes:
@@ -71,6 +81,9 @@ async def find_extents(image: Layer, start: int, end: int, limit: int) -> list[E
         if start < batch.end_bytes:
             append(found, Extent(start, batch.end_bytes - start, Provisioning.MAPPED))
         start = batch.end_bytes
+    if is_single and len(found) == 1 and found[0].state is Provisioning.MAPPED:
+        stop = min(round_up(start, _ASSUMED_DATA_BYTES), end)
+        append(found, Extent(start, stop - start, Provisioning.MAPPED))
     return found
 
 
@@ -123,6 +136,10 @@ async def _first_pieces(
 async def _search_file(layer: Layer, pieces: _Pieces, end: int, budget: _Budget) -> _Batch:
     """Find the holes in those pieces that are in the layer's file."""
     stored = [(offset, piece) for offset, piece in pieces if piece.source is Source.FILE]
+    if budget.skips_fragments and layer.parent is not None:
+        stored = [
+            (offset, piece) for offset, piece in stored if piece.length_bytes >= _FRAGMENT_BYTES
+        ]
     if not (stored and layer.file.anchors):
         return _Batch([], end)
     ranges = [(piece.at_bytes, piece.at_bytes + piece.length_bytes) for _, piece in stored]
