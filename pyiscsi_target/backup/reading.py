@@ -1,17 +1,27 @@
 """Reads the images in backups and compares them with their checksums."""
 
 import os
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
+from itertools import islice
 from pathlib import Path, PureWindowsPath
 
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.buffers import all_zero, fill_zeroes
 from ..storage.blocks.content import data_chunks, read_into
 from ..storage.blocks.image import BlockImage
+from ..storage.blocks.layout import Source
 from ..storage.copy_before_write import Piece
-from ..storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap, chunks, runs
+from ..storage.dirty_bitmap import (
+    ALL_CHUNKS,
+    BLOCK_BYTES,
+    CHUNK_BYTES,
+    DirtyBitmap,
+    block_masks,
+    chunks,
+    runs,
+)
 from ..storage.file.engine import FileIo
 from ..storage.file.errors import open_error
 from ..storage.file.file_system import reports_holes_reliably
@@ -32,6 +42,9 @@ from .checksums import (
 from .destination import Image
 from .manifest import Check, add_range
 from .output_file import drop_cache
+
+_AHEAD_BLOCKS = 32  # each takes at most twice its size in the page cache, however long the chain is
+_HINT_BYTES = 128 << 10  # Linux may ignore the rest of a longer hint
 
 
 def open_backup_image(image: Image) -> BackingStore:
@@ -170,7 +183,10 @@ async def _read(
 ) -> AsyncIterator[Piece]:
     entry = image.entry
     records, whole_digest = Records(read_records(image.path, entry.size_bytes)), sha256()
-    for block in selected.blocks():
+    upcoming = selected.blocks()
+    for index, block in enumerate(selected.blocks()):
+        if whole_blocks and index % _AHEAD_BLOCKS == 0:
+            await _read_ahead(store, [*islice(upcoming, _AHEAD_BLOCKS)])
         offset = block * BLOCK_BYTES
         data = memoryview(bytearray(min(BLOCK_BYTES, entry.size_bytes - offset)))
         mask, damaged = ALL_CHUNKS if whole_blocks else selected.mask(block), 0
@@ -192,6 +208,40 @@ async def _read(
         check.problem = "its content has changed (this older backup has no checksums by range)"
     elif records.count != entry.records:
         check.problem = f"its checksum file {checksum_file(image.path).name} is damaged"
+
+
+async def _read_ahead(store: BackingStore | None, blocks: Sequence[int]) -> None:
+    """Start reading these blocks of a chain into the page cache, one file after the other.
+
+    Otherwise a hard disk would seek to every file for every block. Errors are ignored, because the
+    reads that follow find out which chunks they affect.
+    """
+    if not (hasattr(os, "posix_fadvise") and isinstance(store, BlockImage) and store.parent):
+        return
+    missing = dict.fromkeys(blocks, ALL_CHUNKS)  # the chunks that no child has supplied
+    while isinstance(store, BlockImage) and isinstance(store.file, FileIo):
+        for block in filter(missing.get, blocks):
+            with suppress(StorageError, OSError):
+                missing[block] = await _hint_block(store, store.file.fd, block, missing[block])
+        store = store.parent
+
+
+async def _hint_block(image: BlockImage, fd: int, block: int, missing: int) -> int:
+    """Read ahead those missing chunks of a block that an image has, and return the others."""
+    block_start = block * BLOCK_BYTES
+    block_end = min(block_start + BLOCK_BYTES, image.size_bytes)
+    async for offset, piece in image.own_pieces(block_start, block_end):
+        [(_, own)] = block_masks(offset, piece.length_bytes)
+        visible = own & missing
+        missing ^= visible
+        if visible and piece.source is Source.FILE:
+            # `read_fragmented` also reads the hidden chunks of the last image that it needs.
+            for start, end in runs(visible if missing else own):
+                for at in range(start, end, _HINT_BYTES):
+                    at_bytes = piece.at_bytes + block_start + at - offset
+                    length_bytes = min(_HINT_BYTES, end - at)
+                    os.posix_fadvise(fd, at_bytes, length_bytes, os.POSIX_FADV_WILLNEED)
+    return missing
 
 
 async def _read_range(store: BackingStore, offset_bytes: int, into: memoryview) -> int:
