@@ -97,7 +97,7 @@ def aborted_by(
     """Return the tags of the already sent commands that a task management function aborts."""
     if function is TaskManagement.ABORT_TASK:
         return [tag] if tag in engine.commands else []
-    if function not in _ABORTS_ALL | _ABORTS_LUN:
+    if function not in (_ABORTS_ALL | _ABORTS_LUN):
         return []
     return [
         itt

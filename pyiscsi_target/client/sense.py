@@ -70,7 +70,7 @@ class Sense:
             information if raw[0] & _VALID else None,
             specific or None,
             _field_pointer(key, raw[15:18]),
-            deferred=raw[0] & 0x7F == 0x71,
+            deferred=(raw[0] & 0x7F) == 0x71,
         )
 
     @classmethod
@@ -87,7 +87,7 @@ class Sense:
             int.from_bytes(information[4:], "big") if valid else None,
             int.from_bytes(specific[4:], "big") if len(specific) == 12 else None,
             _field_pointer(key, found.get(_SENSE_KEY_SPECIFIC, b"")[4:7]),
-            deferred=raw[0] & 0x7F == 0x73,
+            deferred=(raw[0] & 0x7F) == 0x73,
         )
 
     def __str__(self) -> str:

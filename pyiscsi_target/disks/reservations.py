@@ -175,7 +175,7 @@ def _is_within_limits(state: State) -> bool:
     for (initiator_port, target_port), key in state.registrations.items():
         if not 0 < len(initiator_port.encode()) <= _PORT_NAME_MAX_BYTES:
             return False
-        if not (0 < target_port <= 0xFFFF and 0 < key < 1 << 64):
+        if not (0 < target_port <= 0xFFFF and 0 < key < (1 << 64)):
             return False
     can_grow = 0 <= state.generation < GENERATION_MASK
     return can_grow and len(state.registrations) <= REGISTRATIONS_MAXIMUM

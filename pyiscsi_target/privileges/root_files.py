@@ -205,10 +205,10 @@ class RootFiles:
             return Descriptor(os.dup(self._pipes[path]))
         flags &= ~(os.O_PATH | os.O_NOFOLLOW)
         # Add O_EXCL, so that the unnamed file can never be linked into a directory.
-        if flags & os.O_TMPFILE == os.O_TMPFILE:
+        if (flags & os.O_TMPFILE) == os.O_TMPFILE:
             with self._file(path, self._may_probe) as directory:
                 return Descriptor(os.open(directory, flags | os.O_EXCL, mode & _PERMISSION_BITS))
-        writes = flags & (os.O_ACCMODE | os.O_CREAT | os.O_TRUNC) != os.O_RDONLY
+        writes = (flags & (os.O_ACCMODE | os.O_CREAT | os.O_TRUNC)) != os.O_RDONLY
         is_exclusive = bool(flags & os.O_CREAT and flags & os.O_EXCL)
         permits = self._may_write if writes else self._may_read
         with self._entry(path, permits, follows=not is_exclusive) as entry:

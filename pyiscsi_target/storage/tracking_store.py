@@ -25,7 +25,11 @@ class TrackingStore(FilterStore):
     def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
         # The literals repeat CHUNK_BYTES, BLOCK_CHUNKS and PAGE_BLOCKS of `dirty_bitmap`.
         chunk = offset_bytes >> 14
-        if len(data) == 1 and offset_bytes + len(data[0]) - 1 >> 14 == chunk and self.copy is None:
+        if (
+            len(data) == 1
+            and ((offset_bytes + len(data[0]) - 1) >> 14) == chunk
+            and self.copy is None
+        ):
             # `DirtyBitmap.mark` for one chunk, inlined because this is the fast path
             self.changes.pages[chunk >> 18][chunk >> 6 & 0xFFF] |= _CHUNK_BITS[chunk & 63]
             return self.inner.write_now(offset_bytes, data)

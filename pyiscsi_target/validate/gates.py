@@ -140,7 +140,7 @@ async def _remove_leftovers(cluster: Cluster) -> None:
     if cluster.may_be_registered:
         return
     _, keys = await read_keys(cluster.first)
-    if any(key & 0xFFFF_FFFF == KEY_MARK for key in keys):
+    if any((key & 0xFFFF_FFFF) == KEY_MARK for key in keys):
         await cluster.unregister_own_nexuses()
 
 

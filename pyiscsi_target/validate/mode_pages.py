@@ -24,7 +24,7 @@ async def read_mode_page(nexus: Nexus, page: int) -> bytes:
     """Read a mode page without the mode parameter header. Raises Failed."""
     data = await read_mode_data(nexus, page)
     body = data[4 + data[3] :]
-    if len(body) < 3 or body[0] & 0x3F != page or len(body) < 2 + body[1]:
+    if len(body) < 3 or (body[0] & 0x3F) != page or len(body) < 2 + body[1]:
         raise Failed(
             f"{len(data)} bytes of mode data without page {page:02X}h", "the complete page"
         )

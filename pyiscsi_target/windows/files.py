@@ -305,7 +305,7 @@ def has_acls(fd: int) -> bool:
 
 def set_end_of_file(fd: int, size_bytes: int) -> None:
     """Set the file's length. Unlike `os.ftruncate`, this writes no zeroes. Raises OSError."""
-    if size_bytes >= 1 << 63:
+    if size_bytes >= (1 << 63):
         raise OverflowError(size_bytes)
     size = ctypes.c_int64(size_bytes)
     if not _set_information(

@@ -93,7 +93,7 @@ class Descriptor:
         granted = 0
         for sid in sids:
             granted |= self.rights.get(sid, 0)
-        return granted & access == access
+        return (granted & access) == access
 
     @property
     def is_private(self) -> bool:

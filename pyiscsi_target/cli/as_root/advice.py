@@ -98,7 +98,7 @@ def is_program_public() -> bool:
     for directory in _program_directories():
         resolved = directory.resolve()
         for path in (resolved, *resolved.parents):
-            if path.stat().st_mode & _OTHERS_CAN_LIST != _OTHERS_CAN_LIST:
+            if (path.stat().st_mode & _OTHERS_CAN_LIST) != _OTHERS_CAN_LIST:
                 return False
     return True
 

@@ -209,7 +209,7 @@ def exact_size(size_bytes: int) -> str | int:
     if isinstance(size_bytes, EnteredSize) and not size_bytes.text.isdecimal():
         return size_bytes.text
     for power, unit in zip((40, 30, 20, 10), _UNITS, strict=True):
-        if size_bytes >= 1 << power and not size_bytes % (1 << power):
+        if size_bytes >= (1 << power) and not size_bytes % (1 << power):
             return f"{size_bytes >> power} {unit}"
     return int(size_bytes)
 

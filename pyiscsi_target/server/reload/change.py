@@ -278,7 +278,7 @@ def _entries(value: object) -> dict[Entry, None] | None:
 
 
 def _value(value: object) -> str:
-    if isinstance(value, int) and value >= 1 << 20:  # only sizes are that large
+    if isinstance(value, int) and value >= (1 << 20):  # only sizes are that large
         return format_size(value)
     if isinstance(value, bool):
         return str(value).lower()

@@ -338,7 +338,7 @@ def unwritten_runs(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tuple[
     """
     pending: tuple[int, int] | None = None
     for start, end, flags in _extents(fd, start_bytes, end_bytes):
-        if flags & _KIND != EXTENT_UNWRITTEN:
+        if (flags & _KIND) != EXTENT_UNWRITTEN:
             continue
         if pending is not None and pending[1] == start:
             pending = pending[0], end

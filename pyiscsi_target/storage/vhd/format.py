@@ -239,7 +239,7 @@ def size_problem(size_bytes: int, maximum_bytes: int) -> str:
 
 
 def _require_version(version: int, field_offset: int) -> None:
-    if version >> 16 != VERSION_1_0 >> 16:  # minor versions are compatible
+    if (version >> 16) != (VERSION_1_0 >> 16):  # minor versions are compatible
         raise FormatError(field_offset, f"version {version >> 16}.{version & 0xFFFF} is not 1.0")
 
 

@@ -90,7 +90,7 @@ class Tables:
         for block, entry in enumerate(self._entries):
             if entry != UNUSED:
                 blocks[block], last = UNKNOWN, max(last, entry)
-            elif block << shift < self.disk_bytes:
+            elif (block << shift) < self.disk_bytes:
                 missing += 1
         self._last_entry = last
         return blocks, missing

@@ -165,7 +165,7 @@ class Tables:
         marks = 0 if pending is None else pending.sectors >> first & all_sectors
         if value == NOT_PRESENT:
             return marks
-        if value < 0 and ~value & BAT_STATE_MASK == _PARTIALLY_PRESENT:
+        if value < 0 and (~value & BAT_STATE_MASK) == _PARTIALLY_PRESENT:
             bits = self.bitmaps.bits(block, first, last)
             return None if bits is None else bits | marks
         return all_sectors
@@ -189,7 +189,7 @@ class Tables:
         All sectors of the range must be present in the logged bitmap, and none may be pending.
         """
         value = self.blocks[block]
-        if value >= 0 or ~value & BAT_STATE_MASK != _PARTIALLY_PRESENT:
+        if value >= 0 or (~value & BAT_STATE_MASK) != _PARTIALLY_PRESENT:
             return 0
         size = self.bat.geometry.sector_bytes
         first, last = start // size, -(-end // size)

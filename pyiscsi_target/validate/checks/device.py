@@ -215,7 +215,7 @@ async def inquiry(cluster: Cluster) -> str:
         raise Failed(f"peripheral byte {data[0]:02X}h", "00h: a disk")
     if data[2] < _VERSION_MINIMUM:
         raise Failed(f"VERSION {data[2]}", f"VERSION {_VERSION_MINIMUM} or higher: SPC-2")
-    if data[3] & 0x0F != 2:
+    if (data[3] & 0x0F) != 2:
         raise Failed(f"RESPONSE DATA FORMAT {data[3] & 0x0F}", "2")
     vendor, product, revision = map(field_text, (data[8:16], data[16:32], data[32:36]))
     return f"{vendor} {product}, revision {revision}, VERSION {data[2]}"

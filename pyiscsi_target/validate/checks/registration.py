@@ -131,7 +131,7 @@ async def generation(cluster: Cluster) -> str:
     registered, _ = await pr.read_keys(cluster.first)
     await pr.reserve(cluster.first)
     reserved, _ = await pr.read_keys(cluster.first)
-    if registered != before + 1 & 0xFFFF_FFFF or reserved != registered:
+    if registered != ((before + 1) & 0xFFFF_FFFF) or reserved != registered:
         raise Failed(
             f"PRGENERATION {before}, {registered} after REGISTER, {reserved} after RESERVE",
             "one more after REGISTER, the same after RESERVE",

@@ -110,7 +110,7 @@ class AioContext:
     last_failure: ClassVar[str] = ""  # the reason why `acquire` last returned None
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        is_supported = sys.platform == "linux" and sys.maxsize > 1 << 32
+        is_supported = sys.platform == "linux" and sys.maxsize > (1 << 32)
         numbers = _SYSTEM_CALLS.get(os.uname().machine) if is_supported else None
         if numbers is None:
             raise OSError(errno.ENOTSUP, "it needs 64-bit Linux on a supported processor")

@@ -57,7 +57,7 @@ class _Ring:
         ring = self._call(_SETUP, 1, parameters)
         if ring < 0:
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-        if parameters[_FEATURES] & _NEEDED_FEATURES != _NEEDED_FEATURES:
+        if (parameters[_FEATURES] & _NEEDED_FEATURES) != _NEEDED_FEATURES:
             os.close(ring)
             raise OSError(errno.ENOSYS, "io_uring is too old")
         sqes = mmap.mmap(ring, mmap.PAGESIZE, offset=_SQES_OFFSET)
