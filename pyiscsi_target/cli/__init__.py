@@ -89,14 +89,15 @@ _COMMANDS = {
 class _Main(Group):
     """Lists commands from `_COMMANDS`, and imports only the one that is invoked."""
 
-    _usual_gc_threshold: int | None = None  # while it is raised
+    _usual_gc_threshold: int | None = None  # the value to restore after the imports
 
     def main(self, *args: Any, **extra: Any) -> Any:
         is_own_command_line = not args and extra.get("args") is None
         if is_own_command_line and extra.get("standalone_mode", True):
             self._usual_gc_threshold = gc.get_threshold()[0]
             gc.set_threshold(_IMPORT_GC_THRESHOLD)
-            # Python then skips its last collections, so no file may rely on a finalizer.
+            # Freezing all objects at exit makes Python skip its last garbage collections, so no
+            # file may rely on a finalizer to be closed.
             atexit.register(gc.freeze)
         if sys.platform == "linux" and os.geteuid() == 0 and is_own_command_line:
             self._drop_privileges()
@@ -131,7 +132,8 @@ class _Main(Group):
                 inform(WARNING, f"warning: {option} takes one value, so only the last one is used")
         if self._usual_gc_threshold is not None:  # `overridden_options` has imported any subcommand
             # Move all objects to the oldest generation, or the next collections would scan them.
-            # They must not stay frozen, because `uninstall` collects an archive that imports open.
+            # The objects must not stay frozen, because `uninstall` relies on the garbage collector
+            # to close an archive that imports have opened.
             gc.freeze()
             gc.unfreeze()
             gc.set_threshold(self._usual_gc_threshold)
@@ -139,7 +141,7 @@ class _Main(Group):
         return name, command, rest
 
     def invoke(self, ctx: click.Context) -> object:
-        from ..admin.control.client import on_delay  # --help does not need it
+        from ..admin.control.client import on_delay  # imported late: --help does not need it
         from ..admin.control.origin import Origin, current_origin
 
         prepare_output()
@@ -162,7 +164,9 @@ class _Main(Group):
         except ModuleNotFoundError as error:
             from ..privileges.channel import has_root_parent
 
-            if not has_root_parent():  # otherwise `as_root.advice` has printed the cause
+            # If root has started this command as a service's user, `as_root.advice` has already
+            # printed why imports may fail, so no traceback is needed.
+            if not has_root_parent():
                 raise
             inform(ERROR, f"cannot import {error.name}")
             sys.exit(ExpectedError.exit_status)
@@ -170,7 +174,7 @@ class _Main(Group):
             if why := why_unusable(error):
                 inform(ERROR, why)
                 sys.exit(UsageError.exit_status)
-            # Even `Path.exists` raises this for a path in a private directory.
+            # Even `Path.exists` raises PermissionError for a path in a private directory.
             if isinstance(error, PermissionError) and isinstance(error.filename, str):
                 from ..util.os_errors import reason
 
@@ -212,7 +216,7 @@ def _suggest_init(error: ExpectedError) -> None:
     """Mention `init` if the config is missing, or was probably written from memory."""
     from ..config.load import ConfigError
 
-    # A subclass reports the problems of this machine with a valid config.
+    # Skip subclasses: they report that this machine cannot serve a config that is valid.
     if type(error) is not ConfigError:
         return
     if isinstance(error.__cause__, FileNotFoundError):

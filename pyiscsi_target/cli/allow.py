@@ -91,7 +91,7 @@ def _allow_last(context: ActionContext, target: str | None, *, yes: bool) -> Non
 
 
 def _denied_logins(config: Config) -> list[Json]:
-    """Return the server's denied logins. `admitted` is true if the config now allows one."""
+    """Return the server's denied logins. `admitted` is true for those that are now allowed."""
     targets = ConfiguredTargets(config)
     logins: list[Json] = ask(config.server.state_dir, "refused_logins")["refused_logins"]
     for login in logins:
@@ -104,7 +104,8 @@ def _denied_logins(config: Config) -> list[Json]:
 def _last_not_allowed(config: Config, path: Path, target: str | None, *, yes: bool) -> Json:
     """Return the newest denied login that still waits for access. Raises ControlError.
 
-    A node that only other targets allow also waits for `target`, if it was denied at discovery.
+    A node that was denied at discovery, and is now allowed only on other targets, also counts as
+    waiting for access to `target`.
     """
     logins = _denied_logins(config)
     if not logins:
@@ -120,7 +121,9 @@ def _last_not_allowed(config: Config, path: Path, target: str | None, *, yes: bo
     chosen = waiting[-1]
     rivals = waiting if reconsidered else []
     if newest in elsewhere and chosen["target"] not in (target, NO_TARGET):
-        rivals = [*waiting, newest]  # neither has asked for this target
+        # Neither the chosen login nor the newest one has asked for this target, so --last could
+        # mean either.
+        rivals = [*waiting, newest]
     names = dict.fromkeys(one_line(login["initiator"]) for login in rivals)
     if yes and target is not None and len(names) > 1:
         why = f"nothing has changed, because --last could mean any of {listed(names)}"

@@ -119,7 +119,7 @@ def _listing_error(folder: str) -> OSError | None:
 @dry_run_option
 @json_result
 def verify(config: Path | None, folder: str, dry_run: bool) -> None:
-    """Replaces the generated command, which would require a config: the server may be lost."""
+    """Verify backups. Unlike a generated command, this works without a lost server's config."""
     config = config or optional_config()
     add_result(config=config)
     context = ActionContext(config or Path(), None, (), dry_run, inform, progress_bar)

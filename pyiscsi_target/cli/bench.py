@@ -43,7 +43,8 @@ from .common.output import echo_json, inform, json_option, notice, plain, print_
 FILL_BYTES = 1 << 30
 ROUNDS = 3  # a comparison alternates between the disks, because system load may vary over time
 _PERCENTILES = (50.0, 99.0, 99.9)
-# Where the validator's advice is about its nodes
+# Advice after a denied login, for the statuses where the validator's advice would refer to its
+# simulated nodes
 _LOGIN_ADVICE: dict[int, str] = {
     LoginStatus.AUTHORIZATION_FAILURE: (
         "pass a name that the target allows with --initiator-name, and for CHAP, use --chap-file"
@@ -140,7 +141,8 @@ def bench(
         raise click.UsageError(TARGET_NEEDS_CONFIG)
     urls = [with_lun(url, lun) for url in urls]
     require_text(login_name, *urls)
-    # The name may be a node's. The ISID is random, so that its sessions are not replaced.
+    # The initiator name may be a real node's. The ISID is random, so that this login does not
+    # replace that node's sessions.
     initiator = Initiator(login_name, credentials=credentials, limits=DIGESTS_IF_REQUIRED)
     with _client_errors(credentials), announced_connections(state_dir, urls[0].target):
         probes = []

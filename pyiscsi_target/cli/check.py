@@ -85,7 +85,7 @@ def check(config: Path, config_only: bool) -> None:
         for config_warning in warnings_of(loaded, config, find):
             echo(f"{config_warning.describe(config)} [warning]", err=True)
     if unsaved := volume_warning(loaded, base_dir):
-        echo(f"[warning] {unsaved}", err=True)  # it ends with a command
+        echo(f"[warning] {unsaved}", err=True)  # the tag is first: the text ends with a command
     wrong = {problem.key for problem in problems}
     for new in warnings_of(loaded, config, partial(_new_images, base_dir=base_dir)):
         if new.key not in wrong:
@@ -153,7 +153,7 @@ def _new_images(config: Config, base_dir: Path) -> Iterator[Message]:
 
 
 def _outdated_sizes(config: Config, sizes_bytes: dict[str, int]) -> Iterator[Message]:
-    """Warn of disks that are served whole although their `size` is smaller."""
+    """Warn of disks that are served at their full size although the configured one is smaller."""
     for name, size_bytes in sizes_bytes.items():
         if mismatch := size_mismatch(config.disks[name], size_bytes):
             yield ("disks", name, "size"), mismatch

@@ -22,7 +22,8 @@ from ..linux.mount_table import FstabEntry, fstab, mount_table
 ISCSID = "iscsid.service"
 
 _DEVICES = ("/dev/", "LABEL=", "UUID=", "PARTLABEL=", "PARTUUID=")
-# The defaults of a network mount without remote-fs-pre.target, but with the NFS client from it
+# The default dependencies of a network mount, except remote-fs-pre.target, which waits for iscsid.
+# The NFS client, which that target also waits for, is listed directly.
 _EARLY_START = (
     "DefaultDependencies=no",
     "Wants=network-online.target",
@@ -51,17 +52,17 @@ class Mount:
 
     @property
     def waits_for_iscsid(self) -> bool:
-        """Whether systemd mounts it only after iscsid has started. Blocking."""
+        """Whether systemd mounts this file system only after iscsid has started. Blocking."""
         defaults = unit_files.last(unit_files.settings_of(self.unit), "DefaultDependencies")
         return self.needs_network and defaults not in ("no", "false", "off", "0")
 
     @property
     def may_need_iscsid(self) -> bool:
-        """Whether it is on a network block device, which may be a disk of another target."""
+        """Whether the mount is on a network block device, which may be another target's disk."""
         return self.needs_network and self.source.startswith(_DEVICES)
 
     def drop_in_command(self, *lines: str) -> str:
-        """Return the command that lets it start before iscsid, and adds `lines` to its unit."""
+        """Return the command that lets this mount precede iscsid, and adds `lines` to its unit."""
         if self.needs_network:
             lines = (*_EARLY_START, *lines)
         file = unit_files.DIRECTORIES[0] / f"{self.unit}.d" / f"{debian_service.NAME}.conf"
@@ -118,7 +119,7 @@ def mounts_of_images(config: Config, base_dir: Path, known: list[Mount]) -> list
 
 
 def boot_order_warnings(config: Config, file: Path) -> Iterator[Message]:
-    """Warn of each mount with images that the config's service does not start after. Blocking."""
+    """Warn of mounts with images that may not be mounted before the service starts. Blocking."""
     service = debian_service.service_of(file)
     if service is None:
         return

@@ -93,7 +93,7 @@ def _print(answer: ReloadResponse, config: Path, *, dry_run: bool) -> None:
     for line in (*answer.warnings, *answer.errors):
         echo(line, err=True)
     if not answer.changes and not answer.problems:
-        if not answer.errors:  # or a file may have a change that the server could not read
+        if not answer.errors:  # after an error, the server may have missed a change to a file
             echo("nothing has changed")
     elif answer.applied:
         echo("applied")

@@ -23,7 +23,7 @@ from .common.results import result_as_json
 WATCH_INTERVAL_S = 2.0
 SLOW_S = 0.05  # even hard disks reach this average latency only when overloaded
 _EVENTS = 5
-_VALIDATOR = "(validator)"  # in place of the names that it borrows from real nodes
+_VALIDATOR = "(validator)"  # shown instead of the real nodes' names that the validator borrows
 _NO_RESPONSE = "(no response)"
 
 
@@ -182,7 +182,10 @@ def _silent_hosts(report: Json) -> set[str]:
 
 
 def _expected_hosts(report: Json, with_lost_path: set[str]) -> set[str]:
-    """Return the hosts that are registered on a disk in use, or have failed and lost it."""
+    """Return the hosts that should be connected.
+
+    They are registered on a disk that is in use, or have lost a path and such a disk in a failover.
+    """
     in_use = set()
     for session in _host_sessions(report):
         if session.get("responding", True):
@@ -352,7 +355,8 @@ def _short_names(report: Json) -> dict[str, str]:
 
 def _failover(failover: Json, names: Mapping[str, str]) -> str:
     disk, old, new = failover["disk"], names[failover["from"]], failover["to"]
-    was_busy = failover.get("was_busy", True)  # then its figure starts at the last write
+    # If the disk was busy, the failover is timed from the old owner's last write.
+    was_busy = failover.get("was_busy", True)
     time = local_time(failover["steps"][0]["time"] if was_busy else failover["began"])
     if new is None:
         what = "released the disk" if failover.get("is_move") else "lost the disk or disconnected"
@@ -362,7 +366,7 @@ def _failover(failover: Json, names: Mapping[str, str]) -> str:
 
 
 def _failover_time(failover: Json) -> str:
-    """Return the end of a failover's line. Only an estimate needs a second figure."""
+    """Return the duration for a failover's line. An estimate also gets the time without writes."""
     gap_s = failover["gap_s"]
     without_writes = "" if gap_s is None else f", {gap_s:.1f} s without writes"
     if failover.get("was_busy", True):

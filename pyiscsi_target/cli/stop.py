@@ -49,7 +49,10 @@ def stop(config: Path, dry_run: bool) -> None:
 
 
 def _is_output_visible() -> bool:
-    """A script that captures the output may still have inherited a terminal as its input."""
+    """Return whether stdout and stderr are terminals, so that the user would see a question.
+
+    A script that captures the output may still have inherited a terminal as its input.
+    """
     return sys.stdout.isatty() and sys.stderr.isatty()
 
 

@@ -155,7 +155,11 @@ def _launcher(program: Path) -> str:
 
 
 def _user_for(config: Path) -> int:
-    """Return the owner of a config. A service must not gain root by replacing its own."""
+    """Return the user ID for the unit, which is normally the owner of the config.
+
+    If root owns the config of an existing service, that service's user is kept, so that a service
+    cannot gain root by replacing its config.
+    """
     owner = config.lstat().st_uid or config.stat().st_uid
     service = debian_service.service_of(config)
     if owner == 0 and service is not None:
@@ -164,7 +168,10 @@ def _user_for(config: Path) -> int:
 
 
 def _consumers(used: list[Mount]) -> tuple[str, ...]:
-    """Return the services that start after this one. See `mounts` for why iscsid may not."""
+    """Return the services that start after this one.
+
+    iscsid is left out if one of the `used` mounts waits for it. See the `mounts` module.
+    """
     late = {mount.point: mount for mount in used if mount.waits_for_iscsid}
     if not late:
         return (ISCSID, *_CONSUMERS)
@@ -180,7 +187,7 @@ def _consumers(used: list[Mount]) -> tuple[str, ...]:
 
 
 def _mount_lines(units: list[str]) -> str:
-    """Wait for the file systems of images, but start without those that are missing."""
+    """Return unit lines that wait for the images' mounts, but let the service start if any fail."""
     if not units:
         return "# The disks need no other mounts."
     names = " ".join(units)

@@ -96,7 +96,7 @@ def _check_disks(disks: tuple[str, ...], status: Json, config: Config) -> None:
 
 def _split_list(text: str, status: Json) -> list[str]:
     """Return the entries of an --initiator option."""
-    if text.lower() in map(str.lower, status["aliases"].values()):  # which may contain spaces
+    if text.lower() in map(str.lower, status["aliases"].values()):  # an alias may contain spaces
         return [text]
     return copied_names(_ISID_SUFFIX.sub("", text)) or [text]
 
@@ -106,7 +106,10 @@ def _is_address_or_pattern(name: str) -> bool:
 
 
 def _filter_for(text: str, status: Json) -> str:
-    """Expand the short name of a known initiator. Any other may still log in later."""
+    """Return the trace filter for an --initiator entry, expanding a known short name.
+
+    An unknown name is accepted, because that initiator may log in later.
+    """
     known = {*status["short_names"], *status["aliases"]}
     known -= {target["name"] for target in status["targets"]}
     try:
@@ -143,7 +146,7 @@ def _follow(directory: Path, filters: Json) -> Iterator[Json]:
             yield from _records(directory, filters)
         except OutdatedServer:
             raise
-        except ControlError:  # it is stopping again, or not responding yet
+        except ControlError:  # the new server is stopping again, or not responding yet
             continue
 
 

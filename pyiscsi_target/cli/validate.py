@@ -142,7 +142,8 @@ def validate(
             target,
             initiators,
             may_rename=not names,
-            may_add_rule=not names and chap_file is None,  # the user wants those to be tested
+            # If the user specifies names or secrets, test the access that they have.
+            may_add_rule=not names and chap_file is None,
             risks_data=allow_writes or idle,
         )
         url, credentials = access.url, credentials or access.credentials

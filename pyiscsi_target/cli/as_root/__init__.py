@@ -1,1 +1,1 @@
-"""How a command that root starts comes to run as a service's user, by means of `privileges`."""
+"""Runs a command that root has started as a service's user instead, using `privileges`."""

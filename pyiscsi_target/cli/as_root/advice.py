@@ -30,7 +30,8 @@ from ..common.output import inform
 from .named_paths import Values, disks_or_files, named_paths
 
 _OTHERS_CAN_LIST = stat.S_IROTH | stat.S_IXOTH
-# They need the status of open files, which a private FUSE mount denies even if root opens them.
+# These commands call fstat on open files, which a private FUSE mount denies to the service's user,
+# even if root has opened the file.
 _STORAGE_COMMANDS = ("backup", "backups", "disk", "restore", "schedule")
 
 
@@ -111,7 +112,10 @@ def _program_directories() -> list[Path]:
 
 
 def _warn_of_private_program(account: Account) -> None:
-    """Python imports some modules on demand, which fails for a copy of the program in /root."""
+    """Warn if the account cannot read the program's modules, as with a copy in /root.
+
+    Python imports some modules on demand, so the command may then fail at any point.
+    """
     for directory in _program_directories():
         if not has_own_access(directory, os.R_OK | os.X_OK):
             message = (
@@ -134,7 +138,7 @@ def _require_access(path: Path, obstacle: str | None) -> None:
         os.stat(path)
     except PermissionError as error:
         raise _denied(obstacle or f"{path}: {os_errors.reason(error)}") from None
-    except (OSError, ValueError):  # it may be new
+    except (OSError, ValueError):  # the command may be about to create the path
         return
     if obstacle is not None and not os.access(path, os.R_OK):
         raise _denied(obstacle)
@@ -148,7 +152,10 @@ def _denied(message: str) -> ExpectedError:
 
 
 def _warn_of_new_owner(image: Path, command: RootCommand) -> None:
-    """The command cannot give a file away, so a file that it replaces may change its owner."""
+    """Warn if the file that replaces or copies `image` will have a different owner.
+
+    The command does not run as root, so it cannot give the new file to the old owner.
+    """
     if not os.path.isfile(image) or not has_owners(image):
         return
     old = image.stat()
@@ -177,7 +184,8 @@ def _owner_of_successor(image: Path, command: RootCommand) -> int | None:
         from ...storage.images.orphans import parent_of  # imports the image formats
 
         snapshot = _named_snapshot(image, command)
-        if parent_of(image) == snapshot:  # it absorbs the image, and then takes its name
+        # The image is merged into its parent snapshot, whose file then takes the image's name.
+        if parent_of(image) == snapshot:
             return snapshot.stat().st_uid
     return None
 
@@ -188,7 +196,7 @@ def _named_snapshot(image: Path, command: RootCommand) -> Path:
 
 
 def _owner_of_new_files(directory: Path, command: RootCommand) -> int:
-    """Root gives the files that it creates to the owner of their directory."""
+    """Return who will own new files in `directory`: its owner, if root has to create them."""
     if command.root_creates_files or not has_own_access(directory, os.W_OK | os.X_OK):
         return directory.stat().st_uid
     return command.account.user
@@ -199,7 +207,7 @@ def _owner_of_new_files(directory: Path, command: RootCommand) -> int:
 
 def _advice(command: RootCommand, findings: Findings, file: Path) -> str | None:
     """Return what to append to "Permission denied", or None if the service's own advice fits."""
-    if command.name == "backups list":  # which prints how to name a destination
+    if command.name == "backups list":  # this command prints its own advice
         return ""
     real = Path(os.path.realpath(file))
     may_be_parent = findings.names_image and file not in findings.obstacles
@@ -224,6 +232,9 @@ def _is_unnamed_image(file: Path, command: RootCommand) -> bool:
 
 
 def _is_detour(path: Path, real: Path) -> bool:
-    """Return whether only the way to a file is private, as with "../srv" in /root."""
+    """Return whether the account can reach a file's real path, but not through `path`.
+
+    An example is the path "../srv" in /root.
+    """
     directory = real if os.path.isdir(real) else real.parent
     return has_own_access(directory, os.X_OK) and not has_own_access(path.parent, os.X_OK)

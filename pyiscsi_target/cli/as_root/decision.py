@@ -1,9 +1,11 @@
 """Decides, before a root command opens any file, whether it runs as a service's user.
 
-It does if its config is the service's. A command without a config does if one of its paths is. A
-config that no service can change stays root's business. `privileges/` has the mechanism.
+A command runs as that user if its config belongs to the service. A command without a config does so
+if one of its paths belongs to the service. If no service can change the config, the command runs as
+root. `privileges/` has the mechanism.
 
-click's own parsing reads configs and images, so this module only sorts the words by parameter.
+click's own parsing reads configs and images, so this module only assigns the words of the command
+line to their parameters.
 """
 
 import os
@@ -49,18 +51,18 @@ _Load = Callable[[str], click.Command | None]
 @dataclass(frozen=True, slots=True)
 class _CommandLine:
     name: str
-    """Such as "disk add"."""
+    """The command's full name, such as "disk add"."""
     values: Values
     """Includes `config` if one is specified."""
     takes_config: bool
     first_argument: str | None
-    """It may be CONFIG, whatever `values` has."""
+    """The first positional argument, which may be CONFIG even if `values` has no config."""
 
 
 def drop_privileges(load: _Load, words: Sequence[str], services: Sequence[Service]) -> list[str]:
-    """Return as the user that should run a command line. Raises ExpectedError.
+    """Switch to a service's user if the command line should run as one. Raises ExpectedError.
 
-    The result is the `words`, with a path to the config that this user can follow.
+    Returns `words`, in which the config's path is replaced if that user could not follow it.
     """
     is_completing = bool(os.environ.get(_COMPLETION_VARIABLE))
     typed_words = _completed_words() if is_completing else words
@@ -72,7 +74,8 @@ def drop_privileges(load: _Load, words: Sequence[str], services: Sequence[Servic
     local = _local_configs(services)
     service = _service_for(line, local, services, is_completing=is_completing)
     if service is None:
-        # If this module has misjudged the words, the command fails instead of using such a config.
+        # Hide the services' configs from the search. If this module has misread the command line,
+        # the command then fails, instead of using a service's config as root.
         roots_configs = [config for config in local if _owner_of(config, services) is None]
         config_file.fix_candidates(roots_configs, with_services=False)
         return list(words)
@@ -102,7 +105,9 @@ def _redirect_default_config(local: Sequence[Path], service: Service) -> None:
     candidates = [_direct_path(config, service) for config in local]
     if config_file.from_environment() is not None:
         os.environ[config_file.CONFIG_VARIABLE] = str(candidates[0])
-    elif not local:  # the service would take any file here that it cannot read for a config
+    # Root has found no local config. Skip that search, or the service's user would mistake any file
+    # that it cannot read for a config.
+    elif not local:
         config_file.fix_candidates([], with_services=True)
     elif candidates != local:
         distinct = list(dict.fromkeys(candidates))
@@ -140,7 +145,7 @@ def _import_in_advance(load: _Load, command: str) -> None:
 
 
 def _continue_as(service: Service, command: str, values: Values) -> None:
-    """Return as the service's user, with root's help for the paths in `values`."""
+    """Switch to the service's user, while a root process helps with the paths in `values`."""
     account = _account(service)
     directory = working_directory()
     arguments = named_paths(command, values)
@@ -178,7 +183,7 @@ def _account(service: Service) -> Account:
 
 
 def _pipes(arguments: Sequence[Named]) -> dict[str, int]:
-    """Return root's descriptors by the arguments that name them, as a shell's `<(...)` does."""
+    """Map each argument like /dev/fd/63, as from a shell's `<(...)`, to root's descriptor."""
     pipes = {}
     for argument in arguments:
         path = str(argument.path)
@@ -188,20 +193,20 @@ def _pipes(arguments: Sequence[Named]) -> dict[str, int]:
         descriptor = int(match[1] or _STDIN)
         try:
             mode = os.fstat(descriptor).st_mode
-        except OSError:  # it is not open
+        except OSError:  # the descriptor is not open
             continue
         if stat.S_ISFIFO(mode) or stat.S_ISREG(mode):
             pipes[path] = descriptor
     return pipes
 
 
-# Whose command it is
+# Choosing the user
 
 
 def _service_for(
     line: _CommandLine, local: Sequence[Path], services: Sequence[Service], *, is_completing: bool
 ) -> Service | None:
-    """Return the service as whose user a command runs, or None if it stays root's."""
+    """Return the service as whose user a command runs, or None if it runs as root."""
     first = line.first_argument
     if first and config_file.may_be_config(first):
         owner = _owner_of(Path(first), services)
@@ -246,7 +251,10 @@ def _owner_of_paths(line: _CommandLine, services: Sequence[Service]) -> Service 
 
 
 def _is_dedicated(service: Service) -> bool:
-    """Return False for a person's account, whose other files have nothing to do with the unit."""
+    """Return whether the service runs under a system account, rather than a person's.
+
+    The other files of a person have nothing to do with the service.
+    """
     assert sys.platform != "win32"  # for mypy
     import pwd
 
@@ -273,20 +281,23 @@ def _uses_default_config(line: _CommandLine) -> bool:
 
 def _default_configs(line: _CommandLine, local: Sequence[Path]) -> list[Path]:
     """Return the configs that a command may use if it specifies none."""
-    if line.name in ("serve", "init"):  # they create one if there is none
+    if line.name in ("serve", "init"):  # these commands create a missing config
         return [config_file.from_environment() or config_file.DEFAULT_CONFIG]
     if local:
         return list(local)
     if line.name in ("backups list", "backups verify") and line.values.get("folder"):
-        return []  # they also work without a config
+        return []  # these commands also work without a config
     return list(config_file.service_configs())
 
 
 def _local_configs(services: Sequence[Service]) -> list[Path]:
-    """Return the configs in the environment or the current directory, but read no service's."""
+    """Return the configs in the environment or the current directory.
+
+    Files that belong to a service are not read, because this process is still root.
+    """
     has_default = os.path.lexists(config_file.DEFAULT_CONFIG)
     if config_file.from_environment() is None and not has_default:
-        # `local_candidates` would read these to find out which of them are configs.
+        # `local_candidates` would read the services' files to find out which are configs.
         services_files = _services_files(services)
         if services_files:
             return services_files
@@ -294,7 +305,7 @@ def _local_configs(services: Sequence[Service]) -> list[Path]:
 
 
 def _services_files(services: Sequence[Service]) -> list[Path]:
-    """Return the files in the current directory that may be configs, and are a service's."""
+    """Return the files in the current directory that may be configs, and belong to a service."""
     try:
         names = sorted(os.listdir())
         files = [Path(name) for name in names if name.lower().endswith(CONFIG_SUFFIXES)]
@@ -303,7 +314,7 @@ def _services_files(services: Sequence[Service]) -> list[Path]:
         return []
 
 
-# Sorting the words
+# Parsing the command line
 
 
 def _completed_words() -> list[str]:
@@ -318,7 +329,10 @@ def _completed_words() -> list[str]:
 
 
 def _parse(load: _Load, words: Sequence[str]) -> _CommandLine | None:
-    """Return None if the words select no command, so that click will only print help or fail."""
+    """Parse a command line without reading any file.
+
+    Returns None if the words select no command, in which case click only prints help or fails.
+    """
     selected = _select_command(load, words)
     if selected is None:
         return None

@@ -21,7 +21,7 @@ from ...util.errors import ExpectedError
 from ..common.config_file import is_file
 
 Values = Mapping[str, Sequence[str]]
-"""The words of a command line by the name of their parameter. A flag that is set has one."""
+"""The words of a command line, by the name of their parameter. A set flag has one word."""
 
 _SERVED = Use.WRITE | Use.GRANT | Use.GIVE_DIRECTORY | Use.GIVE_FILES
 _SERVERS_DESTINATION = Use.WRITE | Use.GRANT | Use.GIVE_DIRECTORY | Use.GIVE_BACKUPS
@@ -47,14 +47,14 @@ class Named:
     """For a directory, which of its entries the command uses. None for a file."""
 
     def scopes(self, account: Account) -> Iterator[Scope]:
-        """Yield what root may do here: nothing if the account can redirect the path."""
+        """Yield what root may do at this path, which is nothing if the account can redirect it."""
         with suppress(OSError, ValueError):  # ValueError: a NUL character
             real = resolve(self.path, account)
             if self.entries is None:
                 yield scope_of(self.path, account, _companions(real), self.use, is_file=True)
             elif self.entries != _BACKUPS:
                 yield scope_of(self.path, account, self.entries, self.use, is_file=False)
-            elif _is_backup(real):  # it builds on its neighbors
+            elif _is_backup(real):  # a backup depends on others in its destination
                 yield scope_of(self.path, account, _EVERYTHING, self.use, is_file=False)
                 yield _destination(real.parent, account, self.use & Use.WRITE)
             else:
@@ -62,7 +62,10 @@ class Named:
 
 
 def _destination(directory: Path, account: Account, use: Use) -> Scope:
-    """Include the backups that were renamed, because deleting another one could break them."""
+    """Return the scope for the backups in a destination directory.
+
+    It includes backups that were renamed, because deleting another backup could break them.
+    """
     patterns = [_BACKUPS]
     with suppress(FileNotFoundError), opened(directory, account) as descriptor:
         here = Path(descriptor_path(descriptor))
@@ -72,7 +75,7 @@ def _destination(directory: Path, account: Account, use: Use) -> Scope:
 
 
 def _companions(file: Path) -> str:
-    """Match a file, its snapshots, and their journals, marks, labels and replacements."""
+    """Return a regex for a file, its snapshots, and their sidecars and temporary files."""
     name = image_or_snapshot_pattern(file)
     return rf"{name}(\.deleting|\.journal)?|\.{name}\.(json|tmp[^/]*|\d+)"
 
@@ -209,7 +212,11 @@ def named_paths(command: str, values: Values) -> list[Named]:
 
 
 def disks_or_files(command: str, values: Values) -> list[str] | None:
-    """Return the words that need the default config unless one is a file. None if always needed."""
+    """Return the arguments that can name either a disk or an image file.
+
+    The command needs the default config unless one of them is a file. Returns None if the command
+    has no such arguments, and therefore always needs a config.
+    """
     if command == "disk create":
         return [*values.get("parent_name", ())]
     for parameter, words in values.items():

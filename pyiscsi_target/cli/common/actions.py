@@ -142,7 +142,10 @@ def command_of(action: type[Action]) -> click.Command:
 
 
 def _has_extra_arguments(config: Path | None) -> bool:
-    """Return whether arguments are left over, or one too many has made FOLDER pass for CONFIG."""
+    """Return whether the command line has too many arguments.
+
+    Either some are left over, or an extra one has caused FOLDER to be parsed as CONFIG.
+    """
     context = click.get_current_context()
     if context.args:
         return True
@@ -161,7 +164,10 @@ def _warn_of_unrecorded_reservations(images: Sequence[str]) -> None:
 
 
 def _ask_for_disks(given: Mapping[str, Any], config: Path | None, *, dry_run: bool) -> str:
-    """Return the usage error of a restore without disks, with the command for all that fit."""
+    """Return the usage error for a snapshot restore that specifies no disks.
+
+    If any disks have the snapshot, the error includes the command that restores all of them.
+    """
     if config is None:
         return _MISSING_DISKS
     try:
@@ -247,7 +253,8 @@ def make(action: type[T], given: Mapping[str, Any]) -> T:
         elif option == "--name" and values.get(name) == "":  # as from an unset shell variable
             del values[name]
         elif option is not None and isinstance(values.get(name), tuple):
-            if field.default is None:  # the list replaces another, so a blank entry is an error
+            # This option replaces a whole list. Keep blank entries, so that they are rejected.
+            if field.default is None:
                 values[name] = values[name] or None
             else:
                 values[name] = tuple(text for text in values[name] if text.strip())
@@ -301,14 +308,17 @@ def _protect_backups(action: Action, context: ActionContext) -> None:
         return
     try:
         config = context.load()
-    except ConfigError:  # the action reports it, unless it recreates the config
+    except ConfigError:  # the action reports the error, unless it recreates the config
         return
     names = [find_disk(config, disk) for disk in action.written_disks()]
     protect_config(context.file, config, filter(None, names))
 
 
 def _add_list_entries(result: Json, file: Path) -> None:
-    """Add the `list` entries of the action's target and disks, which saves scripts a command."""
+    """Add to the JSON result what `target list` and `disk list` show for the changed objects.
+
+    Scripts then need no second command.
+    """
     if result.keys().isdisjoint(("target", "disk", "snapshot")):
         return
     config = load_config(file)

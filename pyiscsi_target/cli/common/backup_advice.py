@@ -7,7 +7,10 @@ from .backup_guard import reject_original
 
 
 def why_unchangeable(image: Path) -> str | None:
-    """Return the refusal, with its own advice, that a change of this image would get. Blocking."""
+    """Return the error message with which a change to this image would be rejected. Blocking.
+
+    Returns None unless the image is in an original backup.
+    """
     try:
         reject_original(image)
     except ExpectedError as error:

@@ -62,7 +62,10 @@ _fixed: _FixedCandidates | None = None
 
 
 def fix_candidates(local: Sequence[Path], *, with_services: bool) -> None:
-    """Limit the search to the configs for which `as_root` has chosen the user."""
+    """Limit the search for the default config to the `local` configs that `as_root` has examined.
+
+    The configs of installed services are searched too only if `with_services` is set.
+    """
     global _fixed
     _fixed = _FixedCandidates(local, with_services)
 
@@ -132,7 +135,7 @@ def find_config() -> Path | None:
 
 
 def environment_config() -> Path | None:
-    """Return and report the config in the environment, for commands that never guess."""
+    """Return and report the config in the environment, for commands that use no other default."""
     config = from_environment()
     return config and _report(config)
 
@@ -171,7 +174,8 @@ def optional_config() -> Path | None:
 def config_for_disks(disks: Sequence[str]) -> Path | None:
     """Return and report the default config if `disks` are disk names rather than image files.
 
-    A missing file is still a file if it looks like a path and the config has no such disk.
+    A name that does not exist still counts as an image file if it looks like a path and the config
+    has no such disk.
     """
     if any(map(is_file, disks)) or not (found := _candidates()):
         return None
@@ -253,7 +257,8 @@ class ConfigPath(ReadablePath):
                 message = f"{path} does not exist; to select a target, use --target"
                 self.fail(message, param, context)
             if context and not context.resilient_parsing and _may_mean_disk(context, str(value)):
-                # The command then fails to load it, with its own exit status and JSON.
+                # Only add a hint. The command will fail to load this config, and report that with
+                # its own exit status and JSON.
                 context.meta[HINT] = _explain_argument(context, str(value))
         if os.path.isfile(path) and path.stat().st_size and not is_config(path):
             names = " or ".join(str(config) for config, _ in configs_with([path]))
@@ -329,10 +334,15 @@ class _ConfigArgument(click.Argument):
         *,
         too_many: bool,
     ) -> bool:
-        """Return whether the first argument is CONFIG. `too_many`: otherwise one is left over."""
+        """Return whether the first argument is CONFIG.
+
+        `with_config` and `without` are the results of parsing the arguments both ways. `too_many`
+        is true if an argument is left over without CONFIG.
+        """
         if too_many or names_config(with_config["config"]):
             return True
-        # Without any default, a command line that is complete with it has a misspelled CONFIG.
+        # If there is no default config, and the command line is complete with the first argument as
+        # CONFIG, assume that the argument is a misspelled CONFIG.
         needs_config = self.needs_config and not ctx.resilient_parsing
         return needs_config and not _candidates() and _is_complete(ctx, with_config)
 

@@ -31,7 +31,7 @@ def unlock_new_volume() -> None:
 
 
 def record_state_dir(state_dir: Path) -> None:
-    """Tell the health check which server to query. It does not get the arguments of `serve`."""
+    """Record the state directory for the health check, which lacks the arguments of `serve`."""
     with suppress(OSError):  # the health check then looks for the config like any other command
         link = _state_dir_link()
         remove(link, missing_ok=True)

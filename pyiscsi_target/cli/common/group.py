@@ -112,7 +112,7 @@ def overridden_options(command: click.Command, args: list[str]) -> list[str]:
 
 
 def _import_command(definition: str) -> click.Command:
-    """Import the command at `MODULE:NAME` in this package, or build that of the action there."""
+    """Import `MODULE:NAME` from this package. If it is an action, build its command."""
     found = resolve_name(f"pyiscsi_target.{definition}")
     if isinstance(found, click.Command):
         return found
@@ -160,7 +160,7 @@ class Group(click.Group):
             self.loaded[name] = command
 
     def add_command(self, cmd: click.Command, name: str | None = None) -> None:
-        self.loaded[str(name or cmd.name)] = cmd  # click would read `commands`
+        self.loaded[str(name or cmd.name)] = cmd  # click would read `commands`, which imports all
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         self._import(cmd_name)

@@ -75,9 +75,10 @@ def list_command(summary: str, *filters: str) -> Callable[[Callable[..., None]],
 
 
 def served_config(file: Path, as_json: bool) -> tuple[Config, StatusReport | None, Json]:
-    """Return what the server is running, or else the file's config, and the common JSON keys.
+    """Return the config in effect, the server's status, and the JSON keys that all lists share.
 
-    Warns if the file has edits that the server has not applied.
+    If the server is stopped, the config is the file's. Warns if the file has edits that the server
+    has not applied.
     """
     loaded = load_config(file)
     state_dir, status = loaded.server.state_dir, current_status(loaded)

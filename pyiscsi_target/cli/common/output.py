@@ -35,7 +35,7 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the ou
 
 HINT = f"{__name__}.hint"  # the key in `Context.meta` of a line to print after an error
 _ANY_WIDTH = 10_000
-_IN_ASCII = {"░": ".", "▒": ":", "▓": "*", "█": "#"}  # others are escaped
+_IN_ASCII = {"░": ".", "▒": ":", "▓": "*", "█": "#"}  # other characters are escaped
 _warnings: ContextVar[list[str] | None] = ContextVar("warnings", default=None)
 
 
@@ -104,7 +104,7 @@ def _echo(text: str, *, err: bool = False) -> None:
 
 
 def _close_stdout() -> None:
-    """Discard what cannot be written. Python would print the error again, and exit with 120."""
+    """Discard unwritable output, or Python would print the error again and exit with 120."""
     with suppress(OSError):
         sys.stdout.close()
 
@@ -117,9 +117,10 @@ def echo(line: object, *, err: bool = False) -> None:
 
 
 def notice(line: object, *, is_routine: bool = False) -> None:
-    """Print a line to stderr that is not a warning. A routine one is only for a terminal.
+    """Print a line to stderr that is not a warning.
 
-    On Windows every one is, because PowerShell remoting turns each line on stderr into an error.
+    A routine line is printed only if stderr is a terminal. On Windows, this applies to every line,
+    because PowerShell remoting turns each line on stderr into an error.
     """
     if not (is_routine or sys.platform == "win32") or _is_watched():
         _echo(one_line(line), err=True)

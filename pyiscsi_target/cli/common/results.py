@@ -79,7 +79,7 @@ def result_as_json(enabled: bool, config: Path | None, *, dry_run: bool) -> Iter
 
 @contextmanager
 def errors_as_json(enabled: bool, config: Path) -> Iterator[None]:
-    """Print the JSON result of a failed command if the block fails, for commands that list."""
+    """For a `list` command: if the block fails and `enabled` is set, print the error as JSON."""
     try:
         yield
     except ExpectedError:

@@ -30,7 +30,11 @@ from ..common.results import add_result
 
 
 def image_argument(name: str) -> Callable[[Any], Any]:
-    """Add CONFIG, and an argument for `find_image`. It stays text, so `./data` is always a file."""
+    """Return a decorator that adds CONFIG, and an argument that names a disk or an image file.
+
+    `find_image` resolves the argument. It stays a string, because a Path would lose the `./` that
+    makes `./data` a file.
+    """
     argument = click.argument(name, shell_complete=completion.disks_or_files)
 
     def decorate(command: Callable[..., None]) -> Any:
@@ -80,9 +84,9 @@ class Image:
     disk: str | None = None
     """The name of the disk, if the image was specified by name."""
     config: Path | None = None
-    """The config of that disk."""
+    """The config file that defines the disk, if the image was specified by name."""
     block_size: int | None = None
-    """The sector size of that disk. A raw image does not record one."""
+    """The configured sector size, if the image was specified by name. A raw image records none."""
 
     def open(self, format_name: str | None, option: str, login: Login) -> BackingStore:
         """Open the image read-only, with the settings from the command line. See `open_source`."""

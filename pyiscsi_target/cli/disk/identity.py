@@ -98,7 +98,10 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
 
 
 def _separate_from_original(config: Config, base_dir: Path, state: StateRouter) -> None:
-    """Remove whatever else connects a copy with its original. Raises StateError."""
+    """Make a copied server independent of its original. Raises StateError.
+
+    Detached disks get new identities. The copy also forgets the original's images and backups.
+    """
     detached = {image.name for image in recorded_images(state.directory)} - config.disks.keys()
     regenerate_identities(dict.fromkeys(detached, DiskConfig.model_construct(path="")), state)
     with changing_records(state) as records:

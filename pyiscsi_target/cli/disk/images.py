@@ -261,7 +261,9 @@ def convert(
     if not sector_size:
         sector_bytes = source_sector_bytes if image_format is ImageFormat.VHDX else SECTOR_BYTES
     wanted = NewImage(image_format, KINDS[kind_name], 0, block_size, sector_bytes)
-    with ExitStack() as finish:  # this may wait for the file system, so it follows the event loop
+    # Finishing the new file may wait for the file system, so do that after the event loop has
+    # ended.
+    with ExitStack() as finish:
         asyncio.run(_convert(disk, wanted, space, force, finish))
     add_result(path=target, format=image_format.name.lower(), kind=kind_name)
     echo(f"{target}: {kind_name} {image_format.name.lower()}, verified copy of {source}")
@@ -277,13 +279,13 @@ def _sector_bytes(image: Image, disk: BackingStore) -> int:
         for _, config in configs_with([image.path]):
             sizes.append(config.disks[disks_by_file(config)[image.path.resolve()]].block_size)
         if isinstance(disk, RawStore):
-            with suppress(OSError):  # copying it reports the error
+            with suppress(OSError):  # the copy will report the error
                 sizes.append(partitioned_block_size(image.path))
     return _LARGE_SECTOR_BYTES if _LARGE_SECTOR_BYTES in sizes else SECTOR_BYTES
 
 
 def _warn_of_sector_size(copy: Path, image_format: ImageFormat | None, sector_bytes: int) -> None:
-    """Warn that a copy does not record the disk's sector size. A Ceph image has no format."""
+    """Warn that a copy does not record the disk's sector size. `image_format` is None for Ceph."""
     if sector_bytes == SECTOR_BYTES:
         return
     remedy = f"serve it with block_size = {sector_bytes}"
@@ -522,7 +524,7 @@ def repair(
     accepted = accepts_truncation and _accept_truncation(path)
     if accepted or accept_parent or any(finding.remedy is Remedy.REPAIR for finding in before):
         with Locks() as locks:
-            locks.lock(path)  # so that no server opens it before it has been checked again
+            locks.lock(path)  # so that no server opens the image before it has been checked again
             asyncio.run(
                 repair_image(path, parent_folders, accepts_parent=accept_parent, locks=locks)
             )
@@ -535,7 +537,7 @@ def repair(
 
 
 def _accept_truncation(path: Path) -> bool:
-    """List what a truncated image has lost, then extend its file. Return whether it was one."""
+    """List what a truncated image has lost, and extend its file. Return False if not truncated."""
     with Locks() as locks:
         locks.lock(path)
         if (truncation := asyncio.run(find_truncation(path, locks))) is None:
@@ -613,7 +615,7 @@ def merge(config: Path | None, child: str, parent_folders: tuple[Path, ...]) -> 
         parents = ancestors(image.path, image.parent_folders)
     protect_images(image.path, *parents[:1])
     with mapped_errors(image.path), progress_bar("merging") as progress:
-        require_closed(image.path)  # after the merge, it is useless and must be deleted
+        require_closed(image.path)  # the child must be deleted after the merge
         parent = asyncio.run(merge_image(image.path, progress, parent_folders=image.parent_folders))
         remove(image.path)
         discard_journal(image.path)

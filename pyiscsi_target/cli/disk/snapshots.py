@@ -73,7 +73,10 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
 
 
 def _warn_of_unlisted_parents(disk: str, image: Path, described: list[Json]) -> None:
-    """Name the snapshots that an image had before it was renamed, which look like leftovers."""
+    """Warn of parents that are snapshots from before the image was renamed.
+
+    They are not listed as its snapshots, and look like leftovers, but the disk still needs them.
+    """
     listed = {Path(snapshot["path"]).name for snapshot in described}
     parents = filter(parse_snapshot_path, parents_of(image))
     if needed := [str(parent) for parent in parents if parent.name not in listed]:

@@ -41,7 +41,7 @@ _MODELS: tuple[type[BaseModel], ...] = (
 )
 # fmt: on
 _KNOWN = {field.alias or name for model in _MODELS for name, field in model.model_fields.items()}
-_NAMED = {"disks", "targets", "luns"}  # their keys are names
+_NAMED = {"disks", "targets", "luns"}  # tables whose keys the user chooses
 _CHAP = {"chap", "mutual_chap"}
 _SECRET_BYTES_MAX = 4096  # size limit for a secret or token file
 _IN_LINK = r"(?<=#setup=|#token=)[\w-]+"  # the log may have links whose tokens are not stored

@@ -60,7 +60,10 @@ def _services(file: Path) -> Json:
 
 
 def _event_log(file: Path) -> list[str]:
-    """Return the service's errors. One that prevents it from opening its log is only there."""
+    """Return the service's errors from the Windows event log.
+
+    An error that prevents the service from opening its own log is recorded only there.
+    """
     lines = []
     for name in services_of(file):
         program = Path(os.environ["SYSTEMROOT"], "System32", "wevtutil.exe")

@@ -94,7 +94,7 @@ def serve(
         log_format, without=_IN_OVERVIEW if interactive else (), without_validations=interactive
     )
     if ready is not None:
-        with contextlib.suppress(OSError):  # then writing it fails too, which is reported
+        with contextlib.suppress(OSError):  # writing the file will then fail too, and be reported
             remove(ready)  # left behind by a killed server
     config = _config(paths, Options(size_bytes, allow, portals, web))
     if volume() is not None:

@@ -161,7 +161,7 @@ def config_for(images: Sequence[Path], options: Options) -> Path:
 
 def _create(path: Path, images: Sequence[Path], options: Options) -> None:
     if path.exists():
-        load_config(path)  # an error in it may be why the image was not found
+        load_config(path)  # an error in the config may be why the image was not found in it
         command = _attach_command(path, images[:1])
         raise config_error(
             path, (), f"already exists and does not include {images[0]}; to add it, run: {command}"
@@ -275,7 +275,7 @@ def _extend(path: Path, config: Config, images: Sequence[Path], options: Options
 
 
 def _with_lun(config: Config, target: str, lun: int, disk: str) -> Config:
-    """Return the config of a single target, in which one more LUN is taken."""
+    """Return a copy of a config that has only one target, with `disk` mapped as `lun`."""
     settings = config.targets[target]
     extended = settings.model_copy(update={"luns": {**settings.luns, lun: disk}})
     return config.model_copy(update={"targets": {target: extended}})

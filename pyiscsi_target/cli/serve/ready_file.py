@@ -52,7 +52,7 @@ async def ready_file(path: Path | None, overview: Overview, web: str | None) -> 
 def _write(path: Path, text: str) -> None:
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        remove(temporary, missing_ok=True)  # in /tmp it may be another user's symbolic link
+        remove(temporary, missing_ok=True)  # in /tmp, another user may have put a link here
         with open(temporary, "xb") as file:
             file.write(text.encode())
         replace(temporary, path)
@@ -62,5 +62,5 @@ def _write(path: Path, text: str) -> None:
 
 def _delete(path: Path, text: str) -> None:
     with suppress(OSError):
-        if read_file(path) == text.encode():  # no other server has replaced it
+        if read_file(path) == text.encode():  # no other server has replaced the file
             remove(path)

@@ -24,7 +24,8 @@ from ..web import SETUP_LINK_LIMITS, address_notes
 WEB_RETRY_S = 1.0
 
 _log = logging.getLogger(__name__)
-# Outside the package's logger, whose events every reader of the web UI can list.
+# The setup link is logged outside the package's logger, because every user of the web UI can list
+# that logger's events.
 _private_log = logging.getLogger("setup")
 
 

@@ -51,9 +51,9 @@ class ServiceSupervisor(Supervisor):
 
 
 def raise_priority() -> None:
-    """Run before busy programs, unless the administrator has chosen a priority or Windows refuses.
+    """Raise the process's priority, unless the administrator has chosen one or Windows refuses.
 
-    Child processes do not inherit this class, so jobs and the web UI are not affected.
+    Child processes do not inherit this priority class, so jobs and the web UI are not affected.
     """
     process = c_void_p(-1)  # GetCurrentProcess()
     is_normal = kernel32.GetPriorityClass(process) == subprocess.NORMAL_PRIORITY_CLASS
@@ -69,7 +69,7 @@ def serve(config: Path, host: service_host.ServiceHost) -> int:
         os.chdir(config.parent)
         raise_priority()
         log_file = LogFile(log_of(config))
-        os.dup2(log_file.fileno(), 2)  # the web process inherits it
+        os.dup2(log_file.fileno(), 2)  # the web process inherits this as its stderr
         log.configure("kv", logging.INFO, log_file)
         return run_server(config, ServerOptions(), supervisor)
     except ExpectedError as error:
