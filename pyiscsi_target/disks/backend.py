@@ -55,7 +55,7 @@ class ProbeResult:
     device: int | None = None  # the device number, for a block device
     lost_files: tuple[LostFile, ...] = ()
     is_replaced: bool = False  # another file is at the disk's path
-    local_writer: Use | None = None  # a local writer, such as a loop device
+    local_writer: Use | None = None  # another writer on this machine, such as a loop device
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +137,7 @@ class Backend(ABC):
             await require_no_data(store, name, size_bytes, store.size_bytes)
 
     def check_device(self, *, is_open: bool, must_open: bool) -> NewDevice:
-        """Describe the device that `accept_device` would record. Blocking. Raises StorageError.
+        """Describe the block device now at the disk's path. Blocking. Raises StorageError.
 
         If `must_open` is set, or if the new device would replace an open device, also verify that
         the new device can be served.

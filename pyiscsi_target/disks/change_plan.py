@@ -23,7 +23,7 @@ from .served import ServedDisks
 
 
 class _Reopening(Enum):
-    """Whether a kept disk is reopened, and why."""
+    """Whether a reload reopens a disk that stays in the config, and why."""
 
     # In these cases, the disk is reopened before the switch to the new config, and an error rolls
     # the reload back.
@@ -44,7 +44,10 @@ _REOPENED = (_Reopening.REOPEN_FOR_CONFIG, _Reopening.REOPEN_REPLACED, _Reopenin
 def _decide_reopening(
     disk: ServedDisk, after: DiskConfig, *, is_selected: bool, stays_offline: bool, force: bool
 ) -> _Reopening:
-    """Decide whether to reopen a kept disk. For `is_selected`, see `plan_disk_changes`."""
+    """Decide whether to reopen a disk that stays in the config, with the new settings `after`.
+
+    For `is_selected`, see `plan_disk_changes`.
+    """
     if reopens(disk.config, after):
         return _Reopening.REOPEN_FOR_CONFIG
     if is_selected and disk.has_failed:
@@ -80,7 +83,7 @@ class DiskPlan:
     """The disks whose new settings apply without reopening them."""
     to_expand: tuple[ServedDisk, ...]
 
-    # Which of the `reopened` disks are special
+    # Subsets of the `reopened` disks
     new_files: frozenset[str]
     """The names of the reopened disks whose open file was replaced or has failed."""
     exchanged: tuple[ServedDisk, ...]

@@ -1,8 +1,8 @@
 """Changed-block tracking: what has changed on a disk since each destination's last backup.
 
 Tracking begins with the first backup of a disk. The bitmaps live in memory and are trusted only
-while this process has seen every write. A clean close saves them with a fingerprint of the image
-and its parents. The next open deletes that file before any write, and uses it only if the
+while this process has seen every write. A clean close saves them to a file, with a fingerprint of
+the image and its parents. The next open deletes that file before any write, and uses it only if the
 fingerprints still match. After a crash, or a change while the server was down, the next backup
 therefore reads the whole disk. Block devices and Ceph images have no fingerprint and are not saved.
 
@@ -63,7 +63,7 @@ class ChangeTracker:
         self._unmerged: DirtyBitmap | None = None  # see `take_unmerged`
         self._copy: CopyBeforeWrite | None = None
         self._is_suspended = False
-        self._opened: os.stat_result | None = None  # identifies a read-only image file
+        self._opened: os.stat_result | None = None  # identifies the image, if it has no locked_fd
         self._parents: dict[str, Fingerprint] = {}  # as they were when the disk was opened
         self._at_open: tuple[int, tuple[int, int] | None] = 0, None  # see `_check_unmodified`
 

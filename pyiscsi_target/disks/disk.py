@@ -435,11 +435,11 @@ class ServedDisk:
                 self._note_size()
 
     async def switch_to_copy(self, afterwards: AsyncExitStack) -> None:
-        """Serve the copy of the image that is now at the disk's path. Raises StorageError.
+        """Switch to the copy of the image that is now at the disk's path. Raises StorageError.
 
-        The caller must have quiesced the disk. Unlike `exchange`, this keeps the old files open
-        until the new ones are, and continues to serve the old files after an error. On success,
-        they are closed when the `afterwards` stack exits.
+        The caller must have quiesced the disk. Unlike `exchange`, this opens the new files before
+        it closes the old ones, and continues to serve the old files after an error. On success, the
+        old files are closed when the `afterwards` stack exits.
         """
         old = self.store
         assert old is not None
@@ -452,16 +452,17 @@ class ServedDisk:
             raise
         finally:
             self._is_exchanging = False
-        afterwards.enter_context(suppress(StorageError, OSError))  # the old files no longer matter
+        # Errors while closing the old files are ignored, because nothing depends on them now.
+        afterwards.enter_context(suppress(StorageError, OSError))
         afterwards.push_async_callback(old.close)
         afterwards.push_async_callback(self._unlock_copies)
 
-    # Watch
+    # Probes
 
     def _record_probe(self, found: ProbeResult) -> None:
         """Record the result of a probe."""
         self._medium_bytes = found.size_bytes - found.size_bytes % self.config.block_size
-        self.own_bytes = own = found.allocated_bytes  # the writable image alone
+        self.own_bytes = own = found.allocated_bytes  # the space of the writable image alone
         self.allocated_bytes = None if own is None else own + found.parent_bytes  # the whole chain
         self.available_bytes = found.available_bytes
         self.device = found.device
@@ -511,7 +512,7 @@ class ServedDisk:
         return self.store is store and not self._is_exchanging and self.why_not_ready is None
 
     def check_space(self) -> None:
-        """Warn the initiators of a thin disk if `check_file` found little free space."""
+        """Warn a thin disk's initiators if `check_file` found little free space."""
         if self.store is not None and not self._is_exchanging:
             self.free_space.found(self.config, self.available_bytes, self.own_bytes)
 

@@ -42,7 +42,7 @@ def open_disc(path: str, base_dir: Path, io_route: IoRoute = IoRoute.AUTO) -> Ba
 class DvdDrive(Backend):
     """An ISO file, or no disc."""
 
-    _version: _Version | None = None  # of the open file
+    _version: _Version | None = None  # the version of the open ISO file
 
     @property
     def path(self) -> Path | None:
@@ -54,7 +54,7 @@ class DvdDrive(Backend):
     def _open(self) -> BackingStore:
         self.drive = self._version = None
         if (path := self.path) is not None:
-            with suppress(OSError):  # opening it reports the error
+            with suppress(OSError):  # opening the file reports the error
                 self.drive, self._version = drive_of(path.stat()), _version_of(path)
         return open_disc(self.config.path, self.base_dir, IoRoute(self.config.io_route))
 

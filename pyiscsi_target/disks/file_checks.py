@@ -175,7 +175,7 @@ def _require_plausible_content(image: Path, disk: DiskConfig, state_dir: Path | 
     except StorageError:
         if state_dir is None or not is_raw:
             raise
-        known = known_raw_image(image, state_dir)  # last, because it reads the records of all disks
+        known = known_raw_image(image, state_dir)  # only now, because it reads all disks' records
         if known is None:
             raise
         if known.block_size != disk.block_size and not is_announced(image, state_dir):
@@ -279,7 +279,10 @@ def require_not_truncated(
 
 
 def size_mismatch(disk: DiskConfig, size_bytes: int) -> str | None:
-    """Describe a disk that is larger than configured, or return None. A smaller one is expanded."""
+    """Describe the mismatch if a disk is larger than configured, or return None.
+
+    A smaller disk is no mismatch, because it is expanded.
+    """
     if disk.size_bytes is None or size_bytes <= disk.size_bytes:
         return None
     return (
@@ -367,9 +370,9 @@ def _exists(image: Path) -> bool:
 
 
 def _is_in_use(image: Path, locks: Locks | None) -> bool:
-    """Return whether another disk has the file open.
+    """Return whether the file is locked, which means that another disk has it open.
 
-    If that disk has yet to open the file, the caller's next attempt will find it in use.
+    If that disk is still starting, the result is False until the caller's next attempt.
     """
     try:
         require_unused(image, locks)

@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 
 
 class FixedSpace:
-    """The space of one disk during one operation. Does nothing unless the disk is fixed."""
+    """Keeps one disk's image allocated during one operation. Does nothing unless it is fixed."""
 
     def __init__(self, name: str, plan: SpacePlan | None, start_bytes: int) -> None:
         self._name = name
@@ -43,7 +43,7 @@ class FixedSpace:
     async def of(
         cls, backend: Backend, store: BackingStore, reserves: Reserves | None = None
     ) -> "FixedSpace":
-        """Examine a disk before an operation changes its image."""
+        """Create a `FixedSpace` for a disk, before an operation changes its image."""
         image = _flat_image(store)
         plan = None
         if backend.config.kind == "fixed" or not backend.config.thin:

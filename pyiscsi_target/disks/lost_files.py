@@ -54,7 +54,7 @@ class Fate(Enum):
 class LostFile:
     """An open file of a disk that is not known to be at its path."""
 
-    path: Path  # where the disk needs it, with links resolved
+    path: Path  # where the disk expects the file, with links resolved
     file: OpenFile
     id: FileId
     is_parent: bool
@@ -101,7 +101,7 @@ class OpenFiles:
     """Knows which files a disk has opened, and compares them with those at their paths."""
 
     def __init__(self) -> None:
-        self._known: dict[str, _Known] = {}  # by name: the image, and then its parents
+        self._known: dict[str, _Known] = {}  # by file name: the image, and then its parents
         self._copy_locks: dict[Path, int] = {}
 
     @property
@@ -133,7 +133,7 @@ class OpenFiles:
         for name, known in self._known.items():
             if _id_of(known.status) == lost.id and Path(os.path.realpath(name)) == lost.path:
                 fd = open_locked(lost.path, os.O_RDONLY, shared=True)
-                if lost.path in self._copy_locks:  # an earlier copy was lost too
+                if lost.path in self._copy_locks:  # an earlier rescue's copy was lost too
                     os.close(self._copy_locks[lost.path])
                 self._copy_locks[lost.path] = fd
                 self._known[name] = _Known(lost.path, lost.path.stat())

@@ -18,7 +18,7 @@ from .in_parallel import for_each
 from .operation_locks import Busy, OperationLocks, Scope
 
 PROBE_TIMEOUT_S = 2.0
-CLOSE_TIMEOUT_S = 5.0  # a disk that hangs finishes closing in the background
+CLOSE_TIMEOUT_S = 5.0  # after this, a disk that hangs finishes closing in the background
 
 
 class OfflineDisks:

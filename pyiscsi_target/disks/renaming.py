@@ -1,8 +1,8 @@
 """Moves a disk's stored identity, reservations and restore marker to a new name.
 
-They are first copied to the new name, then the change is committed, and then they are removed from
-the old name. If the power fails at any point, they are therefore stored under the name that the
-disk has afterwards.
+The three are first copied to the new name, then the change is committed, and then they are removed
+from the old name. If the power fails at any point, they are therefore stored under the name that
+the disk has afterwards.
 """
 
 from collections.abc import Collection, Iterator
@@ -78,7 +78,10 @@ def release_name(router: StateRouter, name: str, taken: Collection[str]) -> None
 def _moved(
     state: StateStore, old: str, new: str, entry: IdentityRecord
 ) -> Iterator[IdentityRecord]:
-    """Move the reservations and the restore marker around a block that commits the new name."""
+    """Copy the reservations and restore marker to `new`, and remove `old`'s after the block.
+
+    The `with` block must commit the new name.
+    """
     with marker_renamed(state.directory, old, new, entry) as moved:
         if (reservations := state.load(document_name(old))) is None:
             clear_reservations(state, new)
@@ -96,7 +99,7 @@ def clear_reservations(state: StateStore, disk: str) -> None:
 
 @contextmanager
 def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
-    """Rename a disk's state around a block that renames it in the config.
+    """Rename a disk's stored state, while the `with` block renames the disk in the config.
 
     A former disk called `new` is renamed first. Yields None if there is no state
     directory. Raises StateError, including while a server is running.

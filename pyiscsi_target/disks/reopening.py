@@ -89,11 +89,14 @@ def is_endangered(disk: Disk) -> bool:
         _require_parents(disk)
     except StorageError:
         return not disk.has_failed
-    return disk.is_replaced  # the disc of a DVD drive
+    return disk.is_replaced  # a DVD drive reports a replaced ISO file only this way
 
 
 def require_reopenable(disk: Disk, config: DiskConfig, full_config: Config) -> None:
-    """Raise StorageError if the disk `is_endangered`, and `config` would not open. Blocking."""
+    """Raise StorageError if closing the disk could not be undone, and `config` would not open.
+
+    See `is_endangered`. Blocking.
+    """
     store = disk.store
     if store is None or not is_endangered(disk):
         return
@@ -102,7 +105,8 @@ def require_reopenable(disk: Disk, config: DiskConfig, full_config: Config) -> N
     if keeps_image:
         require_access(store, config, lost_files)
     for lost in lost_files:
-        if lost.is_parent and lost.is_replaced and keeps_image:  # even a partial copy may open
+        # Reject a replaced parent without trying to open it, because even a partial copy may open.
+        if lost.is_parent and lost.is_replaced and keeps_image:
             raise StorageError(StorageFault.GONE, str(lost))
     backend = disk.backend.successor(config)
     backend.configure(config, full_config)
@@ -113,7 +117,7 @@ def require_reopenable(disk: Disk, config: DiskConfig, full_config: Config) -> N
 
 
 def would_lose_writes(disk: Disk, config: DiskConfig) -> bool:
-    """Return whether `config` leads to an older copy of the deleted, open image. Blocking."""
+    """Return whether `config` would swap the deleted, open image for an older copy. Blocking."""
     path = image_path(config.path, disk.backend.base_dir)
     if path is None or config.image_format is not disk.config.image_format:
         return False

@@ -149,9 +149,9 @@ class StoredReservations(KnownReservations):
 
 
 def encode_record(state: State) -> Document | None:
-    """Return the record that a snapshot keeps, or None if the reservations are lost.
+    """Return the reservations in the form that a snapshot stores, or None if they are lost.
 
-    It has no boot ID, so it restores even reservations without APTPL after a reboot.
+    That form has no boot ID, so even reservations without APTPL can be restored after a reboot.
     """
     return None if state.lost else _encode(state)
 

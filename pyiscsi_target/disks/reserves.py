@@ -20,7 +20,10 @@ _TIMEOUT_S = 3.0
 
 
 def least_reserves(path: Path) -> Reserves:
-    """Return the reserve of one file system, without considering its disks. Blocking."""
+    """Return the least space that must stay free on the file system of `path`. Blocking.
+
+    Unlike `measure_reserves`, this does not consider the disks on it.
+    """
     with suppress(OSError):
         directory = nearest_existing(path.parent)
         return {directory.stat().st_dev: least_reserve_bytes(shutil.disk_usage(directory).total)}
@@ -28,7 +31,7 @@ def least_reserves(path: Path) -> Reserves:
 
 
 async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk]]:
-    """Return the bytes that must stay free, and the disks that are fully allocated.
+    """Return the bytes that must stay free on each file system, and the fully allocated disks.
 
     Each thin disk is left as much room as its free-space warning asks for, but all together no more
     than a quarter of the file system. A file system that hangs is left out.

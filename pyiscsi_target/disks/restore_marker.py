@@ -29,14 +29,17 @@ from .identity.records import state_errors
 
 
 class RestoreMarker:
-    """The marker of one disk. Except for `open_store`, all methods block and raise StorageError."""
+    """The marker that shows that a restore into one disk has begun, but not completed.
+
+    Except for `open_store`, all methods block and raise StorageError.
+    """
 
     def __init__(self, backend: Backend) -> None:
         self._disk, self._records, self._image = backend.name, backend.records, backend.path
         self._file = _marker_file(backend.records.store.directory, backend.name)
 
     def set(self) -> None:
-        """Mark the disk. If that fails, a disk that had no marker is left without one."""
+        """Mark the disk as being restored. On failure, a disk that had no marker still has none."""
         with self._errors(), ExitStack() as undo:
             if not os.path.exists(self._file):
                 undo.callback(_delete, self._file)
@@ -68,17 +71,17 @@ class RestoreMarker:
             if record.marker != _location(self._file):
                 self._create(record.id)
                 return True
-            if not has_file:  # the operator has deleted it
+            if not has_file:  # the operator has deleted the marker file
                 self._record(record.id, None)
             return has_file
 
     async def open_store(
         self, open_unchecked: Callable[[], Awaitable[BackingStore]]
     ) -> BackingStore:
-        """Open the disk's store unless it is marked. Raises StorageError.
+        """Open the disk's store, unless its restore was interrupted. Raises StorageError.
 
-        A new, empty file in place of the marked one clears the marker. A new file with data does
-        not, because it may be a copy of the marked one.
+        If the partly restored image has been replaced with an empty file, the marker is cleared. A
+        replacement that has data keeps the marker, because it may be a copy of that image.
         """
         if not await run_in_thread(self.exists):
             return await open_unchecked()
@@ -139,9 +142,9 @@ def delete_marker(state_dir: Path, disk: str) -> None:
 def marker_renamed(
     state_dir: Path, old: str, new: str, entry: IdentityRecord
 ) -> Iterator[IdentityRecord]:
-    """Move a marker around a block that renames its disk and saves the yielded `entry`.
+    """Move a disk's marker to its new name while the `with` block renames the disk.
 
-    Raises StorageError.
+    The block must save the yielded copy of `entry`. Raises StorageError.
     """
     source, target = _marker_file(state_dir, old), _marker_file(state_dir, new)
     if os.path.exists(source):
@@ -167,7 +170,7 @@ def _location(file: Path) -> str:
 
 
 def _read(file: Path) -> dict[str, Any]:
-    """Return the content of a marker. Those of older versions are empty."""
+    """Return the content of a marker file. Older versions wrote empty files."""
     with suppress(OSError, ValueError):
         if isinstance(content := json.loads(file.read_bytes()), dict):
             return content

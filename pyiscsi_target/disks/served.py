@@ -310,7 +310,10 @@ class ServedDisks:
         probing.cancel()
 
     async def notice_lost_files(self) -> None:
-        """Update which files are lost, unless an earlier call is still waiting for a hung disk."""
+        """Update each disk's `lost_files`, waiting at most PROBE_TIMEOUT_S.
+
+        If the check of an earlier call is still running, as on a hung disk, no new one is started.
+        """
         disks = [*self.by_name.values()]
 
         def check() -> None:

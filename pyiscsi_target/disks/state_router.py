@@ -39,9 +39,9 @@ class StateRouter(StateStore):
         self.directory = local.directory
         self.local = local
         self._pools = pools
-        self._former = former  # the only disks whose identities may be deleted from a pool
+        self._former = former  # former disks; only their identities may be deleted from a pool
         self._locations: dict[str, _PoolObject | None] = {}  # by disk; None: the state directory
-        self._owners: dict[str, _PoolObject] = {}  # by name, for per-disk documents
+        self._owners: dict[str, _PoolObject] = {}  # the Ceph object of each per-disk document
         self._moves = False  # the state directory fails over between two machines
 
     def locate_disks(self, config: Config) -> None:
@@ -115,7 +115,10 @@ class StateRouter(StateStore):
         return document and _with_current_boot_id(document)
 
     def _load_moved(self, name: str) -> Document | None:
-        """Load a per-disk document and save this machine's boot ID, to detect its next reboot."""
+        """Load a per-disk document from a state directory that may come from another machine.
+
+        It is saved again with this machine's boot ID, so that the next reboot is detected.
+        """
         document = self.local.load(name)
         if document is None or document == (restarted := _with_current_boot_id(document)):
             return document

@@ -15,8 +15,8 @@ from .device_events import device_events
 from .disk import ServedDisk
 from .served import ServedDisks
 
-WATCH_INTERVAL_S = 10.0  # between rounds
-SOON_S = 1.0  # between rounds while a disk is filling up
+WATCH_INTERVAL_S = 10.0  # between rounds of probes
+SOON_S = 1.0  # between rounds of probes while a disk is filling up
 ANSWERS_INTERVAL_S = 2.0  # between checks for hung disks
 # A disk hangs if its oldest command is older than this. Initiators give up after 30 s (Linux) or 60
 # s (Windows).

@@ -42,7 +42,7 @@ class DetachedImage:
 
 
 def detachment_of(image: Path | None, disk: DiskConfig, earlier: Detachment | None) -> Detachment:
-    """Describe the detachment of a closed disk. Blocking.
+    """Return what to record when a closed disk is removed from the config. Blocking.
 
     `image` is None if the file must not be examined. `earlier` is the detachment that is still in
     the disk's record, if the disk has not been served since. The result updates it.

@@ -44,7 +44,7 @@ class ImageRecord(_Stored):
     state: str | None = None  # the state directory's file mark
     device: str | None = None  # the primary identifier of a block device
     device_serials: list[str] = []
-    now: str | None = None  # the disk that has taken over the image since
+    now: str | None = None  # the name of another disk that has since taken over the image
 
     @property
     def is_block_device(self) -> bool:
@@ -65,7 +65,7 @@ class Detachment(_Stored):
     """The moment at which a disk was removed from the config. See `detached`."""
 
     time_s: float | None = None  # None if the image could not be examined
-    modified_ns: int | None = None  # of the image
+    modified_ns: int | None = None  # the image's modification time
     read_only: bool = False
     discard_on_exit: bool = False
     settings: dict[str, Any] = {}  # the config keys that determined the disk's identity and layout
@@ -98,10 +98,11 @@ class IdentityRecord(_Stored):
     format: str | None = None  # see `was_served` and `is_from_first_version`
     size_bytes: int | None = None  # of a raw disk; None accepts any size
     image: ImageRecord | None = None  # None if an older version last served the disk
-    # The image was not writable, or the server has since started without the disk. Older versions
-    # did not store this for raw images.
+    # True if the image was served read-only, or if the server has since started without the disk.
+    # Older versions did not store this for raw images.
     read_only: bool = False
-    created: bool | None = None  # true if this server created the image, and served no other since
+    # True if this server created the image, and the disk has had no other image since
+    created: bool | None = None
     # The server created an empty image that nobody asked for, so it may have replaced a lost disk.
     # The flag stays until the user dismisses it, or the identity is confirmed or changed.
     began_empty: bool = False
@@ -111,8 +112,8 @@ class IdentityRecord(_Stored):
     detached: Detachment | None = None  # None once the disk is served again
     restore: RestoreRecord | None = None
 
-    parent_folders: list[str] = []  # see `legacy`
-    served_bytes: int | None = None  # see `legacy`
+    parent_folders: list[str] = []  # inherited from older versions: see `legacy`
+    served_bytes: int | None = None  # the size with which a VHD was served: see `legacy`
 
     @property
     def is_from_first_version(self) -> bool:

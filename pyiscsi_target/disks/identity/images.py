@@ -160,5 +160,5 @@ def _size_of(image: Path) -> int | None:
 def _relative(image: Path, state_dir: Path) -> str | None:
     try:
         return Path(os.path.relpath(image, state_dir)).as_posix()
-    except ValueError:  # on another drive
+    except ValueError:  # on Windows, the image may be on another drive
         return None

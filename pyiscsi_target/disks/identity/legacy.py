@@ -40,9 +40,10 @@ def legacy_settings(record: IdentityRecord | None) -> LegacySettings:
 
 
 def legacy_keys(disk: BackingStore, legacy: LegacySettings) -> IdentityRecord:
-    """Return the keys to add to an open disk's record when it gets a `format`.
+    """Return the keys that preserve an open disk's inherited settings in its record.
 
-    From then on, parents are allowed only in the directories that they are in now.
+    A disk that could have parents in any directory is from then on limited to the directories that
+    they are in now.
     """
     more = IdentityRecord()
     images = list(image_chain(disk))

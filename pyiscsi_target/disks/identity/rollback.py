@@ -12,10 +12,11 @@ from .document import IdentityRecord, Records, changing_records
 
 
 def roll_back_records(store: StateStore, before: Records, tried: Collection[str]) -> set[str]:
-    """Give the `tried` disks their records from `before`. Blocking. Raises StateError.
+    """Revert the records of the `tried` disks, which a failed reload has opened, to `before`.
 
     A disk that was never served keeps its new record if its image has just been created, because
     only that record allows `disk delete-image` to remove the file. Returns the names of such disks.
+    Blocking. Raises StateError.
     """
     known_files = {record.last_image.file for record in before.values() if record.last_image.file}
     kept = set()
