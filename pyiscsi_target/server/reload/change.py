@@ -123,7 +123,7 @@ class Difference:
 
 
 class Predicate(str):
-    """A detail that says what will happen to the subject: "will be merged into ..."."""
+    """A change's first detail, if it completes the headline: "will be merged into ..."."""
 
     __slots__ = ()
 

@@ -81,7 +81,8 @@ class DeferredTargets:
 
     def _note_served(self) -> None:
         self._served = self._running.config
-        self._running.targets = ConfiguredTargets(self._config)  # discovery lists all of them
+        # Discovery lists all configured targets, including the deferred ones.
+        self._running.targets = ConfiguredTargets(self._config)
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 

@@ -11,7 +11,7 @@ def reopenings(plan: DiskPlan, *, applied: bool) -> Iterator[Change]:
     """Yield a change for each failed disk that is reopened although its config is the same."""
     for disk in plan.failed:
         if applied and (disk.has_failed or not disk.unit.store.is_ready):
-            continue  # an error reports why
+            continue  # reopening has failed, which is reported as an error
         if disk.name not in plan.new_files:
             initiators = dict.fromkeys(map(reported_name, disk.unit.attentions.nexuses))
             yield Change("reopened", Subject("disk", disk.name), sessions=tuple(initiators))
@@ -42,7 +42,7 @@ def failure_warnings(plan: DiskPlan, *, applied: bool) -> Iterator[str]:
         )
     for disk in plan.failed:
         if applied and disk.has_failed:
-            continue  # its old file is still open
+            continue  # the disk was not reopened, so its old file is still open
         if not disk.unit.read_only:
             yield (
                 f'Writes to disk "{disk.name}" that were not flushed before its storage failed are'

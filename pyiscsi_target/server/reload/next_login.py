@@ -117,7 +117,7 @@ class _Rehearsal:
         self.count(host)
 
     def _connect(self, peer: Peer) -> Peer | None:
-        """Return the peer at the portal that its next connection would reach, if there is one."""
+        """Return `peer` with the portal that it would reconnect to, or None if there is none."""
         portal = portal_for(self._running.portals, peer.local_endpoint)
         return None if portal is None else replace(peer, portal=portal)
 

@@ -50,7 +50,7 @@ class HarmfulReload(Exception):
 class PortAndLunIds(NamedTuple):
     """Portal group tags, relative target port IDs and remapped LUNs."""
 
-    tags: list[int]  # of the portals
+    tags: list[int]  # the group tag of each portal
     ports: Mapping[tuple[str, int], int]
     luns: Mapping[str, LunDisks]
 
@@ -79,8 +79,9 @@ class Reloader:
     portals: Portals
     connections: Connections
     state: StateStore
-    ignored_reservations: Collection[str] = ()  # the disks whose reservations are no obstacle
-    reopen: Collection[str] | None = None  # see `selected` of `plan_disk_changes`
+    ignored_reservations: Collection[str] = ()  # disks whose reservations do not block a reload
+    # The disks to reopen if their file was replaced or has failed. None selects all disks.
+    reopen: Collection[str] | None = None
 
     def plan(self, config: Config) -> Plan:
         """Return the changes that applying this config would make, as of the last probe."""
@@ -175,7 +176,8 @@ class Reloader:
                 plan = self._plan(served, config)  # initiators may have logged in meanwhile
                 if plan.harmful and not force:
                     raise HarmfulReload(plan)
-                # Do this last: it frees the port IDs of removed targets, which reservations use.
+                # Store the IDs last, because that frees the port IDs of removed targets, which
+                # reservations refer to.
                 tags, ports, luns = await run_in_thread(
                     partial(PortAndLunIds.of, config, self.state)
                 )
