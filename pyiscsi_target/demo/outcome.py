@@ -30,7 +30,7 @@ class Takeover:
         return self.noticed_s + self.challenge_s + self.target_s
 
     def set_gap(self, gap_s: float) -> None:
-        """Move the start of the pause, so that it lasts for `gap_s`.
+        """Move the start of the I/O pause, so that it lasts for `gap_s`.
 
         The pause consists of detection, the challenge and the target's commands. If the old owner
         was still writing during one of these, only the rest of that phase counts.

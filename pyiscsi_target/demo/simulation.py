@@ -43,7 +43,7 @@ class Simulation:
         self.nodes["A"].other, self.nodes["B"].other = self.nodes["B"], self.nodes["A"]
         self._planned = deque(incidents)
         self._pressed: Incident | None = None
-        self._in_incident = True  # during startup and during an incident
+        self._in_incident = True  # also true during startup
         self._slow_disk = slow_disk
         self._network_is_cut = False
         self._tasks: dict[str, asyncio.Task[None]] = {}  # by node

@@ -21,7 +21,8 @@ from .server import DemoServer
 from .shared_log import DemoFailed
 from .story import Event
 
-EVENTS_MAXIMUM = 100  # shown in the web UI; button presses can prolong a run indefinitely
+# The web UI shows only this many events, because button presses can prolong a run indefinitely.
+EVENTS_MAXIMUM = 100
 # The incident buttons are enabled once the owner has written this many records in a row. After
 # fewer writes, the server could only estimate the duration of a failover.
 BUSY_RECORDS = 16
