@@ -27,7 +27,7 @@ from .common.container import unlock_new_volume
 from .common.group import Group, overridden_options, prepare
 from .common.output import HINT, inform, prepare_output
 
-# Imports create many objects and little garbage, so collections during them only take time.
+# Imports create many objects and little garbage, so garbage collection only slows them down.
 _IMPORT_GC_THRESHOLD = 200_000
 
 # The command NAME is the function NAME in the module NAME. `--help` lists the commands in this
@@ -130,7 +130,8 @@ class _Main(Group):
         if command is not None and not ctx.resilient_parsing:
             for option in overridden_options(command, rest):
                 inform(WARNING, f"warning: {option} takes one value, so only the last one is used")
-        if self._usual_gc_threshold is not None:  # `overridden_options` has imported any subcommand
+        # All imports are done, because `overridden_options` has imported any subcommand.
+        if self._usual_gc_threshold is not None:
             # Move all objects to the oldest generation, or the next collections would scan them.
             # The objects must not stay frozen, because `uninstall` relies on the garbage collector
             # to close an archive that imports have opened.
@@ -192,7 +193,7 @@ def _lines_of(error: ExpectedError) -> Sequence[str]:
 
     if not (isinstance(error, StorageError) and error.advice and error.subject):
         return error.lines
-    from .common.backup_advice import why_unchangeable  # imports the backup package
+    from .common.backup_advice import why_unchangeable  # slow: imports the backup package
 
     if refusal := why_unchangeable(Path(error.subject)):
         return [error.diagnosis, refusal]
@@ -205,7 +206,7 @@ def _rescue_of_config(error: ExpectedError) -> str | None:
 
     if not (isinstance(error, ConfigError) and isinstance(error.__cause__, FileNotFoundError)):
         return None
-    from ..admin.actions.disks.lost_config import used_state_dirs  # imports the image formats
+    from ..admin.actions.disks.lost_config import used_state_dirs  # slow: imports all formats
 
     if not used_state_dirs(error.path):
         return None

@@ -96,7 +96,7 @@ def reservations(
 
 
 def _clear_lost(context: ActionContext, config: Config, name: str, *, asks: bool) -> Outcome:
-    """Clear the alert of the initiator `name`, or else the lost reservations of that disk."""
+    """Clear the lost-writes alert if `name` is an initiator, or else a disk's lost reservations."""
     writes = ClearLostWrites.model_construct(initiator=name)
     if name and name not in config.disks and writes.alerted(config):
         return writes.run(context)

@@ -151,7 +151,7 @@ def print_status(report: Json, console: Console) -> None:
 
 
 def _health(report: Json, names: Mapping[str, str]) -> str:
-    """Return the level of the alerts or, if there are none, the state of the nodes."""
+    """Return the overall alert level or, if there are none, the state of the nodes."""
     if report["health"] != "healthy":
         return str(report["health"])
     connected = {session["initiator"] for session in _host_sessions(report)}

@@ -153,7 +153,8 @@ def validate(
         if not names:
             initiators = access.names_for(len(initiators))
         is_summary = console.is_terminal and not verbose and not json_output
-        if not (is_summary and sys.stderr.isatty()):  # these names would take several lines
+        # A summary on a terminal omits this line, because the initiator names would wrap.
+        if not (is_summary and sys.stderr.isatty()):
             echo(f"Validating {url} as {', '.join(dict.fromkeys(initiators))}", err=True)
     elif target is not None:
         raise click.UsageError(TARGET_NEEDS_CONFIG)

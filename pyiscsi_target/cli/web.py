@@ -134,7 +134,10 @@ def _print_setup_link(config: Path, server: ServerConfig) -> None:
 
 
 def _reset_password(config: Path, server: ServerConfig) -> None:
-    """Remove the password even if no link can be printed, because it may have been stolen."""
+    """Remove the administrator password, and print a link that sets a new one.
+
+    The password is removed even if no link can be printed, because it may have been stolen.
+    """
     if PasswordStore(secrets_directory(server.state_dir)).remove_password():
         notice("The administrator password was removed, and all sign-ins were ended.")
         report_event(server.state_dir, "password_removed")

@@ -45,7 +45,7 @@ class RootCommand:
     is_packaged: bool
     scopes: Sequence[Scope]
     root_creates_files: bool
-    """Whether root creates the named files even where the account could."""
+    """Whether root creates the files in the arguments, even where the account could do so."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ def prepare(command: RootCommand, findings: Findings) -> None:
         _require_access(named.path, findings.obstacles.get(named.path))
     for scope in command.scopes:
         if Use.WRITE in scope.use:
-            with suppress(OSError, StorageError):  # the command will report it
+            with suppress(OSError, StorageError):  # the command will report the error
                 _warn_of_new_owner(scope.path, command)
 
 
@@ -181,7 +181,7 @@ def _owner_of_successor(image: Path, command: RootCommand) -> int | None:
     if command.name in ("disk convert", "disk create") and command.values.get("force"):
         return _owner_of_new_files(image.parent, command)
     if command.name == "disk delete-snapshot":
-        from ...storage.images.orphans import parent_of  # imports the image formats
+        from ...storage.images.orphans import parent_of  # slow: imports the image formats
 
         snapshot = _named_snapshot(image, command)
         # The image is merged into its parent snapshot, whose file then takes the image's name.

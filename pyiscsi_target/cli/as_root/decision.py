@@ -124,7 +124,7 @@ def _direct_path(config: Path, service: Service) -> Path:
     if service_of(config) == service:
         direct = service.config
     else:
-        with suppress(OSError):  # the command will report it
+        with suppress(OSError):  # the command will report the error
             direct = resolve(config.parent, _account(service)) / config.name
     if direct == config.absolute():
         return config
@@ -174,7 +174,7 @@ def _continue_as(service: Service, command: str, values: Values) -> None:
 
     continue_as(account, operations)
     forward_denied_calls(directory, asks_first=asks_first)
-    if values:  # tab completion must print nothing else
+    if values:  # empty during tab completion, which must print no warnings
         advice.prepare(root_command, findings)
 
 
@@ -240,7 +240,7 @@ def _owner_of(config: Path, services: Sequence[Service]) -> Service | None:
 def _owner_of_paths(line: _CommandLine, services: Sequence[Service]) -> Service | None:
     """Return a service that can change one of a command's paths, or add files next to it."""
     paths = [argument.path for argument in named_paths(line.name, line.values)]
-    paths += [Path(image) for image in line.values.get("paths", ())]  # those of `serve`
+    paths += [Path(image) for image in line.values.get("paths", ())]  # the images of `serve`
     for service in services:
         if not _is_dedicated(service):
             continue
@@ -268,7 +268,8 @@ def _uses_default_config(line: _CommandLine) -> bool:
     """Return whether a command that specifies no config will look for one."""
     if not line.takes_config:
         return False
-    if line.name in ("serve", "validate", "bench") and line.first_argument:  # an image or a URL
+    # The argument of these commands is an image or a URL, which needs no config.
+    if line.name in ("serve", "validate", "bench") and line.first_argument:
         return False
     disks = disks_or_files(line.name, line.values)
     if disks is None:
@@ -362,7 +363,7 @@ def _select_command(
     names = []
     find = load
     for position, word in enumerate(words):
-        if word.startswith("-"):  # groups have only flags, and "--"
+        if word.startswith("-"):  # a group's options take no values, so skip only this word
             continue
         names.append(word)
         command = find(word)

@@ -84,7 +84,8 @@ def _is_backup(directory: Path) -> bool:
     return bool(re.fullmatch(_BACKUP, directory.name)) or os.path.lexists(directory / _MANIFEST)
 
 
-# The roles of arguments. Each gets one word and the whole command line.
+# A role tells whether an argument is a path, and how it is used. It is a function of one word and
+# of the whole command line.
 
 _Role = Callable[[str, Values], Named | None]
 
@@ -121,7 +122,7 @@ def _directory_of_new_disk(word: str, values: Values) -> Named:
 def _setting(word: str, values: Values) -> Named | None:
     key, _, value = word.partition("=")
     value = os.path.expanduser(value)
-    path = Path(values.get("config", [""])[0]).parent / value  # as in the config
+    path = Path(values.get("config", [""])[0]).parent / value  # relative to the config
     if is_file(str(path)):
         return Named(path, Use.GRANT)
     if "/" in value and key == "backup_folder":
@@ -132,10 +133,10 @@ def _setting(word: str, values: Values) -> Named | None:
 
 
 def _set_values(assignments: Sequence[str]) -> Iterator[str]:
-    """Yield KEY=VALUE for each value, including each entry of a list."""
+    """Yield KEY=VALUE for each --set assignment, or for each entry if the value is a list."""
     for assignment in assignments:
         key, _, text = assignment.partition("=")
-        with suppress(ExpectedError):  # the command will report it
+        with suppress(ExpectedError):  # the command will report the error
             yield from (f"{key.strip()}={value}" for value in entries_of(text.strip()) if value)
 
 

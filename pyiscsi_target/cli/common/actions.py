@@ -119,7 +119,8 @@ def command_of(action: type[Action]) -> click.Command:
     options: list[Decorator] = []
     for name, field in fields_of(action):
         parameters = _parameters(name, field, _completer(action, name))
-        if name == "disks" and action in (TakeSnapshot, RevertToSnapshot):  # `run` requires them
+        # click treats the disks as optional here, so that `run` can handle their absence.
+        if name == "disks" and action in (TakeSnapshot, RevertToSnapshot):
             metavar = "[DISK]..." if action is TakeSnapshot else "DISK..."
             complete = _completer(action, name)
             parameters = iter(
@@ -137,7 +138,7 @@ def command_of(action: type[Action]) -> click.Command:
         run = decorate(run)
     name = action.command.split()[-1]
     command = click.command(name, help=action.__doc__, short_help=action.summary)(run)
-    command.allow_extra_args = action.command in _ONE_AT_A_TIME  # `run` rejects them
+    command.allow_extra_args = action.command in _ONE_AT_A_TIME  # `run` rejects them, with advice
     return command
 
 

@@ -80,7 +80,7 @@ def snapshots(
     context: click.Context, param: click.Parameter, incomplete: str
 ) -> list[CompletionItem]:
     """Complete the snapshots of DISK if it has been typed already, and otherwise of all disks."""
-    from ...storage.images.snapshots import list_snapshots  # imports the image formats
+    from ...storage.images.snapshots import list_snapshots  # slow: imports the image formats
 
     config, directory = _config(context)
     typed = next((word for word in context.args if word in config.disks), None)

@@ -195,7 +195,7 @@ def _default_disks() -> Collection[str]:
 
 
 def _has_snapshots(file: str) -> bool:
-    from ...storage.images.snapshots import list_snapshots  # imports the image formats
+    from ...storage.images.snapshots import list_snapshots  # slow: imports the image formats
 
     try:
         suffixes = {snapshot.path.suffix for snapshot in list_snapshots(Path(file))}
@@ -299,7 +299,7 @@ def _explain_argument(context: click.Context, word: str) -> str:
 
 
 class _ConfigArgument(click.Argument):
-    """An optional first argument. click itself can only omit arguments from the end.
+    """CONFIG as an optional first argument. click itself can only omit trailing arguments.
 
     The arguments are parsed twice, with and without CONFIG, and `is_given` picks one result.
     """
@@ -390,7 +390,7 @@ class _ConfigBeforeDisk(_ConfigArgument):
 
 def looks_like_config(parameters: Sequence[click.Argument], words: Sequence[str]) -> bool:
     """Return whether the first of a command's arguments is CONFIG, but read no file to find out."""
-    if not parameters or parameters[0].name != "config":  # `serve`, `validate` and `bench`
+    if not parameters or parameters[0].name != "config":  # as in serve, validate and bench
         return may_be_config(words[0])
     if len(words) >= len(parameters) and all(parameter.nargs == 1 for parameter in parameters):
         return True

@@ -83,7 +83,7 @@ def served_config(file: Path, as_json: bool) -> tuple[Config, StatusReport | Non
     loaded = load_config(file)
     state_dir, status = loaded.server.state_dir, current_status(loaded)
     common = {"config": str(file.absolute()), "running": status is not None}
-    served_file = status and status["server"].get("config")  # the first releases omit it
+    served_file = status and status["server"].get("config")  # the first releases omit this key
     if not served_file or os.path.realpath(served_file) != os.path.realpath(file):
         return loaded, status, {**common, "pending": None}
     pending = PendingEditsCheck(file, state_dir).run()

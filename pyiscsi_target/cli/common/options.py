@@ -55,7 +55,7 @@ class Parsed(click.ParamType, Generic[T]):  # type: ignore[type-arg]
     def convert(
         self, value: Any, param: click.Parameter | None, context: click.Context | None
     ) -> T:
-        if not isinstance(value, str):  # a default
+        if not isinstance(value, str):  # a default value, which needs no parsing
             return cast(T, value)
         try:
             parsed = self._parse(value)

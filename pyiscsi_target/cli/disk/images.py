@@ -457,7 +457,7 @@ def _allocated(image: ImageDescription) -> str:
 
 
 def bar(shares: list[float]) -> str:
-    """Return one character per share, darker for larger shares. Only 0 is blank."""
+    """Draw the allocation map: one character per fraction, darker if larger. Only 0 is blank."""
     steps = len(_SHADES) - 1
     return "".join(_SHADES[min(steps, ceil(share * steps))] for share in shares)
 

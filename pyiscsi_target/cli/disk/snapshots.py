@@ -133,7 +133,10 @@ def _rows(found: list[Json]) -> Iterator[tuple[str, ...]]:
 def _tree(
     parents: Parents, parent: str | None = None, indent: str = ""
 ) -> Iterator[tuple[str, str]]:
-    """Yield (indentation, name) of the descendants. Only branches indent, as chains are long."""
+    """Yield (indentation, name) for each snapshot that descends from `parent`.
+
+    Only branches are indented, because chains can be long.
+    """
     while len(children := [name for name in parents if parents[name] == parent]) == 1:
         yield indent, (parent := children[0])
     for name in children:

@@ -296,7 +296,8 @@ def _check_allowed(path: Path, config: Config, allow: Sequence[str]) -> None:
     asked = dict.fromkeys(str(InitiatorRule.model_validate(text)) for text in allow)
     for name, target in config.targets.items():
         saved = entries_of(target)
-        present = saved.keys() | named_initiators([target])  # a name may have gained an address
+        # A name counts as present even if its saved rule has since been limited to an address.
+        present = saved.keys() | named_initiators([target])
         missing = [entry for entry in asked if entry not in present]
         omitted = [entry for entry, rule in saved.items() if not (rule.is_node or entry in asked)]
         for entry in omitted:

@@ -30,7 +30,10 @@ class ServiceSupervisor(Supervisor):
         self._host = host
 
     def attach(self, app: Application) -> None:
-        """Install no signal handlers: Windows delivers a user's logoff as SIGBREAK."""
+        """Pass the service's stop requests to `app`.
+
+        No signal handlers are installed, because Windows delivers a user's logoff as SIGBREAK.
+        """
         loop = asyncio.get_running_loop()
 
         def stop() -> None:
