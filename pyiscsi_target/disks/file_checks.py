@@ -370,9 +370,10 @@ def _exists(image: Path) -> bool:
 
 
 def _is_in_use(image: Path, locks: Locks | None) -> bool:
-    """Return whether the file is locked, which means that another disk has it open.
+    """Return whether a file with a name similar to a missing image is open as another disk.
 
-    If that disk is still starting, the result is False until the caller's next attempt.
+    Such a file is not the missing image under a misspelled name. If the other disk opens the file
+    only later, the next attempt to open this disk will notice that.
     """
     try:
         require_unused(image, locks)

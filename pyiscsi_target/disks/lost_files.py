@@ -40,7 +40,7 @@ _TIME_RESOLUTIONS_NS = (2 * 10**9, 10**9, 10**7, 1000, 100, 1)  # FAT, SFTP, exF
 
 
 class Fate(Enum):
-    """What has become of an open file. The value follows its path in messages."""
+    """What has become of an open file. Messages show the file's path, then this value."""
 
     MISSING = "was moved, replaced or deleted"
     DIRECTORY_RENAMED = "was in a directory that has been renamed"

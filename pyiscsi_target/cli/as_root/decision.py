@@ -115,10 +115,10 @@ def _redirect_default_config(local: Sequence[Path], service: Service) -> None:
 
 
 def _direct_path(config: Path, service: Service) -> Path:
-    """Return a path to a config that does not lead through a directory such as /root.
+    """Return a path to the config that avoids private directories, such as /root.
 
-    For the service's own config, that is the path in its unit, because the paths in a config are
-    relative to it.
+    For the service's own config, this is the path in its systemd unit, because the paths in a
+    config are relative to the config's path.
     """
     direct = config.absolute()
     if service_of(config) == service:

@@ -18,14 +18,14 @@ SHARED_MEMORY = Path("/dev/shm")  # writable even in a read-only container
 
 
 def volume() -> Path | None:
-    """Return the volume's mount point, or None outside the image."""
+    """Return the mount point of the container's volume, or None outside our container image."""
     return Path(path) if (path := os.environ.get(VOLUME)) else None
 
 
 def unlock_new_volume() -> None:
-    """Make a volume writable if it has inherited the mode of the image's mount point."""
+    """Make the container's volume writable if it has inherited its mount point's mode."""
     if (path := volume()) is not None and os.path.ismount(path):
-        with suppress(OSError):  # the first write then fails, with a remedy
+        with suppress(OSError):  # if this fails, the first write reports how to fix it
             if stat.S_IMODE(path.stat().st_mode) == MOUNT_POINT_MODE:
                 path.chmod(0o755)
 
