@@ -193,7 +193,7 @@ def _lines_of(error: ExpectedError) -> Sequence[str]:
 
     if not (isinstance(error, StorageError) and error.advice and error.subject):
         return error.lines
-    from .common.backup_advice import why_unchangeable  # slow: imports the backup package
+    from .common.backup_guard import why_unchangeable  # slow: imports the backup package
 
     if refusal := why_unchangeable(Path(error.subject)):
         return [error.diagnosis, refusal]

@@ -217,7 +217,7 @@ def backup_error(image: Path, backup: Path) -> StorageError:
     undo = "remove this link" if image.is_symlink() else "set `path` to a file elsewhere"
     message = (
         f"{image}: is part of a backup, and a write would damage it and the backups that depend on"
-        f" it; {undo}, and then restore the disk from {backup} with `backups restore`"
+        f" it; {undo}, and then restore the disk from {backup}"
     )
     return StorageError(StorageFault.INVALID, message)
 

@@ -24,13 +24,21 @@ from ...util.errors import ExpectedError
 from .output import inform
 
 
+def why_unchangeable(path: Path) -> str | None:
+    """Return the message with which `reject_original` would reject a path, if it would."""
+    directory = original_with(path)
+    if directory is None:
+        return None
+    return (
+        f"{path}: is part of a backup, and a write would damage it and the backups that depend on"
+        f" it; {_remedy(directory)}"
+    )
+
+
 def reject_original(path: Path) -> None:
     """Raise ExpectedError if an image, a config or a state directory is in an original backup."""
-    if (directory := original_with(path)) is not None:
-        raise ExpectedError(
-            f"{path}: is part of a backup, and a write would damage it and the backups that depend"
-            f" on it; {_remedy(directory)}"
-        )
+    if (message := why_unchangeable(path)) is not None:
+        raise ExpectedError(message)
 
 
 def protect_images(*images: Path) -> None:

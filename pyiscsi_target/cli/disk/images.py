@@ -50,8 +50,7 @@ from ...util.durability import sync_directory
 from ...util.files import remove, require_closed
 from ...util.rounding import round_up
 from ..common import completion
-from ..common.backup_advice import why_unchangeable
-from ..common.backup_guard import protect_images, reject_original
+from ..common.backup_guard import protect_images, reject_original, why_unchangeable
 from ..common.config_file import image_config_argument
 from ..common.options import (
     DISK_SIZE,
