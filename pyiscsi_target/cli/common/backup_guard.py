@@ -17,6 +17,7 @@ from ...backup.originals import backup_with, original_with
 from ...config.load import real_paths
 from ...config.model import Config
 from ...config.pipe import base_dir_of
+from ...disks.file_checks import backup_error
 from ...disks.identity.images import KnownDisks
 from ...state.store import StateError
 from ...storage.schemes import image_path
@@ -62,12 +63,10 @@ def protect_config(file: Path, config: Config, written_disks: Iterable[str] = ()
         if Path(real_path).parent.name == DISKS:  # other images are not accessed, as they may hang
             images.append(Path(paths[name]))
     for image in images:
-        try:
-            reject_original(image)
-        except ExpectedError:
-            # Earlier releases attached such images, and their servers must still start.
-            if not _was_served_writable(image, state_dir):
-                raise
+        backup = original_with(image)
+        # Earlier releases attached such images, and their servers must still start.
+        if backup is not None and not _was_served_writable(image, state_dir):
+            raise ExpectedError(str(backup_error(image, backup)))
     _warn_of_copies([file, state_dir, *images])
 
 

@@ -120,7 +120,9 @@ def test_other_config_may_only_read_a_backup(backup, no_server, tmp_path):
     link.symlink_to(backup / IMAGE)
     config = Setup({"a": {"path": link.name}}).write(tmp_path)
     for command in ("serve", "disk resize a 8MiB", "disk snapshot one a", "backups restore . a"):
-        assert REJECTED in run(*command.split(), "--config", config, status=1), command
+        output = run(*command.split(), "--config", config, status=1)
+        assert REJECTED in output, command
+        assert "remove this link" in output, command
     run("disk", "change", "a", "--set", "read_only=true", "--config", config)
     assert WARNED not in run("serve", config)
 

@@ -113,7 +113,7 @@ def _verify(
         lines += [f"{backup.path}: {text}" for text in problems] or [f"{backup.path} is intact."]
         damaged += [backup.path.name] if problems else []
     if any(copy.entry.format == "vhdx" and copy.check and copy.check.is_damaged for copy in images):
-        text = "A restore may recover damaged VHDX images; `restore --dry-run` shows what is lost."
+        text = "A restore may salvage damaged VHDX images, and its dry run shows what is lost."
         context.inform(logging.INFO, text)
     summary = f"verification found damage in {', '.join(damaged)}" if damaged else None
     is_conclusive = damaged or (folder == destination and not denied)  # or an alert must stay
