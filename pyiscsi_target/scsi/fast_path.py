@@ -148,8 +148,8 @@ class FastPath:
             or nexus.in_doubt
             # A pending unit attention must be reported instead of running the command.
             or nexus in lu.attentions.pending
-            # A reservation forbids this access, or the reservations are lost. The first two tests
-            # only save the call.
+            # A reservation forbids this access, or the reservations are lost. The first two
+            # conditions only avoid the cost of calling `_is_forbidden`.
             or (
                 lu.unrestricted is not None
                 and nexus.key not in lu.unrestricted

@@ -119,7 +119,7 @@ class LogicalUnit:
         if store is not self.store or settings != before:
             self.ranges.tokens.revoke_all()
         self._use_store(store, settings)
-        # If an ejected disk stops being removable, load it now, because no initiator could.
+        # If an ejected disk stops being removable, load it now, because initiators no longer can.
         loads = self._ejected and not settings.removable
         if loads:
             self.ejected = False

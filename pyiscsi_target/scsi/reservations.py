@@ -456,7 +456,10 @@ def _victims(state: State, requester: NexusKey, key: int) -> frozenset[NexusKey]
 
 
 def _remove(state: State, requester: NexusKey, victims: frozenset[NexusKey]) -> Change:
-    """Remove registrations, even the requester's, but let the holder keep its reservation."""
+    """Remove the registrations of `victims`, which may include the requester.
+
+    The reservation is kept as long as it has a holder.
+    """
     remaining = {n: key for n, key in state.registrations.items() if n not in victims}
     reservation = state.reservation
     if reservation is not None and not _still_held(reservation, remaining):

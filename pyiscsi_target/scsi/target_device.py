@@ -85,13 +85,11 @@ class TargetDevice:
     """
 
     def __init__(self, name: str, units: Iterable[LogicalUnit] = ()) -> None:
-        """`units` are all logical units of the target, whoever may use them.
-
-        `exchanged` has the disks, by LUN, that took over a LUN from a different disk, which
-        initiators may still remember.
-        """
+        """`units` are all logical units of the target, whichever initiators may use them."""
         self.name = name
         self.units = frozenset(units)
+        # By LUN, the names of the disks that have replaced a different disk there. Initiators may
+        # still remember the former disk.
         self.exchanged: Mapping[int, Collection[str]] = {}
         self._attached: dict[Nexus, set[LogicalUnit]] = {}
         self._remembered: OrderedDict[tuple[str, int], None] = OrderedDict()
@@ -145,7 +143,8 @@ class TargetDevice:
     ) -> None:
         """Set whether the initiator may have abandoned the nexus and retried on another path.
 
-        While it is in doubt, its running writes are stale, and it must retry new ones.
+        While the nexus is in doubt, its running writes are stale, and the initiator is told to
+        retry new ones. `chosen` selects the tasks to which this applies.
         """
         nexus.in_doubt = chosen if is_doubtful else None
         if is_doubtful:

@@ -71,7 +71,7 @@ class Throttle(Protocol):
 
 
 class Transport(Protocol):
-    """What the session of a nexus knows about its initiator. It affects only what is reported."""
+    """The iSCSI session of a nexus. It shows whether the initiator is alive, for reports only."""
 
     @property
     def age_s(self) -> float:

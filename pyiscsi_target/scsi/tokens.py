@@ -40,12 +40,12 @@ class Tokens:
     __slots__ = ("_by_value", "_changed", "_reach", "starts")
 
     def __init__(self, changed: Callable[[], None]) -> None:
-        """`changed` is called whenever `starts` has changed."""
+        """`changed` is called whenever the index of the valid tokens' ranges has changed."""
         self._by_value: dict[bytes, Token] = {}  # least recently used first
         self._changed = changed
         # An index of the valid tokens, so that their number does not slow down writes
         self.starts: list[int] = []  # the first block of each range, in ascending order
-        self._reach: list[int] = []  # for each index, the highest end of the ranges up to it
+        self._reach: list[int] = []  # element i is the highest end among the ranges 0 to i
 
     def create(self, header: bytes, ranges: list[tuple[int, int]], timeout_s: float) -> Token:
         """Create a token whose value is `header` followed by random bytes.

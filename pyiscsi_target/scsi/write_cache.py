@@ -30,9 +30,10 @@ async def change_cache_off_by(
     remove: Collection[str] = (),
     by: Nexus | None = None,
 ) -> None:
-    """Change the initiators that keep the cache off, for a nexus or for the operator.
+    """Add and remove names in the set of initiators that keep the write cache off.
 
-    Raises ExpectedError if the change cannot be stored, and ScsiError if a nexus exceeds the limit.
+    `by` is the requesting nexus, or None for the operator. Raises ExpectedError if the change
+    cannot be stored, and ScsiError if a nexus would grow the set beyond `INITIATORS_MAX`.
     """
     mode = lu.mode
     async with mode.cache_changing:

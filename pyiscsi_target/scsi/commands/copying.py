@@ -157,7 +157,8 @@ async def _in_pieces(
     def abort() -> None:
         for side in sides:
             side.lu.abort([side])
-        # A source that hangs must not delay copies from other disks.
+        # Free the destination's slot now, so that a source that hangs does not delay copies from
+        # other disks.
         writer.lu.tasks.copied_pieces.release(writer)
 
     task.on_abort = abort
@@ -239,7 +240,10 @@ class _Side(Task):
         self.cdb = _encode(self.row.opcode, lba, div_round_up(start + length, size) - lba)
 
     async def do(self, offset: int, length: int, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work` on a part of the range once admitted. Raises CopyFailed or TaskAborted."""
+        """Admit a READ or WRITE of a part of the copied range, and then run `work` as its I/O.
+
+        Raises CopyFailed or TaskAborted.
+        """
         lu, row = self.lu, self.row
         self._set_range(offset, length)
         self._work = work
@@ -294,13 +298,17 @@ class _Side(Task):
 
 
 class _NotByStore(Exception):
-    """The destination would have to wait, or has failed. Fall back to a read and a write."""
+    """The stores cannot copy a piece directly, because the destination is busy or has failed.
+
+    The copy falls back to a read and a write.
+    """
 
 
 class _Destination(FilterStore):
-    """The destination as the source store sees it. Each change is admitted like a WRITE.
+    """The destination of a copy, as it is passed to the source store's `copy_to`.
 
-    The disk is not in use between changes, so a source that hangs does not delay it.
+    Each change to it is admitted like a WRITE. The destination disk is not in use between changes,
+    so a source that hangs does not delay it.
     """
 
     def __init__(self, writer: _Side) -> None:

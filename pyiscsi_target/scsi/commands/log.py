@@ -153,10 +153,11 @@ async def _mapped_bytes(lu: LogicalUnit, task: Task) -> int:
 
 
 async def _estimate_mapped_bytes(lu: LogicalUnit, task: Task, rest: _Gap) -> int:
-    """Estimate the allocated bytes of a range, by sampling the middle of its largest gap.
+    """Estimate the allocated bytes in the range `rest` from samples.
 
-    One sample skips a whole hole, however long, so most samples fall where the data is, even on a
-    huge disk.
+    Each sample queries the extents in the middle of the largest part that is still unknown. One
+    sample skips a whole hole, however long, so most samples fall where the data is, even on a huge
+    disk.
     """
     gaps = [rest]
     mapped = 0

@@ -187,7 +187,7 @@ def _parse_page_header(parameters: bytes, offset: int) -> tuple[PageKey, int, in
     page_code = parameters[offset] & ALL_PAGES
     length = int.from_bytes(parameters[offset + header_length // 2 : offset + header_length], "big")
     key = (page_code, parameters[offset + 1] if subpage_format else 0)
-    # A page without subpage may not use the sub_page format.
+    # The sub_page format must be used if, and only if, the subpage code is not zero.
     if key not in PAGES_BY_KEY or subpage_format != (key[1] != 0):
         raise invalid_parameter_field(offset, 5)
     return key, offset + header_length, length

@@ -84,7 +84,10 @@ def without_padding(cdb: bytes) -> bytes:
 
 
 def variant_of(cdb: bytes) -> tuple[tuple[int, int], bytes]:
-    """Return what a command asks for, such as a page, but not its block address or its length."""
+    """Return a CDB's operation code and service action, and its bytes that select a page or report.
+
+    Commands that differ only in their block address or length have the same result.
+    """
     key = opcode, _ = _key_of(cdb)
     if opcode == _INQUIRY:
         return key, cdb[1:3]

@@ -23,8 +23,9 @@ def encode_lun(number: int) -> int:
     return (_FLAT | number) << 48
 
 
-# SELECT REPORT (SPC-5): whether it selects the disks, and the well-known logical unit. The values
-# from 10h on are about administrative and subsidiary logical units, which do not exist here.
+# For each value of SELECT REPORT (SPC-5): whether to list the disks, and whether to list the
+# well-known logical unit. The values from 10h on are about administrative and subsidiary logical
+# units, which do not exist here.
 SELECT_REPORT: Mapping[int, tuple[bool, bool]] = {
     0x00: (True, False),
     0x01: (False, True),

@@ -196,7 +196,8 @@ async def _write(
     try:
         for step, length in steps:
             written = await step(deadline_s=deadline_s)
-            # Count the bytes only after the step, when a write-through disk has been flushed.
+            # Count the bytes only now, because a disk whose write cache is off is flushed at the
+            # end of the step.
             result.count(written)
             if written < length or monotonic() >= deadline_s:
                 break

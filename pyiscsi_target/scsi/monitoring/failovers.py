@@ -67,7 +67,7 @@ class Failover:
     new: str | None
     """None until the takeover is complete."""
     steps: tuple[Step, ...]
-    """What happened, in order. If the old host never wrote, no step is a last or first write."""
+    """The events, in order. LAST_WRITE and FIRST_WRITE are omitted if the old host never wrote."""
     began_s: float | None = None
     """The Unix time at which the old host stopped. Earlier releases did not record it."""
     is_estimate: bool = False
@@ -148,7 +148,7 @@ class FailoverWatch:
 
     - `last_write_s`: the time of the most recent write, updated by every write
     - `past`: the most recent completed failovers, newest last
-    - `user`: the host that uses the disk, or None if no host has since the cluster was off
+    - `user`: the host that uses the disk, or None if it is unused, as after the cluster was off
     """
 
     __slots__ = (
@@ -176,7 +176,7 @@ class FailoverWatch:
         self._pending: Failover | None = None
         self._activity = OwnerActivity()
         self._writer: str | None = None  # the host that wrote last, unless it has lost the disk
-        self._awaits_write = False  # the newest past failover lacks only its first write
+        self._awaits_write = False  # the latest failover still needs its FIRST_WRITE step
         self._offset_s = 0.0  # Unix time minus monotonic time, at the newest failover's takeover
 
     def reset(self) -> None:
@@ -242,7 +242,10 @@ class FailoverWatch:
     def reservations_changed(
         self, before: State, after: State, by: str, time_s: float, sessions: list[SessionTimes]
     ) -> None:
-        """Record a reservation change by initiator `by`. `sessions` are the `user`'s open ones."""
+        """Record a reservation change by the initiator `by`.
+
+        `sessions` are the open sessions of the host that uses the disk.
+        """
         self._advance(time_s)
         user, holder = self.user, _holder(after)
         is_unreserved = before.reservation is None and self._phase is not _Phase.LOST
@@ -276,7 +279,7 @@ class FailoverWatch:
         return _shifted(self._pending, time.time() - time.monotonic())
 
     def _advance(self, now_s: float) -> None:
-        """Make the transitions that only depend on the time."""
+        """Change the phase if it has timed out, after `HELD_S` or `RELEASED_S`."""
         if self._phase is _Phase.NEW and now_s - self._since_s >= HELD_S:
             self._phase = _Phase.IN_USE
         if self._pending is not None:

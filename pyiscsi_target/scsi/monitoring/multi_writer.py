@@ -45,9 +45,10 @@ class WritingHosts:
             del self._locking[next(iter(self._locking))]
 
     def wrote(self, host: str, *, agreed: bool) -> list[str]:
-        """Record a write by a host other than `last`.
+        """Record a write by a host other than the previous writer.
 
-        Returns the hosts that it writes in turns with, except pairs that are already known or safe.
+        Returns the hosts that have written since this host's previous write. A host is left out if
+        both it and `host` have already been reported, or if both use COMPARE AND WRITE.
         `agreed` means that a reservation controls writing, or that the disk is multi-writer.
         """
         self.last = host
@@ -89,5 +90,5 @@ class WritingHosts:
         self._pairs.clear()
 
     def dismiss(self) -> None:
-        """Report no hosts as `together` until they write in turns again."""
+        """Forget which hosts have written in turns (A, B, A), until they do so again."""
         self._pairs.clear()

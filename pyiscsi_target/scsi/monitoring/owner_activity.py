@@ -59,19 +59,20 @@ class _Series:
         return self.last_s - self.first_s
 
     def is_regular(self, since_s: float) -> bool:
-        """Return whether the run lasted at least `pause_s`, and continued until `since_s`."""
+        """Return whether the events span at least `pause_s`, and reach `since_s` or later."""
         return self.last_s >= since_s and self.length_s >= self.pause_s
 
 
 class OwnerActivity:
-    """The writes, checks and sessions of the host that uses a disk."""
+    """Tracks when the host that uses a disk writes, checks its reservation and has sessions."""
 
     __slots__ = ("_all_checks", "_checks", "_closed", "writes")
 
     def __init__(self) -> None:
         self.writes = _Series(BUSY_S)
         self._checks = _Series(CHECK_S)  # the reservation checks that show the host acting as owner
-        self._all_checks = _Series(CHECK_S)  # all checks, even on sessions that do not count yet
+        # All reservation checks, even those on a new session, which may come from a rebooted node.
+        self._all_checks = _Series(CHECK_S)
         # The closed sessions that `failure` may still need, of which there are at most two.
         self._closed: list[SessionTimes] = []
 
@@ -115,8 +116,9 @@ class OwnerActivity:
         heard_s = _last_heard_s(self._established(sessions), acted_s)
         outlived_s = heard_s - acted_s
         was_busy = self.writes.is_regular(acted_s - BUSY_S) and outlived_s <= IDLE_S
-        # How long the host may outlive its last check and still count as having failed then. A few
-        # checks in a row may be chance, but a long series is a cluster's heartbeat.
+        # If the host fell silent within this time after its last reservation check, it failed at
+        # that check. The time grows with the series of checks, because a few checks in a row may
+        # be chance, but a long series is a cluster's heartbeat.
         patience_s = max(IDLE_S, self._checks.length_s)
         was_checking = self._checks.is_regular(acted_s - CHECK_S) and outlived_s <= patience_s
         if was_busy or was_checking:

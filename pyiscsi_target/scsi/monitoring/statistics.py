@@ -31,8 +31,8 @@ def _by_operation() -> dict[str, Durations]:
 class Statistics:
     """Counters since the server started.
 
-    `waits` has the latencies of commands that had to wait, by `CommandRow.operation`. The others
-    take a few microseconds, and measuring them would slow them down.
+    `waits` has the latencies of commands that had to wait, by `CommandRow.operation`. Commands that
+    do not wait take a few microseconds, and measuring them would slow them down.
     """
 
     commands: int = 0

@@ -226,9 +226,10 @@ class TaskSet:
 
     @asynccontextmanager
     async def query(self, task: Task) -> AsyncIterator[None]:
-        """Like `part`, but for a task without a range lock, which lets a quiesce go first.
+        """Run one part of a long command that only queries the store, and holds no range lock.
 
-        After a quiesce, the disk may have another store and size.
+        Unlike `part`, this first waits for any quiesce to end. After a quiesce, the disk may have
+        another store and size.
         """
         if self.quiesces:
             self.queue(task)
