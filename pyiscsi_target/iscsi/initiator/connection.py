@@ -240,7 +240,7 @@ class InitiatorConnection:
         return self._framer.writable()
 
     def receive(self, length: int, fast_path: FastPath | None = None) -> list[InitiatorEvent]:
-        """Read `length` new bytes in `writable()`. Return their events, in order.
+        """Parse the `length` bytes just received into `writable()`, and return their events.
 
         Each PDU is first offered to `fast_path`, which returns whether it has handled it.
         """

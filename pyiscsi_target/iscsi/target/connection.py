@@ -181,7 +181,7 @@ class TargetConnection:
     # Receiving
 
     def receive(self, length: int) -> list[Event]:
-        """Read `length` new bytes in `writable()`. Return their events, in order."""
+        """Parse the `length` bytes just received into `writable()`, and return their events."""
         events: list[Event] = []
         self.unread = False
         if self._stopped:
@@ -493,8 +493,8 @@ class TargetConnection:
     def drop(self, command: Command) -> None:
         """End an aborted command without a response. Data that still arrives is discarded.
 
-        A command that was sent after the abort, but overtook it, does get a response: the initiator
-        expects one, and then retries the command.
+        A command that was sent after the task management request, but arrived first on another
+        connection, does get a response: the initiator expects one, and then retries the command.
         """
         if self.session.queue is not None and command in self.session.queue.overtaking:
             command.aborted = True

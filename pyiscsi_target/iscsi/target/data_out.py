@@ -78,7 +78,8 @@ class Command:
         self.cmd_sn = cmd_sn
         self.cid = cid  # the connection that carries the data and status (section 4.2.5.1)
         self.credit = 1  # what the response adds to MaxCmdSN; 0 for an immediate command
-        # Without a `transfer`, these are views of the receive buffer, valid until the round ends.
+        # The pieces of the data-out. Without a `transfer`, they are views of the receive buffer,
+        # which are valid until the round ends.
         self.data: list[memoryview | bytes] = []
         self.transfer: Transfer | None = None
         self.rejection = b""  # sense data, if its data violates the negotiated keys

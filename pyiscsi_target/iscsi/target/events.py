@@ -79,7 +79,7 @@ class LogoutRequested:
 
 @dataclass(slots=True)
 class PingAnswered:
-    """The initiator has received the last `ping`, so the PDUs that follow were sent after that."""
+    """The initiator has acknowledged the latest ping, so its later PDUs are newer than the ping."""
 
 
 @dataclass(slots=True)

@@ -61,8 +61,8 @@ class LoginPhase:
         if self._requests > LOGIN_REQUESTS_MAX:
             raise ProtocolError(f"more than {LOGIN_REQUESTS_MAX} Login Requests")
         if self._requests == 1:
-            # A login must not move the window of an existing session. Initiators ignore a MaxCmdSN
-            # that is below ExpCmdSN - 1 (section 4.2.2.1).
+            # A login to an existing session must not move its command window. The depth -1 gives a
+            # MaxCmdSN below ExpCmdSN - 1, which initiators ignore (section 4.2.2.1).
             self._writer.window = CommandWindow(request.cmd_sn, -1 if request.tsih else 1)
             # Any first StatSN is valid (section 11.13.4), but DiscUtils accepts only its own
             # ExpStatSN.

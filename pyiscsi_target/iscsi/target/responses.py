@@ -49,8 +49,8 @@ PDUS_PER_BATCH = 512  # the most PDUs that fit into one sendmsg; encoding them t
 
 _pack_data_in = DataIn.LAYOUT.pack
 _pack_response = ScsiResponse.LAYOUT.pack
-# The layout that both PDUs share on success: opcode and flags, lengths, task tag, transfer tag,
-# StatSN, ExpCmdSN and MaxCmdSN.
+# The layout that Data-In and SCSI Response share if the status is GOOD: opcode and flags, lengths,
+# task tag, transfer tag, StatSN, ExpCmdSN and MaxCmdSN.
 _pack_success = Struct(">II8xIIIII12x").pack
 _DATA_WITH_STATUS = _DATA_IN << 24 | (FINAL | DataInFlag.STATUS) << 16
 _GOOD = _SCSI_RESPONSE << 24 | FINAL << 16

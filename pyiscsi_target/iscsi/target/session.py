@@ -91,7 +91,8 @@ class TargetSession:
         command.aborted = True
         del self.commands[command.itt]
         if self.is_early(command):
-            self.window.early[command.cmd_sn] = None  # MaxCmdSN must not advance before ExpCmdSN
+            # Keep the slot until its CmdSN is due: MaxCmdSN must not advance before ExpCmdSN does.
+            self.window.early[command.cmd_sn] = None
         elif self.queue is not None and command in self.queue.immediate:
             self.queue.immediate.remove(command)
         else:
@@ -133,12 +134,14 @@ class TargetSession:
         return any(command.cid == cid for command in self.commands.values()) or self.has_gap
 
     def awaited(self, cid: int) -> Awaited:
-        """Return what the initiator must send next. If this stays the same, it has stalled.
+        """Return what the initiator must send next on a connection, with its progress so far.
 
-        The oldest open data sequence of this connection maps to the bytes that its command has
-        received. Later sequences are left out, because on a slow link they wait behind that one.
-        If there is a gap in CmdSN, or a response fence needs a reply on this connection,
-        RESERVED_TAG maps to the next CmdSN.
+        A result that stays the same shows that the initiator has stalled. It has up to two entries:
+
+        - The oldest open Data-Out sequence, with the bytes that its command has received. Later
+          sequences are left out, because on a slow link they wait behind the oldest.
+        - RESERVED_TAG, with the next CmdSN, if there is a gap in CmdSN or a response fence needs a
+          ping reply on this connection.
         """
         awaited: Awaited = {}
         transfers = [

@@ -62,7 +62,7 @@ class SessionQueue:
         self.unconfirmed: set[int] = set()  # the CIDs whose replies the fence is waiting for
         # The CID of the response that the fence holds back, and the function that sends it.
         self._fenced: tuple[int, Callable[[], None]] | None = None
-        # The commands that follow the current task management request, but were delivered first
+        # The commands that were sent after the current task management request, but overtook it
         self.overtaking: set[Command] = set()
 
     def take(self, *, in_order: bool) -> Command | Request | None:

@@ -45,7 +45,8 @@ class TaskManager:
         if (response := self._rejection(event)) is not None:
             self.respond(event, response)
         elif event.function == TaskManagement.ABORT_TASK and self._is_in_transit(request):
-            count_as_received(request.ref_cmd_sn)  # so that later commands need not wait for it
+            # The aborted command has not arrived. Later commands must not wait for its CmdSN.
+            count_as_received(request.ref_cmd_sn)
             self.respond(event, TaskManagementResponse.FUNCTION_COMPLETE)
         else:
             self._unanswered.add(request.itt)
