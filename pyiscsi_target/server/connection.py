@@ -274,7 +274,7 @@ class Connection:
             running_reactor().remove_reader(self._socket.fileno())
 
     def _leave_unread(self) -> None:
-        """Stop reading, possibly for a long time."""
+        """Stop reading, and record since when data may be left unread, for the liveness check."""
         if self._reading:
             self._liveness.left_unread(self._loop.time())
             self._stop_reading()
@@ -445,7 +445,7 @@ class Connection:
                 member._group = group
                 group.add(cid, member, member._commands, member._memory.share)
         if self._commands is not None:
-            self._commands.set_in_doubt(False)  # clear any doubt about a replaced connection
+            self._commands.set_in_doubt(False)  # a replaced connection may have looked abandoned
         parameters = login_result.parameters
         self._log(
             logging.INFO,
@@ -614,7 +614,7 @@ class Connection:
         if not (self.closed or self.closing):
             record = self._liveness.polled if is_poll else self._liveness.asked
             record(self._loop.time(), self.received_at_s)
-            # Add nothing to a full socket, so that `_on_writable` shows a slow reader's progress.
+            # Do not write to a full socket, so that `_on_writable` shows a slow reader's progress.
             if self._engine.ping() and not self._writing:
                 self.schedule_slice()
 

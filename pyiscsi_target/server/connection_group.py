@@ -21,7 +21,7 @@ class Member(Protocol):
 
     @property
     def can_start(self) -> bool:
-        """Whether the connection can start a command now, so that no later command overtakes it."""
+        """Whether the connection can start a command now. If not, later commands must wait too."""
         ...
 
     @property

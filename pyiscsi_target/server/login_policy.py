@@ -174,7 +174,8 @@ class PeerPolicy:
                 yield endpoint, portal.group_tag
                 if twin is not None:
                     yield twin, portal.group_tag
-        # These are the other gateway's portals whose counterpart here has no address now.
+        # Also list the other gateway's portals for which this server has no open portal with the
+        # same group tag.
         for tag, twin in twins.items():
             yield twin, tag
 

@@ -31,7 +31,7 @@ _BIND_OPTION: int = getattr(socket, "SO_EXCLUSIVEADDRUSE", socket.SO_REUSEADDR)
 _FREEBIND = {socket.AF_INET: (socket.IPPROTO_IP, 15), socket.AF_INET6: (socket.IPPROTO_IPV6, 78)}
 
 # If a running server's state directory was deleted, commands cannot reach that server, so a port in
-# use is the only sign of it.
+# use is the only sign that it is still running.
 ONLY_COPY_WARNING = (
     "If this lab's files were deleted, the program on that port may have the only copy of its"
     ' disks, so first read "The state directory was lost" under Emergencies in the manual'

@@ -111,9 +111,9 @@ def session_key(login_result: LoginResult) -> SessionKey:
 def why_full(config: TargetConfig | None, total: int, own: int) -> str | None:
     """Return why a host cannot open another session on a target, or None if it can.
 
-    The host has `own` of the target's `total` sessions. A host with many sessions gets another one
-    only if more are free than it has, so that the last ones are left for others. An explicit limit
-    has no such reserve.
+    The host has `own` of the target's `total` sessions. From `OWN_SESSIONS` on, it gets another
+    session only if more than `own` are free, so that the last ones are left for other hosts. If the
+    config sets `max_sessions`, one host may take them all.
     """
     limit = config.limits.max_sessions if config else TSIH_MAX  # discovery has no config
     is_set = config is not None and "max_sessions" in config.limits.model_fields_set

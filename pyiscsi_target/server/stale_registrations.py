@@ -36,7 +36,7 @@ def left_registrations(unit: LogicalUnit, validations: Validations) -> list[str]
 
 
 def why_left(unit: LogicalUnit, port: str) -> str:
-    """Return how the initiator of one of the `left_registrations` has reconnected."""
+    """Return words that say how the initiator of a stale registration has reconnected."""
     for nexus in unit.attentions.nexuses:
         is_shut_out = unit.reservations.conflicts(nexus.key, Access.WRITES)
         if is_shut_out and nexus.initiator_port_name == port:

@@ -51,8 +51,9 @@ class DeniedLogin:
 def name_correction(initiator: str) -> str | None:
     """Return what a host must change before its name can be allowed, or None if it is valid.
 
-    The config tidies the names of its rules, but a login must match as it was sent. A rule that is
-    made from an untidy name would therefore allow another name, and leave this host out.
+    The config removes stray characters from the names in its rules, but a login is matched by the
+    name that it sent. A rule that is made from a name with such characters would therefore allow a
+    different name, and still deny this host.
     """
     names = copied_names(initiator)
     try:

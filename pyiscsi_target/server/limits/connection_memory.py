@@ -93,10 +93,13 @@ class ConnectionMemory:
             self._used -= length
 
     def hold_until_sent(self, length: int, arena: memoryview | None) -> None:
-        """Account for the data-in of a command that had to wait, and for its arena if any."""
+        """Count the data-in of a command that had to wait as unsent.
+
+        `arena` is the pooled buffer that holds the data, if any. It can be reused once it is sent.
+        """
         self.unsent_length += length
-        # Limit the list, which is emptied only when everything has been sent. For a host that reads
-        # steadily, that may never happen.
+        # Limit `_full_arenas`, because it is emptied only when all responses have been sent. For a
+        # host that reads steadily, that may never happen.
         if arena is not None and len(self._full_arenas) < ARENAS_KEPT:
             self._full_arenas.append(arena)
 

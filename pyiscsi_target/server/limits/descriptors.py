@@ -31,7 +31,7 @@ def raise_limit() -> None:
 
 
 def room_for_connections(connections: int) -> int:
-    """Return the total number of connections that fit, given the number now open."""
+    """Return how many connections the limit on open files allows, counting the open ones."""
     if resource is None:
         return SELECT_MAX - RESERVED
     if not os.path.isdir(_OPEN):

@@ -40,7 +40,7 @@ def default_limit_bytes(host_bytes: int) -> int:
 def needed_host_bytes(configured_limit_bytes: int | None) -> int:
     """Return the least memory in which the server can use its whole budget during a backup."""
     if configured_limit_bytes is None:
-        return 2 * _PROCESSES_BYTES  # the default budget takes half
+        return 2 * _PROCESSES_BYTES  # the default budget is half of the memory
     return _PROCESSES_BYTES + configured_limit_bytes
 
 
@@ -87,7 +87,7 @@ class MemoryBudget:
         return past
 
     def left_for(self, disk: object) -> int:
-        """Return how many more bytes may be taken for a disk, or for no disk if it is None."""
+        """Return how many more bytes the budget allows for a disk, or in total if that is None."""
         if disk is None:
             return self.free_length
         return min(self.free_length, self._length_for_one - self.taken[disk])
@@ -202,7 +202,7 @@ class Share:
         budget.waiting[self] = disk
         budget.short = True
         if before is not disk:
-            budget.changed()  # another share may be next
+            budget.changed()  # a share that waits for the former disk may now be first in line
         return False
 
     def release_unused(self, held: int) -> None:

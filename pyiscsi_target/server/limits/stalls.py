@@ -11,7 +11,8 @@ class StallWatch:
 
     def __init__(self, now_s: float) -> None:
         self.sent_at_s = now_s  # when the socket last accepted data, or became full
-        # For each thing that the initiator owes: its progress, and when that last changed.
+        # For each Data-Out sequence or PDU that the initiator must send (`TargetSession.awaited`):
+        # its progress, and when that last changed.
         self._owed: dict[object, tuple[int, float]] = {}
 
     def overdue(

@@ -45,8 +45,8 @@ class TimeSlices:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._round_began_s: float | None = None
-        # The host that last sent small commands. The two times are until when its commands, and
-        # those of the host before it, count as recent.
+        # The host that last sent small commands. They count as recent until `_last_until_s`, and
+        # those of the previous such host until `_previous_until_s`.
         self._last_host: str | None = None
         self._last_until_s = self._previous_until_s = -inf
         self._waiting: deque[tuple[socket.socket, Callable[[], object]]] = deque()
@@ -118,7 +118,9 @@ class TimeSlice:
         self.began_s = self._loop.time()
         self.flush_length = FLUSH_LENGTH
         self.is_next_scheduled = False
-        self.has_sent_piece = False  # whoever sets this must schedule the next time slice
+        # Whether this round's turn has sent its data. Whoever sets this must schedule the next time
+        # slice, which clears it.
+        self.has_sent_piece = False
 
     def begin(self) -> float:
         """Begin a time slice, and return the time."""
@@ -154,7 +156,8 @@ class TimeSlice:
     def has_had_turn(self) -> bool:
         """Return whether the connection's turn is over for this round.
 
-        That is so once it has sent its piece, if data read from the cache is still unsent.
+        It is over once the connection has sent `PIECE_LENGTH` bytes in this turn, provided that
+        data read from the cache is still unsent.
         """
         return self.has_sent_piece and self._memory.has_arena_data
 

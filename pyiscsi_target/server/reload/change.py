@@ -83,7 +83,7 @@ class Difference:
     label: str | None = field(default=None, compare=False)
     """What a sentence calls the setting, instead of its key."""
     worded: tuple["Difference", ...] = field(default=(), compare=False)
-    """The same facts with labels and units, which only the sentences use."""
+    """This difference with the web UI's labels and units, for descriptions in full sentences."""
 
     def __str__(self) -> str:
         entries = [f"-{entry.text}" for entry in self.removed]
@@ -123,7 +123,7 @@ class Difference:
 
 
 class Predicate(str):
-    """A change's first detail, if it completes the headline: "will be merged into ..."."""
+    """Text that completes the headline of a change, such as "will be merged into ..."."""
 
     __slots__ = ()
 

@@ -44,7 +44,7 @@ class Registrations:
     target_ports: Mapping[int, TargetPort]
     """The target ports as they were last served, by relative target port ID."""
     sessions: Mapping[NexusKey, Endpoint] = field(default_factory=dict)
-    """The address of the server to which each connected nexus has connected."""
+    """For each nexus that has a session, the server address that it connected to."""
 
     def findings(self, after: Layout, before: Layout | None = None) -> list[Finding]:
         """Report the registrations that were usable under `before`, but not under `after`."""
@@ -145,7 +145,7 @@ class Registrations:
         return _Loss(cause, is_path_gone=not (reached and has_target))
 
     def _has_other_path(self, state: State, lost: NexusKey, kept: Iterable[NexusKey]) -> bool:
-        """Return whether a multipath host can do without a path.
+        """Return whether the host of the path `lost` has another path in `kept` that replaces it.
 
         If the host is connected, only its paths that have a session count, because its other
         registrations may be stale.
@@ -169,7 +169,7 @@ def _allowed(state: State, disk: str, acls: Sequence[Acl]) -> list[NexusKey]:
 
 
 def _reaches(address: Endpoint, portal: Endpoint) -> bool:
-    return address == portal or overlaps(address, portal)  # port 0 overlaps nothing
+    return address == portal or overlaps(address, portal)  # `overlaps` is always false for port 0
 
 
 def _can_replace(state: State, new: NexusKey, old: NexusKey) -> bool:

@@ -176,8 +176,8 @@ class Reloader:
                 plan = self._plan(served, config)  # initiators may have logged in meanwhile
                 if plan.harmful and not force:
                     raise HarmfulReload(plan)
-                # Store the IDs last, because that frees the port IDs of removed targets, which
-                # reservations refer to.
+                # Storing the new IDs frees the port IDs of removed targets, which reservations
+                # refer to. It therefore comes after the other steps that can fail.
                 tags, ports, luns = await run_in_thread(
                     partial(PortAndLunIds.of, config, self.state)
                 )

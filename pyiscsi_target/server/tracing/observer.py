@@ -313,6 +313,7 @@ def _reservation_parameters(command: Command, request: _Request | None) -> bytes
     """Return the keys and flags of a PERSISTENT RESERVE OUT, or nothing if they are not known."""
     if command.cdb[0] != _PERSISTENT_RESERVE_OUT:
         return b""
-    if command.transfer is None:  # the data came with the command, in a buffer since reused
+    if command.transfer is None:
+        # The data came with the command, and the receive buffer has been reused since then.
         return b"" if request is None else request.parameters
     return b"".join(command.data)[:_RESERVATION_PARAMETERS_LENGTH]

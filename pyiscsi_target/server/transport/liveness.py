@@ -34,8 +34,8 @@ DOUBT_S = PATH_TIMEOUT_S - 1.0
 NO_RESPONSE_S = 3.0  # an initiator is reported as not responding this long after a ping
 # How long a closed socket may wait for an acknowledgement. This is the default of ping_timeout_s.
 LINGER_MS = 15_000
-# An initiator counts as reading its responses once TCP has acknowledged this many more bytes. That
-# is far more than the pings that the kernel of a hung initiator acknowledges.
+# An initiator counts as reading its responses once TCP has acknowledged this many more bytes. The
+# kernel of a hung initiator still acknowledges pings, but those add up to far fewer bytes.
 READING_BYTES = 4096
 
 
@@ -60,12 +60,13 @@ class PathLiveness:
     def __init__(self, now_s: float) -> None:
         self.checked_at_s = now_s
         self._pinged_at_s = self._stopped_at_s = float("-inf")
-        # When the first ping of the latest silence was sent, not counting polls.
+        # When the initiator was first asked for a reply after it fell silent. Pings for the status
+        # display (polls) do not count.
         self._asked_at_s = float("-inf")
         self._polled_at_s = float("-inf")  # when the oldest unanswered poll was sent
         self.timeout_began_s: float | None = None  # None unless the ping timeout is running
-        # The bytes that TCP had acknowledged at the last sign of reading. None unless a reply is
-        # owed.
+        # While a ping is unanswered, the bytes that the initiator's TCP had acknowledged when it
+        # was last seen reading responses. Otherwise None.
         self._acknowledged_bytes: int | None = None
         # The data that is read next may have been waiting since this time. None if it is fresh.
         self._unread_since_s: float | None = None
@@ -101,7 +102,9 @@ class PathLiveness:
         self.timeout_began_s = None
         if self._stopped_at_s <= self._pinged_at_s:
             self._unread_since_s = None
-        elif self._unread_since_s is not None:  # a response fence may have sent a later ping
+        elif self._unread_since_s is not None:
+            # The server stopped reading again after the ping. The unread data is still newer than
+            # the ping, which a response fence may have sent after `_unread_since_s`.
             self._unread_since_s = max(self._unread_since_s, self._pinged_at_s)
 
     def asked(self, now_s: float, received_at_s: float) -> None:
@@ -175,7 +178,7 @@ class PathLiveness:
 
 
 def has_full_window(connection: socket.socket) -> bool:
-    """Return whether the peer has acknowledged everything, but has no room for the rest."""
+    """Return whether the peer has acknowledged all sent data, but has no room for unsent data."""
     state = tcp_state(connection)
     return state is not None and state.unsent_bytes > 0 and not state.unacknowledged
 
