@@ -49,7 +49,10 @@ class HeldReservation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ReservationCapabilities:
-    """The result of REPORT CAPABILITIES (SPC-5 clause 6.16.4). `types` may be None."""
+    """The result of REPORT CAPABILITIES (SPC-5 clause 6.16.4).
+
+    `types` has the supported reservation types, or is None if the target does not report them.
+    """
 
     replace_lost_reservation: bool
     compatible_reservation_handling: bool
