@@ -29,7 +29,7 @@ from .vpd import SERIAL_NUMBER, read_page
 from .wording import describe_keys, field_text, printable
 
 _SEEN_MAXIMUM = 2000  # characters
-# The advice for an error in a gate, to which the check's own advice does not apply.
+# The advice for an error in a gate (a check's setup step), where the check's advice does not apply.
 _GATE_FIX = "check the target's log, its disk and the network"
 
 _log = logging.getLogger(__name__)

@@ -111,7 +111,10 @@ async def living_defender(cluster: Cluster) -> str:
 
 
 async def _wait_while_defended(cluster: Cluster, owner: Nexus) -> None:
-    """Make the owner preempt every other registered simulated node. Raises Failed."""
+    """Wait as long as a challenger does, while the owner preempts the other nodes' keys.
+
+    Raises Failed.
+    """
     for _ in range(_DEFENCES):
         await asyncio.sleep(cluster.options.challenge_wait_s / _DEFENCES)
         _, keys = await pr.read_keys(owner)

@@ -178,8 +178,8 @@ async def portals(cluster: Cluster) -> str:
             fix = fix or _portal_advice(cluster, portal, error)
         await probe.log_out()
     working = [portal for portal in cluster.portals if portal not in dead]
-    # If no probe could log in, keep node 1's portal: a session limit denies every probe, even at
-    # the portal that node 1 is using.
+    # If every test login failed, keep node 1's portal. A session limit denies all of these logins,
+    # even at the portal that node 1 is using.
     cluster.usable_portals = working or [cluster.first.portal]
     if dead:
         raise Failed("; ".join(dead.values()), "a login at every advertised portal", fix=fix)

@@ -17,7 +17,7 @@ area = Area("Thin provisioning and copy offload")
 _THIRD_PARTY_COPY = 0x8F
 _LBPU = 0x80
 _TYPE_MASK, _FULL = 0x07, 0
-_UNMAP_LIMITS = slice(16, 24)  # MAXIMUM UNMAP LBA COUNT, ... BLOCK DESCRIPTOR COUNT of page B0h
+_UNMAP_LIMITS = slice(16, 24)  # UNMAP's maximum LBA count and descriptor count in page B0h
 _STATUS_HEADER_LENGTH = 8
 _3PC = 0x08
 
