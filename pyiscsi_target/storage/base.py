@@ -253,7 +253,10 @@ Completion = tuple[Any, bytes | StorageError | None]
 """The token of a submitted request and its result: the data read, None for a write, or an error."""
 
 OnComplete = Callable[[list[Completion]], None]
-"""Receives all of its requests that completed in one wake-up of the event loop. Must not raise."""
+"""The callback of submitted requests, which must not raise.
+
+Requests that share a callback, and complete in one wake-up of the event loop, are passed together.
+"""
 
 
 def deliver_completions(batches: Mapping[OnComplete, list[Completion]]) -> None:

@@ -273,9 +273,9 @@ class CopyBeforeWrite:
             yield batch
 
     async def _hole_end(self, first: int) -> int:
-        """Return the end of the run of wanted blocks from `first` that were a hole.
+        """Return the block at which a hole that starts at block `first` ends, or `first` if none.
 
-        What counts is their state when the copy began. Returns `first` if there is no such run.
+        A block counts only if the copy wants all of it, and it was a hole when the copy began.
         """
         if first < self._data_end or self._needed(first) != ALL_CHUNKS:
             return first

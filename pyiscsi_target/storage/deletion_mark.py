@@ -20,8 +20,8 @@ def deletion_mark(snapshot: Path) -> Path:
 def require_not_partly_deleted(path: Path, child: Path | None) -> None:
     """Raise StorageError (INVALID) if the file is a partly deleted snapshot.
 
-    The exception is a snapshot that is opened as the parent of `child`, if that belongs to the
-    snapshot's own image. Blocking. Raises OSError.
+    Such a snapshot may still be opened as the parent of `child`, if `child` is the image from which
+    it was taken or another snapshot of that image. Blocking. Raises OSError.
     """
     snapshot = path.resolve()
     parsed = parse_snapshot_path(snapshot)
@@ -41,7 +41,8 @@ def require_not_partly_deleted(path: Path, child: Path | None) -> None:
 
 def _belongs_to(child: Path, image: Path) -> bool:
     """Return whether a file may be the image or one of its snapshots."""
-    # If the image was moved or renamed, trust the child, so that the disk does not lose its data.
+    # If the image was moved or renamed, `child` cannot be compared with it. Accept `child`, so that
+    # the disk's data stays accessible.
     if not image.exists():
         return True
     is_snapshot = image_stem(child.name).casefold() == image.stem.casefold()

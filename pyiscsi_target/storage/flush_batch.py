@@ -13,10 +13,14 @@ from contextlib import AbstractContextManager, contextmanager
 from math import inf
 from time import monotonic
 
-FLUSH_S = 0.125  # the aim for one flush; each of a commit's requests to the drive may wait for one
+# How long one flush should take. It is short because a commit on another disk sends several
+# requests to the drive, each of which may have to wait for such a flush.
+FLUSH_S = 0.125
 SEEK_BYTES = 512 << 10  # about what a hard disk could have written during a seek
 MIN_COST_BYTES = 8 << 20  # smaller batches would not help a drive whose every flush is slow
-_MAX_GROWTH = 2  # per flush, because background write-back can make one look fast
+# A batch is at most this many times as large as the previous one, because background write-back can
+# make a flush look fast.
+_MAX_GROWTH = 2
 
 
 class FlushBatch:

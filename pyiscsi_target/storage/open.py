@@ -209,7 +209,8 @@ def _open_existing(
         opener = _OPENERS.get(_format(chain.path, request))
         if opener is None or is_block_device:
             return _open_raw(fd, name, size_bytes, is_block_device, request)
-        # Writing to an anchored range also overwrites the image's metadata, which must not fail.
+        # A write to an anchored range must not run out of space, but it also overwrites the image's
+        # metadata. That needs new space on a copy-on-write file system, so do not anchor there.
         anchors = can_anchor(fd, chain.path.resolve().parent) and not is_copy_on_write(fd)
         punches = can_punch(fd, size_bytes)
         known = request.layers and request.layers.take_tables(fd)
@@ -360,7 +361,8 @@ def _create(image: Path, request: DiskRequest) -> None:
         advice = "free some space, or remove kind to let the file grow when needed"
         SpacePlan(image, "a fixed image", advice=advice).require(request.size_bytes, is_data=False)
     image_format = _format(image, request)
-    # Only a VHDX records its sector size; raw images have any, a VHD has sectors of 512 bytes.
+    # Only a VHDX records its sector size. A raw image works with any sector size, and a VHD always
+    # has sectors of 512 bytes.
     new = NewImage(image_format, request.kind, request.size_bytes, sector_bytes=request.block_size)
     require_possible(image, new)
     if image_format is ImageFormat.RAW:

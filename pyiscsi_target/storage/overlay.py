@@ -91,7 +91,7 @@ class OverlayStore(BlockImage):
         await self.in_use.wait(there)
         async with self.changing:
             for block in there:
-                # A block that is still in use is emptied by its next write.
+                # If a request still uses the block, the block's next write removes its old data.
                 if block not in self.in_use:
                     await self._empty(block)
 

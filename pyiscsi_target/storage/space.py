@@ -141,7 +141,8 @@ class SpacePlan:
             directory = self._directory()
             usage = shutil.disk_usage(directory)
             reserve_bytes = self._reserve_bytes(directory.stat().st_dev, usage.free)
-        # Some FUSE and WebDAV file systems report a size of 0. Only a write can tell there.
+        # Some FUSE and WebDAV file systems report a size of 0. Treat their space as unlimited,
+        # because only a failed write can show that they are full.
         return usage.free if usage.total else 1 << 62, reserve_bytes, usage.total
 
     def _reserve_bytes(self, device: int, free_bytes: int) -> int:

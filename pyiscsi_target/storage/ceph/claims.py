@@ -1,4 +1,4 @@
-"""Records which state object belongs to each image.
+"""Records each image's state object: the RADOS object that holds its identity and reservations.
 
 Two servers with different `ceph_object` settings would not detect each other, and a takeover would
 lose the reservations. One object in each pool therefore maps every image to its state object. Image
@@ -17,7 +17,7 @@ CLAIMS = "pyiscsi-target.images"
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """The assignment of an image to a state object."""
+    """The assignment of an image to the RADOS object that holds its identity and reservations."""
 
     image_id: str  # identifies the image, because its name may be reused for another one
     state_object: str

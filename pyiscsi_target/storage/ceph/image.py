@@ -80,7 +80,7 @@ def open_unused(name: ImageName, login: Login, *, read_only: bool) -> "Image":
 
 
 def claimed(name: ImageName, login: Login, owner: str, own: str) -> str:
-    """Return the error message for an image whose state object is `owner` instead of `own`."""
+    """Return the error message for an image whose state is in the object `owner`, not in `own`."""
     namespace = ["--namespace", name.namespace] if name.namespace else []
     release = ["--pool", name.pool, *namespace, "rmomapkey", CLAIMS, name.image]
     return (

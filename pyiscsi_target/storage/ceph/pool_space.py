@@ -6,7 +6,7 @@ from threading import Lock
 from time import monotonic
 from typing import Any
 
-_VALID_S = 5.0  # how long the report that all disks in a cluster share is cached
+_VALID_S = 5.0  # how long a cluster's `ceph df detail` report is cached, for all of its disks
 _OBJECT_BYTES = 4 << 20  # the default object size of RBD images
 
 

@@ -55,9 +55,10 @@ class DeviceIdentity:
     def matches(self, other: "DeviceIdentity") -> bool:
         """Return whether both identify the same device.
 
-        The primary IDs must be equal. Of the serial numbers, only one side's best must be among the
-        other's, so that a drive may move to another enclosure. It need not be the best on both
-        sides, because shared serial numbers are omitted.
+        The primary IDs must be equal. If both identities have `serials`, the first serial of either
+        one must appear in the other. The remaining serials may differ, so that a drive can move to
+        another enclosure. The match need not be first in both lists, because a list omits the
+        serials that another device shares.
         """
         if self.primary is None or self.primary != other.primary:
             return False

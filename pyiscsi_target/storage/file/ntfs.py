@@ -33,7 +33,8 @@ def fill_ntfs_holes(
         status = os.fstat(file.fileno())
         if require_space is not None:
             require_space(max(status.st_size - status.st_blocks * 512, 0))
-        # A new image often has holes only at its start, and a merged one only at its end.
+        # Fill the start, and then go backwards from the end, because a new image often has holes
+        # only at its start, and a merged one only at its end.
         for offset in chain([0], reversed(range(_FILL_BYTES, status.st_size, _FILL_BYTES))):
             if not (ntfs_attributes(path) or 0) & _NTFS_SPARSE:
                 break

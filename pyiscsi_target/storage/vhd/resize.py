@@ -15,7 +15,8 @@ from .format import size_problem
 from .layout import MAX_BLOCKS
 from .tables import Tables
 
-# How much parent data is masked at a time. The blocks of a batch share their flushes.
+# When a child is expanded, a larger parent's data is masked with zeroes in batches of this size.
+# The blocks of a batch share their flushes.
 _MASK_BATCH_BYTES = 1 << 30
 
 

@@ -189,7 +189,8 @@ class Space:
         if offsets:
             await self._file.set_size(end + FOOTER_BYTES)
             await self._file.write(end, (self.footer.pack(),))
-            # If the power fails before the new footer is on the medium, the copy is used.
+            # Erase the old footer. If the power fails before the new one is on the medium, the copy
+            # at the start of the file is used.
             await self._file.write(self._end_bytes, (bytes(FOOTER_BYTES),))
             self._end_bytes = end
         return offsets

@@ -26,7 +26,8 @@ from .space import Space
 ABSENT = -1
 PARTIAL = -2  # the block's bitmap shows which sectors are in the file
 _BITMAP_MEMORY_BYTES = 16 << 20
-# Limits the search for the end of a run of absent blocks, because callers may repeat it for each.
+# Limits the search for the end of a run of absent blocks, because callers may repeat that search
+# for every block of the run.
 _SEARCHED_BLOCKS_MAX = 64
 
 

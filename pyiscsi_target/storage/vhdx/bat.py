@@ -210,7 +210,8 @@ class Bat:
                 offset = bitmaps[chunk]
                 entries[index - first] = offset | BlockState.FULLY_PRESENT if offset else 0
             elif index - chunk < len(table):
-                # Only blocks get here. Entries between the last block and the last bitmap stay 0.
+                # This is a payload block's entry. The unused entries between the last block and the
+                # last bitmap stay 0.
                 value = table[index - chunk]
                 assert value != UNKNOWN
                 entries[index - first] = raw_entry(value)

@@ -45,7 +45,7 @@ class _Entry:
 
 @dataclass(frozen=True, slots=True)
 class FlushMark:
-    """The entries and the size of the file when a flush began."""
+    """What a flush makes durable: the log entries and the file size at the time it began."""
 
     written: tuple[_Entry, ...]
     applied: tuple[_Entry, ...]
@@ -190,7 +190,7 @@ class LogWriter:
         self.flushed(mark)
 
     def mark(self) -> FlushMark:
-        """Call this before the file is flushed, and pass the result to `flushed` afterwards."""
+        """Return what a flush that starts now will make durable. Then pass that to `flushed`."""
         return FlushMark(
             tuple(entry for entry in self._entries if entry.state is _State.WRITTEN),
             tuple(entry for entry in self._entries if entry.state is _State.APPLIED),

@@ -26,7 +26,10 @@ class PendingMarks:
     def __init__(self) -> None:
         self.blocks: dict[int, PendingBlock] = {}
         self.excluded: set[int] = set()
-        """The blocks in which no journaled write may start. Cleared by whoever holds `changing`."""
+        """The blocks in which no journaled write may start.
+
+        The task that holds the disk's `changing` lock clears this set.
+        """
         self.failure: StorageError | None = None
         """The error of a failed sync, after which the data of any pending mark may be lost."""
         self._write_ended: asyncio.Event | None = None
@@ -40,7 +43,7 @@ class PendingMarks:
             self._write_ended = None
 
     async def exclude(self, number: int) -> PendingBlock | None:
-        """Add a block to `excluded`, wait for its writes, and return its marks."""
+        """Keep journaled writes out of a block, wait for running ones, and return its marks."""
         self.excluded.add(number)
         block = self.blocks.get(number)
         while block is not None and block.writes:

@@ -52,7 +52,8 @@ async def renew_parent(
     await parent.flush()  # a killed process may have written `old` without syncing it
     if grandparent is not None and grandparent not in parents.metadata().parent_linkages:
         # An interrupted snapshot deletion left the parent and the grandparent with the same GUID,
-        # which is all that links them (see `disk`). Record it before the parent's changes.
+        # which is all that links them (see `disk`). Record that GUID in the parent's locator before
+        # the parent gets a new one.
         await parents.link(grandparent)
     # Parents are also looked up without replaying the log, so the locator must never be torn.
     for patch in _new_locator(child, own.region, _with_linkages(own.metadata().locator, old, new)):

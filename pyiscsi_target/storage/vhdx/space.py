@@ -96,8 +96,8 @@ class SpaceMap:
 class Space:
     """The free space of an open file. Only one task at a time may allocate.
 
-    Each time, the file grows by as much as it has grown before, so that small blocks rarely change
-    its size. `cut` truncates what is left over.
+    The file is extended in steps that double, up to `GROWTH_BYTES_MAX`, so that allocating small
+    blocks rarely changes its size. `cut` truncates the space that was not used.
     """
 
     def __init__(self, file: ImageFile, used: SpaceMap, *, punches: bool) -> None:
@@ -164,10 +164,10 @@ class Space:
             raise failure
 
     async def _clean(self, length_bytes: int, end_bytes: int) -> None:
-        """Make the first free range of this length below `end_bytes` clean.
+        """Durably zero the first free range of this length below `end_bytes`, so that it is clean.
 
-        Further space is cleaned with the same flush: with holes all gaps, and otherwise a few more
-        ranges.
+        The same flush cleans further space: up to `_GAPS_MAX` gaps if the file supports holes, and
+        otherwise a few more ranges of this length.
         """
         ranges: list[tuple[int, int]] = []
         for _ in range(1 if self.punches else max(1, _ZEROED_BYTES // length_bytes)):

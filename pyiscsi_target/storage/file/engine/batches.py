@@ -7,10 +7,11 @@ costs:
 
   the waits of one round, for all files     end after `WAIT_S`; the rest use separate threads
   a file whose batch is still running       is not waited for
-  missed waits, and waits for a slow file   are measured, and get `LOST_SHARE` of the loop's time
+  timeouts, and waits for a slow file       are lost time: at most `LOST_SHARE` of the loop's time
 
 A file is slow once its waits have cost `miss_budget.CREDIT_S` more than separate jobs would have.
-It is tried again only when all lost time is repaid, which leaves the credit to the fast files.
+Fast files may exceed `LOST_SHARE` by `CREDIT_S`. A slow file runs a batch only while the lost time
+is within the share, so that it cannot use up that allowance.
 """
 
 import asyncio
@@ -31,7 +32,8 @@ class LoopBudget:
 
     def __init__(self) -> None:
         self.round_s = 0.0  # the time spent waiting in this round
-        self.repaid_at_s = 0.0  # when the lost time will have fallen to `LOST_SHARE` of the total
+        # When the time lost to slow batches will have fallen to `LOST_SHARE` of the elapsed time.
+        self.repaid_at_s = 0.0
 
     def end_round(self) -> None:
         self.round_s = 0.0

@@ -36,7 +36,8 @@ SLOW_IN_THREAD_S = 0.025
 CREDIT_S = 0.010
 REPAYMENT = 1 / 30  # each second that passes reduces the debt by this many seconds
 LONGEST_PAUSE_S = 60.0
-# After a slow call, calls are checked for waits until this many in a row have been fast.
+# After a slow inline call, the budget checks whether the thread sleeps in each further call, until
+# this many calls in a row have been fast.
 WARY_CALLS = 64
 # This many fast calls in threads end the first pause of inline calls early.
 RECOVERY_CALLS = 256
@@ -69,7 +70,8 @@ class BlockingBudget:
         self._waits = waits or count_waits()
         self._wary_calls_left = 0
         self._resume_s = 0.0
-        # When the pause after the last inline stall would end, if fast calls did not end it early.
+        # When the latest pause of inline calls is due to end, even if fast calls end it early.
+        # Another stall before this time means that the disk had not recovered.
         self._repaid_s = float("-inf")
         self._debt_s = 0.0
         self._debt_since_s = 0.0
@@ -86,7 +88,7 @@ class BlockingBudget:
         return self._resume_s > 0 and self._clock() < self._resume_s
 
     def slow_call(self) -> None:
-        """Record a call that was slow enough to have slept, so that the next calls are checked."""
+        """Record a slow call, and start checking whether the thread sleeps in the next calls."""
         self.wary = True
         self._wary_calls_left = WARY_CALLS
 

@@ -26,8 +26,8 @@ def copy_range(source: int, target: int, from_bytes: int, to_bytes: int, length_
     """Copy between two descriptors, and return the number of bytes copied.
 
     After a short copy, the caller reads and writes the rest, which either succeeds or reports the
-    error. Files on a remote file system or another disk are not copied, because a hung source would
-    stall the target.
+    error. Nothing is copied if the source is remote or on another file system than `target`,
+    because a hung source would stall the target.
     """
     # ZFS may clone stale blocks; see `clones_reliably`
     if file_system_type(source) == ZFS:

@@ -20,8 +20,8 @@ from .libc import flagged_io
 from .route import Handler, Parts, Route
 from .sequential_writes import SequentialWrites
 
-# Above this latency, a device below the file's own may have a full queue, so threads
-# submit the I/O.
+# Above this latency, threads submit the I/O, because the file's device may be stacked on another
+# device whose queue is full.
 STALL_S = 0.02
 # Once this many writes in a row would have blocked, the range that is being written is probably
 # cached or a hole. The next `SKIPPED_ATTEMPTS` requests of a deep queue then go straight to

@@ -239,8 +239,8 @@ class FileIo(BlockingFile):
 
     @property
     def _copies_in_kernel(self) -> bool:
-        # If a remote source hangs, it would stall the target's threads, and closing its
-        # descriptor may block.
+        # Do not let the kernel copy remote files: a hung source would stall the threads of the
+        # destination file, and closing the source's descriptor may block.
         return self.medium is not Medium.REMOTE and not self.needs_guard
 
     async def send(

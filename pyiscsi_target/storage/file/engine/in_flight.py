@@ -43,7 +43,7 @@ class InFlight:
 
     @contextmanager
     def reallocating(self) -> Iterator[None]:
-        """Count the block as a call that allocates or frees space, which locks the page cache."""
+        """Count a call that allocates or frees space, and so locks the page cache, as running."""
         self.reallocations += 1
         try:
             yield

@@ -74,7 +74,7 @@ def _call(function: Any, *arguments: object) -> int:
 
 
 def _provider(python_name: str, c_name: str) -> Any:
-    """Return `os`, unless only the C library has the feature."""
+    """Return a `Libc` if only the C library has the feature, and otherwise the `os` module."""
     if hasattr(os, python_name) or sys.platform != "linux" or sys.maxsize < (1 << 32):
         return os
     if not hasattr(c_library(), c_name):

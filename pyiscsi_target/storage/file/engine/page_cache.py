@@ -1,4 +1,4 @@
-"""When to bypass Linux's page cache with O_DIRECT, and how to mix the two safely."""
+"""When to bypass Linux's page cache with O_DIRECT, and how to mix it safely with buffered I/O."""
 
 import asyncio
 import mmap

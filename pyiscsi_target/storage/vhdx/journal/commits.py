@@ -5,10 +5,11 @@ is an estimate of what it costs to sync. A commit starts when most of the permit
 accumulated, and at the limit, writes wait for the next commit. The limit follows the speed of the
 drive, so that such a wait is short.
 
-Committing less often is not an option: a rewrite of a pending page is journaled with its data, so
-on a small disk, a burst fills the journal within a second. On a large disk, nearly every write
-changes a separate sector of the bitmaps, which goes through the image's log. Writing on the event
-loop during the sync gains nothing with a deep queue, because the write-back itself is the limit.
+The slowdown cannot be avoided by committing less often: a rewrite of a pending page is journaled
+with its data, so on a small disk, a burst fills the journal within a second. On a large disk,
+nearly every write changes a separate sector of the bitmaps, which goes through the image's log. Nor
+would it help a deep queue to write on the event loop during the sync, because the drive's
+write-back is the bottleneck.
 """
 
 import asyncio
@@ -30,11 +31,12 @@ from .writer import JournalWriter
 INTERVAL_S = 3.0  # the time between periodic commits
 RETRY_S = 30.0  # how long to wait after the journal could not be created or written
 LOAD_MIN, LOAD_INITIAL, LOAD_MAX = 8 * MIB, 64 * MIB, 1024 * MIB
-# A commit starts at this share of the permitted load, or of one half of the journal.
+# A commit starts once the load (the estimated cost of syncing the uncommitted writes) reaches this
+# share of its limit, or once this share of the journal's current half is used.
 DUE_SHARE = 0.75
 _DUE_BYTES = DUE_SHARE * HALF_BYTES
-_COMMIT_S = 2.0  # the time in which the drive should sync the permitted load
-_GROWTH_MAX = 16  # the largest factor by which one commit raises the permitted load
+_COMMIT_S = 2.0  # the load limit is adapted so that a commit takes about this long
+_GROWTH_MAX = 16  # the largest factor by which one commit raises the load limit
 
 _log = logging.getLogger(__name__)
 
@@ -66,7 +68,7 @@ class Committer:
         # Sequence numbers of the last started and completed commit.
         self._started = self._completed = 0
         self._timer: asyncio.Task[None] | None = None
-        self._opening = asyncio.Lock()  # also held while the journal is closed
+        self._opening = asyncio.Lock()  # held while a journal is opened, closed or removed
         self._committing = asyncio.Lock()
         self._is_due = asyncio.Event()
         # Set when `has_room`, `accepting` or `_writes` may have changed.
@@ -97,7 +99,7 @@ class Committer:
             await self._changed.wait()
 
     def add_load(self, journal: JournalWriter, load: int) -> None:
-        """Count a write that has started."""
+        """Add a started write's estimated sync cost, `load`, and request a commit if one is due."""
         self._was_used = True
         self._load += load
         if self._needs_commit(journal):
@@ -150,7 +152,8 @@ class Committer:
             self._adapt_limit(load, monotonic() - started_s)
         if journal is not None:
             journal.end_commit()
-            # Cancel a request for another commit if the limit has grown since a write reached it.
+            # A write that reached the load limit during this commit has requested another commit.
+            # Cancel that request if the limit has been raised enough since then.
             if not self._needs_commit(journal):
                 self._is_due.clear()
         self._changed.set()
@@ -168,7 +171,7 @@ class Committer:
             await asyncio.sleep(0)
 
     def _still_pending(self, marks: list[tuple[PendingBlock, int]]) -> Iterator[PartialBlock]:
-        """Skip the blocks that a batch has logged or an UNMAP has freed meanwhile."""
+        """Yield the blocks in `marks`, except those since logged by a batch or freed by UNMAP."""
         for block, sectors in marks:
             if self._tables.pending.blocks.get(block.number) is block:
                 yield PartialBlock(block.number, block.file_offset, sectors, pending=sectors)

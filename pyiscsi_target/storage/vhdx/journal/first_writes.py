@@ -185,7 +185,10 @@ class FirstWrites:
     # The slow path
 
     async def write(self, number: int, start: int, end: int, data: Sequence[Buffer]) -> bool:
-        """Write bytes [start, end) of a block, or return False. Raises StorageError."""
+        """Write bytes [start, end) of a block through the journal. Raises StorageError.
+
+        Returns False if the journal cannot or should not be used for this write.
+        """
         if (start | end) % PAGE_BYTES or not await self._should_journal(number, start, end):
             return False
         if await self._allocator.reserve(number) is None:

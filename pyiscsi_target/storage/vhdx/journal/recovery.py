@@ -33,7 +33,8 @@ from .commits import LOAD_MAX, load_per_write
 from .file import JournalFile
 from .records import PAGE_BYTES, WRITTEN, Record, parse
 
-# The most load that a real journal can hold: both halves, and the writes that were in flight.
+# The largest load (estimated sync cost; see `commits`) of the writes in a genuine journal. This
+# allows for both halves, and for the writes that were in flight.
 _JOURNAL_LOAD_MAX = 4 * LOAD_MAX
 _ZERO_CHECKSUM = crc32c(bytes(PAGE_BYTES))
 
@@ -121,7 +122,10 @@ class _Recovery:
                 self.blocks.append(PartialBlock(number, file_offset, sectors))
 
     def _add(self, record: Record) -> bool:
-        """Add the uncommitted pages of a record to the candidates. Return False if it is lost."""
+        """Add a record's uncommitted pages to the candidates for recovery.
+
+        Returns False if its write is lost, because its location or its DataWriteGuid is wrong.
+        """
         length_bytes = record.pages * PAGE_BYTES
         number, start = divmod(record.offset_bytes, self._geometry.block_bytes)
         if (
