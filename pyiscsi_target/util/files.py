@@ -2,7 +2,8 @@
 
 Windows refuses these operations while another program has a file open, which virus scanners and
 indexers do briefly after every change. They are therefore retried, and raise `FileInUse` if the
-file stays open. All functions block and raise OSError. None of them waits on an event loop.
+file stays open. All functions block and raise OSError. When called on an event loop, they do not
+wait for a retry.
 """
 
 import errno
@@ -257,7 +258,7 @@ def entries_below(directory: Path) -> Iterator[Path]:
 
 
 def _change(attempt: Callable[[], object], source: Path, target: Path, timeout_s: float) -> None:
-    """Retry an operation. If it keeps failing, find out whether `target` is in use."""
+    """Retry an operation, and raise FileInUse if it keeps failing because a file is open."""
     try:
         retry(attempt, timeout_s)
     except OSError as error:

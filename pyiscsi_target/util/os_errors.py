@@ -13,7 +13,9 @@ from .permissions import access_advice
 from .similar_names import SimilarNames
 
 VOLUME = "PYISCSI_TARGET_VOLUME"  # set by the Dockerfile: the mount point of the data directory
-_IN_USE = (32, 33)  # ERROR_SHARING_VIOLATION and ERROR_LOCK_VIOLATION are also mapped to EACCES
+# Windows' ERROR_SHARING_VIOLATION and ERROR_LOCK_VIOLATION, which Python reports as EACCES although
+# they only mean that the file is in use.
+_IN_USE = (32, 33)
 _RAISE_LIMIT = "raise the limit (ulimit -Hn, systemd's LimitNOFILE= or docker's --ulimit nofile=)"
 
 _preferred_advice: Callable[[Path], str | None] | None = None
@@ -53,7 +55,7 @@ def reason(error: OSError) -> str:
 
 
 def _missing_volume(file: Path) -> Path | None:
-    """Return the container image's volume if the file belongs there, but no mount covers it."""
+    """Return the container's data directory if `file` is in it, but no volume is mounted there."""
     if VOLUME not in os.environ:
         return None
     path = Path(os.path.realpath(file))

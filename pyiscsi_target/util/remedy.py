@@ -40,7 +40,7 @@ COMMANDS: Mapping[str, str] = {
     "run-backup-job": "schedule run CONFIG {name}",
     "test-notification": "notify CONFIG",
 }
-"""The command of each action that is a remedy. Its other arguments become options."""
+"""The command of each action that is a remedy. Arguments without a placeholder become options."""
 
 _SECRET_OPTIONS: Mapping[str, str] = {
     "chap_secret": "--chap-stdin",
@@ -62,7 +62,7 @@ class Remedy:
     arguments: Mapping[str, Any] = field(default_factory=dict)
     """The action's arguments, as in an API request.
 
-    The user must supply the arguments that are None, and the value of a setting that has none.
+    The user must supply each argument that is None, and the value of each `set` entry without "=".
     """
     config: str = "CONFIG"
 
