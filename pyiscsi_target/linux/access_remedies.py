@@ -1,4 +1,4 @@
-"""The commands with which an administrator gives a service access that it cannot be granted.
+"""The commands that give a service access to a path where this program cannot grant it itself.
 
 | file system           | remedy                                                  |
 | --------------------- | ------------------------------------------------------- |
@@ -167,8 +167,8 @@ def to_take_over(denied: Sequence[Path], directories: Collection[Path], user: st
     """Return one remedy that gives `user` all of the `denied` files and directories.
 
     The remedy also covers the other files in `directories` that have the same owners, except
-    root's. A root-owned directory there may be given this process's group, so only a process of
-    `user` may pass one.
+    root's. Pass a root-owned directory in `directories` only if this process runs as `user`,
+    because the remedy may give that directory this process's group.
     """
     for path in denied:
         if remedy := _special_case(path):
@@ -231,7 +231,7 @@ def _special_case(path: Path) -> str | None:
 
 
 def _was_granted_to(groups: Collection[int], directory: Path) -> bool:
-    """Return whether a directory is root's, is sticky, and has one of a former service's groups."""
+    """Return whether a directory is root's and sticky, and its group is one of `groups`."""
     try:
         status = directory.stat()
     except OSError:
@@ -414,7 +414,8 @@ def _nearest_visible(file: Path) -> Path:
 def _to_unprotect(path: Path) -> str | None:
     """Return the remedy if the unit's ProtectSystem=strict makes `path` read-only, or None.
 
-    A generated unit may have replaced the package's, and lists the writable directories.
+    This happens if the package's unit was replaced by a generated one, which makes only the
+    directories that it lists writable.
     """
     settings = unit_files.settings_of(UNIT.name)
     if unit_files.last(settings, "ProtectSystem") != "strict":

@@ -17,7 +17,10 @@ _native_access = os.access  # saved here, because `privileges.file_calls` replac
 
 
 def has_own_access(path: os.PathLike[str], mode: int) -> bool:
-    """Like `os.access`, but never ask the root parent, so the result also holds for the server."""
+    """Like `os.access`, but with this user's rights only, so the result also holds for the server.
+
+    In a command that root has started, `os.access` falls back to root's rights; see `privileges`.
+    """
     return _native_access(path, mode)
 
 

@@ -231,8 +231,8 @@ def is_current_user() -> bool:
 def why_unfit(path: Path, *, writes: bool) -> str | None:
     """Return why the service must not get access to a resolved path, or None if it may.
 
-    The reason is a phrase such as "a system directory". Even there, the service may still be given
-    a single file to read.
+    The reason is a phrase such as "a system directory". Even in such a directory, the service may
+    still be given a single file to read.
     """
     if path.is_relative_to(CONFIG.parent):
         return None

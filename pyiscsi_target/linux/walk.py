@@ -49,7 +49,7 @@ def walk(
 ) -> Iterator[Reached]:
     """Open as much of a path as exists. Raises UntrustedLink for a link that `account` controls.
 
-    `on_step` is called with the descriptors of each directory and of its entry on the way.
+    For each component, `on_step` receives the descriptors of its directory and of the component.
     """
     assert sys.platform == "linux"  # for mypy
     remaining = _components(path.absolute())
@@ -158,8 +158,8 @@ def _is_hard_linked(descriptor: int) -> bool:
     status = os.fstat(descriptor)
     if stat.S_ISDIR(status.st_mode):
         return False
-    # If a planted hard link is removed after it was opened, the link count is 1 again, but the open
-    # name then shows as deleted.
+    # An attacker could remove a planted hard link after it was opened here. The link count is then
+    # 1 again, but /proc shows the descriptor's path as deleted.
     return status.st_nlink != 1 or _name_of(descriptor).endswith(" (deleted)")
 
 
