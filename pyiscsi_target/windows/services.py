@@ -34,7 +34,7 @@ _FAILURE_COUNT_RESET_S = 3600
 _EVENTLOG_ERROR, _EVENT_ID, _EVENT_LENGTH_MAX = 1, 1, 30_000
 _SERVICES = r"SYSTEM\CurrentControlSet\Services"
 _EVENT_SOURCES = rf"{_SERVICES}\EventLog\Application"
-# This program's message table shows an event's text unchanged.
+# EventCreate.exe has a message table that makes Event Viewer show an event's text unchanged.
 _MESSAGE_FILE = r"%SystemRoot%\System32\EventCreate.exe"
 
 

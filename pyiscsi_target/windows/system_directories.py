@@ -31,9 +31,9 @@ class SystemDirectories:
     """Directories of Windows, of its users and of this program, with all links resolved."""
 
     code: frozenset[PurePath]
-    """Whoever can write anywhere inside these can run code as another user."""
+    """Directories in which write access, at any depth, lets one run code as another user."""
     shared: frozenset[PurePath]
-    """Directories that the service must not get whole, but may get a subdirectory of."""
+    """Directories to which the service must not get access, though it may to a subdirectory."""
     profiles: PurePath | None
     r"""The directory of the user profiles, usually `C:\Users`."""
     windows: PurePath | None
@@ -81,9 +81,10 @@ class SystemDirectories:
         )
 
     def is_unfit_root(self, root: PurePath, names: Collection[str]) -> bool:
-        r"""Return whether a new file in a drive's root, which lists `names`, could be run.
+        r"""Return whether Windows might run a program that is planted in this root of a drive.
 
-        For the unquoted command `E:\Program Files\a.exe`, Windows first tries `E:\Program.exe`.
+        `names` are the root's entries. For example, for the unquoted command
+        `E:\Program Files\a.exe`, Windows first tries `E:\Program.exe`.
         """
         return (
             root in self.shared
