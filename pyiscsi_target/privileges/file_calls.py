@@ -32,8 +32,8 @@ _native_listdir, _native_readlink = os.listdir, os.readlink
 def forward_denied_calls(directory: str, *, asks_first: bool) -> None:
     """Make this process's file functions fall back to root. Relative paths start at `directory`.
 
-    With `asks_first`, root is tried first. That is for a path that the service could use, but root
-    should: a new file in /tmp would otherwise belong to the service.
+    With `asks_first`, root is tried first. That is for paths that the service can write to, but
+    whose new files must not belong to the service, as in /tmp.
     """
     os.getcwd = lambda: directory
     for name, by_root in _CALLS.items():
@@ -73,8 +73,8 @@ def _call(native: _Call, by_root: _Call, asks_first: bool, *arguments: Any, **op
 def _is_in_private_working_directory(path: Any) -> bool:
     """Return whether `path` is directly in a working directory that this user cannot search.
 
-    Commands test whether an argument is a file. In such a directory, a path that root declines to
-    inspect is reported as missing.
+    If root declines to inspect such a path, it is reported as missing instead of denied, so that a
+    command can still test whether an argument is a file.
     """
     return os.path.dirname(os.path.abspath(path)) == os.getcwd() and not _native_access(
         ".", os.X_OK

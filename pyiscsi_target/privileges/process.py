@@ -83,10 +83,10 @@ def _leave_behind(*, keep: int) -> None:
 def _drop_privileges(account: Account, parents_descriptors: str) -> None:
     assert sys.platform == "linux"  # for mypy
     directory = working_directory()
-    # An inherited working directory could let the service past a private parent directory, so leave
-    # it, and re-enter it after dropping privileges. If that fails, the process stays in the
-    # parent's /proc directory, where calls with a relative path are denied, so that root repeats
-    # them.
+    # Root's working directory may be inside a directory that the service must not enter. Leave it
+    # now, and re-enter it after dropping privileges. If re-entering fails, this process stays in
+    # the root parent's /proc directory. Every call with a relative path is denied there, and is
+    # therefore forwarded to the root parent.
     with suppress(FileNotFoundError):  # a chroot without /proc
         os.chdir(parents_descriptors)
     _prctl(_PR_SET_NO_NEW_PRIVS, 1)

@@ -1,7 +1,8 @@
 """The file calls that root repeats for the unprivileged command, within its scopes.
 
 Each path is walked first, and the scopes are checked against where it really leads. The call then
-uses the descriptors of that walk. Everything outside the scopes is declined, even its error.
+uses the descriptors of that walk. A call for a path outside the scopes is declined, without
+revealing the error that it would have caused.
 """
 
 import errno
@@ -159,7 +160,7 @@ class RootFiles:
             yield file
 
     def _give_away(self, descriptor: int, entry: _Entry) -> None:
-        """Give a new entry to the service if its scope says so, or else to its parent's owner."""
+        """Give a new entry to the service if its scope says so, else to its directory's owner."""
         is_directory_of_scope = entry.scope.leads_through(entry.path)
         gift = Use.GIVE_DIRECTORY if is_directory_of_scope else Use.GIVE_FILES
         directory = os.fstat(entry.directory)

@@ -61,7 +61,10 @@ def resolve(path: Path, account: Account) -> Path:
 
 
 def scope_of(given: Path, account: Account, entries: str, use: Use, *, is_file: bool) -> Scope:
-    """Return the scope of a path argument: the directory itself, or a file's. Raises OSError."""
+    """Return the scope of the path argument `given`. Raises OSError.
+
+    The scope's directory is `given` itself, or with `is_file`, the directory that contains it.
+    """
     with walk(given, account) as reached:
         path = reached.path.joinpath(*reached.missing)
         trail = reached.trail | {path, *path.parents}

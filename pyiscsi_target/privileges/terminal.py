@@ -81,7 +81,10 @@ class Relay:
     # In the unprivileged child
 
     def attach_child(self) -> None:
-        """Connect the child's standard streams to the relay. Their `isatty` reports on root's."""
+        """Connect the child's standard streams to the relay.
+
+        Their `isatty` still reports whether root's original streams are terminals.
+        """
         is_terminal = [os.isatty(number) for number in (_STDIN, _STDOUT, _STDERR)]
         os.dup2(os.open(os.devnull, os.O_RDONLY), _STDIN)
         for number, writing_end in self._writing_ends.items():
