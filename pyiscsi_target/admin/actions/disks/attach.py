@@ -156,7 +156,8 @@ class Attach(Action):
     def locks(self, config: Config) -> list[Lock]:
         if self.cdrom:
             return [disk_lock(config, self.name or fresh_name(_DRIVE_NAME, config.disks))]
-        name = find_disk(config, self.disk) or disk_name(Path(self.disk))  # as a clone's file has
+        # Also lock the name that the file implies, because a clone may be writing that file.
+        name = find_disk(config, self.disk) or disk_name(Path(self.disk))
         return [disk_lock(config, disk) for disk in (name, self.name) if disk]
 
     def run(self, context: ActionContext) -> Outcome:
@@ -184,7 +185,7 @@ class Attach(Action):
             return self._attach(context)
         quiet = replace(context, dry_run=True, inform=lambda level, text: None)
         self._attach(quiet)
-        # The config is unlocked meanwhile, because a fixed image can take minutes to allocate.
+        # The config is not locked during the creation, because a fixed image can take minutes.
         with planned.created(context, config):
             return self._attach(context)
 
@@ -236,7 +237,9 @@ class Attach(Action):
                 if target is None
                 else map_disk(context, edit, target, disk, self.lun, is_new=is_new)
             )
-            # A file that is attached with a name may be that disk. A RAM disk has lost its data.
+            # A new RAM disk or image must not inherit the state of a former disk with the same
+            # name. The exception is a file for which the user gave that name, because it may be
+            # that disk.
             is_successor = is_volatile(self.disk) or (self.create and not self.name)
             if self.cdrom or (is_successor and disk not in config.disks):
                 take_name(context, config, disk, keeps_identity=is_returning)
@@ -259,7 +262,10 @@ class Attach(Action):
 
     @contextmanager
     def _offering_parent(self, context: ActionContext) -> Iterator[None]:
-        """Offer to name a parent in another directory. An image alone must not choose that file."""
+        """If the block finds the image's parent in another directory, suggest naming that parent.
+
+        The user must name it, because an image's header alone must not decide which file is read.
+        """
         try:
             yield
         except ForbiddenParent as error:
@@ -291,7 +297,7 @@ class Attach(Action):
         return name, needs
 
     def _add_image(self, context: ActionContext, edit: ConfigEdit) -> tuple[str, str]:
-        """Add an image to the config. Return its disk's name and the settings that it got back."""
+        """Add an image to the config, and return the disk's name and its restored settings."""
         image, name, config = Path(self.disk), self.name, edit.config
         if name in config.disks:
             message = "already exists; use a different " + context.wording(cli="--name", web="name")
@@ -328,7 +334,8 @@ class Attach(Action):
             edit.document, name, new.path, block_size, written, new.size_bytes, other_keys=keys
         )
         if new.size_bytes is not None:
-            if is_in_use(config.server.state_dir):  # otherwise it is created at the next start
+            # A stopped server creates the image at its next start.
+            if is_in_use(config.server.state_dir):
                 disk, was = edit.draft()[1].disks[name], known.format_of(name)
                 require_creatable(context, edit, name, image_needs(image))
                 if self.name and was and not (self.create or split(self.disk)[0]):
@@ -354,7 +361,7 @@ class Attach(Action):
     def _inspect(self, context: ActionContext, config: Config, parent: str | None) -> NewDisk:
         """Return the config entry of the image. `parent` is relative to the config."""
         image, directories = Path(self.disk), config.server.parent_folders
-        if self._creates_file and context.dry_run:  # it does not exist yet
+        if self._creates_file and context.dry_run:  # a dry run has not created the image
             return NewDisk(relative_path(image, context.file))
         if parent is not None:
             directories = (*directories, *folders_of(context.file.parent / parent))
@@ -372,7 +379,7 @@ class Attach(Action):
         )
 
     def _is_former_ram_disk(self, config: Config, disk: str) -> bool:
-        """Return whether this is a RAM disk whose name no persistent disk was served under."""
+        """Return whether a RAM disk is being attached, and no persistent disk had its name."""
         return is_volatile(self.disk) and not was_served(disk, config)
 
     @property
@@ -402,7 +409,8 @@ class Attach(Action):
 def _warn_of_former_job(context: ActionContext, config: Config, disk: str, image: Path) -> None:
     """Warn if the image has scheduled snapshots, but no job covers it any more.
 
-    It does not rejoin that job, which would delete snapshots that the user may mean to keep.
+    The disk is not added to its former job, which would delete snapshots that the user may mean to
+    keep.
     """
     if any(disk in config.disks_of_job(job) for job in config.snapshot_jobs.values()):
         return
@@ -430,11 +438,15 @@ def _can_close(config: Config, context: ActionContext) -> bool:
 
 
 def _converted_format(name: str, image: Path, known: KnownDisks) -> str | None:
-    """Return the format to put in the config if disk `name` had another. Raises StorageError."""
+    """Return the image's format if disk `name` was served in a different one, or else None.
+
+    Raises StorageError if the image may have been renamed rather than converted.
+    """
     was, now = known.format_of(name), format_of(image).name.lower()
     if was in (None, now) or split(str(image))[0]:
         return None
-    if now == "raw" or name in known.names_of(image):  # only its extension may have changed
+    # The file may have been renamed rather than converted, so the user must give the format.
+    if now == "raw" or name in known.names_of(image):
         raise StorageError(
             StorageFault.INVALID,
             f'{image}: disk "{name}" was served as {was}; use --format {now} if it was converted,'

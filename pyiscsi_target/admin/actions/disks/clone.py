@@ -48,7 +48,9 @@ from .mappings import Lun, NoTarget, OptionalTarget, add_mapping, chosen_target
 from .new_disk import new_image_path, take_name
 from .snapshots import images_with_snapshots
 
-_OVERHEAD_BYTES = 36 << 20  # the tables of a VHDX and, without holes, the rest of a block
+# The space that a clone needs besides its data: a VHDX's tables and, if the file is not sparse, the
+# unused part of a block.
+_OVERHEAD_BYTES = 36 << 20
 
 
 class CloneDisk(Action):
@@ -97,7 +99,9 @@ class CloneDisk(Action):
         reserves = {**least_reserves(image), **server_reserves(config, image)}
         space = SpacePlan(image, "the clone", reserves)
         remove_leftovers(image.parent)
-        space.require(1)  # the source's allocated blocks may hold zeroes, which take no space
+        # Require only that some space is free. The source's allocated blocks may hold zeroes, which
+        # the clone does not store.
+        space.require(1)
         if warning := space.warning(most_bytes + _OVERHEAD_BYTES):
             context.inform(logging.WARNING, warning)
         facts = {"disk": self.name, "source": source, "path": str(image.absolute())}
@@ -134,7 +138,7 @@ class CloneDisk(Action):
     def _check_source(
         self, context: ActionContext, config: Config, source: str, clone: Path
     ) -> tuple[Path | None, int]:
-        """Check the source, and return the snapshot's file if any, and a bound for its data."""
+        """Check the source, and return its snapshot file (or None) and the most data to copy."""
         if is_volatile(config.disks[source].path):
             raise config_error(context.file, ("disks", source), "a RAM disk cannot be cloned")
         block_bytes = _whole_block_bytes(clone)
@@ -144,7 +148,8 @@ class CloneDisk(Action):
             size_bytes = snapshot_size(file, snapshot)
             return snapshot, data_bytes_at_most(snapshot, size_bytes, block_bytes=block_bytes)
         if (status := current_status(config)) is not None:
-            require_support(config.server.state_dir, "forget_changes")  # as `point_in_time_of` does
+            # Reject an older server now, because `point_in_time_of` would reject it later.
+            require_support(config.server.state_dir, "forget_changes")
         only_source = config.model_copy(update={"disks": {source: config.disks[source]}})
         (info,) = list_disks(only_source, context.file, status)
         if status is None and info["supports_snapshots"] and info["allocated_bytes"] is None:
@@ -171,7 +176,7 @@ class CloneDisk(Action):
         ]
         wanted = self.target or (targets[0] if len(targets) == 1 and not self.no_target else None)
         target = chosen_target(config, context.file, wanted, self.lun, no_target=self.no_target)
-        # The data of a raw disk may look like an image.
+        # Specify the format of a raw clone, because its data may look like a VHD or VHDX.
         format_name = "raw" if format_of(image) is ImageFormat.RAW else None
         path = relative_path(image, context.file)
         add_disk(edit.document, name, path, disk.block_size, format_name)
@@ -202,7 +207,8 @@ def _whole_block_bytes(clone: Path) -> int:
     image_format = format_of(clone)
     if image_format is ImageFormat.RAW:
         return 0
-    with suppress(StorageError):  # if it cannot be probed, the larger bound is still true
+    # If the file system cannot be probed, assume that the file will not be sparse.
+    with suppress(StorageError):
         if FileSystem.probe(clone.parent).allows_sparse_vhdx:
             return 0
     if image_format is ImageFormat.VHD:

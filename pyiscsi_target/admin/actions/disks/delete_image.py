@@ -63,13 +63,15 @@ class DeleteImage(Action):
             try:
                 with Locks() as locks:
                     locks.lock(path)
-                    if self._deletable(edit.config, context.file) != files:  # under the lock
+                    # Check again, now that the image is locked.
+                    if self._deletable(edit.config, context.file) != files:
                         raise ControlError(f"{path}: not deleted, because it has just been moved")
                     used_bytes = sum(space_used(file, file.stat()) for file in files)
                     facts = {"disk": self.name, "path": str(path), "freed_bytes": used_bytes}
                     if context.dry_run:
                         return self._preview(path, used_bytes).with_result(**facts)
-                    for snapshot in reversed(snapshots):  # first, so that this can be repeated
+                    # Delete the image last, so that an interrupted command can be repeated.
+                    for snapshot in reversed(snapshots):
                         remove(snapshot, missing_ok=True)
                     remove_snapshot_leftovers(path)
                     remove(path)
@@ -82,7 +84,10 @@ class DeleteImage(Action):
         return Outcome((f'Deleted {path}, the image of disk "{self.name}".',), result=facts)
 
     def _deletable(self, config: Config, file: Path) -> list[Path]:
-        """Return the image and its snapshots if every rule except the lock permits this."""
+        """Return the image and snapshot files to delete, or raise an error if they must stay.
+
+        This does not check whether the image is locked.
+        """
         if self.name in config.disks:
             raise UsageError(f'disk "{self.name}" is in the config; detach it first')
         images = DetachedImages(config, file)

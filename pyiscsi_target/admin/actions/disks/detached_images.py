@@ -36,7 +36,7 @@ class DetachedImageInfo(TypedDict):
     why_kept: str | None
     """Why the image cannot be deleted; null if it can."""
     deletable_with_snapshots: bool
-    """Whether its snapshots are all that keeps it, so that it can be deleted with them."""
+    """Whether only its snapshots prevent its deletion, so that it can be deleted with them."""
 
 
 class DetachedImages:
@@ -46,11 +46,11 @@ class DetachedImages:
     """
 
     def __init__(self, config: Config, file: Path) -> None:
-        """Raises ExpectedError."""
+        """Find the detached images of the config `file`. Raises ExpectedError."""
         self._file = file
         self._neighbors = Neighbors()
-        # A disk that was removed from the file is served until the next reload. If its target is
-        # disabled, it is not even locked.
+        # Include the running config, because a disk that was removed from the file is served until
+        # the next reload. If its target is disabled, its image is not even locked.
         configs = (config, running_config(file, config.server.state_dir, config))
         self._disks = [disk for version in configs for disk in version.disks.values()]
         used = {path for disk in self._disks if (path := image_path(disk.path, file.parent))}
@@ -68,7 +68,7 @@ class DetachedImages:
         """Describe the images, sorted by name."""
         found: list[DetachedImageInfo] = []
         for name, image in sorted(self.by_name.items()):
-            with suppress(OSError):  # it has just been deleted
+            with suppress(OSError):  # the image may just have been deleted
                 why = self.why_kept(image)
                 found.append(
                     {
@@ -118,7 +118,7 @@ class DetachedImages:
         return None
 
     def _children(self, parent: Path) -> list[Path]:
-        """Return the children in all known directories, and those that are yet to be created."""
+        """Return the image's children in known directories, and those that the config plans."""
         image_format, parent_id = format_of(parent), orphans.identity(parent)
         found = self._neighbors.children(parent, image_format, self._directories)
         found += [

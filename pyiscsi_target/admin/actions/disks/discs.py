@@ -79,7 +79,8 @@ class ChangeDisc(Action):
             advice = context.wording(cli="; to add one, use `disk attach --cdrom`", web="")
             message = f"is not a DVD drive{advice}"
             raise config_error(context.file, ("disks", name), message)
-        context = replace(context, reopened_disks=(name,))  # its file may have been overwritten
+        # Reopen the drive even if its path stays the same, because the file may have changed.
+        context = replace(context, reopened_disks=(name,))
         path, needs = checked_disc(self.image or NO_DISC, config, context)
         status = current_status(config)
         served = None
@@ -94,7 +95,8 @@ class ChangeDisc(Action):
         shown = resolve_path(path, base_dir_of(context.file))
         facts = {"disk": name, "path": shown}
         if served and not served["has_disc"] and shown == config.disks[name].path != NO_DISC:
-            # An initiator has ejected this disc, so the config alone would not change.
+            # An initiator has ejected the disc that the config still names. Empty the drive in the
+            # config first, so that inserting the same disc counts as a change.
             if context.dry_run:
                 row = change("changed", Subject("disk", name), [Difference("disc", after=shown)])
                 return Outcome(changes=(row,), result=facts)

@@ -66,7 +66,7 @@ class ImageFiles(ActionContext):
             files = _Files(wanted.disks, held, self.parent_folders, wanted.dry_run)
             if isinstance(wanted, ChangeSnapshotRequest):
                 return run_inline(change_labels(files, wanted))
-            # Not in an event loop, which would keep Ctrl-C from interrupting a long copy.
+            # Run without an event loop, which would keep Ctrl-C from interrupting a long copy.
             return run_inline(change_snapshots(files, CHANGES[request], wanted)).report()
 
     async def _resize(self, request: ResizeRequest) -> Json:
@@ -96,7 +96,7 @@ class _Files:
         self._locks = held.enter_context(Locks())
         self._parent_folders = parent_folders
         self._dry_run = dry_run
-        # Snapshots are next to a link's target.
+        # Resolve links, because snapshots are stored next to a link's target.
         self._images = {name: Path(name).resolve() for name in names}
         self._sizes_bytes: dict[str, int] = {}
 
@@ -109,8 +109,9 @@ class _Files:
             with suppress(StorageError):  # a damaged image can be restored too
                 self._sizes_bytes[disk] = self._measure(image)
         elif change is not RESTORE and change is not TAKE:
-            self._measure(image)  # a deletion writes to the parents, so they must be allowed
-        # Others may read a raw file while it is copied.
+            # A deletion writes to the parents, so open the chain to check that they are allowed.
+            self._measure(image)
+        # Other programs may read a raw image while it is copied for a snapshot.
         self._locks.lock(image, shared=change is TAKE and not supports_differencing(image))
         return image
 
@@ -154,7 +155,9 @@ class _Files:
         try:
             step(self._locks)
         except StorageError:
-            self._held.close()  # the shared locks would keep the other images from being reverted
+            # Release all locks. Otherwise, the shared ones would prevent undoing the snapshots that
+            # were already taken of the other images.
+            self._held.close()
             raise
 
     async def measure(self, disk: str, deletion: Deletion, progress: Progress) -> None:

@@ -19,13 +19,16 @@ from ...control.applied_config import running_text
 
 
 def used_state_dirs(file: Path) -> list[Path]:
-    """Return the default state directories of a config that a server is using. Blocking."""
+    """Return the config's default state directories that a server is using. Blocking."""
     defaults = (state_dir_for(file), file.with_name("state"))
     return [directory for directory in defaults if is_in_use(directory)]
 
 
 def config_in_server(file: Path, state_dirs: list[Path]) -> Config | None:
-    """Return the config of the server that was started with `file`, if one of these has it."""
+    """Return the running config of a server that was started with `file`, or None.
+
+    Only the servers that use one of the `state_dirs` are asked.
+    """
     for state_dir in state_dirs:
         with suppress(NotRunning):
             status = ask(state_dir, "status")
@@ -37,7 +40,7 @@ def config_in_server(file: Path, state_dirs: list[Path]) -> Config | None:
 
 
 def _with_current_sizes(file: Path, text: str, status: Json) -> Config:
-    """Parse the server's text, which lacks the sizes that `disk resize` has changed."""
+    """Parse the server's config text, and update the sizes that `disk resize` has changed."""
     disks = config_from_text(file, text).disks
     document = tomlkit.parse(text)
     for disk in status["disks"]:
@@ -47,7 +50,10 @@ def _with_current_sizes(file: Path, text: str, status: Json) -> Config:
 
 
 def write_back(file: Path, config: Config) -> None:
-    """Create the file for the server's user alone, as it may hold secrets. Raises StorageError."""
+    """Write the config to a new file that only the server's user can read.
+
+    The file is private because it may hold secrets. Raises StorageError.
+    """
     with (
         mapped_errors(file),
         new_file(file) as temporary,

@@ -27,8 +27,8 @@ def free_lun(
 ) -> int:
     """Return the `wanted` LUN, or else the disk's previous one, or else the lowest free one.
 
-    `path` is the config file. A disk that `is_new` may have the name of a former one. Raises
-    ConfigError.
+    `path` is the config file. `is_new` means that the disk is new, even if a former disk had the
+    same name. Raises ConfigError.
     """
     taken, key = config.targets[target].luns, ("targets", target, "luns")
     for lun, mapped in taken.items():
@@ -78,9 +78,9 @@ def free_lun(
 
 
 def _may_be_namesake(config: Config, disk: str) -> bool:
-    """Return whether a disk was added earlier, and has taken the name of a former disk.
+    """Return whether a disk that is already in the config has taken a former disk's name.
 
-    The LUN history has only names, so it cannot tell which of the two had a LUN.
+    The LUN history stores only names, so it cannot tell which of the two disks had a LUN.
     """
     return disk in config.disks and f"{disk}-old" in KnownDisks(config.server.state_dir)
 
@@ -91,8 +91,9 @@ def _seen_luns(
     """Return the (LUN, disk) pairs that initiators may have cached, including detached disks.
 
     A running server knows what each session has seen. Otherwise, initiators may reconnect and
-    expect any disk that the target has ever had. A `reused` name is blanked for connected
-    initiators only, so that a lab that is rebuilt gets its LUNs back.
+    expect any disk that the target has ever had. `reused` is the name of a new disk. Where a
+    session knows a former disk of that name, it is returned as "", so that the new disk avoids that
+    LUN. Without a server, the name is kept, so that a rebuilt lab gets its LUNs back.
     """
     try:
         sessions = ask(config.server.state_dir, "status")["sessions"]

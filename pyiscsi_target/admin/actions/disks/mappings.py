@@ -59,7 +59,7 @@ def describe_mapping(target: str | None, lun: int | None) -> str:
 
 
 def rescan_advice(initiators: Iterable[str]) -> str:
-    """Tell the user how to rescan disks on these initiators' operating systems."""
+    """Return advice on how to rescan disks on these initiators' operating systems."""
     commands = {rescan_command(operating_system(name)) for name in initiators}
     known = " or ".join(f"`{command}`" for command in sorted(filter(None, commands)))
     return f"rescan the disks on each initiator{known and f' with {known}'}"

@@ -167,7 +167,7 @@ def _reject_snapshot(image: Path, config: Path) -> None:
 
 
 def _reject_backup(image: Path, config: Path) -> None:
-    """Raise UsageError if `image` is part of a backup, whose mode does not protect it from root."""
+    """Raise UsageError if `image` is part of a backup. Its file mode would not stop root."""
     file = image.resolve()
     backup = Backup.load(file.parent.parent)
     for disk, copy in backup.images.items():
@@ -195,7 +195,10 @@ def _reject_misspelled_name(image: Path) -> None:
 
 
 def keys_for_kind(kind: str | None, image_format: ImageFormat) -> dict[str, bool]:
-    """Return the keys that keep a trim from freeing a new fixed image. A VHDX needs none."""
+    """Return the config keys that keep a trim from freeing a new fixed image's space.
+
+    A VHDX needs none.
+    """
     if kind == "fixed" and image_format is not ImageFormat.VHDX:
         return {"thin": False}
     return {}
@@ -204,7 +207,8 @@ def keys_for_kind(kind: str | None, image_format: ImageFormat) -> dict[str, bool
 def require_creatable(context: ActionContext, edit: ConfigEdit, name: str, named: Needs) -> None:
     """Raise ExpectedError if the server would fail to create the disk's missing image file.
 
-    `named` is as for `apply_edit`, whose grants create a missing directory.
+    `named` has the paths that the user specified. A missing directory is accepted if `apply_edit`
+    will create it when it grants the service access to those paths.
     """
     new = edit.draft()[1]
     disk, base = new.disks[name], context.file.absolute().parent
@@ -227,7 +231,8 @@ def require_creatable(context: ActionContext, edit: ConfigEdit, name: str, named
 def warn_of_reserve(context: ActionContext, config: Config, image: Path, need_bytes: int) -> None:
     """Warn if a fixed image takes space that snapshots and clones would leave free. Blocking."""
     reserves = {**least_reserves(image), **server_reserves(config, image, max_wait_s=0)}
-    with suppress(StorageError):  # allocating the space reports that, and also too little space
+    # Creating the image will report any storage error, including too little space.
+    with suppress(StorageError):
         free_bytes = SpacePlan(image, "a fixed image").spare_bytes()
         if SpacePlan(image, "a fixed image", reserves).spare_bytes() < need_bytes <= free_bytes:
             context.inform(
@@ -249,7 +254,8 @@ def directories_for_new_images(config: Config, file: Path) -> list[Path]:
     )
     own = file.absolute().parent / DEFAULT_DIRECTORY
     fs_types = {mount.point: mount.fs_type for mount in mount_table()}
-    # One scratch disk must not make later disks temporary too.
+    # Skip temporary directories, so that one scratch disk does not make later disks temporary too.
+    # The exception is a config that is itself in a temporary directory.
     is_scratch_lab = _is_temporary(own, fs_types)
     persistent = (
         directory
@@ -261,7 +267,10 @@ def directories_for_new_images(config: Config, file: Path) -> list[Path]:
 
 
 def _is_temporary(directory: Path, fs_types: Mapping[str, str]) -> bool:
-    """Return whether the system may empty a directory. It is not accessed, because it may hang."""
+    """Return whether the system may empty a directory, as it does /tmp.
+
+    This does not access the directory, because its file system may hang.
+    """
     directory = Path(os.path.normpath(directory))
     for path in map(str, (directory, *directory.parents)):
         if path in _TEMPORARY_DIRECTORIES:
@@ -306,9 +315,9 @@ def take_name(
 ) -> None:
     """Make sure that a new disk called `name` gets a new identity and no reservations.
 
-    These are stored by name, so a former disk with that name is renamed. Call this with the config
-    locked, after every check and immediately before the edit is applied. With `keeps_identity`,
-    only the reservations are removed. Raises ExpectedError.
+    Identities and reservations are stored by name, so a former disk with that name is renamed. Call
+    this with the config locked, after every check and immediately before the edit is applied. With
+    `keeps_identity`, only the reservations are removed. Raises ExpectedError.
     """
     state = StateReader(config.server.state_dir)
     if name in KnownDisks(state.directory) or state.load(document_name(name)) is not None:
@@ -324,7 +333,10 @@ def take_name(
 
 @contextmanager
 def expecting_empty_disk(context: ActionContext, config: Config, name: str) -> Iterator[None]:
-    """Tell the server that the disk which the block adds replaces no lost one. Blocking."""
+    """Tell the server that the disk which the `with` block adds is meant to be empty.
+
+    Otherwise, the server could suspect that the new image replaces a lost one. Blocking.
+    """
     if context.dry_run:
         yield
         return
@@ -338,7 +350,7 @@ def expecting_empty_disk(context: ActionContext, config: Config, name: str) -> I
 
 
 def warn_of_former_disk(context: ActionContext, config: Config, name: str) -> None:
-    """Report the new name of the detached disk `name`, if any. Raises ExpectedError."""
+    """Warn if a detached disk called `name` will be renamed. Raises ExpectedError."""
     successor = successor_name(StateReader(config.server.state_dir), name, config.disks)
     for image in recorded_images(config.server.state_dir):
         if image.name == name:
@@ -356,7 +368,7 @@ def fresh_name(stem: str, taken: Collection[str]) -> str:
 
 
 def _is_taken(name: str, taken: Collection[str]) -> bool:
-    """Ignore case, because backups name their files after the disks."""
+    """Return whether a name is taken, ignoring case, because backups use it as a file name."""
     return name.lower() in map(str.lower, taken)
 
 
@@ -365,7 +377,7 @@ def unused_name(
 ) -> str:
     """Return the image's previous disk name, or else a name that no disk has ever had.
 
-    `rename` tells the user how to choose the name `{}` instead.
+    `rename` is advice on how to choose another name, with `{}` as a placeholder for that name.
     """
     for name in known.names_of(image):
         if name not in taken:

@@ -1,7 +1,8 @@
 """Finds the settings that a detached disk gets back, along with its identity, when it is attached.
 
 Initiators see the same disk again, so they would not notice that its write cache is now on, for
-example. Write protection does not return, because such an image is often attached to patch it.
+example. Write protection is not restored, because a protected image is often attached in order to
+patch it.
 """
 
 import logging
@@ -25,17 +26,20 @@ from ..context import ActionContext, Inform
 def previous_settings(
     name: str, image: Path, config: Config, known: KnownDisks, context: ActionContext
 ) -> dict[str, Any]:
-    """Return the keys that disk `name` had when it was detached, and warn if it was protected."""
+    """Return the settings of the detached disk `name`, and warn if it was write-protected."""
     former_names = known.names_of(image)
-    for recorded in recorded_images(config.server.state_dir):  # also if `image` is a link
+    # Also compare file identities, because `image` may be a link to a recorded image.
+    for recorded in recorded_images(config.server.state_dir):
         if identity(recorded.path) == identity(image):
             former_names.append(recorded.name)
     _warn_if_protected([name, *former_names], image, known, context.inform)
     detachment = known.detachment_of(name)
     settings = detachment.settings | detachment.other_settings
     if name not in former_names or settings.get("block_size") == SECTOR_BYTES:
-        settings.pop("block_size", None)  # `new_disk` knows if that still holds
-    for key in keys_with(Trait.UNIQUE, DiskConfig):  # a copy of the image may have taken it over
+        settings.pop("block_size", None)  # `new_disk` determines it from the image
+    # Drop a unique value, such as a serial number, that another disk has taken over, as a copy of
+    # the image may have.
+    for key in keys_with(Trait.UNIQUE, DiskConfig):
         if any(getattr(disk, key) == settings.get(key, "") for disk in config.disks.values()):
             del settings[key]
     parent = settings.pop("differencing_of", None)
@@ -45,7 +49,7 @@ def previous_settings(
 
 
 def warn_of_lost_settings(name: str, image: Path, known: KnownDisks, inform: Inform) -> None:
-    """Warn if `serve` or `init` adds a detached disk again, because they restore no settings."""
+    """Warn that a detached disk loses its settings when `serve` or `init` adds it again."""
     _warn_if_protected([name], image, known, inform)
     if settings := known.detachment_of(name).other_settings:
         inform(

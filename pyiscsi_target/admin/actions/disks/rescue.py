@@ -69,7 +69,8 @@ class RescueDisks(Action):
         return Outcome(tuple(lines), errors, result=facts)
 
     def _ask(self, context: ActionContext, config: Config) -> RescueResponse:
-        disks = [find_disk(config, disk) or disk for disk in self.disks]  # the server may have more
+        # The server may still serve a disk that is no longer in the config file.
+        disks = [find_disk(config, disk) or disk for disk in self.disks]
         options = {"max_wait_s": MAX_WAIT_S} if context.from_web_ui else {}
         with context.progress("copying") as progress:
             token = on_progress.set(None if context.dry_run else progress)
@@ -87,7 +88,8 @@ class RescueDisks(Action):
                     " still running because that directory was lost too, do not stop it, but copy"
                     " the data on an initiator"
                 ) from error
-            except OutdatedServer as error:  # its advice to restart would lose the files
+            except OutdatedServer as error:
+                # Replace the usual advice to restart the server, which would lose the open files.
                 raise OutdatedServer(
                     "the running server is an older version that cannot rescue files. Do not"
                     " restart it, but follow its alert in `status`"

@@ -88,7 +88,7 @@ class PurgeRegistrations(Action):
         return Outcome(changes=tuple(changes), result=response)
 
     def ask(self, context: ActionContext) -> Json:
-        """Send the request. An older server's response may lack `freed` and `unfenced`."""
+        """Send the purge request. An older server's response may lack `freed` and `unfenced`."""
         config, name = context.load(), initiator_name(self.initiator)
         if not name.startswith(PREFIXES):
             disks = read_reservations(config)[0]
@@ -167,7 +167,7 @@ class ClearLostWrites(Action):
         return Outcome((f"Cleared the lost-writes alert for {name}.",), result={"cleared": name})
 
     def alerted(self, config: Config) -> str | None:
-        """Return the initiator's full name, or None if it has no such alert."""
+        """Return the initiator's full name if it has an alert about lost writes, or else None."""
         status = current_status(config)
         problems = status.get("problems", ()) if status else ()
         names = {

@@ -77,7 +77,8 @@ class Resize(Action):
             context.ask, config, "resize", opens=[self.disk], disk=self.disk, size_bytes=size
         )
         facts = {"disk": self.disk, "size_bytes": int(size)}
-        children = _children_of(config.disks[self.disk], context.file)  # while they still match
+        # Find the children before the resize, after which they no longer match their parent.
+        children = _children_of(config.disks[self.disk], context.file)
         if context.dry_run:
             checked = request(dry_run=True)
             check_sizes_in_config(context.file, config, {self.disk: size})
@@ -89,7 +90,9 @@ class Resize(Action):
                 self._warn_of_children(context, children)
             return preview.with_result(**facts, before_bytes=checked["before_bytes"])
         checked = {"initiators": []}
-        with suppress(OutdatedServer):  # check first, or a bad size is reported as a config error
+        # Check the size with a dry run first. Otherwise, a bad size would be reported as an error
+        # in the config.
+        with suppress(OutdatedServer):
             checked = request(dry_run=True)
         self._warn_of_reserve(context, config, checked, size)
         with sizes_in_config(context.file, config, {self.disk: size}):
@@ -108,7 +111,8 @@ class Resize(Action):
     ) -> None:
         image = image_path(config.disks[self.disk].path, base_dir_of(context.file))
         if image and checked.get("is_fixed") and new_bytes > checked["before_bytes"]:
-            from .new_disk import warn_of_reserve  # would slow down the snapshot commands
+            # Imported here, because it would slow down the start of the snapshot commands.
+            from .new_disk import warn_of_reserve
 
             warn_of_reserve(context, config, image, new_bytes - checked["before_bytes"])
 
@@ -180,14 +184,17 @@ class Resize(Action):
 
 
 def in_whole_blocks(size_bytes: int, block_bytes: int) -> int:
-    """Round a size that was typed with a unit, such as 50GB, up as the config would round it."""
+    """Round a size that was typed with a unit, such as 50GB, up to whole blocks.
+
+    The config rounds its sizes in the same way.
+    """
     if isinstance(size_bytes, EnteredSize) and size_bytes % block_bytes:
         return parse_disk_size(size_bytes.text, block_bytes)
     return size_bytes
 
 
 def sector_bytes_of(image: Path, image_format: ImageFormat) -> int:
-    """Return the logical sector size that an image records. It may be in use. Blocking."""
+    """Return the logical sector size of an image, even of one that is in use. Blocking."""
     if image_format is ImageFormat.VHDX:
         # An image that cannot be read is reported when it is opened.
         with suppress(OSError, StorageError), unlocked(image) as file:
@@ -249,7 +256,8 @@ def sizes_in_config(path: Path, config: Config, sizes_bytes: Mapping[str, int]) 
                 _write(edit, larger)
         yield
     except BaseException as error:
-        # After a second Ctrl-C, the server may still be expanding the disks.
+        # Revert the sizes, except after a second Ctrl-C, when the server may still be expanding the
+        # disks.
         if spellings and not isinstance(error.__context__, KeyboardInterrupt):
             with suppress(ExpectedError):  # a size that stays too large is harmless
                 _revert_sizes(path, config, spellings)
@@ -259,7 +267,7 @@ def sizes_in_config(path: Path, config: Config, sizes_bytes: Mapping[str, int]) 
 
 
 def _revert_sizes(path: Path, old: Config, spellings: Mapping[str, object]) -> None:
-    """Put back the sizes of the disks that still have them. A failed command may have expanded."""
+    """After a failure, put the old sizes back in the config for the disks that did not expand."""
     with edit_config(path) as edit:
         for name, size_bytes in _actual_sizes(path, old, spellings).items():
             if size_bytes <= (old.disks[name].size_bytes or 0):
@@ -268,7 +276,10 @@ def _revert_sizes(path: Path, old: Config, spellings: Mapping[str, object]) -> N
 
 
 def _record_shrinking(path: Path, config: Config, sizes_bytes: Mapping[str, int]) -> None:
-    """Write the sizes of disks that have shrunk, and shrink those that a reload has expanded."""
+    """Write the smaller sizes to the config after the disks have shrunk.
+
+    If a reload has meanwhile expanded a disk to its old configured size, shrink it again.
+    """
     try:
         with edit_config(path) as edit:
             _write(edit, sizes_bytes)
@@ -282,7 +293,7 @@ def _record_shrinking(path: Path, config: Config, sizes_bytes: Mapping[str, int]
 
 
 def _actual_sizes(path: Path, config: Config, names: Iterable[str]) -> dict[str, int]:
-    """Return the sizes of disks, once any reload that has read the config earlier has ended."""
+    """Wait for any reload that is in progress, and then return the disks' actual sizes."""
     with suppress(NotRunning, OutdatedServer):
         ask(config.server.state_dir, "reload", dry_run=True, max_wait_s=MAX_WAIT_S)
     only_these = config.model_copy(update={"disks": {name: config.disks[name] for name in names}})

@@ -27,15 +27,15 @@ class SilentSessions(NamedTuple):
 
     initiators: list[str]
     silent_s: float
-    """How long nothing has arrived on any of them."""
+    """The time since anything last arrived on one of the sessions."""
     closes_in_s: int
-    """When the server will have closed the last one."""
+    """The time until the server will have closed all of the sessions."""
     grace_s: float
-    """How long to wait for a login if they close earlier."""
+    """How long to wait for a new login if the sessions close before they time out."""
 
     @property
     def waiting_message(self) -> str | None:
-        """What a command shows while it waits for them, or None if that would take too long."""
+        """The message to show while waiting for the sessions, or None if the wait is too long."""
         if self.closes_in_s > MAX_WAIT_S:
             return None
         return (
@@ -48,7 +48,7 @@ class SilentSessions(NamedTuple):
 def find_silent_sessions(state_dir: Path, dry_run: SnapshotResponse) -> SilentSessions | None:
     """Ping the sessions that the dry run of a restore has found. Raises ControlError.
 
-    Returns None if it has found none, if one responds, or if the server cannot ping them.
+    Returns None if there are no sessions, if one responds, or if the server cannot ping them.
     """
     users = sorted(set().union(*dry_run.users.values()))
     if not users:
@@ -59,7 +59,7 @@ def find_silent_sessions(state_dir: Path, dry_run: SnapshotResponse) -> SilentSe
         return None
     if ping["has_responded"]:
         return None
-    if not ping["initiators"]:  # they have just closed
+    if not ping["initiators"]:  # the sessions have closed since the dry run
         return SilentSessions(users, silent_s=0, closes_in_s=GRACE_S, grace_s=GRACE_S)
     return SilentSessions(ping["initiators"], ping["silent_s"], ping["closes_in_s"], GRACE_S)
 

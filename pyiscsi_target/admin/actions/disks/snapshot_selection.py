@@ -62,14 +62,14 @@ def _require_snapshot_name(name: str, config: Config) -> None:
 
 
 def _other_meaning(name: str, config: Config) -> str | None:
-    """Return "disk" or "file" if a snapshot's name is also the name of one."""
+    """Return "disk" or "file" if `name` is also the name of a disk or a file, or else None."""
     if name in config.disks:
         return "disk"
     return "file" if os.path.isfile(name) else None
 
 
 def _why_left_out(disk: DiskConfig, image: Path | None) -> str | None:
-    """Return why a snapshot job for the disk's target would not cover it."""
+    """Return why a snapshot of all disks, or of a whole target, leaves this disk out, or None."""
     if disk.cdrom:
         return "it is a DVD drive"
     if not disk.is_in_target_snapshots:
@@ -118,11 +118,12 @@ def warn_of_ambiguous_name(
 
 
 def disks_with_snapshot(name: str, config: Config, file: Path) -> list[str]:
-    """Return the disks that have a snapshot with this name, as far as they can be read."""
+    """Return the disks that have a snapshot with this name, skipping unreadable ones."""
     disks = []
     for disk, image in _image_files(config, file).items():
         with suppress(StorageError):
-            if os.path.lexists(snapshot_path(image, name)):  # which saves listing the directory
+            # Test for the file first, because `existing_snapshot` lists the whole directory.
+            if os.path.lexists(snapshot_path(image, name)):
                 existing_snapshot(image, name)
                 disks.append(disk)
     return disks

@@ -76,7 +76,9 @@ class _SnapshotAction(Action):
         sizes_bytes = self.new_sizes(config, images)
         facts: Json = {"snapshot": self.snapshot, "disks": [*images]}
         if not context.dry_run:
-            if sizes_bytes:  # wait for a busy disk before the config is locked
+            # A dry run waits for a busy disk now, so that the wait does not happen while the config
+            # is locked.
+            if sizes_bytes:
                 with suppress(OutdatedServer):
                     self._ask(context, config, [*images], dry_run=True)
             with (
@@ -105,7 +107,10 @@ class _SnapshotAction(Action):
     def _explaining_ctrl_c(
         self, context: ActionContext, images: Mapping[str, Path]
     ) -> Iterator[None]:
-        """Turn Ctrl-C into a ControlError if the block has changed a disk without a server."""
+        """If Ctrl-C interrupts the block, raise a ControlError that says what has changed.
+
+        This applies only if the request ran without a server, and had begun to change a disk.
+        """
         changed = ChangedDisks()
         token = changed_disks.set(changed)
         try:
@@ -130,7 +135,10 @@ class _SnapshotAction(Action):
         return deletion.command_line(context.file)
 
     def remaining(self, images: dict[str, Path]) -> dict[str, Path]:
-        """Omit the disks that an interrupted command has finished. Raises StorageError."""
+        """Return `images` without the disks that an interrupted earlier command has finished.
+
+        Raises StorageError.
+        """
         return images
 
     def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
@@ -286,7 +294,10 @@ class RevertToSnapshot(_SnapshotAction):
         return self.run(context)
 
     def _wait_until_unused(self, context: ActionContext, announce: Callable[[str], None]) -> None:
-        """Raise ControlError if a host is running, even if it has disconnected in the meantime."""
+        """Wait for the disks' silent sessions to close.
+
+        Raises ControlError if a host is running, even if it has disconnected in the meantime.
+        """
         config = context.load()
         state_dir = config.server.state_dir
         if not _has_server(context, config):
@@ -303,19 +314,20 @@ class RevertToSnapshot(_SnapshotAction):
             announce(sessions.waiting_message)
             if wait_for_silent_sessions(state_dir, disks, sessions):
                 return
-        latest = self._ask(context, config, disks, dry_run=True)  # it knows who has responded
+        # Repeat the dry run, because the server now knows which hosts have responded.
+        latest = self._ask(context, config, disks, dry_run=True)
         reasons = latest.harmful or response.harmful
         raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
 
     def _is_only_in_use(self, response: SnapshotResponse) -> bool:
-        """Return whether a dry run needs `force`, but only as long as the disks are in use."""
+        """Return whether the restore needs `force` only because the disks are in use."""
         reports = response.reservations.values() if self.with_reservations else ()
         return bool(response.harmful) and all(report.is_recorded for report in reports)
 
     def preview_facts(
         self, context: ActionContext, config: Config, response: SnapshotResponse
     ) -> Json:
-        """Report what other front ends need to wait for the `silent_sessions`."""
+        """Return the `silent_sessions`, so that other front ends can wait for them too."""
         state_dir = config.server.state_dir
         silent = None
         if self._is_only_in_use(response) and (found := find_silent_sessions(state_dir, response)):
@@ -339,7 +351,7 @@ class RevertToSnapshot(_SnapshotAction):
 
     def warn(self, context: ActionContext, config: Config, response: SnapshotResponse) -> None:
         warn_of_omitted_disks(self.snapshot, response.disks, config, context)
-        reports = response.reservations  # older servers and image files have none
+        reports = response.reservations  # empty for image files, and from older servers
         if not self.with_reservations:
             self._warn_of_kept_reservations(context, reports)
             return
@@ -357,8 +369,8 @@ class RevertToSnapshot(_SnapshotAction):
         recorded = [disk for disk, report in reports.items() if report.is_recorded]
         if not (differing := [disk for disk in recorded if reports[disk].differs]):
             return
-        # Only these disks, because the others have no record. Without --force, because the command
-        # reverts the data again, and the nodes may be running by then.
+        # The suggested command lists only the disks whose reservations were recorded. It omits
+        # --force, because it reverts the data again, and the nodes may be running by then.
         changes = {"disks": tuple(recorded), "with_reservations": True, "force": False}
         command = self.model_copy(update=changes).command_line(context.file)
         advice = context.wording(
@@ -476,7 +488,8 @@ class DeleteSnapshot(_SnapshotAction):
     def _ask(
         self, context: ActionContext, config: Config, disks: list[str], **options: object
     ) -> SnapshotResponse:
-        if context.from_web_ui:  # its previews have a deadline
+        # The web UI's previews have a deadline, so skip the slow estimate of the space.
+        if context.from_web_ui:
             options["skips_estimate"] = True
         return super()._ask(context, config, disks, **options)
 

@@ -102,9 +102,13 @@ def usable_image(config: Config, file: Path, image: str) -> Path:
 def require_permitted_directories(
     before: Config, after: Config, file: Path, paths: Iterable[Path]
 ) -> None:
-    """Raise RequiresShell if new settings, with their `paths`, leave the permitted directories."""
+    """Raise RequiresShell if a changed config uses a directory that `before` does not permit.
+
+    `paths` are the paths that the change has added.
+    """
     permitted = _directories(before, file)
-    fallback = (file.parent / DEFAULT_DIRECTORY).resolve()  # once no image is writable
+    # The default directory is always permitted, because it is used once no image is writable.
+    fallback = (file.parent / DEFAULT_DIRECTORY).resolve()
     outside = [
         directory
         for directory in _directories(after, file)
@@ -119,7 +123,10 @@ def require_permitted_directories(
 
 
 def _directories(config: Config, file: Path) -> list[Path]:
-    """Return the directories to attach images from. Without images, the config's is one of them."""
+    """Return the directories from which the web UI may attach images.
+
+    If the config has no image files yet, they include the config's own directory.
+    """
     images = [image_path(disk.path, file.parent) for disk in config.disks.values()]
     files = [image.resolve() for image in images if image is not None]
     in_use = [image.parent for image in files if not image.is_relative_to("/dev")]
@@ -139,7 +146,7 @@ def free_images(config: Config, file: Path) -> list[str]:
 
 def _unused_images(config: Config, file: Path) -> Iterator[Path]:
     discs = (image_path(disk.path, file.parent) for disk in config.disks.values() if disk.cdrom)
-    # Drives can share a disc.
+    # An ISO file does not count as used, because several drives can share it.
     used = disk_files(file) - {os.path.realpath(disc) for disc in discs if disc}
     for directory in _directories(config, file):
         with suppress(OSError), os.scandir(directory) as entries:

@@ -1,4 +1,4 @@
-"""The operator's override of the initiators that keep a disk's write cache off."""
+"""Lets the operator turn a disk's write cache on after initiators have turned it off."""
 
 import logging
 from dataclasses import replace
@@ -23,7 +23,10 @@ class CacheOverride:
     """Turns on a write cache that initiators have turned off, after a change of the config."""
 
     def __init__(self, context: ActionContext, config: Config, disk: str, *, force: bool) -> None:
-        """Blocking. Raises ExpectedError if this needs `force`, unless it is a dry run."""
+        """Find the hosts that keep the cache off. Blocking.
+
+        Raises ExpectedError if there are any, unless `force` is set or this is a dry run.
+        """
         self._context, self._config, self._disk = context, config, disk
         self._hosts = cache_off_by(config, disk)
         self._warning = (
