@@ -22,5 +22,6 @@ An action makes its change in one or both of these ways:
   runs the request in the same process.
 
 Unless it is a dry run, `run` holds the locks that the action's `locks` method returns. The lock
-order is these locks (see the module `locks`), then the config file, and then the dispatcher's.
+order is these locks (see the module `locks`), then the config file, and then the dispatcher's
+locks.
 """

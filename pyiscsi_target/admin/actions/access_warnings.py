@@ -1,7 +1,8 @@
 """Explains where the next logins will differ from what an access command has reported.
 
-Every front end gets these warnings through `apply_edit`. They come from the index that logins
-use. If a node has sessions, their addresses decide; otherwise, a warning states its condition.
+Every front end gets these warnings through `apply_edit`. They are based on the same rule index as
+logins. If a node has sessions, their addresses are checked. Otherwise, a warning states the
+addresses to which it applies.
 """
 
 from collections import defaultdict
@@ -47,12 +48,15 @@ def access_warnings(
     keys: Sequence[AccessKey],
     sessions: Sequence[SessionReport],
 ) -> Iterator[str]:
-    """Yield the warnings for a command that has changed these keys, given the sessions before."""
+    """Yield the warnings for a command that has changed the access settings in `keys`.
+
+    `sessions` are those that existed before the change.
+    """
     for name in dict.fromkeys(key.target for key in keys):
         if name is None:
             continue
         former_name = name
-        if name not in before.targets:  # the command has renamed it
+        if name not in before.targets:  # the command has renamed the target
             (former_name,) = before.targets.keys() - after.targets.keys()
         connected = [
             session for session in host_sessions(sessions) if session["target"] == former_name
@@ -67,7 +71,7 @@ def access_warnings(
 
 
 def namesake_warnings(entry: str, namesakes: Namesakes) -> Iterator[str]:
-    """Warn of the nodes that the short form of `entry` may have been meant for."""
+    """Warn of other nodes with the same short name as `entry`, which the user may have meant."""
     for name in namesakes.of(entry):
         yield (
             f"The entry '{entry}' does not match {name}. If you meant that node, repeat this with"
@@ -106,14 +110,14 @@ def _is_locked(image: Path) -> bool:
 
 
 class _Match(NamedTuple):
-    """An entry, and those of a command's initiators whose logins it decides."""
+    """An access rule, and the subset of the command's initiators whose logins it decides."""
 
     rule: InitiatorRule
     initiators: InitiatorRule
 
 
 class _TargetChange:
-    """A target before and after a command."""
+    """Compares a target's access rules before and after a command, and yields warnings."""
 
     def __init__(
         self,
@@ -150,7 +154,8 @@ class _TargetChange:
             yield from self._of_removed(removed)
         elif key.key is None:
             yield from self._of_allowed(self._new_entries[key.entry])
-        elif key.key != "luns":  # commands only rename or remove the disks in a map
+        elif key.key != "luns":
+            # A changed LUN map needs no warning, because commands only rename or remove its disks.
             yield from self._of_setting(self._new_entries[key.entry])
             if key.key == "chap":
                 yield from self._of_missing_mutual_secret(self._new_entries[key.entry])
@@ -266,7 +271,10 @@ class _TargetChange:
             yield "has a different LUN map"
 
     def _deciding(self, rule: InitiatorRule) -> Iterator[tuple[InitiatorRule, InitiatorRule]]:
-        """Like `RuleIndex.deciding`, but for the sessions of a node if it has any."""
+        """Yield each new rule that decides logins that `rule` matches, with those initiators.
+
+        If `rule` names a connected node, only the addresses of its sessions are considered.
+        """
         logins = []
         if rule.is_node:
             logins = [login for login in self._logins if covers(rule, login)]
@@ -281,12 +289,12 @@ def _login_of(session: SessionReport) -> InitiatorRule:
 
 
 def _is_intended(rule: InitiatorRule, named: InitiatorRule) -> bool:
-    """Return whether a command that names a group of initiators is meant to leave `rule` alone."""
+    """Return whether `rule` is a deliberate exception to the group that a command has `named`."""
     return not named.is_node and is_exception(rule, named)
 
 
 def _matched(matches: Sequence[_Match], named: InitiatorRule) -> InitiatorRule:
-    """Return the initiators that one sentence about these matches has as its subject."""
+    """Return the initiators for a warning to mention: those of a sole match, or else `named`."""
     return matches[0].initiators if len(matches) == 1 else named
 
 

@@ -104,9 +104,9 @@ class FormField:
     example: str = ""
     choices: str = ""
     advanced: bool = False
-    """Whether it is hidden until the user opens "Advanced"."""
+    """Whether the field is hidden until the user opens "Advanced"."""
     group: str = ""
-    """The section that it belongs to, in a form with settings."""
+    """The section of a settings form that shows the field."""
 
 
 def requested_size(text: str, context: ActionContext) -> EnteredSize:
@@ -156,7 +156,7 @@ class Button:
     verb: str
     """The label of the confirmation button."""
     destructive: bool = False
-    """Whether it removes data or access, so that the confirmation button has a warning color."""
+    """Whether the action removes data or access, which gives the button a warning color."""
 
 
 class Action(BaseModel, ABC):
@@ -174,7 +174,7 @@ class Action(BaseModel, ABC):
     cancellable: ClassVar[bool] = False
     """Whether `run` reports its progress, and stops safely if a report raises ExpectedError."""
     locks_disks: ClassVar[bool] = True
-    """False if it only edits the config, so that it need not wait for a long operation."""
+    """False if the action only edits the config, and so need not wait for a busy disk."""
 
     def __init_subclass__(cls) -> None:
         """Make every `run` hold the action's locks, whichever front end calls it."""
@@ -183,7 +183,7 @@ class Action(BaseModel, ABC):
             cls.run = _with_locks(cls.run)  # type: ignore[method-assign]
 
     def locks(self, config: Config) -> list[Lock]:
-        """Return what must not change while `run` runs: by default, the disks in its arguments."""
+        """Return the locks to hold during `run`: by default, those of the disk arguments."""
         disks: list[str] = []
         for name, field in fields_of(type(self)):
             if name in ("disk", "disks") and option_of(name, field) is None and self.locks_disks:
@@ -192,7 +192,7 @@ class Action(BaseModel, ABC):
         return [disk_lock(config, disk) for disk in disks]
 
     def written_disks(self) -> Sequence[str]:
-        """Return the disks, by name or by file, whose existing images or snapshots it changes."""
+        """Return the names or files of the disks whose images or snapshots the action changes."""
         return ()
 
     @abstractmethod
@@ -236,7 +236,8 @@ def _with_locks(
             return run(action, context)
         while locks := action.locks(config := context.load()):
             with context.holding(config, locks):
-                if action.locks(context.load()) == locks:  # or a disk was renamed meanwhile
+                # If a disk was renamed during the wait, these are the wrong locks, so try again.
+                if action.locks(context.load()) == locks:
                     return run(action, replace(context, has_locks=True))
         return run(action, context)
 

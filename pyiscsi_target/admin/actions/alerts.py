@@ -19,12 +19,15 @@ class _Dismissal(NamedTuple):
     """How the alerts of one kind are dismissed."""
 
     request: str
-    argument: str | None  # of the request: the alert's subject, or true if it has none
-    what: str  # for messages
+    # The name of the request's argument, if any. Its value is the alert's subject, or true if the
+    # alert has none.
+    argument: str | None
+    what: str  # describes the alert in messages, with {} for its subject
     preview: str = "It will be raised again if the failure recurs."
 
 
-# An initiator's name alone selects the first of these warnings that it has.
+# If the user gives only an initiator's name, it selects the first of these kinds of alert that the
+# initiator has.
 _BY_INITIATOR = ("redundancy_lost", "initiator_refused", "host_unsteady")
 _DISMISSALS = {
     "unclean_stop": _Dismissal("dismiss_alert", None, "the warning about the crash"),
@@ -131,7 +134,8 @@ class DismissAlert(Action):
         subjects = [alert.subject for alert in candidates]
         if not subject and len(candidates) == 1:
             return candidates
-        if not subject and candidates and kind == "disk_recreated":  # a whole lab was rebuilt
+        # Without a subject, dismiss this alert for all disks, as is needed after rebuilding a lab.
+        if not subject and candidates and kind == "disk_recreated":
             return candidates
         if subject and kind not in ("two_writers", "disk_recreated"):
             subject = full_initiator_name(subject, subjects, config)
@@ -147,7 +151,7 @@ class DismissAlert(Action):
 def _dismissible(status: Json) -> list[_Alert]:
     """Return the alerts that the server offers to dismiss, in the order of `_DISMISSALS`."""
     found: dict[_Alert, None] = {}
-    # `problems` omits the advisory kinds, and `alerts` merges similar entries.
+    # Read both lists, because `problems` omits advisory alerts, and `alerts` merges similar ones.
     for report in (*status.get("alerts", ()), *status.get("problems", ())):
         actions = {remedy["action"] for remedy in report.get("actions", ())}
         if report["kind"] in _DISMISSALS and actions & _DISMISSING_ACTIONS:

@@ -108,7 +108,7 @@ def action_of(request: Mapping[str, object]) -> Action:
     try:
         action: Action = TypeAdapter(AnyAction).validate_python(request)
     except ValidationError as error:
-        # Drop the action from each location.
+        # Pydantic starts each error's location with the action's name, so drop that.
         errors = [{**problem, "loc": problem["loc"][1:]} for problem in error.errors()]
         raise UsageError(describe_error(errors)) from error
     return action

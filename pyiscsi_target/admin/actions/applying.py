@@ -1,7 +1,8 @@
 """Saves an action's edit of the config, and has the server apply it or preview it.
 
-The server reloads the whole file, including any pending edits. If it refuses those, the action
-fails, except that a revocation is then applied alone. See also `pending_force`.
+The server reloads the whole file, including any pending edits. If it rejects those, the action
+fails, unless the action revokes access: that change is then applied on its own. See also
+`pending_force`.
 """
 
 import logging
@@ -35,10 +36,10 @@ _NO_PATHS: Needs = {}
 
 
 class EditResult(NamedTuple):
-    """What the server makes of an edit."""
+    """The server's response to an edit of the config, and the resulting access warnings."""
 
     response: ReloadResponse | None  # None if no server is running
-    served: Config  # see `Outcome`
+    served: Config  # the changed config, without the edits that remain pending
     access_warnings: list[str]
 
     @property
@@ -46,7 +47,10 @@ class EditResult(NamedTuple):
         return None if self.response is None else self.response.errors
 
     def with_access_warnings(self, warnings: Iterable[str]) -> list[str]:
-        """Add them to the warnings about the next start, which can repeat a hidden entry."""
+        """Return the access warnings followed by `warnings`, without duplicates.
+
+        Both lists can have the same warning about an entry that an earlier entry hides.
+        """
         return [*dict.fromkeys((*self.access_warnings, *warnings))]
 
 
@@ -62,11 +66,11 @@ def apply_edit(
 ) -> Outcome:
     """Save the edited config and reload the server, or preview this in a dry run.
 
-    `result` is the sentence that reports success. `force` permits removing disks that are in
-    use, and is None if the action has no such option. `delete_secrets` deletes generated secret
-    files that are no longer needed. A service is given access only to the paths that the user
-    has `named`; see `for_change`. `force` extends to a pending edit only if it is one of the
-    `forced_keys`, which the command sets too, or if those are None.
+    `result` is the sentence that reports success. `force` permits removing disks that are in use,
+    and is None if the action has no such option. `delete_secrets` deletes generated secret files
+    that are no longer needed. A service is given access only to the paths that the user has
+    `named`; see `for_change`. `force` also covers a pending edit of the file only if the command
+    sets the same key and lists it in `forced_keys`, or if `forced_keys` is None.
 
     Raises ConfigError, or ControlError if the server rejects the change. In both cases the file
     is left unchanged.
@@ -94,9 +98,10 @@ def apply_edit(
 def _may_force(
     context: ActionContext, edit: ConfigEdit, forced_keys: Collection[EditedKey]
 ) -> bool:
-    """Raise ControlError if `force` would also apply to a pending edit.
+    """Return True if `force` would not also force a pending edit, or else raise ControlError.
 
-    Returns False instead for a new secret, which needs no force and must not wait.
+    A change of a CHAP secret returns False instead of raising, because it needs no force and must
+    not wait for the pending edit.
     """
     saved = edit.config
     running = running_config(context.file, saved.server.state_dir, saved)
@@ -153,9 +158,9 @@ def apply_to_server(
 def _check_next_start(
     context: ActionContext, before: Config, edited: EditResult, force: bool | None
 ) -> list[str]:
-    """Warn of what the next start would not serve, in place of a server that is not running.
+    """If no server is running, warn of what it would fail to serve at its next start.
 
-    Returns the reasons why the change requires `force`.
+    Returns the findings that require `force`, instead of warning of them.
     """
     after = edited.served
     findings = next_start_findings(before, after, base_dir_of(context.file))
@@ -192,7 +197,8 @@ def _preview(
     if response.problems:
         raise _rejected(context, response.problems)
     for text in edited.with_access_warnings(response.warnings):
-        if not any(str(grant.path) in text for grant in grants):  # it has no access yet
+        # Skip warnings about paths to which the service has yet to be granted access.
+        if not any(str(grant.path) in text for grant in grants):
             context.inform(logging.WARNING, text)
     harmful = tuple(response.reasons or map(_describe, response.harmful))
     outcome = Outcome(
@@ -204,7 +210,7 @@ def _preview(
 def _request_edit(
     context: ActionContext, before: Config, after: Config, force: bool | None, **options: object
 ) -> EditResult:
-    """Request a reload. If earlier edits of the file prevent a revocation, leave them out."""
+    """Request a reload. If pending edits would block a revocation, apply it without them."""
     request = partial(_request_reload, context, before, force, **options)
     keys = [*dict.fromkeys((*context.access_keys, *changed_access(before, after)))]
     sessions = context.sessions(before) if any(key.entry for key in keys) else ()
@@ -220,7 +226,8 @@ def _request_edit(
     if response is not None and response.text is not None:
         before = running
         after = config_from_text(context.file, response.text)
-        # Which entries have been removed can differ from the file.
+        # The server has applied the change to its running config, so it may have removed other
+        # entries than the edit of the file did.
         keys += (key for key in changed_access(before, after) if key.key is None)
     warnings = [*access_warnings(context, before, after, keys, sessions)]
     if response is None and keys:
@@ -229,8 +236,12 @@ def _request_edit(
 
 
 def _is_revocation(before: Config, after: Config, keys: Sequence[AccessKey]) -> bool:
-    """Return whether the edit only changes access, and must not wait for pending edits."""
-    # A LUN map could be half of a pending edit, and a dry run does not write a new secret.
+    """Return whether the edit is a pure revocation, which must not wait for pending edits.
+
+    Changing a CHAP secret counts as a revocation.
+    """
+    # A changed LUN map never counts, because it could depend on a pending edit. A CHAP change is
+    # recognized by its key, because a dry run does not write the new secret.
     if not keys or any(key.key == "luns" for key in keys):
         return False
     revokes = any(key.key == "chap" for key in keys) or revokes_access(before, after)
@@ -240,9 +251,10 @@ def _is_revocation(before: Config, after: Config, keys: Sequence[AccessKey]) -> 
 def _revoke(
     context: ActionContext, request: Callable[..., ReloadResponse], keys: Sequence[AccessKey]
 ) -> ReloadResponse:
-    """Apply the whole file, or else only `keys`. Raises ControlError."""
+    """Reload the whole file or, if that is rejected, only the `keys`. Raises ControlError."""
     try:
-        # The server would leave out a disk that it cannot reopen, and apply all other edits.
+        # Check with a dry run first. If a disk cannot be reopened, a real reload would skip that
+        # disk and still apply all other pending edits.
         if errors := request(dry_run=True).errors:
             raise ControlError(errors[0])
         response = request()

@@ -99,7 +99,7 @@ def require_disk(config: Config, path: Path, disk: str) -> str:
 
 
 def reject_drive(config: Config, path: Path, disk: str, why: str) -> None:
-    """Raise ConfigError if `disk` is a DVD drive. `why` follows "a DVD drive"."""
+    """Raise ConfigError if `disk` is a DVD drive. `why` completes the text "a DVD drive ..."."""
     if disk in config.disks and config.disks[disk].cdrom:
         raise config_error(path, ("disks", disk), f"a DVD drive {why}")
 
@@ -140,15 +140,16 @@ def disk_path(disk: DiskConfig, config: Path) -> str:
 
 
 def relative_path(image: Path, config: Path) -> str:
-    """Return the image's path for use in the config: relative if it is under its directory."""
+    """Return the image's path for the config: relative if it is under the config's directory."""
     absolute, directory = _without_detours(image), _without_detours(config).parent
     return str(absolute.relative_to(directory) if absolute.is_relative_to(directory) else absolute)
 
 
 def _without_detours(path: Path) -> Path:
-    """Return an absolute path that depends on no directory which the server may be unable to enter.
+    """Return an absolute path that avoids directories which the server may be unable to enter.
 
-    Other links are kept, because they may be the stable name of a device or a file.
+    This resolves ".." and the links that lead through such a directory. Other links are kept,
+    because they may be the stable name of a device or a file.
     """
     absolute = path.absolute()
     for ancestor in absolute.parents:

@@ -62,7 +62,7 @@ class Outcome:
 
     @property
     def reasons(self) -> list[str]:
-        """`harmful` without the options that override it, for a dialog that has a check box."""
+        """The `harmful` reasons without the advice to use --force, for a dialog's check box."""
         return [without_override(text) for text in self.harmful]
 
     def with_result(self, **facts: object) -> "Outcome":
@@ -101,11 +101,11 @@ class ActionContext:
     """Receives warnings and, in a dry run, explanations."""
     progress: Progress = lambda name: nullcontext(lambda done, total: None)
     shows_progress: bool = False
-    """Whether `progress` draws on a terminal, so that it is worth asking the server for it."""
+    """Whether `progress` draws on a terminal. If not, the server need not send progress."""
     from_web_ui: bool = False
-    """Whether the user fills in a form, cannot wait for long, and has restricted rights."""
+    """Whether the request is from the web UI, which cannot wait long and has limited rights."""
     has_locks: bool = False
-    """Whether the running action holds its locks, so that one that it calls must not take them."""
+    """Whether the running action holds its locks, so that a nested action must not take them."""
     ignored_reservations: tuple[str, ...] = ()
     """The disks that a reload may remove although they are reserved."""
     deferred_keys: tuple[str, ...] = ()
@@ -115,7 +115,7 @@ class ActionContext:
     access_keys: tuple[AccessKey, ...] = ()
     """The access settings that the command names, even if the file already has their values."""
     known_sessions: Sequence[SessionReport] | None = None
-    """The result of `sessions`, if the action has already needed it."""
+    """The cached result of `sessions`, if the action has already fetched it."""
 
     def sessions(self, config: Config) -> Sequence[SessionReport]:
         """Return the sessions of the server, if it is running. Raises ControlError."""
@@ -134,7 +134,7 @@ class ActionContext:
         return self.web_state_dir is not None
 
     def wording(self, *, cli: str, web: str) -> str:
-        """Return the part of a message that refers to an option, or to the field of a form."""
+        """Return the wording that suits the front end: `cli` names options, and `web` fields."""
         return web if self.from_web_ui else cli
 
     def load(self) -> Config:
@@ -188,7 +188,7 @@ class ActionContext:
         return for_change(self.file, saved, new, warn, named=named, may_grant=not self.from_web_ui)
 
     def will_grant(self, path: Path, saved: Config, new: Config, named: Needs) -> bool:
-        """Return whether `grants_for` includes a path or an entry of it, without any warnings."""
+        """Return whether `grants_for` covers a path or an item directly in it, without warning."""
         quiet = replace(self, inform=lambda level, text: None)
         grants = quiet.grants_for(saved, new, named)
         return any(resolved(path) in (grant.path, grant.path.parent) for grant in grants)

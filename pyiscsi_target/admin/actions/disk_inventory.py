@@ -209,7 +209,7 @@ def _configured_disk(
 def _add_image(
     info: DiskInfo, disk: DiskConfig, image: Path, candidates: list[Path], *, is_new: bool
 ) -> None:
-    """Fill in what the image file and its snapshots show."""
+    """Fill in `info` with the sizes, provisioning and snapshots of the disk's image file."""
     info["supports_snapshots"] = True
     try:
         snapshots = list_snapshots(image, entries=candidates)

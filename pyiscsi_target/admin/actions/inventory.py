@@ -157,7 +157,10 @@ def address_of(session: SessionReport) -> str:
 
 
 def reported_name_of(session: SessionReport) -> str:
-    """Return who uses a session. `bench` and `validate` only borrow the name of a node."""
+    """Return the name to show for a session's initiator.
+
+    Sessions of `bench` and `validate` get `VALIDATOR`, because they only borrow a node's name.
+    """
     return VALIDATOR if session.get("validator") else session["initiator"]
 
 
@@ -319,7 +322,7 @@ def _denied_login(login: Json) -> DeniedLoginInfo:
 
 
 def disk_users(config: Config, sessions: Iterable[SessionReport]) -> dict[str, set[str]]:
-    """Return the users of these sessions by the disks that `config` gives them."""
+    """Return, for each disk, the initiators whose sessions have access to it under `config`."""
     targets, users = ConfiguredTargets(config), defaultdict(set)
     for session in sessions:
         luns = targets.luns_for(session["target"], session["initiator"], address_of(session)) or {}

@@ -44,7 +44,8 @@ def run_job(run: Run, context: ActionContext) -> RunResult:
             " or revert the change"
         )
     _wait_for_other_backups(config, destination)
-    # The backup has the same checks, but this one knows the remedy for a service or a container.
+    # The backup repeats these checks, but only `check_destination` suggests the remedy for a
+    # service or a container.
     checked = check_destination(config, str(context.file), destination)
     if checked["problem"] is not None:
         raise ControlError(checked["problem"])
@@ -87,7 +88,7 @@ class Execution:
         self._reasons: list[str] = []
 
     def run(self, run: Run | ActionRun) -> RunResult:
-        """Return the result, whatever the run raises. Blocking."""
+        """Carry out the run, and return its result, which includes any exception. Blocking."""
         current_origin.set(run.origin)
         context = ActionContext(Path(run.config_file), inform=self._inform, progress=self._step)
         try:
@@ -98,7 +99,8 @@ class Execution:
         if isinstance(run, Run):
             result.output[:0] = [*self._warnings, *self._reasons]
         else:
-            result.output += self._reasons  # a dialog shows only the first few lines
+            # Put the reasons for full reads last, because a dialog shows only the first lines.
+            result.output += self._reasons
             result.warnings = self._warnings
         return result
 
@@ -114,7 +116,8 @@ class Execution:
 
         def report(done_bytes: int, total_bytes: int) -> None:
             nonlocal next_s
-            if self._cancel.is_set():  # like Ctrl-C: the action cleans up as after any error
+            # A cancellation works like Ctrl-C: the action cleans up as it does after any error.
+            if self._cancel.is_set():
                 self._was_cancelled = True
                 raise ExpectedError(f"it was cancelled while {step}")
             if time.monotonic() >= next_s:
@@ -148,16 +151,20 @@ def _send(message: RunProgress | RunResult) -> None:
 
 
 def _watch_server(cancel: Event) -> None:
-    while os.read(sys.stdin.fileno(), 4096):  # reading `sys.stdin` would block its close at exit
+    # Use the descriptor, because a pending read of `sys.stdin` would block closing it at exit.
+    while os.read(sys.stdin.fileno(), 4096):
         cancel.set()
     os._exit(1)
 
 
 def main() -> None:
     """Carry out the run that the standard input describes, unless that input is closed first."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # systemd sends it to all processes
-    logging.getLogger().addHandler(logging.NullHandler())  # events would repeat the result
-    # A buffer could swallow a cancellation that follows the line.
+    # Ignore SIGTERM, which systemd sends to all of the service's processes. The server stops this
+    # one.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    # Discard log events, because they would only repeat what the result reports.
+    logging.getLogger().addHandler(logging.NullHandler())
+    # Read without a buffer, which could swallow a cancellation that follows the first line.
     with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as unbuffered:
         if not (line := unbuffered.readline()):
             return

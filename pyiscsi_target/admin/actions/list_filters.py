@@ -13,7 +13,7 @@ from .inventory import named_initiators
 
 @dataclass(frozen=True, slots=True)
 class ListFilter:
-    """What the user has asked for. None matches everything. All methods raise ExpectedError."""
+    """The filter of a `list` command. None matches everything. Methods raise ExpectedError."""
 
     target: str | None = None
     disk: str | None = None

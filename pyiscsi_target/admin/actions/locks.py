@@ -2,7 +2,8 @@
 
 The server's own locks last for one request, but a command sends several and edits the config in
 between. It therefore locks bytes of an empty file in the state directory, one for each name. This
-works with any server or none, needs no free space, and ends with the process however that ends.
+works with any version of the server or without one, and needs no free space. The locks are released
+when the process ends, even if it is killed.
 
 A command takes its locks together, in a fixed order and before it locks the config, and holds none
 of them while it waits. Commands therefore cannot deadlock, or delay those that need other disks.
@@ -28,7 +29,7 @@ _POLL_S = 0.05
 
 @dataclass(frozen=True, slots=True, order=True)
 class Lock:
-    """Something that a command changes or, if `shared`, only needs to stay as it is."""
+    """A lock on something that a command changes or, if `shared`, needs to stay unchanged."""
 
     subject: str
     """Identifies the lock, and completes "another command is using ..."."""
@@ -36,13 +37,13 @@ class Lock:
 
     @property
     def offset(self) -> int:
-        """Its byte in the file. Case is ignored, as it is in the names of some image files."""
+        """The offset of the byte to lock. Case is ignored, because some file systems ignore it."""
         digest = hashlib.sha256(self.subject.casefold().encode(errors="replace")).digest()
         return int.from_bytes(digest[:7])
 
 
 POINT_IN_TIME = Lock("the point-in-time copy for a backup or a clone")
-"""The server provides only one at a time."""
+"""The server provides only one point-in-time copy at a time."""
 
 
 def disk_lock(config: Config, disk: str, *, shared: bool = False) -> Lock:
@@ -65,9 +66,10 @@ def holding_locks(
     """Wait for the locks, and hold them during the block. Blocking.
 
     `on_busy` is called repeatedly while it waits, and may raise an error to give up. The block runs
-    without locks if there is no state directory yet, or if its file system has none.
+    without locks if there is no state directory yet, or if its file system does not support locks.
     """
-    wanted = {lock.offset: lock for lock in sorted(locks, reverse=True)}  # exclusive ones win
+    # If a lock is requested both shared and exclusive, the exclusive request wins.
+    wanted = {lock.offset: lock for lock in sorted(locks, reverse=True)}
     while True:
         with ExitStack() as held:
             if (busy := _try_all(state_dir, wanted, held)) is None:

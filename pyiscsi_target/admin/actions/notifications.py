@@ -135,7 +135,7 @@ class _NotificationFields(Action):
         if service is None and stored is not None:
             service = stored.recipient.service.key
             if self.url is not None and "url" not in FIELDS[service]:
-                service = None  # the URL replaces all fields
+                service = None  # a new URL replaces all stored settings, including the service
         try:
             url = url_of(service, self._given(), None if stored is None else stored.url)
         except SettingError as error:
@@ -197,7 +197,8 @@ class _NotificationFields(Action):
             if (planned.get("kind"), planned.get("name")) == ("notification", self.name):
                 details = [*_differences(old_url, url)]
                 described = change(planned["action"], Subject("notification", self.name), details)
-                planned = {**described, "details": planned["details"]}  # scripts may parse those
+                # Keep the plan's original `details`, because scripts may parse them.
+                planned = {**described, "details": planned["details"]}
             changes.append(planned)
         return replace(preview, changes=tuple(changes))
 
@@ -313,7 +314,9 @@ class SendTestNotification(Action):
     name: Annotated[Text | None, Field(description="Test only this notification.")] = None
 
     def for_web_ui(self, context: ActionContext) -> Self:
-        if self.name is None:  # the output of `on_problem` may be the body of a response
+        # Without a name, the test would also run `on_problem` and show its output, which may be the
+        # body of an HTTP response.
+        if self.name is None:
             raise UsageError("name: specify the notification to test")
         return self
 
@@ -323,7 +326,8 @@ class SendTestNotification(Action):
             _require(config, context, self.name)
         names = [*config.notifications] if self.name is None else [self.name]
         has_program = self.name is None and bool(config.server.on_problem or not names)
-        if context.dry_run and (names or config.server.on_problem):  # or it fails below
+        # If there is nothing to test, a dry run continues below and fails like a real run.
+        if context.dry_run and (names or config.server.on_problem):
             require_support(config.server.state_dir)  # only a running server sends messages
             subjects: list[Subject | str] = [Subject("notification", name) for name in names]
             if has_program and config.server.on_problem:
@@ -359,7 +363,8 @@ def _test_program(config: Config) -> Outcome:
     program = [*config.server.on_problem]
     answer = ask(config.server.state_dir, "test_message", program=program)
     name = program[0]
-    if not os.path.isfile(name):  # it may be a whole command line, with a secret URL
+    # If the name is not a file, it may be a whole command line with a secret URL.
+    if not os.path.isfile(name):
         name = name.partition(" ")[0]
     output = f": {answer['output']}" if answer["output"] else ""
     if answer["status"]:

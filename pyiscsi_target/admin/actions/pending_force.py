@@ -1,8 +1,8 @@
 """Keeps a command's --force from also forcing the pending edits of the config file.
 
-The server applies the whole file, and has one `force` for all of it. Before a forced command, it is
-therefore asked what it objects to in the unchanged file. An objection stands unless the command
-overrides or repeats each edit that can be its cause.
+The server applies the whole file, and has one `force` for all of it. A forced command therefore
+first asks the server why it would reject the file as it is. Each such objection blocks the command,
+unless the command itself overrides or repeats every pending edit that can have caused it.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -35,7 +35,11 @@ def why_not_forced(
     edited: Config,
     named: Collection[EditedKey],
 ) -> ControlError | None:
-    """Return the error for a command that turns `saved` into `edited`, if an objection stands."""
+    """Return an error if forcing the command would also force a pending edit, or else None.
+
+    The command turns the `saved` config into `edited`, and sets the `named` keys. `objections` are
+    the server's reasons for rejecting `saved`.
+    """
     pending: dict[str, set[EditedKey]] = {}
     for location, edit in _risky_edits(running, saved):
         pending.setdefault(spell(location), set()).add(edit)

@@ -1,4 +1,4 @@
-"""Marks for the lines of an action's result."""
+"""String types that tell the front ends how to show a line of an action's result."""
 
 
 class Routine(str):

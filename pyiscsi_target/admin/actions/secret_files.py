@@ -1,8 +1,8 @@
 """Handles secret files that a config no longer refers to.
 
 Another config, anywhere on the server, may share such a file. It is therefore deleted only on
-explicit request, and otherwise reported as unused. The copies of the secrets that a file held
-earlier are named after it, and are deleted or reported together with it.
+explicit request, and otherwise reported as unused. Saved copies of a file's earlier secrets are
+named after the file, and are deleted or reported together with it.
 """
 
 import os
@@ -55,7 +55,8 @@ def _unused_files(file: Path, before: Config, after: Iterable[Config]) -> set[Pa
     """Return the secret files that only `before` uses, and their copies."""
     used = {secret for config in after for secret in _secret_files(config)}
     unused = _secret_files(before) - used
-    # Files with the same name in different directories share the names of their copies.
+    # A copy is named after its file's base name. Keep the copies if a file with the same name in
+    # another directory is still in use.
     uses = {_use_of_copies(secret, file) for secret in unused}
     uses -= {_use_of_copies(secret, file) for secret in used}
     for use in uses:

@@ -89,7 +89,7 @@ def new_paths(changes: Changes, before: BaseModel, after: BaseModel) -> list[Pat
 
 
 def confine(context: ActionContext, edit: ConfigEdit, new: Config, paths: Sequence[Path]) -> None:
-    """Raise RequiresShell if the `new` config would take the web UI beyond its directories."""
+    """Raise RequiresShell if an edit from the web UI uses a directory that is not permitted."""
     if context.from_web_ui:
         require_permitted_directories(edit.config, new, context.file, paths)
 
@@ -151,7 +151,7 @@ class ChangeDisk(Action):
 
 
 def _require_known_keys(config: Config, changes: Changes) -> None:
-    """Raise OutdatedServer if the running server would take a newer key for a misspelling."""
+    """Raise OutdatedServer if the running server is too old to know one of the changed keys."""
     for setting, value in changes.items():
         if value is not None and setting.key in FEATURES:
             with suppress(NotRunning):
@@ -235,7 +235,7 @@ def require_rule(config: Config, file: Path, target: str, text: str) -> Initiato
 
 
 def _default(config: Config, setting: Setting) -> object:
-    """Return a setting's default, which for two of them depends on the kind of server."""
+    """Return a setting's default, which can differ for a server that fails over to another."""
     if setting.key == "write_cache" and config.server.moves:
         return False
     if setting.key == "ping_interval_s" and config.gateways:
