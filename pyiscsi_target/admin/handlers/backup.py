@@ -46,21 +46,24 @@ from .pause import Pause
 from .restore import PIECE, RestoreRequests
 from .snapshots import unknown_disk
 
-SLOW_DISK_S = 10.0  # for a slow disk to finish its commands, while only slow disks wait
-STATE_TIMEOUT_S = 3.0  # for the state directory, while all disks wait
+# How long a slow disk may take to finish its commands. The other disks keep running meanwhile.
+SLOW_DISK_S = 10.0
+STATE_TIMEOUT_S = 3.0  # for reading the state directory while all disks are paused
 READ_TIMEOUT_S = 60.0  # for one batch of pieces
 ESTIMATE_TIMEOUT_S = 1.0  # for the sizes of all image files
-WATCH_S = 0.25  # between checks of the free space, and for a waiting server
+# How often a backup checks the free space, and whether a server is waiting to start.
+WATCH_S = 0.25
 
 _DOCUMENT = re.compile(r"([a-z0-9][a-z0-9-]*)\.json(\.1)?")
 
 
 @dataclass(frozen=True, slots=True)
 class _Copy:
-    """One disk at the point in time."""
+    """The point-in-time copy of one disk."""
 
     content: CopyBeforeWrite
-    changes: DirtyBitmap | None = None  # since the destination's last backup, if they are known
+    # The changes since the destination's last backup, or None if they are unknown.
+    changes: DirtyBitmap | None = None
     only_changes: bool = False
 
 
@@ -84,12 +87,13 @@ class BackupRequests:
         return {}
 
     async def _backup(self, request: BackupRequest) -> Json:
-        """Take a point in time of the disks, and stream their content.
+        """Take a point-in-time copy of the disks, and stream their content.
 
         With a `destination`, a disk sends only its changes if `since` names its last backup there,
         unless it is in `compare`. `dry_run` only describes the disks.
         """
-        if request.yields is None:  # the first version, which expects another stream
+        # Only the first version of the command omits `yields`, and it expects another format.
+        if request.yields is None:
             raise ControlError(
                 "this command is older than the running server; upgrade the pyiscsi-target"
                 " installation that runs the backup"
@@ -200,7 +204,7 @@ async def _estimate_data(disks: Sequence[ServedDisk]) -> dict[str, int]:
 
 
 def _begin_copy(disk: ServedDisk, scratch: ScratchFile, request: BackupRequest) -> _Copy:
-    """Return the copy of a quiesced disk."""
+    """Start the point-in-time copy of a quiesced disk, and return it."""
     if disk.config.discard_on_exit:  # hosts write to an overlay, so the image never changes
         overlay = next(
             layer for layer in layers(disk.unit.store) if isinstance(layer, OverlayStore)
@@ -246,7 +250,7 @@ def _why_left_out(disk: ServedDisk) -> str:
 
 
 def _documents(state: StateStore, disks: Iterable[str]) -> dict[str, Document]:
-    """Load all documents, including those in Ceph. Blocking. Raises ControlError.
+    """Load all state documents, including those in Ceph. Blocking. Raises ControlError.
 
     There may be thousands, so this runs before the disks are quiesced. Only those that may have
     changed in between are loaded again.
@@ -275,9 +279,10 @@ def _load(state: StateStore, names: Iterable[str]) -> dict[str, Document]:
 class _Transfer(StreamingResponse):
     """Sends the pieces of each disk. After them come an empty `PIECE` and a line of JSON.
 
-    The line states whether the disk is `complete`. If it is not, `lost` has the reason, and so has
-    `ended` if the whole backup has failed. With `sends_bitmaps`, the response has `bitmaps`: the
-    number of bitmap pages that precede the pieces of each disk whose changes are known.
+    The line states whether the disk is `complete`. If it is not, `lost` has the reason. If the
+    whole backup has failed, `ended` has the reason for that. With `sends_bitmaps`, the response has
+    `bitmaps`: the number of bitmap pages that precede the pieces of each disk whose changes are
+    known.
     """
 
     def __init__(
@@ -306,15 +311,21 @@ class _Transfer(StreamingResponse):
         await super().send_data(reader, writer)
 
     async def supervise(self, scratch: ScratchFile, yields_in: Path | None) -> None:
-        """End the backup if space runs low or a server is waiting. Deletes the scratch file."""
+        """End the backup if space runs low, or if a server waits for the directory `yields_in`.
+
+        Once the backup has ended, delete the scratch file.
+        """
         while not (await asyncio.wait([self.ended], timeout=WATCH_S))[0]:
             try:
                 await run_in_thread(scratch.require_space)
             except Exception as error:
                 self._end(error)
-            if yields_in is not None and is_server_waiting(yields_in):  # no hosts are served
+            # An offline backup gives way to a starting server, because no hosts are served until
+            # then.
+            if yields_in is not None and is_server_waiting(yields_in):
                 self._end("a server is starting")
-                if self._writer is not None:  # the command may be stuck on its destination
+                # Abort the connection, because the command may be stuck writing to its destination.
+                if self._writer is not None:
                     self._writer.transport.abort()
         await scratch.close()
 
@@ -333,7 +344,9 @@ class _Transfer(StreamingResponse):
                 "lost": lost or False,
                 "ended": self.ended.done() and self.ended.result(),
             }
-            if number == len(self._copies):  # the next backup may begin once the client has this
+            # End the backup before the last status is sent, because the client may start the next
+            # backup as soon as it has that status.
+            if number == len(self._copies):
                 self._end("it has finished")
             yield PIECE.pack(0, 0, 0, 0, 0) + json.dumps(status).encode() + b"\n"
             if status["ended"]:
@@ -341,7 +354,10 @@ class _Transfer(StreamingResponse):
 
 
 async def _why_wrong(disk: ServedDisk) -> str | None:
-    """Describe an overwritten parent. A copy of its wrong data would displace the good ones."""
+    """Return a message if a parent image of the disk has been overwritten, or else None.
+
+    Such a disk has wrong data, and a backup of it would eventually displace the good backups.
+    """
     if len(disk.backend.files.ids) < 2:
         return None
     lost = disk.lost_files
@@ -352,7 +368,7 @@ async def _why_wrong(disk: ServedDisk) -> str | None:
 
 
 async def _next_batch(copy: CopyBeforeWrite, batches: AsyncIterator[list[Piece]]) -> list[Piece]:
-    """Return the next pieces, or none at the end or if the disk is lost."""
+    """Return the next batch of pieces, or an empty list if the copy has ended or failed."""
 
     async def read() -> list[Piece]:
         try:
@@ -361,7 +377,8 @@ async def _next_batch(copy: CopyBeforeWrite, batches: AsyncIterator[list[Piece]]
             copy.end(error)
             return []
 
-    reading = asyncio.create_task(read())  # never cancelled, because a thread may use its buffers
+    # This task is never cancelled, because a thread may still be using its buffers.
+    reading = asyncio.create_task(read())
     ends: list[asyncio.Future[Any]] = [reading, copy.ended]
     await asyncio.wait(ends, timeout=READ_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
     if not reading.done():

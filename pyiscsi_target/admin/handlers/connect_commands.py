@@ -26,7 +26,6 @@ _QEMU = "iqn.2008-11.org.linux-kvm"  # QEMU's default initiator name
 
 _DNS_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}")
 _PLAIN = re.compile(r"[A-Za-z0-9._-]+")  # needs no quoting in a URL
-# PowerShell takes other words for parameters, numbers or expressions.
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +115,10 @@ def _instructions(
     discovery: Sequence[ChapConfig],
     outer_host: str | None = None,
 ) -> _Instructions:
-    """`outer_host` is an address of the machine that runs the container, if that is known."""
+    """Return the commands and notes for connecting to a target from each operating system.
+
+    If the server runs in a container, `outer_host` is an address of its machine, if known.
+    """
     portal = min(portals, key=lambda portal: ":" in portal.host)  # prefer IPv4
     is_guess = portal.host in _WILDCARDS and on_container_network()
     if portal.host in _WILDCARDS:
@@ -164,7 +166,7 @@ def _instructions(
 
 
 def _other_addresses(suggested: Endpoint, portals: Sequence[Endpoint]) -> list[str]:
-    """Return the other addresses of the suggested one's IP version that other machines can use."""
+    """Return the other portal addresses with the same IP version that other machines can use."""
     others = []
     for portal in specific_endpoints(portals):
         found = ip_address(portal.host)
@@ -207,7 +209,7 @@ def _linux(name: str, location: str, login: _Login, has_two_gateways: bool) -> I
         yield from _linux_chap(record, "discovery.sendtargets", login.discovery)
         yield f"{record} --discover -o new"
     node = f"iscsiadm -m node -T {shlex.quote(name)}"
-    if not has_two_gateways:  # otherwise, log in to both
+    if not has_two_gateways:  # with two gateways, omit the portal in order to log in to both
         node += f" -p {shlex.quote(location)}"
     if login.chap:
         yield from _linux_chap(node, "node.session", login.chap)

@@ -61,7 +61,8 @@ def disk_requests(disks: ServedDisks, others: Images | None = None) -> dict[str,
     async def with_open_disks(handler: Handler, request: Request) -> Json:
         async with disks.offline.opened(request.scope()):
             response = await handler(request)
-        if isinstance(response, StreamingResponse):  # it still uses the disks
+        # A streaming response still uses the disks, so they can be closed only when it ends.
+        if isinstance(response, StreamingResponse):
             response.on_finished = lambda: disks.run_in_background(disks.offline.update())
         return response
 
@@ -134,7 +135,7 @@ class DiskRequests:
         return {}
 
     async def _release_name(self, request: ReleaseNameRequest) -> Json:
-        """Move the state of the former disk with this name aside, for a new disk."""
+        """Move a former disk's stored state aside, so that a new disk can take its name."""
         if not request.dry_run:
             await self._disks.release_name(request.disk, keeps_identity=request.keeps_identity)
         return {}
@@ -151,7 +152,8 @@ class DiskRequests:
         """
         purged: dict[str, int] = {}
         unfenced: dict[str, list[str]] = {}
-        for name, unit in [*self._units.items()]:  # a reload may change them meanwhile
+        # Iterate over a copy, because a reload may add or remove disks during the loop.
+        for name, unit in [*self._units.items()]:
             before = unit.reservations
             try:
                 if not request.dry_run:

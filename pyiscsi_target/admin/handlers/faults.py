@@ -36,7 +36,7 @@ ErrorName = Literal["medium", "hardware", "not-ready", "busy", "task-set-full", 
 _ERRORS: Mapping[ErrorName | None, StorageFault | Status | None] = {
     None: None,
     "medium": StorageFault.MEDIUM,
-    "hardware": StorageFault.INVALID,  # reported with the default, HARDWARE ERROR
+    "hardware": StorageFault.INVALID,  # this fault gets the default sense key, HARDWARE ERROR
     "not-ready": StorageFault.BUSY,
     "busy": Status.BUSY,
     "task-set-full": Status.TASK_SET_FULL,
@@ -45,8 +45,9 @@ _ERRORS: Mapping[ErrorName | None, StorageFault | Status | None] = {
 _ONLY_IF_NAMED = "PERSISTENT RESERVE OUT"
 _WITHOUT_STORE = ("TEST UNIT READY", "READ CAPACITY(10)", "READ CAPACITY(16)")
 _FREEZE_OPTIONS = {"freeze", "initiator", "duration"}
-_FORMER_COMMANDS = ("write atomic", "write atomic(16)")  # still accepted, but match nothing
-# Their CDBs contain no block range.
+# Commands that are no longer supported. Their names are still accepted, but match nothing.
+_FORMER_COMMANDS = ("write atomic", "write atomic(16)")
+# The CDBs of these commands contain no block range.
 _OTHER_LAYOUT = ("UNMAP", "GET LBA STATUS", "POPULATE TOKEN", "WRITE USING TOKEN")
 
 _log = logging.getLogger(__name__)
@@ -117,7 +118,8 @@ class FaultOptions(BaseModel):
         if row.flags & WITHOUT_MEDIUM and not (is_named and row.name.startswith(_ONLY_IF_NAMED)):
             return False
         if row.name in _WITHOUT_STORE and not is_named and (self.stall or not self.error):
-            # A real disk responds to these even while it hangs, and Linux waits for them.
+            # A real disk responds to TEST UNIT READY and READ CAPACITY even while it hangs, and
+            # Linux waits for those responses.
             return False
         if self.lba is None and self.error not in ("medium", "full"):
             return True

@@ -1,10 +1,10 @@
 """Deletes a snapshot from the chain of a served disk while its initiators keep working.
 
 The chain is reopened with the snapshot writable, and the child is merged into it. That changes
-nothing that initiators read. If the child is the image itself, a dirty bitmap records what they
-write meanwhile, and those ranges are copied again, like QEMU's active commit. The disk is paused
-only to reopen the chain, at the beginning and for the final rename, and neither reads a table again
-(`storage.kept_layers`).
+nothing that initiators read. If the child is the disk's current image, a dirty bitmap records what
+they write meanwhile, and those ranges are copied again, like QEMU's active commit. The disk is
+paused only to reopen the chain: at the beginning, and for the final rename. Neither pause reads the
+images' tables again (`storage.kept_layers`).
 
 `storage.images.snapshot_deletion` describes the files, and why every step can be interrupted.
 """
@@ -34,14 +34,19 @@ from ...util.errors import ExpectedError
 from ...util.tasks import uninterrupted
 from ...util.threads import run_in_thread
 
-PAUSE_S = 0.25  # for the work that must be done in a pause, before the chain is reopened
-MAX_GAP_S, MIN_GAP_S = 0.2, 0.01  # between the pauses that slow initiators down
+# How long the catch-up work may take in the pause in which the chain is reopened.
+PAUSE_S = 0.25
+# The limits of the gap between pauses, when pauses are used to slow initiators down.
+MAX_GAP_S, MIN_GAP_S = 0.2, 0.01
 
 Work = Callable[[], Coroutine[Any, Any, None]]
 
 
 class LiveDeletion:
-    """One deletion on a disk whose operation lock the caller holds. Raises ExpectedError."""
+    """Deletes one snapshot of a served disk. Methods raise ExpectedError.
+
+    The caller must hold the disk's operation lock.
+    """
 
     def __init__(
         self,
@@ -56,7 +61,7 @@ class LiveDeletion:
         self._progress = progress
 
     async def measure(self) -> None:
-        """Check the free space."""
+        """Measure how much the deletion must copy, and check that there is enough free space."""
         if (child := await self._served_child()) is None:
             await self._deletion.measure(None, self._progress)
         else:
@@ -64,9 +69,11 @@ class LiveDeletion:
             self._deletion.total_bytes = await merge.plan(lambda: self._progress(0, 0))
 
     async def run(self) -> None:
-        """Delete the measured snapshot."""
+        """Delete the snapshot. Call `measure` first."""
         deletion = self._deletion
-        if await self._served_child() is None:  # a raw copy, or on a branch that a restore has left
+        # The open chain is not involved if the snapshot is a raw copy, or is on a branch that the
+        # disk has left through a restore.
+        if await self._served_child() is None:
             return await deletion.run(Locks(), self._progress)
         assert deletion.child is not None
         async with self._disk.keeping_layers(but=(deletion.snapshot, deletion.child)) as kept:
@@ -74,7 +81,8 @@ class LiveDeletion:
                 await in_thread(partial(kept.free_last, deletion.child))
                 await self._merge(kept)
             except BaseException:
-                with suppress(ExpectedError):  # the chain is intact as it is, until it is reopened
+                # If backing out fails, the chain stays intact as it is until it is next reopened.
+                with suppress(ExpectedError):
                     await uninterrupted(self._back_out())
                 raise
 
@@ -106,7 +114,8 @@ class LiveDeletion:
             disk.tracker.take_unmerged()
         merge = Merge(child, deletion.space)
         fixed_space = await disk.fixed_space(deletion.space.reserves if deletion.space else None)
-        await merge.begin()  # expanding a fixed image may write all of the new space
+        # This runs outside the pause, because expanding a fixed parent may write all new space.
+        await merge.begin()
         deletion.was_intact = False
         await merge.copy_all(self._yielding(merge))
         await fixed_space.allocate(merge.parent)
@@ -117,7 +126,8 @@ class LiveDeletion:
         def catch_up() -> Coroutine[Any, Any, None]:
             changes = disk.tracker.take_unmerged()
             ranges: Iterable[Range] = ()
-            if deletion.child == deletion.image:  # initiators write to no other child
+            # Only the disk's current image receives writes, so no other child has changed.
+            if deletion.child == deletion.image:
                 ranges = _changed_ranges(changes, child)
 
             async def work() -> None:
@@ -131,7 +141,10 @@ class LiveDeletion:
             await uninterrupted(self._switch(merge))
 
     def _yielding(self, merge: Merge) -> Callable[[], Awaitable[None]]:
-        """Return what follows each batch: while initiators are active, they get half the time."""
+        """Return a callback that reports the progress after each batch of the merge.
+
+        While initiators are active, it also sleeps, so that they get half of the time.
+        """
         statistics, began_s, commands = self._disk.unit.statistics, monotonic(), -1
 
         async def after_batch() -> None:
@@ -148,11 +161,13 @@ class LiveDeletion:
 
     async def _switch(self, merge: Merge) -> None:
         """Replace the child with its parent, which now has the same content."""
-        await run_in_thread(partial(exchangeable_image, self._disk))  # the chain must open again
+        # Check first that the chain can be opened again once it has been closed.
+        await run_in_thread(partial(exchangeable_image, self._disk))
         try:
             await merge.parent.adopt(merge.child)
         except StorageError:
-            # The child must not change before it is reopened and has seen its parent's identity.
+            # The parent's identity may have changed. Reopen the chain, so that the child sees that
+            # identity before the child is written again.
             await self._reopen(lambda locks: None)
             raise
         await self._reopen(self._deletion.finish)
@@ -170,11 +185,12 @@ class LiveDeletion:
 
     @asynccontextmanager
     async def _paused(self, catch_up: Work) -> AsyncIterator[None]:
-        """Quiesce the disk during the block, once `catch_up` has fit into the same pause.
+        """Quiesce the disk during the block, once a run of `catch_up` has fit into that pause.
 
-        Work that does not fit continues while the disk runs, and is then repeated for what has been
-        written meanwhile. If the rounds do not get shorter, initiators write too fast, and are
-        slowed down with more and more frequent pauses. Only slow storage needs longer ones.
+        A run that does not fit continues after the disk has resumed, and another run then handles
+        what was written meanwhile. If the runs do not get shorter, initiators are writing too fast,
+        so they are slowed down with more and more frequent pauses. If even that fails, the storage
+        is slow, and the pauses get longer.
         """
         pause_s, gap_s, last_round_s = PAUSE_S, inf, inf
         work: asyncio.Task[None] | None = None

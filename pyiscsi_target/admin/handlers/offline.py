@@ -44,7 +44,8 @@ from ..control.streams import Client
 from .disks import disk_requests
 
 START_TIMEOUT_S = 60.0  # for a server that is starting or stopping
-_ACCEPT_MISSING = ("backup", "restore", "restore_disk")  # their handlers deal with a missing file
+# The handlers of these requests can deal with a missing image file.
+_ACCEPT_MISSING = ("backup", "restore", "restore_disk")
 MAX_WAIT_S = 5.0
 """How long to wait for a busy disk while the config file is locked, or on behalf of the web UI."""
 
@@ -56,7 +57,7 @@ def wait_for_server(state_dir: Path) -> bool:
         with suppress(OSError), connect(state_dir, 1.0):
             return True
         if time.monotonic() > end_s:
-            return True  # the request reports what is wrong
+            return True  # the caller's request will fail and report what is wrong
         if is_offline_backup(state_dir) and not is_server_waiting(state_dir):
             raise ControlError("another backup is running; try again when it has finished")
         time.sleep(0.1)
@@ -82,7 +83,8 @@ def change_disks(
         async with _handled(config, path, request, opens, arguments) as response:
             return answer_in(encode(response))
 
-    if needs_server:  # the web UI cannot cancel a request
+    # Limit the wait for a busy disk, because the web UI cannot cancel a request.
+    if needs_server:
         arguments["max_wait_s"] = MAX_WAIT_S
     try:
         return ask_for_change(config.server.state_dir, request, **arguments)

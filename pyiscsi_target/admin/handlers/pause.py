@@ -13,7 +13,7 @@ from time import monotonic
 from ...disks.disk import ServedDisk
 from ...scsi.task import Task, TaskState
 
-QUIESCE_S = 1.0  # for which healthy disks wait for the others
+QUIESCE_S = 1.0  # how long idle disks stay paused while they wait for a busy disk
 
 
 class Pause:
@@ -32,8 +32,8 @@ class Pause:
         """Quiesce as many of the disks as possible. Resume the others, and return them.
 
         Slow disks have until the monotonic time `end_s`, and the call takes at most `QUIESCE_S`
-        longer. `meanwhile` receives the disks that are not busy: repeatedly while slow ones are
-        awaited, and once more when they are idle.
+        longer. `meanwhile` is called with the disks that are not busy. That happens repeatedly
+        during the wait for slow disks, and once more when those have become idle.
         """
         wanted = [*disks]
         slow = [disk for disk in disks if is_busy_since(disk, monotonic() - QUIESCE_S)]

@@ -42,16 +42,16 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class _Decision:
-    """What a reload will apply, and what speaks against that."""
+    """What a reload will apply, and the obstacles and findings that may prevent it."""
 
     reloader: Reloader
     config: Config
     plan: Plan
     disk_plan: DiskPlan
     obstacles: list[str]  # why disks that have lost a file cannot be reopened
-    blocking: list[Finding]  # these need `force`
+    blocking: list[Finding]  # the findings that prevent the reload unless it is forced
     advisory: list[Finding]
-    file_warnings: list[str]  # see `_unread_files`
+    file_warnings: list[str]  # about config or secret files that could not be read
     file_errors: list[str]
 
 
@@ -88,7 +88,8 @@ async def _decide(
     obstacles = await find_obstacles(requested.plan_disks(wanted, force=request.force))
     reasons = [*obstacles.values()]
     if revokes_access(running, wanted):
-        # A revocation never waits: it leaves those disks alone, and findings are only warnings.
+        # A reload that revokes access must not be blocked. It skips the disks that cannot be
+        # reopened, and reports its findings only as warnings.
         reloader, config = requested.leaving_alone(obstacles, wanted)
         may_block = False
     elif reasons and request.candidate:
@@ -118,7 +119,9 @@ def _as_requested(
     reloader = replace(
         server, ignored_reservations=request.ignore_reservations, reopen=request.reopen
     )
-    if request.access_keys:  # the running text lacks the sizes that `disk resize` has changed
+    # Leave all disks unchanged. The access change is based on the running config's text, which
+    # lacks the sizes that `disk resize` has changed.
+    if request.access_keys:
         return reloader.leaving_alone(server.disks.by_name, config)
     return reloader, config
 
@@ -192,7 +195,9 @@ async def _unread_files(
     """Return the warnings and the errors about files whose current content could not be read."""
     warnings, errors = reload_findings(before, after)
     stale = await run_in_thread(partial(stale_files, after, file))
-    if request.reopen is None:  # the operator's own reload, and not a step of another action
+    # A stale file is an error for the `reload` command, but only a warning if the reload is a step
+    # of another action.
+    if request.reopen is None:
         return warnings, errors + stale
     return warnings + stale, errors
 
@@ -219,7 +224,8 @@ def _source(request: ReloadRequest, file: Path) -> Path:
     if not (request.dry_run and request.candidate):
         return file
     candidate = Path(request.candidate)
-    with suppress(OSError):  # spell its directory like the config's, or relative paths would differ
+    # Spell the draft's directory like the config's, so that relative paths resolve identically.
+    with suppress(OSError):
         if os.path.samefile(candidate.parent, file.parent):
             return file.with_name(candidate.name)
     return candidate
@@ -232,7 +238,7 @@ def _reason(harmful: Message) -> str:
 
 
 async def _locate(messages: Sequence[Message], config: Config, file: Path) -> list[Problem]:
-    """Add line numbers to the messages."""
+    """Return the messages as problems, with the numbers of their lines in the config file."""
     if not messages:
         return []
     return await run_in_thread(partial(warnings_of, config, file, lambda _: messages))

@@ -39,7 +39,7 @@ _log = logging.getLogger(__name__)
 
 
 class RescueRequests:
-    """Runs rescues. A stop waits for them, because it would close the only copy of the data."""
+    """Runs rescues. A shutdown waits for them, so as not to close the only copy of the data."""
 
     def __init__(
         self, disks: ServedDisks, config_file: Path | None, is_stopping: Callable[[], bool]
@@ -50,7 +50,10 @@ class RescueRequests:
         self._running: set[asyncio.Task[RescueResponse]] = set()
 
     async def answer(self, request: RescueRequest) -> Json:
-        """Put back the lost files of the `disks`, or of all. One that fails affects no other."""
+        """Put back the lost files of the requested disks, or of all disks if none is named.
+
+        A failure on one disk does not affect the others.
+        """
         if self._is_stopping():
             raise ControlError("the server is stopping; nothing was changed")
         rescue = _Request(self._disks, request, self._is_stopping)
@@ -77,8 +80,10 @@ class _Request:
         self._request = request
         self._is_stopping = is_stopping
         self._response = RescueResponse(files=[], errors={}, not_ready=[], warnings=[])
-        self._unsaved_bytes: dict[FileId, int] = {}  # the data of each file that awaits its copy
-        self._previewed_bytes: dict[int, int] = {}  # see `Rescue.check`
+        # The amount of data in each lost file that has yet to be copied.
+        self._unsaved_bytes: dict[FileId, int] = {}
+        # The space that a dry run's copies would need, by device.
+        self._previewed_bytes: dict[int, int] = {}
         self._loop = asyncio.get_running_loop()
         self._report_at_s = 0.0
 
@@ -88,7 +93,8 @@ class _Request:
         lost_ids = {file.id for files in lost.values() for file in files}
         opened = [disk for disk in self._disks.by_name.values() if disk.store is not None]
         locked = [disk for disk in opened if disk.backend.files.ids & lost_ids]
-        # One disk's replacement may be the moved file of another, which therefore comes first.
+        # Rescue the disks whose files were replaced last, because the file that is in the way may
+        # be the moved file of another disk.
         disks = [disk for disk in locked if disk in lost]
         disks.sort(key=lambda disk: any(file.is_replaced for file in lost[disk]))
         others = {disk.name for disk in locked}.difference(self._request.disks)
@@ -139,9 +145,10 @@ class _Request:
         self, disk: ServedDisk, locked: Sequence[ServedDisk], reserves: Reserves
     ) -> None:
         await self._report(0, 1)  # raises if the command has been cancelled
-        lost = await _lost_files(disk)  # again, now that the disk is locked
+        lost = await _lost_files(disk)  # search again, now that the disk is locked
         done = self._response.files
-        if self._request.dry_run:  # an earlier disk would have put these back
+        # In a real run, the rescue of an earlier disk would have put shared files back already.
+        if self._request.dry_run:
             previewed = {file.path for file in done}
             lost = [file for file in lost if str(file.path) not in previewed]
         for file in lost:
@@ -176,7 +183,8 @@ class _Request:
     def _require_rescuable(self, disk: ServedDisk, file: LostFile) -> None:
         if file.other_remedy is not None:
             raise ControlError(f"{file}. {file.other_remedy.removesuffix('.')}")
-        if file.is_replaced and file.is_redirected:  # perhaps to a backup or a golden image
+        # A link now leads to a different file, which may be a backup or a golden image.
+        if file.is_replaced and file.is_redirected:
             raise ControlError(
                 f"{file.file.name} now leads to {file.path}, which a rescue would replace; remove"
                 " the link or undo its change, and try again"
@@ -200,7 +208,9 @@ class _Request:
             if (report := on_progress.get()) is not None:
                 report(done_bytes, total_bytes)
         except ControlError:
-            if not self._is_stopping():  # whatever stops the server may end the command too
+            # During a shutdown, finish the rescue even if the command has gone, because whatever
+            # stops the server may have ended the command too.
+            if not self._is_stopping():
                 raise
 
 
@@ -214,7 +224,7 @@ def _data_to_copy(files: Sequence[LostFile]) -> dict[FileId, int]:
     sizes_bytes = {}
     for lost in files:
         if lost.other_remedy is None and not lost.can_rename:
-            with suppress(OSError):  # its rescue reports that
+            with suppress(OSError):  # the file's rescue will report the error
                 sizes_bytes[lost.id] = data_bytes(lost.file.fd)
     return sizes_bytes
 
@@ -222,13 +232,17 @@ def _data_to_copy(files: Sequence[LostFile]) -> dict[FileId, int]:
 def _configured_disks(file: Path | None) -> Mapping[str, DiskConfig]:
     """Return the disks that the next reload or start would serve. Blocking."""
     if file is not None:
-        with suppress(ConfigError):  # the command has dealt with that
+        # The command has already loaded the config and dealt with any errors.
+        with suppress(ConfigError):
             return config_from_text(file, read_text(file)).disks
     return {}
 
 
 def _require_same_path(disk: ServedDisk, configured: DiskConfig) -> None:
-    """Raise ControlError if the next reload would leave the rescued image for another file."""
+    """Raise ControlError if the disk's `path` has been edited in the config file.
+
+    The next reload would then serve another file instead of the rescued image.
+    """
     if configured.path == disk.config.path:
         return
     raise ControlError(

@@ -48,7 +48,7 @@ PIECE = Struct(">QQQQI")
 """Precedes each `Piece` on the control socket: its offset, length, mask and unreadable chunks, and
 the number of data bytes that follow. A length of 0 ends a disk."""
 
-_ZEROED_BYTES = 1 << 30  # in one call
+_ZEROED_BYTES = 1 << 30  # the most that one call zeroes
 
 _log = logging.getLogger(__name__)
 
@@ -72,15 +72,16 @@ class RestoreRequests:
             raise ControlError(f'disk "{disk.name}": {error}') from error
 
     async def _room_for(self, disk: ServedDisk) -> Room | None:
-        """Return the space for a disk, unless it is not a file.
+        """Return the space that a restore of the disk may use, or None if it is not a file.
 
-        The reserve is limited, because a disk may need most of its drive for its own data.
+        The space kept free is capped, because a disk may need most of its drive for its own data.
         """
         if disk.path is None or not await run_in_thread(disk.path.is_file):
             return None
         reserves, allocated = await measure_reserves(self._disks)
         limited = {device: min(reserve, RESERVE_BYTES) for device, reserve in reserves.items()}
-        is_allocated = disk in allocated and disk.unit.store.size_bytes > 0  # 0 if it is unknown
+        # The size is 0 if it is unknown.
+        is_allocated = disk in allocated and disk.unit.store.size_bytes > 0
         return Room(SpacePlan(disk.path, "the restore", limited), is_allocated)
 
 
@@ -160,7 +161,7 @@ async def _require_restorable(disk: ServedDisk, size_bytes: int) -> None:
 
 
 def _why_not_restorable(disk: ServedDisk, request: RestoreDiskRequest) -> str | None:
-    """Return why the disk cannot be restored without another option, if that is so."""
+    """Return why restoring the disk requires `force` or `connected`, or None if it does not."""
     if request.force:
         return None
     if disk.tracker.is_being_copied:
@@ -286,7 +287,8 @@ class _Restore(_Transfer):
             await store.flush()
             await self._fixed_space.allocate(store)
             await run_in_thread(RestoreMarker(disk.backend).clear)
-        except Exception as error:  # whatever it is, the disk must be closed and retried
+        except Exception as error:
+            # After any error, close the partly restored disk, and keep it offline.
             disk.tracker.is_restoring = False
             await _keep_offline(disk, _describe(error))
             raise
@@ -297,7 +299,10 @@ class _Restore(_Transfer):
 
 
 def _drop_caches(store: BackingStore) -> None:
-    """Make comparisons read the medium, which after a failed write-back lacks what is cached."""
+    """Drop the page cache of the store's files, so that the restore compares with the medium.
+
+    After a failed write-back, the cache has data that the medium lacks.
+    """
     for layer in layers(store):
         if (fd := layer.locked_fd) is not None:
             with suppress(OSError):

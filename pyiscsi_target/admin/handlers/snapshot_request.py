@@ -51,22 +51,22 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 CHANGES = {"snapshot": TAKE, "restore": RESTORE, "delete-snapshot": DELETE}
-"""By the name of the request."""
+"""The change that each request makes, by the name of the request."""
 
 Children = Mapping[str, PreparedChild]
-"""By the name of the disk, for those that have one."""
+"""The differencing images that were prepared before a pause, by disk. Some disks have none."""
 
 
 @dataclass(slots=True)
 class ChangedDisks:
-    """How far a request has got."""
+    """The disks that a snapshot request has begun to change, and those that it has finished."""
 
     begun: list[str] = field(default_factory=list)
     done: list[str] = field(default_factory=list)
 
 
 changed_disks: ContextVar[ChangedDisks | None] = ContextVar("changed_disks", default=None)
-"""A command sets this to learn what Ctrl-C has left of a request that ran in its own process."""
+"""If a command handles a request itself, it sets this to learn what changed before a Ctrl-C."""
 
 
 class SnapshotDisks(Protocol):
@@ -88,7 +88,7 @@ class SnapshotDisks(Protocol):
         """Return the disk's current size, or None if it is unavailable."""
 
     def unit(self, disk: str) -> LogicalUnit | None:
-        """Return what has the disk's reservations. An image file without a config has none."""
+        """Return the disk's logical unit, or None for an image file without a config."""
 
     async def target_ports(self, disk: str) -> Collection[int]:
         """Return the ports that restored registrations can refer to. Raises ExpectedError."""
@@ -116,7 +116,7 @@ class SnapshotDisks(Protocol):
         """Check that there is enough space for a deletion. Raises as `delete` does."""
 
     async def delete(self, disk: str, deletion: Deletion, progress: Progress) -> None:
-        """Carry out a measured deletion, while the disk is not paused.
+        """Carry out a deletion that `measure` has checked. The caller does not pause the disk.
 
         Raises ExpectedError, which does not specify the disk unless it is a `DiskError`.
         """
@@ -150,12 +150,12 @@ async def change_snapshots(
 
 
 def _changed_disks() -> ChangedDisks:
-    """Return where the current request notes how far it has got."""
+    """Return the object in which the current request records the disks that it changes."""
     return changed_disks.get() or ChangedDisks()
 
 
 def _already_changed(disks: Sequence[str]) -> str:
-    """Return the end of the message of an error that leaves these disks changed."""
+    """Return a suffix for an error message that lists the disks that were already changed."""
     if not disks:
         return ""
     return f"; disks already changed: {', '.join(disks)}"
@@ -172,7 +172,7 @@ async def _check_before_take(
     request: SnapshotRequest,
     reserves: Reserves,
 ) -> None:
-    """Check what depends on who takes the snapshot, and on how the disk is used."""
+    """Run the extra checks for a job's snapshot, and for an image that may have children."""
     if request.job:
         await disks.read(disk, partial(require_schedulable, image, reserves))
     unit = disks.unit(disk)
@@ -208,8 +208,9 @@ async def _take(disks: SnapshotDisks, images: Mapping[str, Path], request: Snaps
             else:
                 changed.done.append(disk)
 
-        # A disk with a prepared child mostly waits for flushes, so those go together.
-        if children:  # image files have none, and no event loop either
+        # Take the snapshots of disks with a prepared child concurrently, because they mostly wait
+        # for flushes. Image files without a config have neither such children nor an event loop.
+        if children:
             await uninterrupted(for_each([*children], take_one))
         for disk in images:
             if disk not in children:
@@ -260,7 +261,7 @@ async def _restore(
 
     if unrecorded:
         reasons = [*unrecorded]
-        # One option overrides both reasons, so neither may hide the other.
+        # Report an in-use disk too, because --force would override both reasons at once.
         if in_use := _why_in_use(disks, images, request):
             reasons.insert(0, without_override(in_use[0]))
         raise ControlError("; also, ".join(reasons)).of_kind(ErrorKind.INVALID)
@@ -271,7 +272,8 @@ async def _restore(
 
     response = _restore_response(images, reservations, name)
     for disk, image in images.items():
-        with suppress(ExpectedError):  # the restore has succeeded
+        # Failing to record the restore is no error, because the restore itself has succeeded.
+        with suppress(ExpectedError):
             await disks.read(disk, partial(record_restore, image, name))
     return response
 
@@ -416,7 +418,7 @@ async def _delete(
 async def _plan_deletions(
     disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest, reserves: Reserves
 ) -> dict[str, Deletion]:
-    """Find what to do for each disk. A job may delete only its own snapshots."""
+    """Plan the deletion for each disk. A job may delete only its own snapshots."""
     name = request.snapshot
     deletions = {}
     for disk, image in images.items():
@@ -438,7 +440,8 @@ async def change_labels(disks: SnapshotDisks, request: ChangeSnapshotRequest) ->
     snapshots: dict[str, Path] = {}
     labels: dict[str, Label] = {}
     for disk in request.disks:
-        image = await disks.image(disk, RESTORE)  # which accepts a disk that cannot be opened
+        # Pass RESTORE, because only that change accepts a disk that cannot be opened.
+        image = await disks.image(disk, RESTORE)
         snapshots[disk], labels[disk] = await disks.read(disk, partial(_find_label, image, name))
     is_from_job = any(label.taken_by for label in labels.values())
     if request.exempt is False and not is_from_job:

@@ -28,7 +28,7 @@ def recorded_reservations(image: Path, name: str) -> State | None:
 
 @dataclass(slots=True)
 class ReservationRestore:
-    """One disk's reservations in a restore, whether or not it is asked to revert them."""
+    """A disk's current and recorded reservations, which a restore compares and may revert."""
 
     unit: LogicalUnit
     recorded: State | None

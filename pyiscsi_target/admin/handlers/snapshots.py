@@ -1,8 +1,8 @@
 """Control socket handlers for crash-consistent snapshots of disks that are being served.
 
 The disks are quiesced together and their sessions stay connected. The pause is brief for VHD and
-VHDX, and lasts as long as the copy for raw files. `snapshot_request` has the steps, and
-`live_deletion` those of a deletion.
+VHDX, and lasts as long as the copy for raw files. `snapshot_request` has the steps of each request,
+and `live_deletion` has the steps of a deletion.
 """
 
 import asyncio
@@ -59,7 +59,9 @@ from .snapshot_request import CHANGES, Children, change_labels, change_snapshots
 
 T = TypeVar("T")
 
-SILENT_S = 6.0  # Linux pings an idle target every 5 s, and Windows polls a cluster disk every 3 s
+# A session counts as silent after this long. Linux pings an idle target every 5 s, and Windows
+# polls a cluster disk every 3 s.
+SILENT_S = 6.0
 _TIMER_DELAY_S = 2  # both the ping and its timeout wait for a check that runs once a second
 PING_WAIT_S = 1.0  # a running host responds within milliseconds
 _PING_POLL_S = 0.01
@@ -87,7 +89,8 @@ def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Ha
         if not request.dry_run:
             names = ", ".join(response.disks)
             log_event(_log, logging.INFO, event, snapshot=request.snapshot, disks=names)
-            await run_in_thread(trim_heap)  # the tables of the images that were closed
+            # Return the memory that held the tables of the closed images to the system.
+            await run_in_thread(trim_heap)
         return response.report()
 
     async def relabel(request: ChangeSnapshotRequest) -> Json:
@@ -148,7 +151,7 @@ def _closes_in_s(disks: ServedDisks, silent_s: float) -> int:
 
 
 def _silence_advice(disks: ServedDisks, names: Sequence[str]) -> str | None:
-    """Return when the disks' sessions will close, if all are silent like a saved node's."""
+    """If all sessions are silent, as a saved node's are, return advice on when to try again."""
     nexuses = _nexuses_of(disks, names)
     silent_s = shortest_silence_s(nexuses)
     if silent_s < SILENT_S and _may_respond(nexuses):
@@ -166,7 +169,8 @@ class _ServedImages:
         self.is_served = others is None
         self._disks = disks
         self._others = others or {}
-        self._replaced: list[str] = []  # even if they failed to reopen
+        # The disks whose content has been replaced, including those that failed to reopen.
+        self._replaced: list[str] = []
         self._reserves: Reserves | None = None
 
     async def reserves(self) -> Reserves:
@@ -223,7 +227,10 @@ class _ServedImages:
         return reasons
 
     def _describe_use(self, disks: Sequence[str]) -> str:
-        """Return who uses the disks, and what to do. Silent hosts count only if all are silent."""
+        """Return a message that says who uses the disks, and what to do.
+
+        It names hosts that are not responding only if no host responds.
+        """
         nexuses = _nexuses_of(self._disks, disks)
         responding = [nexus for nexus in nexuses if _may_respond([nexus])]
         initiators = sorted(set(map(reported_name, responding or nexuses)))
@@ -266,15 +273,17 @@ class _ServedImages:
             await stack.enter_async_context(quiesced(self._disks, [*images], flushed))
             try:
                 yield children
-            finally:  # last, so that it covers every write that arrived during the pause
+            finally:
+                # Report the replaced content last, so that this also fails every write that was
+                # queued during the pause.
                 for disk in self._replaced:
                     units[disk].content_replaced()
 
     @asynccontextmanager
     async def _keeping_space(self, images: Mapping[str, Path]) -> AsyncIterator[None]:
-        """Allocate the fixed images that the block has replaced with sparse copies.
+        """After the block, allocate the fixed images that it has replaced with sparse copies.
 
-        This comes after all of them, so that one disk never takes the space for restoring the next.
+        This waits until all disks are restored, so that one never takes space that the next needs.
         """
         reserves = await self.reserves()
         spaces = {disk: await self._disks.by_name[disk].fixed_space(reserves) for disk in images}
@@ -288,7 +297,10 @@ class _ServedImages:
     async def _prepared(
         self, images: Mapping[str, Path], change: SnapshotChange, name: str
     ) -> AsyncIterator[Children]:
-        """Do all that depends on the size of a VHD or VHDX before the block, or after it."""
+        """Prepare the new child of each VHD or VHDX before the block, and clean up after it.
+
+        This keeps all work that grows with the image's size out of the pause.
+        """
         children: dict[str, PreparedChild] = {}
         kept: dict[str, KeptLayers] = {}
 
@@ -310,7 +322,8 @@ class _ServedImages:
                     kept[disk] = await stack.enter_async_context(served.keeping_layers())
                     await in_thread(partial(prepare, disk, served.unit.store))
                 except StorageError as error:
-                    # On a full drive, restoring one disk makes room for the next one's child.
+                    # A restore continues on a full drive, because restoring one disk makes room for
+                    # the next disk's child.
                     if change is not RESTORE or error.fault is not StorageFault.OUT_OF_SPACE:
                         raise DiskError(disk, str(error)) from error
             if change is RESTORE and len(children) == len(kept):
@@ -331,7 +344,9 @@ class _ServedImages:
 
         before_bytes = self.size_bytes(disk)
         await served.exchange(run, keeps_content=keeps_content)
-        if self.size_bytes(disk) != before_bytes:  # or after a kill, it could appear truncated
+        # Save a changed size now. Otherwise, after a crash, a disk that has shrunk could be
+        # rejected as truncated.
+        if self.size_bytes(disk) != before_bytes:
             await self._disks.save_records([disk])
 
     async def measure(self, disk: str, deletion: Deletion, progress: Progress) -> None:
@@ -348,7 +363,8 @@ class _ServedImages:
 def _require_intact(disk: ServedDisk, snapshot: Path) -> None:
     """Raise StorageError if a snapshot needs a file that is lost or not allowed. Blocking.
 
-    A partial copy in its place may open, so `prepare` does not notice every such file.
+    Opening the snapshot is not a sufficient check, because a lost file may have been replaced by a
+    partial copy that opens without an error.
     """
     needed = [snapshot, *parents_of(snapshot)]
     for lost in disk.find_lost_files():
@@ -379,8 +395,8 @@ async def quiesced(
     """Quiesce all disks in `names`, and flush those in `flushed`. Raises ControlError.
 
     Initiators are waiting, so both steps together may pause a disk for `QUIESCE_TIMEOUT_S` at most.
-    Slow disks go first. The others can meanwhile begin long commands or fill their caches, so as
-    a last resort, all disks wait together.
+    Slow disks are quiesced first, while the others keep running. That can fail, because the others
+    may begin long commands or fill their caches, so the last resort is to pause all disks together.
     """
     served = [disks.by_name[name] for name in names]
     with closing(Pause()) as pause:
@@ -403,7 +419,7 @@ async def _try_slow_first(
     flushable = set(flushed)
 
     async def flush_meanwhile(idle: list[ServedDisk]) -> None:
-        """Leave little for the flush in the pause, however long the slow disks take."""
+        """Flush the idle disks while waiting for slow ones, to shorten the flush in the pause."""
         names = [disk.name for disk in idle if disk.name in flushable]
         await _flush(disks, names, slow_end_s)
 

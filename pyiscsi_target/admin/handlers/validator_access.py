@@ -1,9 +1,9 @@
 """The validator's requests: it announces its run and its connections, and may need access.
 
 A target that allows only the addresses of other machines gets temporary rules. They exist only in
-memory, until the validator removes them. A reload removes them if the validator has died, or if it
-changes what the target serves. They require a secret that only the validator receives, so no other
-initiator gains access, even if it is killed.
+memory, until the validator removes them. A reload removes them if the validator has died, or if the
+reload changes what the target serves. They require a secret that only the validator receives, so no
+other initiator gains access, even if the validator is killed.
 """
 
 import logging
@@ -39,8 +39,9 @@ async def announce_validation(running: RunningConfig, request: ValidationRequest
 async def allow_validator(running: RunningConfig, request: AllowValidatorRequest) -> Json:
     """Allow `names` from `host` on a `target`, and return their CHAP `user` and `secret`.
 
-    They see the same LUNs as the target's first rule with an address. `lacks_secrets` reports that
-    no real node could log in. Without `names`, end the access, and return whether it `was_lost`.
+    These initiators see the same LUNs as the target's first rule with an address. `lacks_secrets`
+    reports that no real node could log in. Without `names`, end the access, and return whether it
+    `was_lost`.
     """
     config = running.config
     if not request.names:
