@@ -1,4 +1,4 @@
-"""The command's side of backups: reads a point in time, and sends a disk that is restored."""
+"""The command's side of backups: receives a point-in-time copy of the disks from the server."""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -21,13 +21,14 @@ from ..handlers.restore import PIECE
 
 
 class ServerStarting(PointInTimeLost):
-    """An offline backup stopped so that a server can start. It can be repeated through that."""
+    """An offline backup stopped so that a server can start. It can be repeated on that server."""
 
 
 def create_state_dir(config: Config, path: Path) -> None:
     """Create the state directory of a config that has never been served, for the next server."""
     if not (state_dir := config.server.state_dir).is_dir():
-        with suppress(StateError, OSError):  # no server would start with this directory either
+        # Ignore errors, because a server could not start with this directory either.
+        with suppress(StateError, OSError):
             require_state_dir(state_dir, base_dir_of(path))
             make_directories_for(state_dir.parent, path)
             make_private_directory(state_dir)
@@ -36,7 +37,7 @@ def create_state_dir(config: Config, path: Path) -> None:
 
 
 def server_reserves(config: Config, destination: Path, **options: object) -> Reserves:
-    """Return what must stay free for the running server while a file is written. Blocking.
+    """Return the space to keep free for the server while `destination` is written. Blocking.
 
     `options` are those of the `backup` request.
     """
@@ -45,7 +46,8 @@ def server_reserves(config: Config, destination: Path, **options: object) -> Res
         return dict(ask(config.server.state_dir, "backup", **request)["reserves"])
     except NotRunning:
         return {}
-    except (ControlError, KeyError):  # it is busy with a backup, has no disks, or is older
+    except (ControlError, KeyError):
+        # The server is busy with a backup, has no disks, or is an older version.
         return least_reserves(destination)
 
 
@@ -58,7 +60,7 @@ def point_in_time_of(
     needs_server: bool = False,
     **options: object,
 ) -> Iterator[PointInTime]:
-    """Take a point in time of these disks of the config at `path`, or of all that are served.
+    """Take a point-in-time copy of the named disks, or of all disks of the config at `path`.
 
     Without a running server, the disks are opened here, unless the caller `needs_server`. `options`
     are those of the `backup` request. Raises ExpectedError.
@@ -68,7 +70,8 @@ def point_in_time_of(
     opens = [name for name in dict.fromkeys(names or persistent) if name in config.disks]
     is_offline = not wait_for_server(state_dir)
     with suppress(NotRunning):
-        require_support(state_dir, "forget_changes")  # older servers send another format
+        # Require a feature that older servers lack, because they send another stream format.
+        require_support(state_dir, "forget_changes")
     options |= {"disks": [*names], "yields": is_offline, "bitmaps": True}
     try:
         with (
@@ -99,7 +102,10 @@ def point_in_time_of(
 
 
 class _Stream:
-    """What follows the response to a `backup` request; see `handlers.backup`."""
+    """Reads the disk data that follows the response to a `backup` request.
+
+    `handlers.backup` describes the format.
+    """
 
     def __init__(self, answer: Json, incoming: Incoming, *, accepts_unreadable: bool) -> None:
         self.disks = [PointInTimeDisk(**disk) for disk in answer["disks"]]
@@ -160,9 +166,9 @@ def _as_lost() -> Iterator[None]:
 def covering(
     pieces: Iterator[Piece], size_bytes: int, changes: DirtyBitmap | None
 ) -> Iterator[Piece]:
-    """Yield the pieces, and raise PointInTimeLost unless they are exactly the disk's `changes`.
+    """Yield the pieces, and raise PointInTimeLost unless they cover exactly the `changes`.
 
-    Without `changes`, they must be the whole disk.
+    If `changes` is None, the pieces must cover the whole disk.
     """
     end = div_round_up(size_bytes, BLOCK_BYTES)
     following = 0

@@ -41,7 +41,8 @@ from ..monitoring.alerts.last_backups import (
 
 Status = Literal["ok", "incomplete", "damaged", "unreadable"]
 
-# A new backup reports its space if that exceeds what it has written by both of these.
+# A new backup reports the space that it takes only if that exceeds the data written by both this
+# ratio and this number of bytes.
 _NOTABLE_RATIO = 1.2
 _NOTABLE_BYTES = 4 << 20  # for each image, because even an empty one has headers
 
@@ -114,20 +115,24 @@ def current_seeds(config: Config) -> dict[str, str | None]:
 
 
 def is_removed(image: Image, current: Mapping[str, str | None]) -> bool:
-    """Return whether an image is of none of the disks in `current_seeds`."""
+    """Return whether a backup's image belongs to none of the disks in `current`.
+
+    `current` is the result of `current_seeds`.
+    """
     return image.seed not in current.values() if image.seed else image.disk not in current
 
 
 def last_data_warning(config: Config, copy: Image, backups: Sequence[Backup]) -> str:
     """Return a warning if the disk of `copy` was replaced with an empty one, or else "".
 
-    There is none after `disk_recreated` has been dismissed. Raises StateError.
+    There is no warning once the `disk_recreated` alert has been dismissed. Raises StateError.
     """
     disk, records = copy.disk, load_records(StateReader(config.server.state_dir))
     if disk not in config.disks or disk not in records or not records[disk].began_empty:
         return ""
     orders = Catalog(backups, records).orders(disk, config.disks[disk].path, records[disk])
-    if orders.get(copy.seed) is Order.LATER:  # it stood in while a drive was not mounted
+    # The copy is of a later disk, which stood in for this one while a drive was not mounted.
+    if orders.get(copy.seed) is Order.LATER:
         return ""
     return (
         f'The current disk "{disk}" was created empty, so these may be its last backups with data.'
@@ -135,9 +140,10 @@ def last_data_warning(config: Config, copy: Image, backups: Sequence[Backup]) ->
 
 
 def disks_with_lost_identity(config: Config, backups: Sequence[Backup]) -> set[str]:
-    """Return the names in `backups` of the disks that may need their identity. Raises StateError.
+    """Return the names, as in `backups`, of the disks that may have lost their identity.
 
-    This includes disks without an identity, because `identity_lost` is raised only after a start.
+    This includes disks that have no identity yet, because the `identity_lost` alert is raised only
+    after a start. Raises StateError.
     """
     records = load_records(StateReader(config.server.state_dir))
     catalog = Catalog(backups, records)
@@ -150,7 +156,10 @@ def disks_with_lost_identity(config: Config, backups: Sequence[Backup]) -> set[s
 def kept_backups(
     config: Config | None, file: Path | None, folder: Path, backups: Sequence[Backup]
 ) -> list[KeptReport]:
-    """Explain which backups stay because of a disk that the newest one lacks. Blocking."""
+    """Explain which backups are kept because the newest one lacks a good copy of a disk.
+
+    Blocking.
+    """
     newest = next((backup for backup in backups if backup.manifest), None)
     if newest is None or (manifest := newest.manifest) is None:
         return []
@@ -232,7 +241,7 @@ def describe_new_backup(new: Backup, *, is_sparse: bool) -> Iterator[str]:
 
 
 def _shares_data(image: Image) -> bool:
-    """Return whether a new image has at least one chunk of data that it has not written itself."""
+    """Return whether a new image shares at least one chunk of data with an earlier backup."""
     if image.entry.family == image.manifest.id:
         return False
     data_bytes = 0

@@ -33,7 +33,7 @@ def default_format(destination: Path) -> BackupFormat:
 
 
 def missing_backup_folder(config: Config, destination: Path) -> Path | None:
-    """Return `backup_folder` if it must be created before a destination inside it can be."""
+    """Return `backup_folder` if it is the destination's parent and must be created first."""
     folder = config.server.backup_folder
     if folder is None or os.path.lexists(folder) or missing_mount(folder):
         return None
@@ -50,7 +50,7 @@ async def check_in_thread(config: Config, file: str, destination: Path) -> Json:
 
 
 def check_destination(config: Config, file: str, destination: Path) -> Json:
-    """Try a destination as the current process, without creating it. Blocking.
+    """Check that this process can write to a destination, without creating it. Blocking.
 
     Returns the `problem` with its remedy, or else the default `format`, the number of existing
     `backups`, a `warning`, and whether it `allows_sparse_vhdx`, which older servers leave out.
@@ -93,7 +93,7 @@ def _unusable(problem: str) -> Json:
 
 
 def why_outside_volumes(destination: Path) -> str | None:
-    """Describe a destination in the container image's writable layer. Blocking."""
+    """Return a message if the destination is in a container but on no volume. Blocking."""
     if VOLUME not in os.environ or mount_point(destination) != "/":
         return None
     return (
@@ -103,10 +103,14 @@ def why_outside_volumes(destination: Path) -> str | None:
 
 
 def _remedy(file: str, destination: Path, *, has_job: bool) -> str:
-    """Explain how to give this process access to a directory, unless the error already does."""
+    """Return advice on how to give this process access to a destination.
+
+    Returns "" if the caller's error message already has the advice.
+    """
     if any(map(os.path.isfile, (destination, *destination.parents))):
         return "specify a directory"
-    if sys.platform == "win32":  # the error has the remedy for a service that is denied access
+    # On Windows, the error already has the remedy if a service is denied access.
+    if sys.platform == "win32":
         if is_on_share(destination):
             return "check that the share is available, and that this computer's account can use it"
         return "check that its drive is connected and writable, and that its parent exists"
@@ -118,7 +122,8 @@ def _remedy(file: str, destination: Path, *, has_job: bool) -> str:
     if debian_service.is_current_user():
         is_fit = not debian_service.why_unfit(destination.resolve(), writes=True)
         return "mount its file system read-write" if is_fit and _is_read_only(destination) else ""
-    if os.path.lexists(destination):  # others may use it, so do not suggest taking it over
+    # Others may use an existing directory, so do not suggest changing its owner.
+    if os.path.lexists(destination):
         grant = f"make sure that user {user} can write to {destination}"
     else:
         options = f"-d -m 700 -o {user} -g {os.getegid()}"

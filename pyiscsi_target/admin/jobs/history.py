@@ -23,7 +23,8 @@ from ..monitoring.alerts.last_backups import load_job_errors
 DOCUMENT = "backup-jobs"
 DAY_S = 86400.0
 
-# Half a day short, so that verification does not slip to the next run if the last one began late.
+# Each interval is half a day less than a week or four weeks, so that verification does not slip to
+# the next run if the last one began late.
 _VERIFY_AFTER_S: Mapping[VerifyInterval, float] = {"weekly": 6.5 * DAY_S, "monthly": 27.5 * DAY_S}
 
 

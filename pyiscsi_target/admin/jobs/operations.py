@@ -1,8 +1,8 @@
 """Runs the web UI's long actions for it, so that they survive a restart of the web process.
 
-Each one has its own worker process, and none waits for another or for a job. A result is kept until
-the web process dismisses it. Operations end with the server, which is safe because every action
-must survive being killed.
+Each such operation has its own worker process, and none waits for another or for a job. A result is
+kept until the web process dismisses it. Operations end with the server, which is safe because every
+action must survive being killed.
 """
 
 import asyncio

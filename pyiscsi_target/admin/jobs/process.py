@@ -77,11 +77,11 @@ async def run_in_process(run: Run, on_progress: Callable[[ProgressReport], None]
 
 
 class Worker:
-    """A process that one thread runs and another may stop, even before it has started."""
+    """A worker process, which one thread runs and another may stop, even before it starts."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
-        self._input: IO[bytes] | None = None  # set when the run has been sent
+        self._input: IO[bytes] | None = None  # the child's stdin, once the run has been sent to it
         self._killed = Event()
         self.is_cancelling = False
 
@@ -108,7 +108,7 @@ class Worker:
 
     def _send_cancellation(self) -> None:
         if self.is_cancelling and self._input is not None:
-            with suppress(OSError, ValueError):  # it has finished
+            with suppress(OSError, ValueError):  # the process may already have finished
                 self._input.write(b"\n")
                 self._input.flush()
 
@@ -157,7 +157,10 @@ def _progress_in(line: bytes) -> RunProgress | None:
 
 
 def encode(message: BaseModel) -> bytes:
-    """Return a message as one line. Unlike pydantic, `json` accepts names that are not Unicode."""
+    """Encode a message as one line of JSON.
+
+    This uses `json` because, unlike pydantic, it accepts file names that are not valid Unicode.
+    """
     return json.dumps(message.model_dump(), default=str).encode() + b"\n"
 
 

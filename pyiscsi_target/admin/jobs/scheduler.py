@@ -41,10 +41,13 @@ from .history import (
 from .process import Run, RunResult, run_in_process
 from .snapshot_job import run_snapshot_job
 
-SETTLE_S = 300.0  # after a start or a failover, so that hosts can boot and drives can be mounted
-CLOCK_CHECK_S = 60.0  # timers do not follow a clock that is set, or a machine that was suspended
+# How long a missed job waits after a start or a failover, so that hosts can boot and drives can be
+# mounted.
+SETTLE_S = 300.0
+# How often to check the time, because timers notice neither a clock change nor a suspend.
+CLOCK_CHECK_S = 60.0
 _SAVE_TIMEOUT_S = 2.0  # a hung state directory must not delay the shutdown
-_MAX_TEXT, _MAX_LINES = 600, 20  # of a stored result
+_MAX_TEXT, _MAX_LINES = 600, 20  # the limits for a stored result: characters per line, and lines
 
 _log = logging.getLogger(__name__)
 
@@ -62,7 +65,7 @@ class _Running:
 class Scheduler:
     """Runs the jobs of the current config, one at a time. Without jobs, it sets no timer."""
 
-    _results: LastBackups  # from `start` on
+    _results: LastBackups  # set by `start`
 
     def __init__(
         self, config: Callable[[], Config], file: Path | None, is_active: Callable[[], bool]
@@ -103,7 +106,7 @@ class Scheduler:
             running.result.set_result(RunResult(errors=["the server is stopping"]))
 
     def update(self) -> None:
-        """Follow a change of the config."""
+        """Update the jobs after a change of the config."""
         self._refresh()
         self._wake.set()
 
@@ -115,7 +118,9 @@ class Scheduler:
         self._histories = {
             name: history_for(job, self._histories.get(name), now_s) for name, job in jobs.items()
         }
-        if self._store is not None:  # a job's error does not pass to another job
+        # Errors are stored by destination. Keep only those whose destination still has the same
+        # job, so that no job inherits another's error.
+        if self._store is not None:
             kept = {folder for _, folder in before & self._destinations()}
             errors = self._results.job_errors.items()
             self._results.job_errors = {folder: error for folder, error in errors if folder in kept}
@@ -124,7 +129,8 @@ class Scheduler:
         if (running := self._running) is None:
             return
         job = jobs.get(running.name)
-        # The run must not continue and delete backups that the new settings would keep.
+        # Stop the running job if these settings have changed, because it could otherwise delete
+        # backups that the new settings would keep.
         kept = {"destination", "disks", "target", "keep"}
         if job is None or job.model_dump(include=kept) != running.job.model_dump(include=kept):
             running.task.cancel()
@@ -140,7 +146,7 @@ class Scheduler:
         due_s, active_s = {}, time.time() if self._active_since_s is None else self._active_since_s
         for name, job, history in self._jobs():
             due_s[name] = next_time_s(job, history.since_s)
-            if due_s[name] <= active_s:  # it was missed while the server was down
+            if due_s[name] <= active_s:  # the run was missed while the server was down
                 due_s[name] = active_s + SETTLE_S
         return due_s
 
@@ -170,7 +176,8 @@ class Scheduler:
                 return
             store = self._store
             try:
-                await run_in_thread(self._results.save)  # first, so that a crash hides no failure
+                # Save the errors before the histories, so that a crash in between hides no failure.
+                await run_in_thread(self._results.save)
                 await run_in_thread(partial(store.save, DOCUMENT, document_of(histories)))
             except StateError as error:  # jobs still run, and the next tick tries again
                 log_event(_log, logging.WARNING, "backup_jobs_not_saved", reason=error)
@@ -245,7 +252,7 @@ class Scheduler:
             if result.verified:
                 self._change(name, verified_s=running.began_s)
         if isinstance(running.job, SnapshotJobConfig):
-            pass  # its snapshots and its alert have their own events
+            pass  # a snapshot job's snapshots and its alert are logged separately
         elif error is None:
             summary = _shorten(" ".join(result.output))
             log_event(_log, logging.INFO, "backup_job_finished", job=name, result=summary)
@@ -302,7 +309,7 @@ class Scheduler:
         return {"began_s": began_s}
 
     async def check_destination(self, folder: str) -> Json:
-        """Try whether the server can write to a directory. See `destination.check_destination`."""
+        """Check whether the server can write to `folder`. See `destination.check_destination`."""
         return await check_in_thread(self._config(), self._file or "CONFIG", Path(folder))
 
     # Status

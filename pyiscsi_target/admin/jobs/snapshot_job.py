@@ -27,15 +27,19 @@ from ..control.origin import Origin, current_origin
 from ..control.schema import ProgressReport
 from .process import RunResult
 
-# Each request reads all images to look for orphans, so one for each disk would take quadratic time.
-# A single request would keep every disk locked until the last merge has ended.
+# Expired snapshots are deleted in at most this many groups of disks. A request for each disk would
+# take quadratic time, because every request reads all images to look for orphans. A single request
+# would keep every disk locked until the last merge has ended.
 _DELETION_GROUPS = 8
 
 
 async def run_snapshot_job(
     name: str, config: Config, file: Path, report: Callable[[ProgressReport], None]
 ) -> RunResult:
-    """Run the job and return its result. Cancellation stops a deletion, which the next run ends."""
+    """Run the job and return its result.
+
+    Cancelling the task interrupts a deletion, which the next run then finishes.
+    """
     stopped = Event()
     try:
         return await run_in_thread(partial(_run, name, config, file, report, stopped))
@@ -77,14 +81,15 @@ def _run(
     disks = config.disks_of_job(job)
     existing: list[Snapshot] = []
     for disk in disks:
-        with suppress(StorageError):  # reported below
+        with suppress(StorageError):  # `expired_of` reports the error later
             existing += snapshots_of(disk)
     new = _new_name(name, existing)
     if _take([*disks], partial(request, "snapshot", snapshot=new), result.errors):
         result.output.append(f'Created snapshot "{new}".')
     delete = partial(request, "delete-snapshot")
     group_size = max(1, div_round_up(len(disks), _DELETION_GROUPS))
-    # Even after an error, because this may be what makes room.
+    # Delete expired snapshots even if the new one has failed, because that may free the space that
+    # it needs.
     for start in range(0, len(disks), group_size):
         _delete_expired([*disks][start : start + group_size], expired_of, delete, result)
     return result
@@ -104,10 +109,12 @@ def _delete_expired(
         except ControlError as error:
             what = f'snapshot "{snapshot}" of disk "{disk_names[0]}"'
             reason = reason_about(disk_names[0], error)
-            if len(disk_names) > 1:  # one disk must not keep the snapshots of the others
+            # Retry each disk alone, so that one failure does not keep the others' snapshots.
+            if len(disk_names) > 1:
                 for disk in disk_names:
                     retry(disk, snapshot)
-            elif error.kind in (ErrorKind.INVALID, ErrorKind.IN_USE):  # something depends on it
+            elif error.kind in (ErrorKind.INVALID, ErrorKind.IN_USE):
+                # Something depends on the snapshot, so keeping it is no error.
                 result.output.append(f"Kept {what}: {reason}")
             else:
                 result.errors.append(f"{what} was not deleted: {reason}")
@@ -138,7 +145,8 @@ def _take(disks: list[str], request: Callable[..., None], errors: list[str]) -> 
         return None
 
     why = why_not(disks) if disks else None
-    if why and len(disks) > 1:  # one disk must not cost the others their snapshots
+    # Retry without the disks that fail a dry run, so that the others still get their snapshot.
+    if why and len(disks) > 1:
         failed = {
             disk: disk_error for disk in disks if (disk_error := why_not([disk], dry_run=True))
         }
@@ -159,7 +167,7 @@ def _position(snapshot: Snapshot) -> tuple[str, int]:
 
 
 def _new_name(job: str, existing: list[Snapshot]) -> str:
-    """Return a name that follows the job's earlier ones, even if the clock has been set back."""
+    """Return a snapshot name that sorts after the job's others, even if the clock was set back."""
     used = {snapshot.name for snapshot in existing}
     earlier = [_position(snapshot) for snapshot in existing if snapshot.label.taken_by == job]
     minute, last_number = max([(time.strftime("%Y%m%d-%H%M"), 0), *earlier])
