@@ -1,7 +1,8 @@
 """Puts the lost files of a served disk back at their paths, from the server's open files.
 
 A moved file is renamed back if possible. Otherwise, it is copied to a temporary file, which gets
-its name only when it is durable. A *replacement*, another file at that path, is renamed only then.
+its name only when it is durable. If another file has taken the path, that *replacement* is renamed
+only once the copy is durable.
 
 - A file that does not change stays open, because reopening its disk could discard an overlay.
   Every disk that has it open accepts the copy instead.
@@ -45,13 +46,15 @@ class Step:
 
     lost: LostFile
     is_copied: bool  # otherwise it is renamed
-    set_aside: Path | None  # the new name of its replacement
-    later_bytes: int = 0  # the data of the files that will be copied to its drive afterwards
-    keeps_reserved_space: bool = True  # known once it has been copied
+    set_aside: Path | None  # the new name for another file that has taken the path, if any
+    # How much data will be copied to the same drive after this file.
+    later_bytes: int = 0
+    # Whether the copy has the original's preallocated space. This is known only after copying.
+    keeps_reserved_space: bool = True
 
 
 def plan_steps(lost: Sequence[LostFile]) -> list[Step]:
-    """Return the steps for a disk, with its image last, which needs the parents. Blocking."""
+    """Return the steps for a disk's lost files, with the parents before the image. Blocking."""
     steps = []
     for file in reversed(lost):
         set_aside = _spare_path(file.path) if file.is_replaced else None
@@ -70,13 +73,16 @@ class Rescue:
     """The rescue of one disk. Methods block unless they are async, and raise StorageError."""
 
     disk: ServedDisk
-    locked: Sequence[ServedDisk]  # the disk, and all that have one of its lost files open
+    locked: Sequence[ServedDisk]  # this disk, and every disk that has one of its lost files open
     reserves: Reserves
     progress: Callable[[int, int], None]  # is called in a thread, and raises to cancel
     require_no_hosts: Callable[[], None]
 
     def check(self, steps: Sequence[Step], needed_bytes: dict[int, int]) -> None:
-        """Check the permissions and the space. `needed_bytes` sums up the copies, by device."""
+        """Check that the permissions and the free space allow the steps.
+
+        `needed_bytes` has the space that planned copies need on each device, and is updated.
+        """
         for step in steps:
             path = step.lost.path
             try:
@@ -105,7 +111,8 @@ class Rescue:
     def _return_unchanging(self, step: Step) -> None:
         if self._rename_back(step):
             return
-        self._copy_back(step, ExitStack())  # this copy never becomes stale, so it may stay
+        # The copy of a read-only file never becomes stale, so it need not be undone after an error.
+        self._copy_back(step, ExitStack())
         with mapped_errors(step.lost.path):
             for disk in self.locked:
                 disk.backend.files.accept_copy(step.lost)
@@ -132,7 +139,7 @@ class Rescue:
         """Rename a moved file back. Returns False if it has to be copied."""
         path, source = step.lost.path, step.lost.moved_to
         if step.is_copied or source is None or file_id(source) != step.lost.id:
-            step.is_copied = True  # the trash may have been emptied meanwhile
+            step.is_copied = True  # the moved file may be gone, as when the trash was emptied
             return False
         try:
             with ExitStack() as undo:
@@ -140,7 +147,9 @@ class Rescue:
                 _set_aside(step, undo)
                 _rename(source, path)
                 undo.pop_all()
-        except OSError:  # for example, a sandbox has mounted the two directories separately
+        except OSError:
+            # Copy the file instead. A rename can fail if a sandbox has mounted the two directories
+            # separately, for example.
             step.is_copied = True
             self.check([step], {})
             return False
@@ -161,7 +170,9 @@ class Rescue:
                 )
                 undo.enter_context(_synced_afterwards(path))
                 _set_aside(step, undo)
-                if sys.platform == "win32":  # deleting one of two links would make it writable
+                # `give_name` links and then deletes the temporary name. On Windows, that deletion
+                # would make a read-only file writable.
+                if sys.platform == "win32":
                     _rename(temporary, path)
                 else:
                     give_name(temporary, path)
@@ -182,7 +193,10 @@ def _synced_afterwards(path: Path) -> Iterator[None]:
 
 
 def _require_unused(replacement: Path) -> None:
-    """Raise StorageError (BUSY) if a replacement is in use, because its user would lose it."""
+    """Raise StorageError (BUSY) if the file that has taken a lost file's path is in use.
+
+    The rescue would rename that file, so the program that uses it would lose it.
+    """
     if replacement.is_file():
         with suppress(PermissionError), unlocked(replacement) as file:
             try:
@@ -193,7 +207,7 @@ def _require_unused(replacement: Path) -> None:
 
 
 def _set_aside(step: Step, undo: ExitStack) -> None:
-    """Rename the replacement and its journal, if there are any. Raises OSError."""
+    """Rename any file that has taken the lost file's path, and its journal. Raises OSError."""
     if step.set_aside is None:
         return
     path = step.lost.path
@@ -205,7 +219,10 @@ def _set_aside(step: Step, undo: ExitStack) -> None:
 
 
 def _rename(source: Path, target: Path) -> None:
-    """Unlike `give_name`, this lets Linux keep track of an open file's name. Raises OSError."""
+    """Rename a file, unless the target exists. Raises OSError.
+
+    Unlike `give_name`, this lets Linux keep track of the name of an open file.
+    """
     if os.path.lexists(target):
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target))
     files.rename(source, target)
