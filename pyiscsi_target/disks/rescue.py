@@ -45,7 +45,7 @@ class Step:
     """How one file is put back."""
 
     lost: LostFile
-    is_copied: bool  # otherwise it is renamed
+    is_copied: bool  # whether the file is copied, rather than renamed back
     set_aside: Path | None  # the new name for another file that has taken the path, if any
     # How much data will be copied to the same drive after this file.
     later_bytes: int = 0
@@ -75,7 +75,8 @@ class Rescue:
     disk: ServedDisk
     locked: Sequence[ServedDisk]  # this disk, and every disk that has one of its lost files open
     reserves: Reserves
-    progress: Callable[[int, int], None]  # is called in a thread, and raises to cancel
+    # Reports the bytes done and the total. It is called in a thread, and raises to cancel.
+    progress: Callable[[int, int], None]
     require_no_hosts: Callable[[], None]
 
     def check(self, steps: Sequence[Step], needed_bytes: dict[int, int]) -> None:

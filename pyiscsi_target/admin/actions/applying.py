@@ -179,7 +179,7 @@ def _warn(context: ActionContext, warnings: Iterable[str]) -> None:
 def _preview(
     context: ActionContext, edit: ConfigEdit, named: Needs | None, *, force: bool | None
 ) -> Outcome:
-    """Ask the running server what the edit would change, or compare the two configs."""
+    """Preview the edit by asking the server or, if it cannot tell, by comparing the configs."""
     draft, config = edit.draft()
     grants = context.grants_for(edit.config, config, named)
     edited = _request_edit(

@@ -113,7 +113,7 @@ class ActionContext:
     reopened_disks: tuple[str, ...] | None = ()
     """The disks that a reload may reopen although their config is the same, or None for all."""
     access_keys: tuple[AccessKey, ...] = ()
-    """The access settings that the command names, even if the file already has their values."""
+    """The access settings that the command sets, even if the file already has the same values."""
     known_sessions: Sequence[SessionReport] | None = None
     """The cached result of `sessions`, if the action has already fetched it."""
 

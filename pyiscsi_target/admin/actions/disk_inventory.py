@@ -66,16 +66,16 @@ class SnapshotInfo(TypedDict):
     taken: str
     file_bytes: int
     complete: bool
-    """False if its deletion was interrupted."""
+    """False if the snapshot's deletion was interrupted."""
     description: str
     job: str | None
-    """The scheduled job that took it."""
+    """The scheduled job that took the snapshot."""
     exempt: bool
-    """Whether that job must keep it."""
+    """Whether the job that took the snapshot must keep it."""
     parent: str | None
-    """The snapshot that it descends from."""
+    """The snapshot that this one descends from."""
     current: bool
-    """Whether the disk's current data descends directly from it."""
+    """Whether the disk's current data descends directly from this snapshot."""
 
 
 class DiskInfo(TypedDict):
@@ -101,7 +101,7 @@ class DiskInfo(TypedDict):
     """The NAA identifier in hexadecimal."""
     luns: list[MappingInfo]
     connected: bool
-    """Whether a session has access to it."""
+    """Whether a session has access to the disk."""
     supports_snapshots: bool
     snapshots: list[SnapshotInfo]
     """Oldest first."""
@@ -244,7 +244,7 @@ def _add_image(
             parent = parent_of(snapshots[0].path if snapshots else image, disk.image_format)
             info["parent"] = None if parent is None else os.path.abspath(parent)
     except FileNotFoundError:
-        if is_new and (disk.size_bytes or disk.differencing_of):  # the server will create it
+        if is_new and (disk.size_bytes or disk.differencing_of):  # the server will create the image
             info["provisioning"] = "differencing" if disk.differencing_of else disk.kind
         else:
             info["problem"] = f"{image}: no such file"

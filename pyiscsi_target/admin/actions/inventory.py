@@ -56,7 +56,7 @@ class AddressInfo(PortalInfo):
 
     enabled: bool
     wildcard: bool
-    """Whether it is `0.0.0.0` or `::`, and stands for the addresses that are not listed."""
+    """Whether the address is `0.0.0.0` or `::`, which stands for all unlisted addresses."""
 
 
 class AccessRuleInfo(TypedDict):
@@ -122,7 +122,7 @@ class InitiatorInfo(TypedDict):
     state: Literal["connected", "disconnected", "denied"] | None
     """Null if no server is running."""
     targets: list[str]
-    """The targets that list it by name, or that it is logged in to."""
+    """The targets that list the initiator by name, or that it is logged in to."""
     addresses: list[str]
     sessions: int | None
     denied: DeniedLoginInfo | None

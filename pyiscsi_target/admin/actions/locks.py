@@ -32,7 +32,7 @@ class Lock:
     """A lock on something that a command changes or, if `shared`, needs to stay unchanged."""
 
     subject: str
-    """Identifies the lock, and completes "another command is using ..."."""
+    """What is locked. It identifies the lock, and completes "another command is using ..."."""
     shared: bool = False
 
     @property
@@ -80,7 +80,7 @@ def holding_locks(
 
 
 def _try_all(state_dir: Path, locks: dict[int, Lock], held: ExitStack) -> Lock | None:
-    """Take the locks until `held` is closed. Returns the first one that is busy, if any."""
+    """Take the locks, which last until `held` is closed. Return the first busy lock, or None."""
     if not locks:
         return None
     try:

@@ -61,7 +61,7 @@ def why_not_forced(
 
 
 def _risky_edits(running: Config, new: Config) -> Iterator[tuple[KeyPath, EditedKey]]:
-    """Yield the edits that can need force, each with the key at which the server would object."""
+    """Yield the edits that can need `force`, each after the key that its error would name."""
     for name, disk in running.disks.items():
         table = ("disks", name)
         if name not in new.disks:
@@ -86,7 +86,7 @@ def _risky_edits(running: Config, new: Config) -> Iterator[tuple[KeyPath, Edited
 
 
 def _mappings(config: Config, name: str) -> set[tuple[str, int, str]]:
-    """Return (entry, LUN, disk) for everything that a target serves."""
+    """Return (access rule, LUN, disk) for everything that a target serves."""
     target = config.targets.get(name)
     if target is None or not target.enabled:
         return set()

@@ -173,17 +173,17 @@ class SettingInfo(TypedDict):
     label: str
     group: str
     help: str
-    """One line, as opposed to the complete `description`."""
+    """A one-line summary of the `description`."""
     unit: str | None
     """`size` or `throughput` if values include their unit, or else the unit of the number."""
     description: str
     values: list[str]
-    """Its value as `--set` takes it, or the entries of a list. A secret value is `***`."""
+    """The setting's value as `--set` takes it, or the entries of a list. A secret is `***`."""
     text: str
-    """Its value as a person reads it."""
+    """The setting's value, formatted for display."""
     default: list[str]
     default_text: str
-    """Like `values` and `text`, for the value that a reset gives it."""
+    """The default value, formatted like `text`. `default` has it in the form of `values`."""
     is_default: bool
     is_list: bool
     choices: list[str]

@@ -80,7 +80,7 @@ class BackupRequests:
         }
 
     async def _forget_changes(self, request: ForgetChangesRequest) -> Json:
-        """Stop tracking changes for a `destination`, and for all destinations of `disks`."""
+        """Stop tracking changes for `destination`, and on the listed `disks` for any other too."""
         for name, disk in self._disks.by_name.items():
             is_listed = name in request.disks
             disk.tracker.forget(None if is_listed else str(request.destination))
@@ -266,7 +266,8 @@ def _load(state: StateStore, names: Iterable[str]) -> dict[str, Document]:
             document = state.load(name)
         except StateError as error:
             if isinstance(error, DamagedState) and is_per_disk(name):
-                continue  # the disk has lost its reservations
+                # Leave out the document, because the disk's reservations are lost anyway.
+                continue
             raise ControlError(str(error)) from error
         if document is not None:
             found[name] = document

@@ -98,7 +98,7 @@ def suggested_chap(target: TargetConfig) -> tuple[InitiatorRule | None, ChapConf
 
 
 def _usable_host(host: str) -> str | None:
-    """Return the host of a URL if it is safe in a command and other machines can use it."""
+    """Return `host` if it is safe in a command and other machines can use it, or else None."""
     try:
         found = ip_address(host.removeprefix("[").removesuffix("]").partition("%")[0])
     except ValueError:

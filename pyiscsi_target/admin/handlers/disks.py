@@ -125,7 +125,7 @@ class DiskRequests:
         return {}
 
     async def _enable_write_cache(self, request: DiskRequest) -> Json:
-        """Override the initiators that keep the write cache of a `disk` off."""
+        """Turn on the write cache of a `disk`, although initiators have turned it off."""
         unit = self._unit(request.disk)
         if not request.dry_run:
             try:

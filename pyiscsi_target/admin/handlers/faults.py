@@ -135,7 +135,7 @@ def _short_name(row: CommandRow) -> str:
 @dataclass(frozen=True, slots=True)
 class _Active:
     options: FaultOptions
-    fault: Fault | None  # None: the initiator is frozen
+    fault: Fault | None  # None if this entry freezes an initiator
     end: ExitStack
 
 

@@ -105,7 +105,7 @@ class LiveDeletion:
 
         def unlock_parent(locks: Locks) -> None:
             kept.headers_changed(deletion.begin(locks))
-            locks.lock_parent(deletion.snapshot)  # fails if anything else is using it
+            locks.lock_parent(deletion.snapshot)  # fails if anything else uses the snapshot
 
         async with self._paused(lambda: disk.unit.store.flush()):
             await self._reopen(unlock_parent)
@@ -132,7 +132,7 @@ class LiveDeletion:
 
             async def work() -> None:
                 await merge.copy(ranges, report)
-                # No test can notice this flush, which only shortens the one that closes the image.
+                # No test can notice this flush, which only shortens the flush before closing.
                 await disk.unit.store.flush()
 
             return work()

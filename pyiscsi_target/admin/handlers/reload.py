@@ -203,7 +203,7 @@ async def _unread_files(
 
 
 async def _next_start(reloader: Reloader, config: Config, file: Path) -> list[Finding]:
-    """Return what the server would newly fail to serve if it were restarted with `config`."""
+    """Return the new problems that the server would have if it were restarted with `config`."""
     running = reloader.running
     own = [portal.endpoint for portal in running.portals]
     own += web_listeners(running.config.server).values()

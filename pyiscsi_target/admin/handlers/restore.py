@@ -89,7 +89,8 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest, room: Room | Non
     lost = await run_in_thread(partial(require_known_files, disk))
     if not request.file_is_missing:
         await _require_restorable(disk, request.size_bytes)
-        if lost:  # the restored data would not survive a restart
+        # With a lost file, the restored data would not survive a restart.
+        if lost:
             raise ControlError(f'disk "{disk.name}" was not changed: {lost[0]}; see `status`')
     has_lost_parent = bool(lost) and all(file.is_parent for file in lost)
     response = RestoreDiskResponse(
@@ -198,7 +199,7 @@ async def _take_offline(disk: ServedDisk, size_bytes: int) -> BackingStore:
 
 
 async def _keep_offline(disk: ServedDisk, reason: str) -> None:
-    """Close a partly restored disk. The marker makes every attempt to open it fail."""
+    """Close a partly restored disk. Its `RestoreMarker` makes every attempt to open it fail."""
     disk.mark_not_ready(StorageError(StorageFault.INVALID, f"restoring it failed: {reason}"))
     await disk.close()
     disk.start_opening()

@@ -100,12 +100,15 @@ class SnapshotDisks(Protocol):
         """Return the reasons why replacing the disks' content needs `force`."""
 
     async def read(self, disk: str, call: Callable[[], T]) -> T:
-        """Make a blocking call that changes nothing. Raises ExpectedError."""
+        """Make a blocking call that leaves the disk's data unchanged. Raises ExpectedError."""
 
     def paused(
         self, images: Mapping[str, Path], change: SnapshotChange, name: str
     ) -> AbstractAsyncContextManager[Children]:
-        """Make the images consistent, and keep them so during the block. Raises ExpectedError."""
+        """Pause the disks, so that their images stay consistent during the block.
+
+        Raises ExpectedError.
+        """
 
     async def exchange(
         self, disk: str, step: Callable[[Locks], object], *, keeps_content: bool
@@ -176,7 +179,8 @@ async def _check_before_take(
     if request.job:
         await disks.read(disk, partial(require_schedulable, image, reserves))
     unit = disks.unit(disk)
-    if unit is None or unit.read_only:  # a writable disk has no children
+    # Only an image that is not served writable can have children, which a snapshot orphans.
+    if unit is None or unit.read_only:
         await disks.read(disk, partial(require_no_orphans, image, index=index))
 
 
@@ -230,7 +234,7 @@ def _new_label(unit: LogicalUnit | None, request: SnapshotRequest) -> Label:
 async def _undo_take(
     disks: SnapshotDisks, images: Mapping[str, Path], taken: Sequence[str], name: str
 ) -> list[str]:
-    """Delete the new snapshot of the paused disks in `taken`. Returns those that still have it."""
+    """Undo the new snapshot of the disks in `taken`, and return those for which that failed."""
     assert TAKE.undo is not None
     not_undone = []
     for disk in taken:
@@ -285,7 +289,7 @@ async def _revert(
     reservations: Mapping[str, ReservationRestore],
     request: SnapshotRequest,
 ) -> None:
-    """Revert the paused disks in turn. That cannot be undone, so it stops at the first error."""
+    """Revert the paused disks in turn, and stop at the first error, because there is no undo."""
     changed = _changed_disks()
     for disk, image in images.items():
         step = partial(RESTORE.apply, image, request.snapshot, child=children.get(disk))

@@ -69,7 +69,7 @@ class ReservationRestore:
         """Return the initiators that would gain write access, and those that would lose it."""
         now, then, reserved_by = self.unit.reservations, self.state, self.unit.reserved_by
         if reserved_by is not None and not then.registrations:
-            return [], []  # the RESERVE stays in effect
+            return [], []  # the SPC-2 RESERVE stays in effect, so access does not change
         ports = [*self.unit.known_initiator_ports(), *(port for port, _ in then.registrations)]
         hosts = sorted(set(map(device_name, ports)))
         hosts.append(_OTHERS if hosts else _EVERYONE)

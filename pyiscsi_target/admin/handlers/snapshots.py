@@ -62,7 +62,8 @@ T = TypeVar("T")
 # A session counts as silent after this long. Linux pings an idle target every 5 s, and Windows
 # polls a cluster disk every 3 s.
 SILENT_S = 6.0
-_TIMER_DELAY_S = 2  # both the ping and its timeout wait for a check that runs once a second
+# The ping and its timeout can each be up to a second late, because they are checked once a second.
+_TIMER_DELAY_S = 2
 PING_WAIT_S = 1.0  # a running host responds within milliseconds
 _PING_POLL_S = 0.01
 _EARLY_FLUSH_FACTOR = 4  # the flush before a pause may take this many times as long as the pause
@@ -163,7 +164,7 @@ def _silence_advice(disks: ServedDisks, names: Sequence[str]) -> str | None:
 
 
 class _ServedImages:
-    """The served disks as `SnapshotDisks`, for one request."""
+    """Implements `SnapshotDisks` for the served disks, for the duration of one request."""
 
     def __init__(self, disks: ServedDisks, others: Images | None) -> None:
         self.is_served = others is None

@@ -27,7 +27,7 @@ _log = logging.getLogger(__name__)
 
 
 async def announce_validation(running: RunningConfig, request: ValidationRequest) -> Json:
-    """Record a connection of a validation, or else log its start or its result."""
+    """Record one of the validator's connections, or log the start or the result of its run."""
     if request.peer is not None:
         running.validations.announce(request.peer)
     else:

@@ -39,7 +39,7 @@ class JobHistory(BaseModel):
     """The days of a backup job, or the interval of a snapshot job."""
     time: str
     since_s: float
-    """The job is due at the first scheduled time after this."""
+    """The job is due at its first scheduled time after this timestamp."""
     is_started: bool = False
     """The last run has not finished: it is in progress, or the server stopped during it."""
     last_run_s: float | None = None

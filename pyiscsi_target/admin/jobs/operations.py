@@ -93,7 +93,7 @@ class LongOperations:
         return {"summaries": [operation.summary for operation in self._by_id.values()]}
 
     async def _report(self, request: OperationRequest) -> Json:
-        """Return the `progress` and the `result` of an operation, or `is_gone`."""
+        """Return an operation's `progress` and `result`, or `is_gone` if it is unknown."""
         if request.id not in self._by_id:
             return {"is_gone": True}
         return self._by_id[request.id].report()

@@ -25,7 +25,7 @@ from ..control import Json
 from ..control.origin import Origin
 from ..control.schema import ProgressReport
 
-NICENESS = 10  # Linux also derives the I/O priority from it
+NICENESS = 10  # Linux also derives the I/O priority from the niceness
 
 _WORKER = f"{__package__.rpartition('.')[0]}.actions.job_worker"
 

@@ -70,7 +70,7 @@ class Scheduler:
     def __init__(
         self, config: Callable[[], Config], file: Path | None, is_active: Callable[[], bool]
     ) -> None:
-        """`is_active` returns False on a standby gateway, which runs no jobs."""
+        """Create the scheduler. `is_active` is False on a standby gateway, which runs no jobs."""
         self._config = config
         self._file = None if file is None or is_pipe(file) else str(file.absolute())
         self._is_active = is_active
@@ -341,7 +341,7 @@ class Scheduler:
         ]
 
     def alerts(self, config_file: str) -> Iterable[Alert]:
-        """Return the alerts about backups and jobs. A standby gateway runs none, so it has none."""
+        """Return the alerts about backups and jobs. A standby gateway has none."""
         if not self._is_active():
             return ()
         began_s = {self._running.name: self._running.began_s} if self._running else {}

@@ -123,7 +123,7 @@ def _delete_expired(
             result.output.append(f'Deleted snapshot "{snapshot}" of disk "{disk}".')
 
     def retry(disk: str, snapshot: str) -> None:
-        if snapshot in expired_of(disk):  # the failed request may have deleted it
+        if snapshot in expired_of(disk):  # the failed request may have deleted the snapshot
             delete([disk], snapshot)
 
     rounds: dict[tuple[int, str], list[str]] = {}

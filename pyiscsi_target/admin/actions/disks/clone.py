@@ -219,7 +219,7 @@ def _whole_block_bytes(clone: Path) -> int:
 def _copy_disk(
     context: ActionContext, config: Config, source: str, space: SpacePlan, progress: Progress
 ) -> None:
-    """Write a point-in-time copy of a disk, which may be in use, to the path of `space`."""
+    """Write a point-in-time copy of a disk, which may be in use, to the file `space.path`."""
 
     async def write(file: Path) -> None:
         copying = DiskProgress(progress, disk.size_bytes, instant.data_bytes[source])

@@ -31,7 +31,10 @@ _SIGNATURES = (b"CD001", b"BEA01")  # ISO 9660 and UDF
 
 
 def checked_disc(image: str, config: Config, context: ActionContext) -> tuple[str, Needs]:
-    """Return a drive's `path` for an ISO file, and the access to grant. Raises ExpectedError."""
+    """Check an ISO file, and return the drive's `path` setting and the access that it needs.
+
+    Raises ExpectedError.
+    """
     with suppress(NotRunning):
         require_support(config.server.state_dir, "cdrom")
     if image == NO_DISC:

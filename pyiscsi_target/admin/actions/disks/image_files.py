@@ -85,7 +85,7 @@ class ImageFiles(ActionContext):
 
 
 class _Files:
-    """Image files that are not being served, as `SnapshotDisks`. All methods block."""
+    """Implements `SnapshotDisks` for image files that are not being served. All methods block."""
 
     is_served = False
 

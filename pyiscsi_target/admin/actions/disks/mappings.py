@@ -204,7 +204,10 @@ def _is_reserved(report: DiskReport) -> bool:
 def uses_of(
     config: Config, target: str, disks: Collection[str], ignored: Collection[str]
 ) -> Iterator[str]:
-    """Yield reasons for `require_unused` if initiators depend on these disks of the target."""
+    """Yield a message for each of these disks that is reserved, or in use through the target.
+
+    The reservations of the `ignored` disks do not count.
+    """
     if (status := current_status(config)) is None:
         return
     users = disk_users(
@@ -220,7 +223,10 @@ def uses_of(
 
 
 def require_unused(context: ActionContext, uses: Iterable[str], *, force: bool) -> tuple[str, ...]:
-    """Raise ControlError if there are `uses`, unless forced. A dry run returns them instead."""
+    """Raise ControlError with the first message in `uses`, if any, unless `force` is set.
+
+    A dry run returns the messages instead.
+    """
     harmful = () if force else tuple(use + OR_FORCE for use in uses)
     if harmful and not context.dry_run:
         raise ControlError(harmful[0]).of_kind(ErrorKind.IN_USE)

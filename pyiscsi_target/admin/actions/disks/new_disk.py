@@ -128,7 +128,7 @@ def _warn_of_ignored_size(image: Path, size_bytes: int, wanted: int | None, info
 def _without_file(
     image: Path, size_bytes: int | None, size_option: str, login: Login, inform: Inform
 ) -> NewDisk:
-    """Return the entry for a Ceph image or a RAM disk."""
+    """Return the config entry for a Ceph image or a RAM disk."""
     if str(image) == NO_DISC:
         raise UsageError(f"{image}: can only be served as a DVD drive")
     name = name_in_ceph(Path(without_filters(str(image))))
@@ -229,7 +229,7 @@ def require_creatable(context: ActionContext, edit: ConfigEdit, name: str, named
 
 
 def warn_of_reserve(context: ActionContext, config: Config, image: Path, need_bytes: int) -> None:
-    """Warn if a fixed image takes space that snapshots and clones would leave free. Blocking."""
+    """Warn if a new fixed image would use the space that is kept free for writes. Blocking."""
     reserves = {**least_reserves(image), **server_reserves(config, image, max_wait_s=0)}
     # Creating the image will report any storage error, including too little space.
     with suppress(StorageError):

@@ -117,7 +117,7 @@ class Resize(Action):
             warn_of_reserve(context, config, image, new_bytes - checked["before_bytes"])
 
     def _warn_of_shrinking(self, context: ActionContext, old_bytes: int, new_bytes: int) -> None:
-        """Warn of every shrink, because the zeroes that it removes may belong to a partition."""
+        """Warn if the disk shrinks, because even zeroes at its end may belong to a partition."""
         if new_bytes >= old_bytes:
             return
         undo = ["disk", "resize", self.disk, str(exact_size(old_bytes)).replace(" ", "")]

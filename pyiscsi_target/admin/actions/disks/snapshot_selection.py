@@ -28,7 +28,10 @@ from ..context import ActionContext
 
 
 def disks_to_snapshot(name: str, context: ActionContext) -> list[str]:
-    """Select the disks for a snapshot of all disks, and report the others. Raises ExpectedError."""
+    """Return the disks that a snapshot of all disks covers, and warn of those left out.
+
+    Raises ExpectedError.
+    """
     config = context.load()
     _require_snapshot_name(name, config)
     files = _image_files(config, context.file)
@@ -94,7 +97,7 @@ def images_supporting_snapshots(config: Config, file: Path) -> dict[str, Path]:
 def warn_if_job_skips(job: str, disk: str, image: Path | None, context: ActionContext) -> bool:
     """Warn if a job can never take a snapshot of a disk, and return whether that is so."""
     why = None
-    with suppress(StorageError):  # its directory may not exist yet
+    with suppress(StorageError):  # the image's directory may not exist yet
         why = why_unschedulable(image)
     if image is not None and why is None and supports_differencing(image):
         why = why_no_links(image)

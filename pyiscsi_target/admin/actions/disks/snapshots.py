@@ -268,7 +268,7 @@ class RevertToSnapshot(_SnapshotAction):
     result = 'Restored disk "{disk}" from snapshot "{snapshot}".'
     advice = f"To keep the current data, create a snapshot first. {PAUSED_NODES}"
 
-    __qualname__ = "Restore"  # the released name of its schema in the API
+    __qualname__ = "Restore"  # the name under which the API has released this action's schema
 
     action: Literal["restore"] = "restore"
     force: Force = False

@@ -156,7 +156,7 @@ def _unused_images(config: Config, file: Path) -> Iterator[Path]:
                     path.suffix.lower() in IMAGE_SUFFIXES
                     and not _may_be_snapshot(path)
                     and os.path.realpath(path) not in used
-                    and is_text(entry.name)  # TOML cannot represent other names
+                    and is_text(entry.name)  # TOML cannot store a name that is not Unicode
                     and entry.is_file()
                 ):
                     yield path
