@@ -271,7 +271,7 @@ class _TargetChange:
             yield "has a different LUN map"
 
     def _deciding(self, rule: InitiatorRule) -> Iterator[tuple[InitiatorRule, InitiatorRule]]:
-        """Yield each new rule that decides logins that `rule` matches, with those initiators.
+        """Yield (entry, initiators) for each entry that now decides a login that `rule` matches.
 
         If `rule` names a connected node, only the addresses of its sessions are considered.
         """

@@ -62,7 +62,10 @@ class Outcome:
 
     @property
     def reasons(self) -> list[str]:
-        """The `harmful` reasons without the advice to use --force, for a dialog's check box."""
+        """The texts in `harmful` without their advice to use --force.
+
+        A dialog offers a check box instead of that option.
+        """
         return [without_override(text) for text in self.harmful]
 
     def with_result(self, **facts: object) -> "Outcome":

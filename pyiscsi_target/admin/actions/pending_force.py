@@ -61,7 +61,10 @@ def why_not_forced(
 
 
 def _risky_edits(running: Config, new: Config) -> Iterator[tuple[KeyPath, EditedKey]]:
-    """Yield the edits that can need `force`, each after the key that its error would name."""
+    """Yield (location, edit) for each edit that can need `force`.
+
+    The location is the config key at which the server would report its objection.
+    """
     for name, disk in running.disks.items():
         table = ("disks", name)
         if name not in new.disks:

@@ -1,4 +1,4 @@
-"""Lists and changes the settings of a config table, and the action that does so for a disk."""
+"""Helpers that list and change the settings of a config table, and the `disk change` action."""
 
 import logging
 import re

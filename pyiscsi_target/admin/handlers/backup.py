@@ -80,7 +80,10 @@ class BackupRequests:
         }
 
     async def _forget_changes(self, request: ForgetChangesRequest) -> Json:
-        """Stop tracking changes for `destination`, and on the listed `disks` for any other too."""
+        """Stop tracking changes for `destination` on every disk.
+
+        The disks in `disks` stop tracking changes for all destinations.
+        """
         for name, disk in self._disks.by_name.items():
             is_listed = name in request.disks
             disk.tracker.forget(None if is_listed else str(request.destination))

@@ -114,7 +114,8 @@ class LiveDeletion:
             disk.tracker.take_unmerged()
         merge = Merge(child, deletion.space)
         fixed_space = await disk.fixed_space(deletion.space.reserves if deletion.space else None)
-        # This runs outside the pause, because expanding a fixed parent may write all new space.
+        # This runs outside the pause, because it may expand a fixed parent, which can mean writing
+        # all of the added space.
         await merge.begin()
         deletion.was_intact = False
         await merge.copy_all(self._yielding(merge))

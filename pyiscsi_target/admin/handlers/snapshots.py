@@ -90,7 +90,7 @@ def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Ha
         if not request.dry_run:
             names = ", ".join(response.disks)
             log_event(_log, logging.INFO, event, snapshot=request.snapshot, disks=names)
-            # Return the memory that held the tables of the closed images to the system.
+            # Closing the old images has freed their tables, so give that memory back to the system.
             await run_in_thread(trim_heap)
         return response.report()
 

@@ -41,8 +41,8 @@ from ..monitoring.alerts.last_backups import (
 
 Status = Literal["ok", "incomplete", "damaged", "unreadable"]
 
-# A new backup reports the space that it takes only if that exceeds the data written by both this
-# ratio and this number of bytes.
+# The report of a new backup mentions its space usage only if that is notably larger than the data
+# written. The difference must exceed both of these limits.
 _NOTABLE_RATIO = 1.2
 _NOTABLE_BYTES = 4 << 20  # for each image, because even an empty one has headers
 

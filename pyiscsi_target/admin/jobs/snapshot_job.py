@@ -88,8 +88,8 @@ def _run(
         result.output.append(f'Created snapshot "{new}".')
     delete = partial(request, "delete-snapshot")
     group_size = max(1, div_round_up(len(disks), _DELETION_GROUPS))
-    # Delete expired snapshots even if the new one has failed, because that may free the space that
-    # it needs.
+    # Delete expired snapshots even if taking the new snapshot has failed, because the cause may
+    # have been a lack of space.
     for start in range(0, len(disks), group_size):
         _delete_expired([*disks][start : start + group_size], expired_of, delete, result)
     return result
@@ -109,7 +109,8 @@ def _delete_expired(
         except ControlError as error:
             what = f'snapshot "{snapshot}" of disk "{disk_names[0]}"'
             reason = reason_about(disk_names[0], error)
-            # Retry each disk alone, so that one failure does not keep the others' snapshots.
+            # Retry each disk separately, so that one disk's error does not block the other
+            # deletions.
             if len(disk_names) > 1:
                 for disk in disk_names:
                     retry(disk, snapshot)

@@ -118,7 +118,10 @@ class DetachedImages:
         return None
 
     def _children(self, parent: Path) -> list[Path]:
-        """Return the image's children in known directories, and those that the config plans."""
+        """Return the image's children in all known directories.
+
+        This includes children that are in the config, but have yet to be created.
+        """
         image_format, parent_id = format_of(parent), orphans.identity(parent)
         found = self._neighbors.children(parent, image_format, self._directories)
         found += [

@@ -167,7 +167,10 @@ def _reject_snapshot(image: Path, config: Path) -> None:
 
 
 def _reject_backup(image: Path, config: Path) -> None:
-    """Raise UsageError if `image` is part of a backup. Its file mode would not stop root."""
+    """Raise UsageError if `image` is part of a backup.
+
+    A backup's files are read-only, but that would not keep root from writing to them.
+    """
     file = image.resolve()
     backup = Backup.load(file.parent.parent)
     for disk, copy in backup.images.items():

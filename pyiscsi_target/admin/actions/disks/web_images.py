@@ -56,7 +56,10 @@ def _free_bytes(directory: Path, file: Path) -> int | None:
 
 
 def usable_directory(config: Config, file: Path, directory: str) -> Path:
-    """Return the permitted directory at this path, relative to the config. Raises RequiresShell."""
+    """Return `directory` if the web UI may create images in it, or else raise RequiresShell.
+
+    A relative path starts at the directory of the config.
+    """
     wanted, permitted = (
         (file.parent / directory).resolve(),
         directories_for_new_images(config, file),
