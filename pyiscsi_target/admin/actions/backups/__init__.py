@@ -1,7 +1,8 @@
-"""Actions on backups and jobs. Never run in the server.
+"""The actions on backups and jobs. They never run in the server process.
 
-A deleted disk, a copy and a whole server are all restored by `recovery`, which writes the copies of
-a `Plan` and plans again if one of them is damaged. `recovery_plan` chooses the copy of each disk,
-and `recovery_sources` makes the plan for a server. `restore_existing` uses the same steps for its
-warnings about a single disk, and `identity_match` decides whether a copy may overwrite that disk.
+`recovery` restores a deleted disk, a separate copy of a disk, or a whole server. It writes the
+backup copies that a `Plan` lists, and plans again if one of them is damaged. `recovery_plan`
+chooses the copy of each disk, and `recovery_sources` makes the plan for a server.
+`restore_existing` overwrites a disk that is still in the config, and `identity_match` decides
+whether a copy may overwrite that disk.
 """

@@ -1,4 +1,4 @@
-"""What the web UI offers around a recovery: the backups that it has found, and what is left to do.
+"""Finds what the web UI offers for a recovery: backups to restore, and tasks that remain after it.
 
 A recovery leaves a note in the state directory, because the backups cannot tell which jobs are
 still to be resumed: the first backup of the restored server no longer lists them.
@@ -23,15 +23,18 @@ from .schedule import AddJob, AddSnapshotJob
 from .web_backups import is_permitted
 
 _NOTE = "recovery"
-_NOTE_S = 30 * 86400  # by then, whatever has not been resumed is not wanted
+_NOTE_S = 30 * 86400  # after this long, the user evidently does not want the old jobs resumed
 
 
 class LastRecovery(TypedDict):
-    """The recovery of this server within the last 30 days, from a backup of `backup_time`."""
+    """What is left to do after this server was recovered, within the last 30 days.
+
+    `backup_time` is the time of the backup that it was recovered from.
+    """
 
     backup_time: str
     jobs: list[Json]
-    """The requests that resume those of the old server's jobs that the config does not have."""
+    """The API requests that recreate the old server's jobs, if they are not in the config yet."""
     needs_notifications: bool
     """Whether the old server sent notifications, and this one does not."""
 
@@ -44,17 +47,18 @@ class FoundBackup(TypedDict):
     host: str
     disks: list[str]
     jobs: list[Json]
-    """If this server has those disks, the requests that resume the old server's jobs."""
+    """The API requests that recreate the old server's jobs. Empty unless `is_restored`."""
     is_restored: bool
-    """Whether this server has any of those disks."""
+    """Whether this server has any of the backup's disks."""
 
 
 def old_jobs(
     backup: Backup, config: Config, names: Mapping[str, str]
 ) -> Iterator[AddJob | AddSnapshotJob]:
-    """Yield an action for each job of a backup's server that the config does not have.
+    """Yield the actions that recreate the jobs in a backup, except those already in the config.
 
-    `names` has the current names of the backup's disks that exist, which are all that a job lists.
+    `names` maps the backup's disks that still exist to their current names. Other disks are dropped
+    from the jobs.
     """
     if backup.manifest is None:
         return
@@ -80,7 +84,7 @@ def request_of(job: Action) -> Json:
 def remember_recovery(
     config: Config, backup: Backup, jobs: Sequence[Action], had_notifications: bool
 ) -> None:
-    """Leave the note for `last_recovery`, if possible. Blocking."""
+    """Record in the state directory what `last_recovery` will report, if possible. Blocking."""
     assert backup.manifest is not None
     note: LastRecovery = {
         "backup_time": iso_time(backup.manifest.time_s),
@@ -110,7 +114,7 @@ def last_recovery(config: Config) -> LastRecovery | None:
 def found_backups(config: Config) -> Iterator[FoundBackup]:
     """Search `backup_folder` and its subdirectories for a lost server's backups. Blocking.
 
-    This server may have made them itself, if it has lost its config but not its state.
+    The lost server may be this one, if it has lost its config but not its state.
     """
     folders, known = with_subdirectories(config.server.backup_folder), known_destinations(config)
     for folder in filter(lambda directory: is_permitted(config, directory), folders):

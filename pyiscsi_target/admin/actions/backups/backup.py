@@ -71,7 +71,10 @@ from .web_backups import is_permitted, outside_config
 
 
 class FullReadReason(str):
-    """A message that says why a whole disk is read. Unlike other progress, a job reports it."""
+    """A message that says why a whole disk is read.
+
+    A job includes it in its result, unlike other progress messages.
+    """
 
     __slots__ = ()
 
@@ -81,10 +84,11 @@ class _Plan:
     """A backup that has passed all checks."""
 
     job: Job
-    served: PointInTime  # without content
+    served: PointInTime  # describes the disks, but cannot read their data
     too_large: dict[str, str]  # the disks that the destination cannot hold, with the reasons
     pruner: Pruner
-    missing_secrets: dict[str, str]  # see `Manifest`
+    # The original paths of unreadable secrets, by name in the backup.
+    missing_secrets: dict[str, str]
 
     @property
     def disks(self) -> list[str]:
@@ -98,7 +102,7 @@ class _Plan:
 
     @property
     def seeds(self) -> dict[str, str]:
-        """The identities of `disks`."""
+        """The seed of each disk that will be backed up, by name."""
         seeds = self.served.seeds
         return {name: seeds[name] for name in self.disks if name in seeds}
 
@@ -160,7 +164,9 @@ class BackUp(Action):
 
     def locks(self, config: Config) -> list[Lock]:
         if is_locked(Path(self.folder, LOCK)):
-            return []  # `run` rejects it, so that overlapping cron jobs do not pile up
+            # Do not wait for a destination that is in use: `run` fails instead, so that overlapping
+            # cron jobs do not pile up.
+            return []
         return [POINT_IN_TIME]
 
     def run(self, context: ActionContext) -> Outcome:
@@ -183,11 +189,13 @@ class BackUp(Action):
         with ExitStack() as stack:
             try:
                 file_system = self._check_destination(context, config, folder)
-                create_state_dir(config, context.file)  # or each run would invent new identities
+                # Without a state directory, each backup would generate new identities for the
+                # disks.
+                create_state_dir(config, context.file)
                 with suppress(FileExistsError):
                     if not os.path.lexists(folder):
                         make_private_directory(folder)
-                        give_to_owner(folder, state_dir)  # the server's jobs may use it next
+                        give_to_owner(folder, state_dir)  # the server's jobs may back up here later
                         if has_root_parent() and folder.stat().st_uid == state_dir.stat().st_uid:
                             text = f"Created {folder}, which belongs to the service's user."
                             context.inform(logging.INFO, text)
@@ -223,7 +231,8 @@ class BackUp(Action):
         if known is not None and (known.times_s or known.id):
             backups = backups_in(folder) if folder.is_dir() else []
             ids = {backup.manifest.destination for backup in backups if backup.manifest}
-            is_same_mount = known.mount_point in (None, mount_point(folder))  # None: not recorded
+            # Earlier backups may not have recorded a mount point.
+            is_same_mount = known.mount_point in (None, mount_point(folder))
             if not is_same_mount and not (backups if known.id is None else known.id in ids):
                 file, arguments = str(context.file.absolute()), {"folder": str(folder)}
                 forget = Remedy("Forget destination", "forget-destination", arguments, file)
@@ -268,7 +277,8 @@ class BackUp(Action):
             files = small_files(job, served)
             plan = _Plan(job, served, job.too_large_disks(served), pruner, files.missing_secrets)
             require_some_disk(plan.disks, {**served.not_ready, **plan.too_large})
-            if not (self.keep and expired(earlier, self.keep)):  # or their removal makes room
+            # If backups are about to expire, skip the check, because their removal makes room.
+            if not (self.keep and expired(earlier, self.keep)):
                 backup_space(folder, served.reserves).require(1)
         except OSError as error:
             raise open_error(error, str(error.filename or folder)) from error
@@ -308,7 +318,8 @@ class BackUp(Action):
         if not self.full:
             job.choose_bases(plan.seeds)
         space = backup_space(job.destination, plan.served.reserves)
-        if not (self.keep and expired(job.earlier, self.keep)):  # or their removal makes room
+        # If backups are about to expire, skip the check, because their removal makes room.
+        if not (self.keep and expired(job.earlier, self.keep)):
             require_room_to_merge(job.earlier, space)
         if warning := space.warning(job.most_bytes(plan.served)):
             context.inform(logging.WARNING, warning)
@@ -323,14 +334,16 @@ class BackUp(Action):
         job = plan.job
         errors: list[str] = []
         before = directories_in(job.destination)
-        no_room: list[str] = []  # such removals are repeated after the backup
+        # Removals that fail for lack of space are listed here, and retried after the backup.
+        no_room: list[str] = []
         lines = remove_backups(
             context, plan.pruner, interrupted_removals(job.destination), errors, no_room
         )
         damage = [*self._recheck(context, plan)]
         for text in damage:
             context.inform(logging.WARNING, text)
-        if self.keep is not None:  # this leaves `keep` good copies, and may make room
+        # Remove expired backups first, to make room. That still leaves `keep` good copies.
+        if self.keep is not None:
             paths = [old.path for old in expired(job.earlier, self.keep)]
             lines += remove_backups(
                 replace(context, inform=_ignore), plan.pruner, paths, errors, no_room
@@ -342,7 +355,8 @@ class BackUp(Action):
         try:
             new = self._write(context, plan)
         except BaseException:
-            for line in lines:  # these backups are gone although the new one has failed
+            # Report the old backups that were removed, even though the new backup has failed.
+            for line in lines:
                 context.inform(logging.INFO, line)
             raise
         assert new.manifest is not None
@@ -374,9 +388,12 @@ class BackUp(Action):
         )
 
     def _recheck(self, context: ActionContext, plan: _Plan) -> Iterator[str]:
-        """Verify doubtful images, and the changes that will be merged. Yields new damage."""
+        """Verify earlier images that may be damaged, and the data that pruning will merge.
+
+        Yields a message for each problem that is newly found.
+        """
         job, earlier = plan.job, plan.job.earlier
-        # If a disk fails tonight, fewer backups expire than planned, but never other ones.
+        # If a disk fails in this backup, fewer backups expire than planned, but never others.
         old = set(plan.expiring(self.keep))
         with context.progress("verifying") as progress:
             for disk, images in images_by_disk(earlier).items():
@@ -458,12 +475,12 @@ def _warn_of_missing_secrets(
 def _with_ways_out(
     error: StorageError, context: ActionContext, config: Config, folder: Path
 ) -> StorageError:
-    """Add to the error of a full destination how its backups can be released."""
+    """Return the error for a full destination, with advice on how to free space there."""
     backups = []
     with suppress(StorageError):
         backups = backups_in(folder)
     kept = kept_backups(config, context.file, folder, backups)
-    # One command releases all earlier disks that had a name.
+    # Remove duplicates: earlier disks with the same name are released by the same command.
     texts = [
         *dict.fromkeys(f"{kept_backup['reason']} {kept_backup['remedy']}" for kept_backup in kept)
     ]
@@ -476,11 +493,11 @@ def _with_ways_out(
 
 
 def _ignore(level: int, text: str) -> None:
-    """Drop a message that the removal after the backup will repeat."""
+    """Discard a message from the pruning before a backup, which the pruning after it repeats."""
 
 
 def _untracked_changes(context: ActionContext, job: Job, new: Backup) -> str | None:
-    """Warn of changes that tracking had missed, and return the text for an alert."""
+    """Warn of changes that change tracking has missed, and return the text for an alert, if any."""
     texts = {
         name: f'disk "{name}" had changed without a write from a host'
         f" ({describe_ranges(image.entry.untracked)})"
@@ -489,7 +506,8 @@ def _untracked_changes(context: ActionContext, job: Job, new: Backup) -> str | N
     }
     for text in texts.values():
         context.inform(logging.WARNING, f"Earlier backups may be outdated, because {text}.")
-    if texts:  # the other destinations have missed the same changes
+    # The bitmaps for the other destinations lack the same changes, so discard them.
+    if texts:
         with suppress(ExpectedError):
             context.ask(
                 job.config, "forget_changes", opens=[*texts], destination=None, disks=[*texts]

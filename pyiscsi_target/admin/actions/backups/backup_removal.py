@@ -1,4 +1,4 @@
-"""Removes and releases backups for the commands that do so, and reports what happened."""
+"""Deletes backups, or releases them from retention, and reports the result to the user."""
 
 import logging
 from collections.abc import Iterable
@@ -44,8 +44,8 @@ def remove_backups(
 ) -> list[str]:
     """Remove backups, newest first. Returns what to report, and adds failures to `errors`.
 
-    A merge that lacks space is repeated after the other removals. If it still does, the failure is
-    added to `space_errors`, if given.
+    A removal whose merge lacks space is retried after the other removals. If space is still
+    lacking, the failure is added to `space_errors` instead, if that list is given.
     """
     lines, too_large = [], {}
     for path in paths:
@@ -53,7 +53,8 @@ def remove_backups(
             merges = _remove(context, pruner, path)
         except StillNeeded as why:
             context.inform(logging.WARNING, f"Backup {path} was kept, because {why}.")
-            if isinstance(why, DamageFound):  # older backups may have the last good copies now
+            # Stop removing, because the older backups may now have the last good copies.
+            if isinstance(why, DamageFound):
                 errors += [f"{why.image.backup.path}: {text}" for text in problems_of(why.image)]
                 break
         except (StorageError, OSError) as error:
@@ -71,7 +72,10 @@ def remove_backups(
 
 
 def _remove(context: ActionContext, pruner: Pruner, path: Path) -> bool:
-    """Remove a backup once no restore reads its destination. Returns whether images were merged."""
+    """Wait for restores from a backup's destination, and then remove the backup.
+
+    Returns whether any of its images were merged into a later backup.
+    """
     with (
         context.holding(context.load(), [backups_lock(path.parent)]),
         context.progress("removing") as progress,
@@ -80,7 +84,7 @@ def _remove(context: ActionContext, pruner: Pruner, path: Path) -> bool:
 
 
 def release_disk(context: ActionContext, config: Config, folder: Path, disk: str) -> Outcome:
-    """Stop keeping the copies of the removed disks that had a name. Raises ExpectedError.
+    """Let retention delete the copies of all removed disks named `disk`. Raises ExpectedError.
 
     Nothing is deleted here, because only `--keep` knows how many copies the other disks need.
     """
@@ -143,7 +147,8 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
         require_unused(destination)
         pruner, interrupted = prepare()
         merges = pruner.plan(path, gone=interrupted)
-        if not context.from_web_ui:  # the web UI cannot wait; the real run verifies anyway
+        # The web UI's preview cannot wait for a verification. The real run always verifies.
+        if not context.from_web_ui:
             with context.progress("verifying") as progress:
                 pruner.verify(merges, progress)
         if merges and not interrupted:

@@ -63,7 +63,7 @@ class VerifyBackups(Action):
         return self.verify(context, context.load())
 
     def for_web_ui(self, context: ActionContext) -> Self:
-        # This changes no backup, so it is also allowed wherever a command has backed up to.
+        # Verifying changes no backup, so it is also allowed in every known destination.
         config, folder = context.load(), Path(self.folder)
         known = known_destinations(config)
         destination = folder.parent if is_backup(folder) and not folder.is_symlink() else folder
@@ -74,7 +74,7 @@ class VerifyBackups(Action):
     def verify(
         self, context: ActionContext, config: Config | None, since_s: float = inf
     ) -> Outcome:
-        """Like `run`, but also without a config, as on a machine that is being recovered.
+        """Verify the backups. `config` may be None, as on a machine that is being recovered.
 
         Images that have been verified since `since_s` are not read again.
         """
@@ -116,7 +116,8 @@ def _verify(
         text = "A restore may salvage damaged VHDX images, and its dry run shows what is lost."
         context.inform(logging.INFO, text)
     summary = f"verification found damage in {', '.join(damaged)}" if damaged else None
-    is_conclusive = damaged or (folder == destination and not denied)  # or an alert must stay
+    # A result without damage may clear the alert only if all backups in the destination were read.
+    is_conclusive = damaged or (folder == destination and not denied)
     if config is not None and is_conclusive and destination in known_destinations(config):
         try_report(config.server.state_dir, destination, damage=summary)
     outcome = Outcome(tuple(lines), (summary, *errors) if summary else tuple(errors))
@@ -182,7 +183,9 @@ class ForgetDestination(Action):
         if self.disk is not None:
             return release_disk(context, config, local_directory(self.folder), self.disk)
         known, folder = known_destinations(config), Path(os.path.abspath(self.folder))
-        if folder not in known:  # older versions accepted paths that are now rejected
+        # Look up the path before validating it: older versions accepted paths that are now
+        # rejected.
+        if folder not in known:
             folder = local_directory(self.folder)
         is_allowed = not context.from_web_ui or is_permitted(config, folder)
         if folder not in known and not (is_allowed and has_unfinished(folder)):
@@ -194,7 +197,8 @@ class ForgetDestination(Action):
             changes = (change("removed", f"destination {folder}", details),)
             return Outcome(changes=changes).with_result(folder=str(folder))
         report(config.server.state_dir, folder, forget=True)
-        if folder in known:  # a recovered server does not know it yet
+        # A recovered server may have an unfinished backup in a destination that it does not know.
+        if folder in known:
             with suppress(NotRunning):
                 ask(config.server.state_dir, "forget_changes", destination=known[folder].id)
         if is_allowed:
@@ -215,7 +219,7 @@ class DeleteBackup(Action):
     button = Button(
         "permitted backup", "Delete", "Delete backup {folder}", "Delete", destructive=True
     )
-    cancellable = True  # until the merge begins
+    cancellable = True  # but only until the merge of its images begins
 
     action: Literal["delete-backup"] = "delete-backup"
     folder: Folder
@@ -233,7 +237,8 @@ class DeleteBackup(Action):
             report_event(config.server.state_dir, "backup_deleted", path=str(path))
             known = known_destinations(config).get(path.parent)
             if known and known.id and not known.is_changed and not directories_in(path.parent):
-                try_report(config.server.state_dir, path.parent, id=None)  # any ID may follow
+                # The destination is now empty, so its next backup may have any destination ID.
+                try_report(config.server.state_dir, path.parent, id=None)
         return outcome.with_result(backup=str(path))
 
     def for_web_ui(self, context: ActionContext) -> Self:

@@ -102,7 +102,10 @@ class RestoreIdentity(Action):
 
 
 def _disks_without_data(config: Config, catalog: Catalog, but: Collection[str]) -> list[str]:
-    """Return the disks that have a backup, and were created empty or have not been found since."""
+    """Return the disks, other than those in `but`, that may still need their data restored.
+
+    These have a lookalike in a backup, and either were created empty or have never been served.
+    """
     names = []
     for name, disk in config.disks.items():
         if name in but or not disk.is_backed_up:
@@ -120,7 +123,7 @@ def _still_to_restore(disks: list[str]) -> str:
 
 
 def _next_step(context: ActionContext, without_data: list[str]) -> NextStep:
-    """Return the last line of the result. Only the alerts know of everything that is left to do."""
+    """Return the final advice for the user, which refers to the alerts for the remaining steps."""
     if without_data:
         how = context.wording(
             cli=f"To see how, run: {command_line('status', str(context.file))}",

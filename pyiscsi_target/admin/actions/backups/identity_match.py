@@ -61,9 +61,10 @@ class IdentityMatch:
         force: bool = False,
         is_specified: bool = False,
     ) -> None:
-        """`is_specified` means that the user chose the copy's backup. Blocking.
+        """Load the identity records. Blocking.
 
-        Raises StateError.
+        `is_specified` means that the user specified the copy's backup, and not just its
+        destination. Raises StateError.
         """
         self._force = force
         self._is_specified = is_specified
@@ -116,7 +117,11 @@ class IdentityMatch:
         return None
 
     def why_foreign(self, configured_seed: str | None) -> str | None:
-        """Describe a backed-up disk with another identity, unless the user evidently wants it."""
+        """Return a message if the copy seems to be of a different disk than the configured one.
+
+        Returns None if the identities match or are unknown, or if the user has specified a backup
+        of the disk that the configured one was created empty to replace.
+        """
         copy = self._copy
         if configured_seed is None or copy.seed in (None, configured_seed):
             return None
@@ -129,7 +134,7 @@ class IdentityMatch:
         )
 
     def require_accepted(self, configured_seed: str | None) -> None:
-        """Raise ExpectedError if the table rejects the copy."""
+        """Raise ExpectedError if the copy may not overwrite the disk (see the module's table)."""
         why_foreign = self.why_foreign(configured_seed)
         if why_foreign is None or self._force:
             return
@@ -152,7 +157,7 @@ class IdentityMatch:
         )
 
     def describe_former_identity(self) -> str:
-        """Describe the identity that the configured disk has after adopting the backed-up one's."""
+        """Describe the serial number and WWN that the disk gets by adopting the copy's identity."""
         backed_up_record = self._copy.backup.records[self._copy.disk]
         identity = identity_of(self._configured_name, backed_up_record, self._configured_settings)
         return f"its former serial number {identity.serial} and WWN {identity.logical_unit_name}"

@@ -1,6 +1,6 @@
 """Shows the progress of a job that the server runs, while a command waits for its result.
 
-The progress comes from the status report, in which older servers have it too.
+The progress is polled from the status report, which also works with older servers.
 """
 
 import asyncio
@@ -16,14 +16,16 @@ from ...control.schema import ProgressReport
 from ..context import Progress
 
 _POLL_S = 0.5
-_PAUSE_FACTOR = 4  # times the duration of the last request, which grows with the number of disks
+# Between polls, pause this many times as long as the last status request took, because requests get
+# slower with the number of disks.
+_PAUSE_FACTOR = 4
 _UNKNOWN = ProgressReport(step="running", done_bytes=0, total_bytes=0)
 
 
 async def follow_job(
     request: Callable[[], Json], state_dir: Path, name: str, display: Progress
 ) -> Json:
-    """Make a request that waits for the job `name`, and show its progress until the response."""
+    """Send a `request` that waits for the job `name`, and show the job's progress meanwhile."""
     showing = asyncio.create_task(_show_steps(state_dir, name, display))
     try:
         return await run_in_thread(request)
@@ -45,7 +47,8 @@ async def _show_steps(state_dir: Path, name: str, display: Progress) -> None:
             pause_s = max(_POLL_S, (time.monotonic() - began_s) * _PAUSE_FACTOR)
             if report is None:
                 continue
-            is_repeated = report["done_bytes"] < shown["done_bytes"]  # as for each expired backup
+            # A step can restart under the same name, for example once for each expired backup.
+            is_repeated = report["done_bytes"] < shown["done_bytes"]
             if report["step"] != shown["step"] or is_repeated:
                 bar.close()
                 advance = bar.enter_context(display(report["step"]))
@@ -58,7 +61,7 @@ def _progress_of(state_dir: Path, name: str) -> ProgressReport | None:
     """Return the current step of a job, or None if the server reports none. Blocking."""
     try:
         status = ask(state_dir, "status")
-    except ControlError:  # if the server has failed, the request that waits reports that
+    except ControlError:  # if the server has failed, `follow_job`'s request reports it
         return None
     jobs = [*status.get("backup_jobs", ()), *status.get("snapshot_jobs", ())]
     return next((job.get("progress") for job in jobs if job["name"] == name), None)

@@ -1,4 +1,4 @@
-"""Tells a restore about the copies that it does not use. Everything blocks."""
+"""Warns, during a restore, about other copies that the user may prefer. All functions block."""
 
 import logging
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -29,7 +29,8 @@ def backups_everywhere(
     """Return the backups in the `named` destination, in the known ones, and in `more`."""
     if named is not None and is_backup(named):
         named = named.parent
-    first = [] if named is None else [named]  # so that its backups keep this spelling of its path
+    # List the named destination first, so that its backups keep the user's spelling of the path.
+    first = [] if named is None else [named]
     folders = [*first, *known_destinations(config), *more]
     return responsive_backups(folders, [named, config.server.backup_folder], context.inform)
 
@@ -41,7 +42,8 @@ def other_copies(context: ActionContext, config: Config, copy: Image) -> Iterato
     yield from Catalog(backups, copy.backup.records).alternatives(copy, current)
     known = known_destinations(config)
     forgotten = []
-    if copy.seed not in seeds_in(current).values():  # the state does not know that disk's backups
+    # If the state does not know the copy's disk, it has no record of that disk's backups either.
+    if copy.seed not in seeds_in(current).values():
         forgotten = [folder for folder in job_destinations(copy.backup) if folder in known]
     yield from absent_warnings(absent_from(config, backups, forgotten), copy)
 
@@ -49,10 +51,11 @@ def other_copies(context: ActionContext, config: Config, copy: Image) -> Iterato
 def warn_of_related_disks(
     context: ActionContext, config: Config, disk: str, targets: Iterable[str], copy: Image
 ) -> None:
-    """Warn if the restore of a `disk` leaves out other disks of its `targets` in that backup."""
+    """Warn if the copy's backup also has other disks of the `targets`, which are not restored."""
     names_by_seed = {seed: name for name, seed in current_seeds(config).items() if seed}
     images = copy.backup.images.values()
-    # A disk may have been renamed since, or have lost its identity with the state directory.
+    # Match by seed, in case a disk was renamed. Fall back on the name, in case its identity was
+    # lost with the state directory.
     backed_up = {names_by_seed.get(image.seed or "", image.disk) for image in images}
     mapped = {name for target in targets for name in config.targets[target].disks}
     if others := sorted((backed_up & mapped) - {disk}):
@@ -67,7 +70,10 @@ def warn_of_related_disks(
 
 
 def absent_from(config: Config, backups: Sequence[Backup], used: Iterable[Path] = ()) -> Absent:
-    """Return the absent destinations: those that the state has recorded, and other `used` ones."""
+    """Return the destinations whose backups are unavailable, such as those on unplugged drives.
+
+    This checks the destinations in which the state has recorded backups, and those in `used`.
+    """
     known = known_destinations(config)
     unrecorded = [folder for folder in used if folder not in known or not known[folder].times_s]
     unknown: Absent = dict.fromkeys(without_backups(unrecorded, backups))
@@ -75,7 +81,7 @@ def absent_from(config: Config, backups: Sequence[Backup], used: Iterable[Path] 
 
 
 def where_else(context: ActionContext, config: Config, named: Path, disk: str) -> str:
-    """Return the clause that names a disk's newest copy, if there is one, for an error message."""
+    """Return a clause for an error message that says where a disk's newest copy is, or ""."""
     records = load_records(StateReader(config.server.state_dir))
     backups = backups_everywhere(context, config, named)
     copies = Catalog(backups, records).copies(disk, "")

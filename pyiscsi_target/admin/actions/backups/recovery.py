@@ -49,7 +49,7 @@ from .recovery_plan import Plan, image_directories
 
 
 class _KnownDamage(NamedTuple):
-    """What is known about a copy. A plan is outdated when this changes for one of its copies."""
+    """The known damage of a copy. If it changes for a planned copy, the plan must be made again."""
 
     problems: list[str]
     is_lost: bool
@@ -58,7 +58,8 @@ class _KnownDamage(NamedTuple):
 class Recovery:
     """Carries out a plan, and makes a new one whenever a copy turns out to be damaged.
 
-    `add` edits the config, and describes the result. `named` is as in `apply_edit`.
+    `add` edits the config, and describes the result. `named` has the paths that the user specified,
+    to which a service may be given access (see `apply_edit`).
     """
 
     def __init__(
@@ -74,9 +75,11 @@ class Recovery:
         self._named = named or {}
         self._config = context.load()
         self._inspector = Inspector(context.inform, lambda done, total: None)
-        self._written: dict[str, StagedCopy] = {}  # by disk; a dry run has only read them
+        # The copies that have been written, by disk. In a dry run, they have only been read.
+        self._written: dict[str, StagedCopy] = {}
         self._locked: set[Path] = set()  # the directories that this recovery writes to
-        self._leftovers: list[Path] = []  # of a killed recovery, until they are deleted
+        # Unused images that a killed recovery has left behind, and that are not deleted yet.
+        self._leftovers: list[Path] = []
 
     def run(self, backups: Iterable[Backup]) -> Outcome:
         """Recover from these backups, or preview that in a dry run. Raises ExpectedError."""
@@ -95,7 +98,7 @@ class Recovery:
             return self._commit(context, final_plan, self._written)
 
     def _preview_unread(self, plan: Plan) -> Outcome:
-        """Preview for the web UI, which cannot wait for the copies to be read."""
+        """Preview a plan without reading its copies, because the web UI cannot wait for that."""
         context = self._context
         problems = [*plan.problems]
         for copy in plan.copies.values():
@@ -106,7 +109,7 @@ class Recovery:
         return self._commit(context, plan, staged)
 
     def _rehearse(self, plan: Plan) -> None:
-        """Raise now what would otherwise fail only after hours of reading."""
+        """Do a silent dry run of a plan, so that errors are raised before hours of copying."""
         quiet = replace(self._context, dry_run=True, inform=lambda level, text: None)
         staged = self._prepare(plan, quiet)
         self._commit(quiet, plan, staged)
@@ -132,7 +135,10 @@ class Recovery:
     def _write_until_damage(
         self, plan: Plan, locks: ExitStack, progress: Progress
     ) -> Content | None:
-        """Write the copies that are still missing. Stops at new damage, and returns that copy."""
+        """Write the planned copies that are not written yet, stopping at the first with new damage.
+
+        Returns the content of that copy, or None if no new damage was found.
+        """
         pending = self._prepare(plan, self._context)
         sizes_bytes = [staged.copy.data_bytes for staged in pending.values()]
         parts = split_progress(progress, sizes_bytes)
@@ -172,7 +178,7 @@ class Recovery:
         return content
 
     def _discard_unplanned(self, plan: Plan) -> None:
-        """Delete what was written of the copies that a new plan no longer has."""
+        """Delete the files that were written for copies that the new plan no longer uses."""
         for disk, written in [*self._written.items()]:
             planned = plan.copies.get(disk)
             if planned is not None and planned.path == written.copy.path:
@@ -201,7 +207,7 @@ class Recovery:
     def _prepare_drive(
         self, plan: Plan, drive: int, disks: list[str], context: ActionContext
     ) -> dict[str, StagedCopy]:
-        """Prepare the copies of `disks`, which share the free space of one drive."""
+        """Choose the formats for `disks`, and check that they fit on the drive they share."""
         copies = [plan.copies[disk] for disk in disks]
         directories = [plan.directories[disk] for disk in disks]
         space = self._space_plan(drive, directories)
@@ -228,7 +234,7 @@ class Recovery:
         any_image = directories[0] / "image"
         reserves = {**least_reserves(any_image), **server_reserves(self._config, any_image)}
         if drive in reserves:
-            # A real run first deletes what an earlier one has left, so that space counts as free.
+            # A real run first deletes the leftovers of a killed recovery, so count them as free.
             for directory in set(directories) - self._locked:
                 with suppress(OSError):
                     reserves[drive] -= self._leftover_bytes(directory)
@@ -237,7 +243,10 @@ class Recovery:
     # What an interrupted recovery has left
 
     def _find_leftovers(self, plan: Plan) -> None:
-        """Find and report the images that will be deleted, and those that only the user can."""
+        """Find the unused images of an interrupted recovery, and tell the user about them.
+
+        Those that are provably redundant will be deleted. The user must decide about the others.
+        """
         for staging in self._all_staging(plan):
             self._leftovers += staging.leftovers(self._used_images(plan))
         for image in self._leftovers:
@@ -261,7 +270,7 @@ class Recovery:
         return sum(space_used(file, file.stat()) for file in files)
 
     def _unused_images_advice(self, plan: Plan, directories: Iterable[Path]) -> str | None:
-        """Return the advice to delete the unused images that are not provably redundant."""
+        """Advise deleting the unused images that are not safe to delete automatically, if any."""
         accounted_for = self._used_images(plan) | {str(image) for image in self._leftovers}
         unused: list[Path] = []
         for directory in sorted(set(directories)):
@@ -280,7 +289,7 @@ class Recovery:
         return kept | disk_files(self._context.file)
 
     def _all_staging(self, plan: Plan) -> list[Staging]:
-        """An earlier attempt may have used other directories than this plan."""
+        """Return the temporary directories that this or an earlier recovery may have used."""
         directories = image_directories(self._config, self._context.file, plan.directories.values())
         return [self._staging(directory) for directory in directories]
 
@@ -301,12 +310,15 @@ class Recovery:
             added = self._add(additions)
             for note in plan.notes:
                 context.inform(logging.WARNING, note)
-            if not context.dry_run:  # a detached disk must not lose its identity for nothing
+            # Check the edit first, so that a detached disk does not lose its identity
+            # to a restored disk that then cannot be added.
+            if not context.dry_run:
                 apply_edit(replace(context, dry_run=True), edit, "", named=self._named)
             additions.commit(undo)
             try:
                 outcome = apply_edit(context, edit, added.lines[0], named=self._named)
-            except KeyboardInterrupt:  # the server may be serving the images already
+            # Keep the images, because the server may already be serving them.
+            except KeyboardInterrupt:
                 undo.pop_all()
                 raise
             undo.pop_all()
@@ -321,7 +333,7 @@ class Recovery:
 
 
 def _with_source(change: Json, sources: Mapping[str, str]) -> Json:
-    """Add to the preview of a new disk where its data will come from."""
+    """Return a previewed change with the source of the disk's data added, if it is a new disk."""
     if change.get("kind") != "disk" or change["name"] not in sources:
         return change
     text = f"from {sources[change['name']]}"
@@ -348,7 +360,7 @@ def recreate_state_dir(config: Config, file: Path) -> None:
 
 
 def warn_of_space_limits(context: ActionContext, config: Config, disks: Iterable[str]) -> None:
-    """Warn of images that have outgrown their limit, because they now include a parent's data."""
+    """Warn of restored images that exceed their space limit, as they now hold a parent's data."""
     restored_disks = {name: config.disks[name] for name in disks}
     restored = config.model_copy(update={"disks": restored_disks})
     for key, why in space_limit_warnings(restored, base_dir_of(context.file)):

@@ -1,7 +1,7 @@
-"""Reports in one error all that a recovery cannot access, as after a change of the user ID.
+"""Reports in one error all files that a recovery cannot access, as after a change of user ID.
 
-Root does not grant these files, because their names come from a backup and not from the command.
-All functions block.
+Root does not grant access to these files automatically, because their names come from a backup and
+not from the command line. All functions block.
 """
 
 import os
@@ -35,9 +35,10 @@ def require_readable(folder: Path, directories: Collection[Path]) -> None:
 
 
 def _unlistable(directories: Iterable[Path]) -> Iterator[Path]:
-    """Yield the directories in which data would be overlooked, because they are another user's.
+    """Yield the directories that cannot be listed because they belong to another user.
 
-    Raises ExpectedError for one that must not simply be taken over, such as a directory of root.
+    Raises ExpectedError for an unlistable directory whose owner should not simply be changed, such
+    as one that belongs to root.
     """
     for directory in directories:
         try:
@@ -52,7 +53,7 @@ def _unlistable(directories: Iterable[Path]) -> Iterator[Path]:
 
 
 def denied_files(image: Path, *, writes: bool) -> Iterator[Path]:
-    """Yield the files of an image that the server cannot use."""
+    """Yield those of an image, its snapshots and its parents that the server may not access."""
     if _is_denied(image, os.R_OK | os.W_OK if writes else os.R_OK):
         yield image
     earlier = snapshots_of(image)
@@ -62,14 +63,17 @@ def denied_files(image: Path, *, writes: bool) -> Iterator[Path]:
 
 
 def _is_denied(path: Path, mode: int) -> bool:
-    """Return whether another user's file is the obstacle, and not its mode or its directory."""
+    """Return whether access to an existing path is denied because another user owns it."""
     if sys.platform == "win32" or os.geteuid() == 0 or not os.path.exists(path):
         return False
     return path.stat().st_uid != os.geteuid() and not has_own_access(path, mode)
 
 
 def require_access(denied: Iterable[Path], directories: Collection[Path]) -> None:
-    """Raise ExpectedError if any path is `denied`, with a command that covers `directories` too."""
+    """Raise ExpectedError if any path is `denied`.
+
+    The message suggests a command that takes ownership of those paths and of `directories`.
+    """
     paths = [*dict.fromkeys(denied)]
     if not paths:
         return

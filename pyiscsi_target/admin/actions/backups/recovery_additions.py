@@ -46,18 +46,23 @@ class StagedCopy:
 
 @dataclass(frozen=True, slots=True)
 class Additions:
-    """An edit that adds recovered disks. `files` is closed when it has ended."""
+    """A config edit that adds recovered disks. `files` is closed when the edit has ended."""
 
     context: ActionContext
     edit: ConfigEdit
     plan: Plan
     files: ExitStack
-    left_out: dict[KeyPath, object]  # as in `SavedConfig`; `add_disk` updates it
+    # The keys of the backup's config that are not restored, with their values. `add_disk` updates
+    # this.
+    left_out: dict[KeyPath, object]
     _staged: Mapping[str, StagedCopy]
-    _leftovers: Collection[Path]  # which a dry run has not deleted
+    # Unused images of a killed recovery, which a real run would have deleted by now.
+    _leftovers: Collection[Path]
     _moves: dict[Path, Path] = field(default_factory=dict)  # the temporary file of each new image
-    _states: dict[str, Json | None] = field(default_factory=dict)  # by new name; see `set_state`
-    sources: dict[str, str] = field(default_factory=dict)  # by new name, for the preview
+    # The state to store for each disk, by its new name (see `set_state`).
+    _states: dict[str, Json | None] = field(default_factory=dict)
+    # Where each disk's data comes from, by its new name. The preview shows this.
+    sources: dict[str, str] = field(default_factory=dict)
 
     def add_disk(self, disk: str, name: str, table: Table) -> Path:
         """Add the plan's `disk` with the settings in `table`, and return the path of its image."""
@@ -68,8 +73,10 @@ class Additions:
     def _add_survivor(self, disk: str, name: str, table: Table) -> Path:
         survivor = self.plan.kept[disk]
         settings = dict(table)
-        self.left_out.pop(("disks", disk, "differencing_of"), None)  # it keeps its parent
-        if parent := _parent_in_other_directory(survivor.path):  # the key permits that directory
+        # A surviving image keeps its parent, so this key is not reported as left out.
+        self.left_out.pop(("disks", disk, "differencing_of"), None)
+        # A parent in another directory may be opened only if `differencing_of` names it.
+        if parent := _parent_in_other_directory(survivor.path):
             settings["differencing_of"] = relative_path(parent, self.context.file)
         self.sources[name] = _describe_survivor(survivor)
         self._add_table(disk, name, survivor.path, survivor.format, settings)
@@ -119,7 +126,7 @@ class Additions:
             self.context.inform(logging.WARNING, f"{path} already exists and is not replaced.")
 
     def _exists(self, path: Path) -> bool:
-        """Return whether something is at `path` that a real run would not have deleted by now."""
+        """Return whether `path` exists, ignoring leftovers that a real run would have deleted."""
         if not os.path.lexists(path):
             return False
         return path.parent.resolve() / path.name not in self._leftovers
@@ -156,11 +163,12 @@ class Additions:
 
 
 def _move_into_place(temporary: Path, path: Path, state_dir: Path, undo: ExitStack) -> None:
-    # Before the rename, so that a repeated recovery never mistakes it for a survivor
+    # Mark the image as newly created before the rename, so that a repeated recovery never mistakes
+    # it for a surviving image.
     announce_new_image(temporary, state_dir)
     undo.callback(take_announcement, temporary, state_dir)
     if path.suffix == ImageFormat.VHDX.value:
-        discard_journal(path)  # of a lost image
+        discard_journal(path)  # a lost image may have left its journal at this path
     rename(temporary, path, LONG_RETRY_S)
     undo.callback(discard, path)
     undo.callback(take_announcement, path, state_dir)
@@ -177,7 +185,8 @@ def _parent_in_other_directory(image: Path) -> Path | None:
 
 def _format_key(path: Path, image_format: ImageFormat) -> str | None:
     """Return the `format` of a disk's table, or None if the file's suffix is enough."""
-    is_raw = image_format is ImageFormat.RAW  # its data may look like an image
+    # A raw image always gets an explicit format, because its data may look like a VHD or VHDX.
+    is_raw = image_format is ImageFormat.RAW
     if is_raw or image_format is not format_of(path):
         return image_format.name.lower()
     return None

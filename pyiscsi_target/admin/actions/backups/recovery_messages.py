@@ -14,7 +14,7 @@ from ....util import shell
 from ....util.times import local_datetime
 from ..configs import listed
 
-_MAX_SURVIVORS = 5  # that are described for one disk
+_MAX_SURVIVORS = 5  # the most surviving files that a question describes in full for one disk
 
 _DOUBTS: Mapping[Doubt | None, str] = {
     None: "{path} is a recorded image of the disk.",
@@ -38,11 +38,11 @@ _DOUBTS: Mapping[Doubt | None, str] = {
 
 @dataclass(frozen=True, slots=True)
 class Vocabulary:
-    """How the user of one front end answers a question."""
+    """The wording with which the command line or the web UI tells the user to choose a source."""
 
     image: str
     backup: str
-    path: str | None  # a form cannot specify one
+    path: str | None  # None in the web UI, whose form cannot specify a path
     permit: str
     directory: str
     newest: str
@@ -83,7 +83,7 @@ def describe_doubt(survivor: Survivor) -> str:
 def ask_for_source(
     words: Vocabulary, disk: str, verdict: Verdict, copy: Image | None, elsewhere: Image | None
 ) -> str:
-    """Return the question of a verdict: each possible source, and how to choose it."""
+    """Return the question of where a disk's data should come from, with each possible answer."""
     sentences = [f'Disk "{disk}":']
     if verdict.question is Question.SEVERAL_IMAGES:
         sentences.append("Several files may be its image.")
@@ -127,7 +127,7 @@ def _how_to_keep(words: Vocabulary, disk: str, survivor: Survivor, is_image: boo
 
 
 def _copy_command(snapshot: Survivor) -> str:
-    """Return the command that recreates the lost image of a snapshot."""
+    """Return the command that recreates a lost image from its surviving snapshot."""
     named = parse_snapshot_path(snapshot.path)
     assert named is not None
     words = ["pyiscsi-target", "disk", "convert", str(snapshot.path), str(named.image)]
@@ -150,7 +150,7 @@ def ask_for_copies(words: Vocabulary, newest: Mapping[str, Image], complete: Bac
 
 
 def passed_over(disk: str, verdict: Verdict) -> Iterator[str]:
-    """Point out what may be newer than the source that the user has chosen."""
+    """Yield warnings about unused survivors that may be newer than the disk's chosen source."""
     files = []
     for survivor in verdict.others:
         if survivor.doubt is Doubt.SNAPSHOT:
@@ -170,7 +170,7 @@ def passed_over(disk: str, verdict: Verdict) -> Iterator[str]:
 
 
 def search_gaps(search: Search) -> Iterator[str]:
-    """Point out where a surviving image may have been missed."""
+    """Yield warnings about directories in which the search may have missed a surviving image."""
     advice = "If an image may be there, add its directory to disk_folders."
     for root in search.cut_short:
         yield (

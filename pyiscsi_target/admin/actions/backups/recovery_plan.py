@@ -37,12 +37,16 @@ from ..disks.new_disk import DEFAULT_DIRECTORY, directories_for_new_images
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Where each disk comes from. The keys are the names in `saved`, the config of `backup`."""
+    """Where each disk of a recovery comes from.
+
+    `saved` is the config of `backup`, and the dictionaries are keyed by the disk names in that
+    config.
+    """
 
     backup: Backup
     saved: SavedConfig
     copies: dict[str, Image] = field(default_factory=dict)
-    directories: dict[str, Path] = field(default_factory=dict)  # to which the copies are written
+    directories: dict[str, Path] = field(default_factory=dict)  # where each copy is written
     kept: dict[str, Survivor] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)  # what is missing or damaged in the result
@@ -50,7 +54,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The copy to restore a disk from, if any, with entries for a `Plan`."""
+    """The copy to restore a disk from, if any, with the notes and problems to add to the `Plan`."""
 
     copy: Image | None
     notes: list[str] = field(default_factory=list)
@@ -60,7 +64,7 @@ class Choice:
 def choose_copy(
     copies: Sequence[Image], inspector: Inspector, context: ActionContext, *, damaged: bool = False
 ) -> Choice:
-    """Apply the table above to the copies of one disk, without reading any of them."""
+    """Choose one of a disk's copies by the table in the module's docstring, without reading any."""
     if not copies:
         return Choice(None)
     chosen = _first_intact(copies, inspector, context)
@@ -80,8 +84,9 @@ def _first_intact(
 ) -> Image | None:
     """Return the first copy that may be intact.
 
-    A command reads a copy with recorded damage, because it may recover all of its data. The web UI
-    must restore what it has previewed without reading, so it prefers the others.
+    The command line tries even a copy with recorded damage, because reading may recover all of its
+    data. The web UI previews without reading, and must then restore what it has previewed, so it
+    prefers copies without recorded damage.
     """
     intact = [copy for copy in copies if not inspector.known_problems(copy)]
     if not intact:
@@ -99,7 +104,7 @@ def _first_with_data(copies: Sequence[Image], inspector: Inspector) -> Image | N
 
 
 def _why_skipped(copies: Sequence[Image], inspector: Inspector) -> list[str]:
-    """Return what reading each copy has found, or else the damage that is recorded for it."""
+    """Return notes on why these copies were skipped: damage found now, or recorded earlier."""
     notes = []
     for copy in copies:
         problems = inspector.known_problems(copy) or problems_of(copy)
@@ -108,7 +113,7 @@ def _why_skipped(copies: Sequence[Image], inspector: Inspector) -> list[str]:
 
 
 def old_directory(former: FormerImage, config: Path, permitted: Iterable[Path]) -> Path | None:
-    """Return the one of the `permitted` directories that had a disk's image. Blocking."""
+    """Return the directory that a disk's image was in, if that is `permitted`. Blocking."""
     by_real_path = {os.path.realpath(directory): directory for directory in permitted}
     for location in former.locations(config.absolute().parent):
         real_directory = os.path.realpath(location.parent)

@@ -35,7 +35,7 @@ from .web_backups import is_permitted
 
 
 class Undecided(UsageError):
-    """The user must choose between sources. Each argument is a line of the message."""
+    """The user must choose where a disk's data comes from. Each argument is a message line."""
 
     @property
     def lines(self) -> Sequence[str]:
@@ -47,24 +47,24 @@ class Undecided(UsageError):
 
 @dataclass(frozen=True, slots=True)
 class Choices:
-    """What the user has decided."""
+    """The options with which the user has decided where a recovery gets and puts each disk."""
 
     copies: str | None
-    use: Mapping[str, Use | Path]  # by disk
-    directories: Mapping[str, Path]  # by disk
+    use: Mapping[str, Use | Path]  # the source that --use has chosen for each disk
+    directories: Mapping[str, Path]  # the directory that was chosen for each disk
     permitted: Sequence[Path]  # the directories that were named for all disks
     damaged: bool
 
     @property
     def paths(self) -> list[Path]:
-        """The files, devices and Ceph images in `use`."""
+        """The files, devices and Ceph images that the user has specified with --use."""
         return [answer for answer in self.use.values() if isinstance(answer, Path)]
 
 
 def newer_data(context: ActionContext, config: Config, name: str, copy: Image) -> list[str]:
-    """Return warnings about what may be newer than the copy that replaces the image of one disk.
+    """Return warnings about surviving files that may be newer than the copy being restored.
 
-    Restoring one disk is the answer `backup`, so it never leads to a question.
+    By restoring a single disk, the user has already chosen the backup, so no question is asked.
     """
     state = SurvivingState(config.server.state_dir)
     disks = {name: state.former_image(copy.backup, copy.disk, copy)}
@@ -77,7 +77,7 @@ def newer_data(context: ActionContext, config: Config, name: str, copy: Image) -
 
 
 class ServerFacts:
-    """The backups in `folder`, what has survived of their disks, and the answers for each disk."""
+    """The backups in `folder`, the surviving images, and the user's choice for each disk."""
 
     def __init__(self, context: ActionContext, folder: Path, choices: Choices) -> None:
         self._context = context
@@ -114,7 +114,7 @@ class ServerFacts:
         return use
 
     def _find_survivors(self) -> dict[str, list[Survivor]]:
-        """Return the survivors of each disk. Only those that may be kept are opened."""
+        """Return the possible images of each disk. Only those that may be kept are opened."""
         survivors = {disk: self.survey.survivors(disk) for disk in self.former}
         undecided = [disk for disk in survivors if self.answers[disk] in (None, Use.IMAGE)]
         likely = [
@@ -123,7 +123,7 @@ class ServerFacts:
             for survivor in survivors[disk]
             if survivor.is_usable and survivor.evidence >= Evidence.PLACE
         ]
-        # An image that cannot be read would only count as damaged.
+        # Check access first, or an image that we may not read would be reported as damaged.
         if any(any(denied_files(survivor.path, writes=False)) for _, survivor in likely):
             self.require_usable(likely)
         for disk in undecided:
@@ -133,13 +133,18 @@ class ServerFacts:
     def _examined(self, disk: str, survivor: Survivor) -> Survivor:
         if not survivor.is_usable:
             return survivor
-        if self._context.dry_run and self._context.from_web_ui:  # it cannot wait for a comparison
+        # The web UI's preview cannot wait for the image's data to be compared with the backup.
+        if self._context.dry_run and self._context.from_web_ui:
             return self.survey.examined(disk, survivor, None)
         with self._context.progress("comparing") as progress:
             return self.survey.examined(disk, survivor, progress)
 
     def require_usable(self, images: Iterable[tuple[str, Survivor]]) -> None:
-        """Check that the server can open these images of disks. Specified ones get a grant."""
+        """Raise ExpectedError unless the server can open these surviving images.
+
+        Images that the user specified by path are skipped, because the server is granted access to
+        them.
+        """
         denied: list[Path] = []
         for disk, image in images:
             if image is not self.answers[disk]:
@@ -165,18 +170,21 @@ class ServerFacts:
 
     @cached_property
     def absent(self) -> Absent:
-        """The old server's destinations that are out of reach."""
+        """The old server's destinations whose backups are unavailable now."""
         return absent_from(self.config, self._all_backups, self._job_destinations)
 
     def elsewhere(self, disk: str) -> Image | None:
-        """Return the newest good copy of a disk in another destination, if that is a choice."""
+        """Return the newest good copy of a disk in another destination, if there is one.
+
+        Returns None if the user has specified a single backup.
+        """
         if is_backup(self._folder):
             return None
         return self.catalog.newest_elsewhere(disk, self._folder)
 
 
 class Planner:
-    """Turns the verdicts for all disks of a server into a `Plan`, or raises `Undecided`."""
+    """Chooses the source of each disk of a server, and makes a `Plan` or raises `Undecided`."""
 
     def __init__(self, context: ActionContext, facts: ServerFacts, choices: Choices) -> None:
         self._context = context
@@ -187,7 +195,7 @@ class Planner:
         self._writable = [*choices.permitted, *for_new_images]
 
     def plan(self, inspector: Inspector) -> Plan:
-        """Return the best sources, given the damage that `inspector` has found so far."""
+        """Plan the source of each disk, given the damage that `inspector` has found so far."""
         facts = self._facts
         plan = Plan(facts.newest, facts.saved)
         questions = self._add_disks(plan, facts.copies, facts.answers, inspector)
@@ -270,7 +278,8 @@ class Planner:
         plan.problems.extend(choice.problems)
         if choice.copy is None:
             return
-        if why := choice.copy.why_denied():  # which is no reason to use an older one
+        # Denied access is not damage, so fail instead of falling back on an older copy.
+        if why := choice.copy.why_denied():
             raise ExpectedError(why).of_kind(ErrorKind.PERMISSION_DENIED)
         former = self._facts.former.get(disk) or FormerImage.of(plan.backup, disk, None)
         if is_in_ceph(former.path):
@@ -288,7 +297,7 @@ class Planner:
         return self._writable[0]
 
     def _same_time(self, newest: Plan, inspector: Inspector) -> Plan:
-        """Return the plan that takes everything from one backup."""
+        """Return a plan that restores all disks from one backup, the most complete one."""
         if {*self._choices.use.values()} - {Use.BACKUP}:
             raise UsageError("one point in time cannot include an existing image; choose one")
         backup = self._most_complete(inspector)
@@ -301,10 +310,11 @@ class Planner:
         return plan
 
     def _most_complete(self, inspector: Inspector) -> Backup:
-        """Return the newest of the backups that have the fewest defects."""
+        """Return the newest of the backups that have the fewest missing or damaged parts."""
 
         def is_bad(image: Image) -> bool:
-            if self._context.from_web_ui and not image.is_good:  # see `choose_copy`
+            # Like `choose_copy`, the web UI avoids copies that have recorded damage.
+            if self._context.from_web_ui and not image.is_good:
                 return True
             return bool(inspector.known_problems(image))
 

@@ -96,7 +96,10 @@ class RestoreDisk(Action):
     ] = False
 
     def for_web_ui(self, context: ActionContext) -> Self:
-        """Also select one backup, so that no older copy than the previewed one is restored."""
+        """Check that the web UI may use the folder, and replace a destination with one backup.
+
+        That keeps the restore from falling back on an older copy than the one that was previewed.
+        """
         config, folder = context.load(), Path(self.folder)
         if is_permitted(config, folder):
             images = self._copies(config, existing_backups(local_directory(self.folder)))
@@ -110,7 +113,8 @@ class RestoreDisk(Action):
         if self.force and folder == Path(self.folder):
             chosen = Backup.load(folder).images.get(self.disk)
             if chosen is not None and self._overwrites_with_earlier_disk(config, chosen):
-                # "Continue anyway" is meant for the connected hosts, and must not drop the WWN.
+                # In the web UI, "Continue anyway" only accepts that hosts are connected. `force`
+                # would also keep the disk from getting its former WWN back.
                 changes |= {"force": False, "connected": True}
         return self.model_copy(update=changes)
 
@@ -120,7 +124,9 @@ class RestoreDisk(Action):
         return IdentityMatch(config, self.disk, image).is_of_earlier_disk
 
     def _copies(self, config: Config, backups: list[Backup]) -> list[Image]:
-        if self.name and not self.as_copy:  # another disk may have taken the deleted disk's name
+        # --name restores a deleted disk, so prefer its copies to those of a disk that took its
+        # name.
+        if self.name and not self.as_copy:
             current = current_seeds(config)
             if deleted := [
                 copy for copy in copies_of(self.disk, None, backups) if is_removed(copy, current)
@@ -136,7 +142,7 @@ class RestoreDisk(Action):
             raise UsageError(f"{message}, or of any other disk")
         if images[0].seed != record.seed:
             return images
-        # Never fall back on another disk with this name, even if all of these are damaged.
+        # The disk has its own copies. Never fall back on a namesake, even if they are all damaged.
         return [
             image
             for image in images
@@ -179,7 +185,8 @@ class RestoreDisk(Action):
         is_locked = name.casefold() == self.disk.casefold()
         with context.holding(config, [] if is_locked else [disk_lock(config, name)]):
             config, renamed = context.load(), self.model_copy(update={"disk": name})
-            require_disk(config, context.file, name)  # it may have changed during the wait
+            # The disk may have been renamed or removed while we waited for its lock.
+            require_disk(config, context.file, name)
             copies = renamed._copies(config, [image.backup for image in images])
             return restore_existing(
                 renamed._existing(context, config), copies, damaged=self.damaged
@@ -191,5 +198,5 @@ class RestoreDisk(Action):
 
 
 def _name_now(image: Image, seeds: Mapping[str, str | None]) -> str | None:
-    """Return the configured disk that has the identity of an image."""
+    """Return the current name of the disk that a backup image was made of, if it is configured."""
     return next((name for name, seed in seeds.items() if seed and seed == image.seed), None)

@@ -36,18 +36,20 @@ from .standalone_image import require_room
 
 
 def restore_existing(disk: RestoredDisk, copies: list[Image], *, damaged: bool) -> Outcome:
-    """Restore the first intact one of the copies, or preview that."""
+    """Overwrite a disk with the first of `copies` that is intact, or preview that in a dry run."""
     context, newest = disk.context, copies[0]
-    seed = current_seeds(disk.config)[disk.name]  # first, because opening the disk may generate one
+    # Read the seed first, because opening the disk may generate one.
+    seed = current_seeds(disk.config)[disk.name]
     way = _choose_way(disk, newest)
     unread = disk.plan(way, newest)
     if unread.adoption is Adoption.NEVER_SERVED:
         require_state_dir(disk.config.server.state_dir, base_dir_of(context.file))
-        seed = newest.seed  # an older copy must be of the same disk
+        seed = newest.seed  # any older copy that is used instead must have the same seed
     if context.dry_run and context.from_web_ui:
         return _preview_unread(disk, unread, seed)
     disk.match(newest).require_accepted(seed)  # fail before reading for hours
-    quiet = replace(context, inform=lambda level, text: None)  # the second check warns
+    # This early check is silent, because the check after the verification repeats its warnings.
+    quiet = replace(context, inform=lambda level, text: None)
     early_state = _check(replace(disk, context=quiet), way, newest)
 
     content = _choose(disk, copies, damaged=damaged)
@@ -112,7 +114,10 @@ def _check_new_image(disk: RestoredDisk, copy: Image) -> RestoreDiskResponse:
 
 
 def _require_space(disk: RestoredDisk, chosen: Content, state: RestoreDiskResponse) -> None:
-    """Compare the disk with the copy, unless all of that fits."""
+    """Raise ExpectedError if the disk's drive lacks the space for restoring the copy.
+
+    Unless the whole copy fits, the server compares it with the disk to find the space needed.
+    """
     entry = chosen.image.entry
     blocks = entry.records if entry.whole_digest is None else entry.size_bytes // BLOCK_BYTES
     if state.spare_blocks is not None and blocks > state.spare_blocks:
@@ -124,7 +129,7 @@ def _require_space(disk: RestoredDisk, chosen: Content, state: RestoreDiskRespon
 
 
 def _choose(disk: RestoredDisk, images: list[Image], *, damaged: bool) -> Content:
-    """Return the first copy that is intact, or with `damaged`, that has any data."""
+    """Return the first intact copy. With `damaged`, fall back on the first that has any data."""
     context = disk.context
     with context.progress("verifying") as progress:
         inspector = Inspector(context.inform, progress)
@@ -161,7 +166,7 @@ def _explain_identity(disk: RestoredDisk, plan: RestorePlan, seed: str | None) -
 
 
 def _explain(disk: RestoredDisk, plan: RestorePlan, state: RestoreDiskResponse) -> None:
-    """Point out what else a plan changes, and what may be newer than its copy."""
+    """Tell the user about a restore's side effects, and about data that may be newer."""
     context = disk.context
     for text in other_copies(context, disk.config, plan.copy):
         context.inform(logging.WARNING, text)
@@ -212,7 +217,7 @@ def _preview(disk: RestoredDisk, plan: RestorePlan, state: RestoreDiskResponse) 
 
 
 def _preview_unread(disk: RestoredDisk, plan: RestorePlan, seed: str | None) -> Outcome:
-    """Preview for the web UI, which cannot wait for the copy to be verified."""
+    """Preview a restore without verifying the copy, because the web UI cannot wait for that."""
     state = _check(disk, plan.way, plan.copy)
     outcome = _preview(disk, plan, state)
     disk.context.explain(
@@ -226,7 +231,8 @@ def _preview_unread(disk: RestoredDisk, plan: RestorePlan, seed: str | None) -> 
     match = disk.match(plan.copy)
     if foreign := match.why_foreign(seed):
         if match.may_be_of_later_disk:
-            match.require_accepted(seed)  # instead of offering "Continue anyway"
+            # The copy may be of a blank disk, so reject it instead of offering "Continue anyway".
+            match.require_accepted(seed)
         if not disk.force:
             reason = f"{foreign}. {LOST_STATE}. To keep both disks, go back and enter a new name"
             return replace(outcome, harmful=(*outcome.harmful, reason))

@@ -1,4 +1,4 @@
-"""Restores a disk that is not in the config: one that was deleted, or a copy."""
+"""Restores a backup as a disk that is not in the config: a deleted disk, or a separate copy."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -82,7 +82,10 @@ def _image(new: Additions, name: str) -> Image:
 
 
 def _add_disk(new: Additions, disk: str, name: str, reach: Reach) -> Path:
-    """Add the backup's `disk` with its keys that have this `reach`. Returns its image's path."""
+    """Add the backup's `disk` to the config as `name`, and return the path of its image.
+
+    `reach` selects which of its settings carry over: those for a copy, or those for the original.
+    """
     keys = keys_reaching(reach, DiskConfig)
     table = {
         key: value for key, value in new.plan.saved.tables["disks"][disk].items() if key in keys
@@ -128,7 +131,7 @@ def _add_original(new: Additions, name: str) -> Outcome:
         context.inform(logging.WARNING, text)
     path = _add_disk(new, image.disk, name, Reach.RESTORED)
     new.set_state(image.disk, name, {})
-    mappings = {}  # by target
+    mappings = {}  # by target: a description of the disk's new LUN
     for target, old in new.plan.saved.config.targets.items():
         luns = [lun for lun, mapped in old.luns.items() if mapped == image.disk]
         if luns and target in config.targets:
@@ -150,7 +153,7 @@ def _add_original(new: Additions, name: str) -> Outcome:
 
 
 def _rejoin_jobs(new: Additions, image: Image, name: str) -> None:
-    """Return the disk to the snapshot jobs that listed it when it was backed up."""
+    """Add a restored disk back to the snapshot jobs that listed it when it was backed up."""
     for job_name, old in image.manifest.jobs.items():
         job, disks = new.edit.config.snapshot_jobs.get(job_name), old.get("disks")
         if not (isinstance(disks, list) and image.disk in disks):

@@ -1,4 +1,4 @@
-"""The action that turns an empty server into the one that made a backup."""
+"""The `backups restore-server` action, which recovers a lost server into an empty config."""
 
 import logging
 import os
@@ -153,7 +153,8 @@ class RestoreServer(Action):
                 permitted.append(local_directory(text))
         if not context.from_web_ui:
             for path in (*permitted, *directories.values()):
-                if not os.path.isdir(path):  # a misspelled one would hide the surviving images
+                # Reject a misspelled directory, or the surviving images would be overlooked.
+                if not os.path.isdir(path):
                     raise UsageError(f"{path}: no such directory").of_kind(ErrorKind.NOT_FOUND)
         return Choices(self.copies, use, directories, permitted, self.damaged)
 
@@ -202,7 +203,7 @@ def _add_server(new: Additions, state: SurvivingState) -> Outcome:
     restored = {disk: name for disk, name in names.items() if name in sources}
     jobs = [*old_jobs(plan.backup, new.edit.config, restored)]
     had_notifications = not {"notifications", "server.on_problem"}.isdisjoint(left_out)
-    if not context.from_web_ui:  # the Overview offers them
+    if not context.from_web_ui:  # the web UI offers the old jobs on its Overview instead
         lines += [f"To resume an old job, run: {job.command_line(context.file)}" for job in jobs]
         if had_notifications and not new.edit.config.notifications:
             command = command_line("notification", "add", "--help")
@@ -217,7 +218,7 @@ def _add_server(new: Additions, state: SurvivingState) -> Outcome:
 
 
 def _names(new: Additions, state: SurvivingState) -> dict[str, str]:
-    """Return the name of each disk of the backup. A surviving state knows of later renames."""
+    """Map each disk in the backup to its new name, following any renames in the state."""
     plan, disks = new.plan, new.plan.saved.tables["disks"]
     known = {
         disk: state.name_of(plan.backup.seeds.get(disk), plan.kept.get(disk)) for disk in disks
@@ -235,7 +236,7 @@ def _names(new: Additions, state: SurvivingState) -> dict[str, str]:
 def _add_disks(
     new: Additions, names: Mapping[str, str], state: SurvivingState
 ) -> Iterator[tuple[str, Json]]:
-    """Add the disks with their state, and yield where the data of each comes from."""
+    """Add the disks and their state to the server, and yield each one's name and data source."""
     plan, backup = new.plan, new.plan.backup
     has_state = any(map(state.name_of, backup.seeds.values()))
     ports = None if has_state else (state_document(backup, PORTS) or {}).get("numbers")
@@ -245,14 +246,17 @@ def _add_disks(
         if (copy := plan.copies.get(disk)) is not None:
             path, time_s = new.add_disk(disk, name, table), copy.manifest.time_s
             reservations = state.reservations(seed)
-            if reservations is None and copy.backup.path.name <= backup.path.name:  # not newer
+            # If the state has no reservations, use those of the plan's backup, unless the disk's
+            # copy is newer than that backup.
+            if reservations is None and copy.backup.path.name <= backup.path.name:
                 reservations = state_document(backup, document_name(disk))
             new.set_state(disk, name, {"reservations": reservations, "ports": ports})
             source = {"kind": "backup", "backup": str(copy.backup.path), "time": iso_time(time_s)}
         elif (kept := plan.kept.get(disk)) is not None:
             path, modified_s = new.add_disk(disk, name, table), kept.modified_s
             if state.name_of(seed, kept) != name or not state.describes(name, kept):
-                # With the backup's reservations, a node that was fenced since would regain its key.
+                # Do not restore the backup's reservations, because a node that was fenced after the
+                # backup would regain its key.
                 new.set_state(disk, name, {"ports": ports})
             if kept.doubt:
                 new.context.inform(logging.WARNING, f"{describe_doubt(kept)} It is used anyway.")
@@ -288,7 +292,7 @@ def _add_secret(new: Additions, name: str, reserved: Collection[Path]) -> Path:
 
 
 def _leftover_secret(new: Additions, secret: bytes, reserved: Collection[Path]) -> Path | None:
-    """Return an unused file that contains `secret`, such as a killed recovery leaves behind."""
+    """Return an unused file that already contains `secret`, as a killed recovery may leave one."""
     config = new.context.file
     used = {file.name for file in (*requirements.secret_files(new.edit.config), *reserved)}
     first = secret_file(config, f"{config.stem}.chap-secret")
@@ -315,7 +319,7 @@ def _add_targets(new: Additions, names: Mapping[str, str]) -> list[str]:
     secret_files: dict[str, Path] = {}
 
     def converted(value: Any, key: str = "") -> Any:
-        """Return a value for the config, with inline tables and with copies of its secrets."""
+        """Convert a saved setting to TOML, copying any secrets that it refers to into new files."""
         if key == "secret_file" and value not in secret_files:
             secret_files[value] = _add_secret(new, value, reserved=secret_files.values())
         if isinstance(value, dict):

@@ -68,11 +68,11 @@ class RestoredDisk:
     name: str
     force: bool
     connected: bool
-    is_specified: bool  # the user has chosen one backup, and not a destination
+    is_specified: bool  # the user has specified a single backup, rather than a destination
 
     @property
     def file(self) -> Path:
-        """The path of its image. Every disk that is not overwritten has one."""
+        """The path of the disk's image file, which `Way.RECREATE` and `Way.REPLACE` can rely on."""
         file = image_path(self.config.disks[self.name].path, base_dir_of(self.context.file))
         assert file is not None
         return file
@@ -94,7 +94,7 @@ class RestoredDisk:
         return {"disk": self.name, "size_bytes": size_bytes, "force": self.force, **options}
 
     def examine(self, copy: Image, **options: object) -> RestoreDiskResponse:
-        """Return the server's dry run."""
+        """Send a `restore_disk` request as a dry run, and return the server's response."""
         request = self.request(copy, dry_run=True, **options)
         response = self.context.ask(self.config, "restore_disk", opens=[self.name], **request)
         return RestoreDiskResponse.model_validate(response)
@@ -102,14 +102,14 @@ class RestoredDisk:
     def transfer(
         self, copy: Image, **options: object
     ) -> AbstractContextManager[tuple[Json, Incoming]]:
-        """Send the request that precedes `send_copy`."""
+        """Send the `restore_disk` request, after which `send_copy` sends the data."""
         request = self.request(copy, needs_server=self.context.needs_server, **options)
         return ask_for_data(
             self.config, self.context.file, "restore_disk", opens=[self.name], **request
         )
 
     def expanding(self, size_bytes: int) -> AbstractContextManager[None]:
-        """Write a larger `size` to the config before a block, and revert it if that fails."""
+        """Write a larger `size` to the config, and revert it if the `with` block fails."""
         return sizes_in_config(self.context.file, self.config, {self.name: size_bytes})
 
     def is_served_from_elsewhere(self) -> bool:
@@ -123,7 +123,10 @@ class RestoredDisk:
 def write(
     disk: RestoredDisk, plan: RestorePlan, content: Content, before: RestoreDiskResponse
 ) -> None:
-    """Carry out a plan. The disk shrinks last, so a crash can leave zeroes at its end."""
+    """Carry out a restore plan.
+
+    A disk that is larger than its copy is shrunk last, so a crash can leave zeroes at its end.
+    """
     copy_bytes = plan.copy.entry.size_bytes
     size_bytes = max(copy_bytes, before.size_bytes, disk.config.disks[disk.name].size_bytes or 0)
     match plan.way:
@@ -138,11 +141,14 @@ def write(
 
 
 def _overwrite(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes: int) -> None:
-    with suppress(StateError):  # no server would start with this directory either
-        recreate_state_dir(disk.config, disk.context.file)  # for the marker of step 2
+    # Ignore an unusable state directory, because no server could start with it either.
+    with suppress(StateError):
+        # The marker of step 2 is stored in the state directory.
+        recreate_state_dir(disk.config, disk.context.file)
     with disk.context.progress("restoring") as progress, ExitStack() as stack:
         # 1. The config has the new size. The disk has its old data, and expands at the next start.
-        with disk.expanding(size_bytes):  # a failed transfer must not revert it
+        # The data is sent after this block, so that a failed transfer does not revert the size.
+        with disk.expanding(size_bytes):
             # This is the last chance to cancel while the disk is unchanged.
             progress(0, content.image.data_bytes)
             # 2. A durable marker keeps the disk offline, even after a restart.
@@ -178,16 +184,17 @@ def _recreate(
         expanded.enter_context(disk.expanding(size_bytes))
         # 3. As the block ends, the image appears, complete and durable. The marker of an earlier,
         #    interrupted overwrite would still keep it offline.
-    announce_new_image(file, state_dir)  # without this, it counts as attached instead of created
+    # Tell the server that we created this image. Otherwise, it would count as an attached one.
+    announce_new_image(file, state_dir)
     # 4. The next start serves the image.
     delete_marker(state_dir, disk.name)
     warn_of_space_limits(context, config, [disk.name])
-    # 5. A running server serves it too, even if it had the deleted file open, or expected a child
-    #    or another path.
+    # 5. A running server serves the image too. It must reopen the disk if it had the deleted file
+    #    open, or expected a differencing image or another path.
     was_child = config.disks[disk.name].differencing_of is not None
     if is_open or was_child or disk.is_served_from_elsewhere():
         _reopen(disk, force=is_open)
-    else:  # this opens the disk without waiting for the server's next attempt
+    else:  # the resize makes the server open the disk now, instead of at its next retry
         with suppress(ControlError):
             ask(state_dir, "resize", disk=disk.name, size_bytes=size_bytes)
 
@@ -200,10 +207,11 @@ def _replace(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes
         with standalone_image(context, config, disk.name, content, new_file, size_bytes):
             if harmful := disk.examine(plan.copy, file_is_missing=True).harmful:
                 raise ControlError(harmful)  # an initiator has connected meanwhile
-            # 2. A disk that was never served has the copy's identity, and still does not open.
+            # 2. If the disk was never served, it now has the copy's identity. It still cannot open.
             if plan.adoption is Adoption.NEVER_SERVED:
                 _adopt_identity(disk, plan)
-            # 3. The config names no parent, which suits both images. The old one is in place.
+            # 3. The config names no parent, which is valid for both the old and the new image. The
+            #    old image is still in place.
             remove_parent(context, config, disk.name, plan.copy)
         # 4. The config has the new size. Then the server has replaced the image atomically and
         #    durably, and removed any marker. The disk is online with the new data.
@@ -212,7 +220,7 @@ def _replace(disk: RestoredDisk, plan: RestorePlan, content: Content, size_bytes
             context.ask(config, "restore_disk", opens=[disk.name], **request)
     finally:
         discard(new_file)
-    # 5. A disk that began empty has the copy's identity too, now that it has the data.
+    # 5. If the disk was created empty, it has the copy's identity as well as its data.
     if plan.adoption is Adoption.BEGAN_EMPTY:
         _adopt_identity(disk, plan)
     warn_of_space_limits(context, config, [disk.name])
@@ -228,12 +236,15 @@ def _reopen(disk: RestoredDisk, *, force: bool) -> None:
         )
     except ControlError as error:
         raise ControlError(f"{disk.file} was restored, but is not being served: {error}") from error
-    for text in errors or ():  # about other disks
+    for text in errors or ():  # these errors are about other disks
         disk.context.inform(logging.WARNING, text)
 
 
 def _adopt_identity(disk: RestoredDisk, plan: RestorePlan) -> None:
-    """Store the copy's identity atomically, unless the reason has lapsed during a long copy."""
+    """Give the disk the copy's identity atomically, unless the plan's reason no longer applies.
+
+    The reason is checked again because copying the data can take a long time.
+    """
     copy = plan.copy
     if disk.plan(plan.way, copy).adoption is not plan.adoption:
         return
@@ -241,7 +252,7 @@ def _adopt_identity(disk: RestoredDisk, plan: RestorePlan) -> None:
     if identity is None:
         raise ExpectedError(f'{copy.backup.path}: the WWN of disk "{copy.disk}" is not valid')
     recreate_state_dir(disk.config, disk.context.file)
-    # Any connected initiators have been accepted, or have never found the disk ready.
+    # `force` is safe: the user has accepted any connected initiators, or the disk was never ready.
     disk.context.ask(disk.config, "restore_identity", identities={disk.name: identity}, force=True)
     text = f'Disk "{disk.name}" has {disk.match(copy).describe_former_identity()}.'
     disk.context.inform(logging.INFO, text)
@@ -259,7 +270,7 @@ def _shrink(disk: RestoredDisk, size_bytes: int) -> None:
 
 
 def send_copy(incoming: Incoming, chosen: Content, progress: Progress) -> None:
-    """Send an image after a `restore_disk` request. Raises ExpectedError."""
+    """Send a copy's data to the server after a `restore_disk` request. Raises ExpectedError."""
     content = Content(chosen.image)
 
     async def send_pieces() -> None:
@@ -269,7 +280,8 @@ def send_copy(incoming: Incoming, chosen: Content, progress: Progress) -> None:
                 header = PIECE.pack(piece.offset_bytes, piece.length_bytes, 0, 0, len(piece.data))
                 incoming.send(header + piece.data)
 
-    with suppress(OSError):  # the server has failed, and its response says why
+    # If sending fails, the server has aborted the restore, and its response below says why.
+    with suppress(OSError):
         asyncio.run(send_pieces())
         require_unchanged(chosen, content)
         incoming.send(PIECE.pack(0, 0, 0, 0, 0))

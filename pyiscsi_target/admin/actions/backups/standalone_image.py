@@ -44,7 +44,7 @@ def require_room(
 def standalone_image(
     context: ActionContext, config: Config, name: str, chosen: Content, file: Path, size_bytes: int
 ) -> Iterator[None]:
-    """Write an image for the disk `name`, which appears as `file` after the block."""
+    """Write a copy to a new image for the disk `name`. It appears as `file` when the block ends."""
     wanted = _new_image(config.disks[name], chosen.image, size_bytes)
     space, owner = _restore_space(config, file), config.server.state_dir
     with (
@@ -58,13 +58,14 @@ def standalone_image(
 
 
 def remove_parent(context: ActionContext, config: Config, name: str, image: Image) -> None:
-    """Edit the config for an image that has all of the data, because its parent may be lost."""
+    """Remove `differencing_of` from a disk's config, because its restored image has no parent."""
     if config.disks[name].differencing_of is None:
         return
     with context.edit() as edit:
         table = edit.document["disks"][name]
         table.pop("differencing_of", None)
-        if not image.entry.thin:  # as inherited from a fixed parent
+        # The disk inherited thick provisioning from its parent, so the config must now state it.
+        if not image.entry.thin:
             table["thin"] = False
         edit.write()
     text = f'Removed differencing_of from disk "{name}", because it no longer has a parent.'
@@ -72,7 +73,7 @@ def remove_parent(context: ActionContext, config: Config, name: str, image: Imag
 
 
 def require_unchanged(chosen: Content, again: Content) -> None:
-    """Raise ExpectedError if an image has lost more data since it was chosen."""
+    """Raise ExpectedError if reading a copy `again` found damage that its verification did not."""
     if again.problems and again.problems != chosen.problems:
         raise ExpectedError(f"{chosen.image.path}: was damaged while it was being read")
 

@@ -30,7 +30,8 @@ def is_permitted(config: Config, destination: Path) -> bool:
     return (
         root is not None
         and path.parent == _normalized(root)
-        and path.name[0].isalpha()  # the backups and their lock files have the other names
+        # Backups start with a digit and lock files with a dot, so neither is permitted.
+        and path.name[0].isalpha()
         and not is_link(path)
         and not is_backup(path)
     )
@@ -57,7 +58,7 @@ def require_permitted_backup(config: Config, backup: Path, command: str) -> None
 
 
 def outside_config(folder: object, command: str) -> RequiresShell:
-    """Return the error for a directory that only `command` on the server may use."""
+    """Return the error that tells a web user to run `command` on the server for this directory."""
     return RequiresShell(
         f"{folder}: the web UI and the API can use only the config's backup_folder, the directories"
         " directly inside it and the destinations of backup jobs, by absolute path and without"
@@ -71,7 +72,7 @@ def _normalized(path: Path) -> Path:
 
 
 def disks_by_device(config: Config, file: Path) -> dict[int | None, list[str]]:
-    """Return the disks that are image files, by the `device_of` the file. Blocking."""
+    """Return the names of the disks that are image files, grouped by file system. Blocking."""
     found: dict[int | None, list[str]] = {}
     for name, disk in config.disks.items():
         image = image_path(disk.path, base_dir_of(file))
